@@ -116,6 +116,9 @@ struct StallArguments {
 
 #[derive(clap::Args)]
 struct RebuildArguments {
+    /// Add three nodes to three, instead of losing one of four.
+    #[arg(long, conflicts_with = "idle")]
+    balance: bool,
     /// Bytes of the volume.
     #[arg(long, default_value = "2G")]
     size: ByteSize,
@@ -283,6 +286,7 @@ fn main() -> ExitCode {
             size: arguments.size,
             runtime_s: arguments.runtime,
             idle: arguments.idle,
+            balance: arguments.balance,
             dir: arguments.cluster.dir,
             cairn: arguments.cluster.cairn,
         }),

@@ -32,6 +32,8 @@ pub struct RebuildOptions {
     pub runtime_s: u32,
     /// Without guests while the copies are made anew.
     pub idle: bool,
+    /// Measure balancing instead of a rebuild.
+    pub balance: bool,
     /// Where the files lie.
     pub dir: Option<PathBuf>,
     /// The `cairn` program; built when not given.
@@ -54,7 +56,12 @@ pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
     let dev = DevOptions::new(cairn)
         .volumes(&[])
         .device_size(&device.0.to_string())
-        .args(&["--nodes", "4", "--rebuild-after", REBUILD_AFTER]);
+        .args(&[
+            "--nodes",
+            if options.balance { "3" } else { "4" },
+            "--rebuild-after",
+            REBUILD_AFTER,
+        ]);
     let mut dev = Dev::start(dev, dir)?;
     // With a single group the lost node has the whole volume.
     let create = [
@@ -74,6 +81,9 @@ pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
 
     // What nobody holds is repaired by a repair worker; here it is to be its guest who does.
     let held = hold(&dev.socket())?;
+    if options.balance {
+        return balance(&dev, &target, options);
+    }
     line("before", write(&target, options)?);
     let node = wait_for(BOUND, || host_of(&dev)).context("the volume is on no node")?;
     dev.kill(&node);
@@ -102,6 +112,42 @@ pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
         took.as_secs_f64()
     );
     line("after", write(&target, options)?);
+    Ok(())
+}
+
+/// Adds three nodes, and prints what random writes take before, while replicas move to them, and after.
+fn balance(dev: &Dev, target: &Target, options: &RebuildOptions) -> anyhow::Result<()> {
+    let before = write(target, options)?;
+    line("before", before);
+    let mut grow = dev.cairn(&[
+        "dev",
+        "--nodes",
+        "6",
+        "--device-size",
+        &(options.size.0 * 2).to_string(),
+        "--dir",
+    ]);
+    anyhow::ensure!(
+        grow.arg(dev.path()).output()?.status.success(),
+        "the cluster does not grow"
+    );
+    let is_moving = || json(dev, &["balance", "status"]).is_some_and(|it| it["pools"][0]["balance"] == "moving");
+    let begun = wait_for(BOUND, || is_moving().then(Instant::now)).context("nothing moves")?;
+    let mut rates = Vec::new();
+    while is_moving() {
+        anyhow::ensure!(begun.elapsed() < REBUILD_BOUND, "balancing does not end");
+        let figures = write(target, options)?;
+        line("while replicas move", figures);
+        rates.push(figures.iops);
+    }
+    let (took, after) = (begun.elapsed().as_secs(), write(target, options)?);
+    line("after", after);
+    let mean = rates.iter().sum::<f64>() / rates.len() as f64;
+    println!(
+        "balanced in {took} s at {:.2} of the rate before, and {:.2} of that after (aim: 0.8)",
+        mean / before.iops,
+        mean / after.iops
+    );
     Ok(())
 }
 
@@ -148,7 +194,11 @@ fn line(what: &str, figures: Figures) {
 }
 
 fn shown(dev: &Dev) -> Option<Value> {
-    let output = dev.cairn(&["volume", "show", VOLUME, "--json"]).output().ok()?;
+    json(dev, &["volume", "show", VOLUME])
+}
+
+fn json(dev: &Dev, args: &[&str]) -> Option<Value> {
+    let output = dev.cairn(args).arg("--json").output().ok()?;
     serde_json::from_slice(&output.stdout).ok()
 }
 

@@ -438,7 +438,7 @@ fault("process", "meta-lost", "all metadata is lost; other servers take its plac
     Fault {
         layer: "operation",
         name: "add-node",
-        what: "a node is added under load",
+        what: "a node is added under load, or a device gets another weight",
         sim: Injected::Yes,
         live: Injected::Yes,
         noticed: NOTHING,

@@ -103,6 +103,9 @@ enum Command {
         /// Each seed is about split holders, whose requests arrive late on connections that have ended
         #[arg(long, conflicts_with = "vhost")]
         strays: bool,
+        /// In each seed devices of unequal size are added, weighted, drained and filled, and must end balanced
+        #[arg(long, conflicts_with = "size")]
+        space: bool,
         /// Each seed has a volume that is far larger than the devices' memory, and counts what faults cost
         #[arg(long, conflicts_with_all = ["store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"])]
         size: bool,
@@ -227,6 +230,7 @@ fn main() -> ExitCode {
             scans,
             grow,
             strays,
+            space,
             size,
             planted,
             json,
@@ -245,6 +249,7 @@ fn main() -> ExitCode {
                 scans,
                 grow,
                 strays,
+                space,
                 size,
             };
             if trace {
@@ -362,12 +367,15 @@ fn replay(seed: u64, given: Given) -> String {
     let scans = if given.scans { " --scans" } else { "" };
     let grow = if given.grow { " --grow" } else { "" };
     let strays = if given.strays { " --strays" } else { "" };
+    let space = if given.space { " --space" } else { "" };
     let size = if given.size { " --size" } else { "" };
     let snapshots = given
         .snapshots
         .map(|are_used| format!(" --snapshots {are_used}"))
         .unwrap_or_default();
-    format!("chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{size} --trace")
+    format!(
+        "chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{space}{size} --trace"
+    )
 }
 
 fn print_verdict(report: &Report) {

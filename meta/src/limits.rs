@@ -37,6 +37,54 @@ pub const COPYSETS_PER_DEVICE: usize = 8;
 pub const COPYSETS_PER_DEVICE_MIN: usize = 4;
 /// Fitting devices that are compared for a new volume, or for a spare.
 pub const PLACEMENT_SAMPLE: usize = 64;
+/// Replicas of a volume, unless told otherwise.
+pub const DEFAULT_REPLICAS: u8 = 3;
+/// Profiles of one cluster at the most.
+pub const PROFILES_MAX: usize = 256;
+/// Bytes of a profile's name at the most.
+pub const PROFILE_NAME_BYTES_MAX: usize = 64;
+/// The highest weight of a device, and the default.
+pub const WEIGHT_MAX: u32 = 100;
+/// From this level on a device is a problem.
+pub const NEARLY_FULL_PERCENT: u64 = 80;
+/// Balancing fills a device to below this level, and empties a closed one to below it.
+pub const BALANCE_FILL_PERCENT: u64 = 85;
+/// From this level on a device gets no new replicas, and replicas leave it.
+pub const CLOSED_PERCENT: u64 = 90;
+/// At this level a device refuses writes that need new blocks.
+pub const FULL_PERCENT: u64 = cairn_proto::limits::DEVICE_FULL_PERCENT;
+/// How much of its capacity a pool may promise, unless told otherwise.
+pub const OVERCOMMIT_PERCENT: u32 = 400;
+/// What can be told.
+pub const OVERCOMMIT_PERCENT_RANGE: std::ops::RangeInclusive<u32> = 10..=100_000;
+/// Days of which the state keeps each pool's use.
+pub const USAGE_DAYS_KEPT: u64 = 60;
+/// The forecast looks back so many days, and a pool that is full in fewer is a problem.
+pub const FORECAST_DAYS: u64 = 14;
+/// Daily growths that a forecast needs.
+pub const FORECAST_SLOPES_MIN: usize = 3;
+/// Balancing begins when two devices differ by more points than the first number, and ends at the second.
+pub const BALANCE_POINTS: (u64, u64) = (10, 5);
+/// Balancing moves 1 % of all groups at once, within these bounds.
+pub const BALANCE_MOVES: (usize, usize) = (8, 256);
+/// Such moves from and to one device at once.
+pub const BALANCE_MOVES_PER_DEVICE: usize = 2;
+/// A round compares so many of the fullest devices, of the emptiest, of the closed, and of the others.
+pub const BALANCE_DEVICES: usize = 8;
+/// Replicas of one device among which a move is chosen.
+pub const BALANCE_REPLICAS_MAX: usize = 32;
+/// Devices for which a round searches a move in vain before it ends.
+pub const BALANCE_SOURCES_MAX: usize = 4;
+/// For how long a device must have been up before it takes part.
+pub const BALANCE_STEADY_MS: u64 = 10_000;
+/// How often the levels are compared while nothing happens.
+pub const BALANCE_REST_MS: u64 = 3000;
+/// Groups that a round compares with their profiles.
+pub const MISFIT_GROUPS_MAX: usize = 1024;
+/// Searches in vain after which that round ends.
+pub const MISFIT_FAILURES_MAX: usize = 16;
+/// Verdicts on devices after which an explanation ends.
+pub const EXPLAIN_LOOKS_MAX: usize = 100_000;
 /// So many full groups should fit a device, so that balancing can move a few per cent of it.
 pub const GROUPS_PER_DEVICE: u64 = 32;
 /// Groups and devices up to which a build with debug assertions checks the whole state after each command.

@@ -161,6 +161,12 @@ planted! {
     LeftClose = ("left-close", "meta"),
     /// A node that is to hold nothing keeps its replicas.
     LeftOnDrained = ("left-on-drained", "meta"),
+    /// Balancing moves a replica closer to the others (rule L1).
+    BalanceCloser = ("balance-closer", "meta"),
+    /// Balancing moves a replica that is too large for the difference of the levels (rule L3).
+    BalanceOvershoots = ("balance-overshoots", "meta"),
+    /// Emptier devices get no replicas of fuller ones.
+    LeftUnbalanced = ("left-unbalanced", "meta"),
     /// Nobody takes the place of a lost replica without which nothing can be written.
     LeftLost = ("left-lost", "meta"),
     /// A copy that can be neither compared nor ejected gets no spare.

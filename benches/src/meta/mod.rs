@@ -189,6 +189,8 @@ fn creation(number: u32) -> CreateVolume {
         waits_when_full: false,
         kek: None,
         spread: Spread::Host,
+        profile: String::new(),
+        force: true,
         shared: false,
         silent: vec![],
     }

@@ -38,6 +38,7 @@ fn is_about(planted: Planted, options: &Options) -> bool {
         // A holder must find members that differ.
         Planted::NoWriteBack => options.faults.weights[FaultKind::Split as usize] > 0,
         Planted::SettledUnseen | Planted::LeftUnsettled | Planted::LeftUntold => options.ending != Ending::Held,
+        Planted::BalanceCloser => options.sizes.is_some_and(|sizes| sizes.racks > 0),
         Planted::LeftClose => options.racks > 0 && options.faults.weights[FaultKind::Swapped as usize] > 0,
         Planted::LeftOnDrained => options.faults.weights[FaultKind::Drain as usize] > 0,
         Planted::AheadUnconfirmed => options.faults.weights[FaultKind::TakeOver as usize] > 0 && options.clients > 1,
@@ -155,6 +156,12 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
     }
     if matches!(planted, Planted::NewGroupBelowCut | Planted::NewGroupUnannounced) {
         options.gain_groups();
+    }
+    if matches!(
+        planted,
+        Planted::BalanceCloser | Planted::BalanceOvershoots | Planted::LeftUnbalanced
+    ) {
+        options.use_space();
     }
     if planted == Planted::HandoverIgnored {
         options.use_vhost();

@@ -90,6 +90,7 @@ impl World {
         }
         if !away.is_empty() {
             self.pass(AFTER_RETURN)?;
+            self.come_to_balance()?;
             self.reach(Goal::Members)?;
         }
         if !is_held {

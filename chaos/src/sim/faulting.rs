@@ -275,7 +275,7 @@ impl World {
                 self.later(span, Strike::Unstick(node));
             }
             FaultKind::Drain => self.drain_one()?,
-            FaultKind::AddNode => self.add_node(),
+            FaultKind::AddNode => self.add_node()?,
             FaultKind::NodeGone => self.node_gone(),
             FaultKind::GreyNode => self.grey_node(),
             FaultKind::TakeOver => self.take_over()?,

@@ -2,6 +2,7 @@
 
 pub mod actors;
 mod answers;
+pub mod balance;
 pub mod batch;
 mod beyond;
 pub mod caller;

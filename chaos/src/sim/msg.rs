@@ -10,7 +10,7 @@ use cairn_client::repair_worker::Task;
 use cairn_meta::state::command::{Command, DeviceReport};
 use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::{Outcome, Refusal};
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Layer, NodeId, VolumeId};
+use cairn_proto::ids::{ClientId, ClusterId, DeviceId, GroupId, Layer, NodeId, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::message::Holder;
 use cairn_proto::tasks;
@@ -76,6 +76,8 @@ pub struct Heartbeat {
     pub run: [u8; 16],
     /// How its device is.
     pub device: DeviceReport,
+    /// In a seed about space: the bytes of each of its replicas.
+    pub usage: Option<Vec<(GroupId, u64)>>,
     /// What it says of attachments with living connections.
     pub changes: cairn_api::internal::HeldChanges,
     /// All of them. Only the checker reads this.

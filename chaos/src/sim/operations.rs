@@ -63,15 +63,17 @@ impl World {
         self.deliver(Process::Operator, Input::Operator(wish))
     }
 
-    /// One more node is there, with an empty device.
-    pub(super) fn add_node(&mut self) {
+    /// One more node is there, with an empty device. If all are there, a seed about space changes a weight.
+    pub(super) fn add_node(&mut self) -> Result<(), Broken> {
         match self.losses.to_come.pop_first() {
             Some(node) => {
                 self.note(format_args!("node-{node} is added"));
                 self.later(Duration::ZERO, Strike::Restart(Process::Node(node)));
             }
+            None if self.options.sizes.is_some() => return self.reweight(),
             None => *self.faulting.counts.entry("add-node").or_default() -= 1,
         }
+        Ok(())
     }
 
     /// What came of it, for the figures: nodes that were emptied, and added ones that have got replicas.

@@ -8,6 +8,7 @@ use cairn_proto::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES};
 use cairn_proto::planted::Planted;
 use cairn_testkit::rng::Rng;
 
+use super::balance::{SIZED_GROUPS, Sizes};
 use super::nemesis::FaultKind;
 use super::network::NetworkOptions;
 
@@ -27,6 +28,8 @@ pub(super) const BYTES_PER_GROUP: u64 = 16 << 30;
 /// Seeds that lose all metadata, of those in which any node may be at fault and none is lost.
 const RECOVERY_PERMILLE: u32 = 120;
 
+/// Seeds about space.
+const SPACE_PERMILLE: u32 = 200;
 /// Seeds with snapshots, clones and rollbacks.
 const SNAPSHOTS_PERMILLE: u32 = 600;
 
@@ -205,6 +208,8 @@ pub struct Options {
     pub plot: Option<Plot>,
     /// The volume is far larger than the devices' memory, and the costs of faults are counted.
     pub size: bool,
+    /// In a seed about space: the sizes that nodes report.
+    pub sizes: Option<Sizes>,
     /// Users work with snapshots, clones and rollbacks.
     pub snapshots: bool,
     /// What they do most.
@@ -291,6 +296,7 @@ impl Options {
             strays,
             plot: None,
             size: false,
+            sizes: None,
             snapshots: false,
             focus: Focus::Mixed,
             planted: Planted::Nothing,
@@ -411,6 +417,36 @@ impl Options {
             (self.clients, self.ops_max) = (self.clients.max(2), self.ops_max / 2);
         }
         self.pace();
+    }
+
+    /// Whether this is one of the ordinary seeds that [`use_space`](Self::use_space).
+    pub(super) fn draws_space(&self) -> bool {
+        Rng::stream(self.seed, "with-space").permille(SPACE_PERMILLE)
+    }
+
+    /// Devices have unequal sizes. An operator adds, weights and drains them, unless the seed has no faults.
+    pub fn use_space(&mut self) {
+        let rng = &mut Rng::stream(self.seed, "space");
+        let groups = std::array::from_fn(|at| {
+            self.volumes
+                .get(at)
+                .map_or(0, |it| (it.bytes / BYTES_PER_GROUP).clamp(1, SIZED_GROUPS.into()) as u8)
+        });
+        let racks = if self.racks == 0 { *rng.pick(&[0, 0, 2, 3]) } else { 0 };
+        self.sizes = Some(Sizes {
+            seed: self.seed,
+            groups,
+            racks,
+        });
+        if self.has_faults() {
+            let more = u8::from(self.nodes < 6);
+            (self.nodes, self.late_nodes) = (self.nodes + more, self.late_nodes + more);
+            self.add_faults(FaultKind::is_operation);
+            // Balancing begins when devices have been up for 10 s.
+            self.faulty = self.faulty.max(Duration::from_secs(30));
+            self.faults.interval *= 3;
+            self.pace();
+        }
     }
 
     /// Failure domains that have a node from the start.
@@ -710,6 +746,9 @@ impl fmt::Display for Options {
         }
         for volume in &self.volumes {
             writeln!(f, "  {volume:?}")?;
+        }
+        if let Some(sizes) = self.sizes {
+            writeln!(f, "  about space: {sizes:?}")?;
         }
         if self.strays {
             writeln!(f, "  requests arrive late")?;

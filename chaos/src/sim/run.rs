@@ -140,6 +140,8 @@ pub struct Given {
     pub grow: bool,
     /// Whether requests of split holders arrive late.
     pub strays: bool,
+    /// Whether devices have unequal sizes, and are balanced.
+    pub space: bool,
     /// Whether the seed is about size. Nothing else is given then.
     pub size: bool,
 }
@@ -168,6 +170,9 @@ pub fn run_seed_with(seed: u64, given: Given, keep: Keep) -> (Report, Trace) {
     }
     if given.grow {
         options.gain_groups();
+    }
+    if given.space || (given == Given::default() && options.draws_space()) {
+        options.use_space();
     }
     if given.scans {
         options.use_scans();
@@ -236,6 +241,7 @@ impl World {
         self.finish_orders(restores)?;
         self.end_sessions()?;
         self.take_last_snapshot()?;
+        self.come_to_balance()?;
         self.regain_replicas()?;
         self.come_to_rest()?;
         self.end_snapshots()?;

@@ -32,6 +32,7 @@ use super::actors::meta::{MetaActor, MetaSetup};
 use super::actors::node::{NodeActor, NodeSetup, StoreChoice};
 use super::actors::operator::OperatorActor;
 use super::actors::repair_worker::RepairWorkerActor;
+use super::balance::Sizes;
 use super::clock::Clock;
 use super::disk::Disk;
 use super::inspect::Inspected;
@@ -54,6 +55,7 @@ pub(super) struct Setup {
     heal: HealSettings,
     /// Where nodes stand: in so many racks; none if zero.
     racks: u8,
+    sizes: Option<Sizes>,
     /// The device that each node has.
     devices: Vec<DeviceId>,
     /// How many devices there ever were.
@@ -93,6 +95,7 @@ impl Setup {
                 rebuild_after: options.rebuild_after,
             },
             racks: options.racks,
+            sizes: options.sizes,
             devices: (0..options.nodes).map(|i| first_device(options.seed, i)).collect(),
             devices_made: options.nodes,
             logs,
@@ -253,6 +256,7 @@ impl Setup {
                 snapshots: self.meta_snapshots,
                 flush: self.meta_flush,
                 heal: self.heal,
+                sizes: self.sizes,
                 log: self.logs.remove(&process).expect("its earlier run gave the log back"),
                 rng: Rng::stream(self.seed, &format!("meta-{index}-{run}")),
                 planted: self.planted,
@@ -266,7 +270,12 @@ impl Setup {
                     roots: self.signer.roots(),
                     device: self.device(index),
                     geometry: disks[usize::from(index)].device.geometry(),
-                    rack: self.rack(index).map(|rack| format!("rack-{rack}")).unwrap_or_default(),
+                    sizes: self.sizes,
+                    rack: self
+                        .rack(index)
+                        .or(self.sizes.and_then(|sizes| index.checked_rem(sizes.racks)))
+                        .map(|rack| format!("rack-{rack}"))
+                        .unwrap_or_default(),
                     host: self.host,
                     planted: self.planted,
                 };

@@ -412,6 +412,8 @@ impl World {
                 }
                 self.exits.push(process);
             }
+            Output::Moves(None) => *self.faulting.counts.entry("balancing-moves").or_default() += 1,
+            Output::Moves(Some(words)) => return Err(self.broken("balancing makes no group less safe", words)),
             Output::Stolen(words) => return Err(self.broken("a capability serves one key", words)),
             Output::Crossed(words) => return Err(self.broken("no replica crosses a change of the table", words)),
             Output::NotWhole(words) => return Err(self.broken("only a whole copy serves a snapshot", words)),

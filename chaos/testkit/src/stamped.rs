@@ -92,10 +92,13 @@ impl Stamped {
 
     /// Reads every block: it must hold what it may hold. What was seen must be seen from then on.
     pub fn check(&mut self, nbd: &mut Connection) {
-        for (index, known) in self.blocks.iter_mut().enumerate() {
-            let block = self.first + index as u64;
-            let data = nbd.read(block * BLOCK, BLOCK as u32);
-            let stamp = stamp_of(block, &data);
+        let (count, mut span) = (self.blocks.len() as u64, Vec::new());
+        for (index, known) in (0..).zip(&mut self.blocks) {
+            let (block, within) = (self.first + index, (index % SPAN_MAX * BLOCK) as usize);
+            if within == 0 {
+                span = nbd.read(block * BLOCK, (SPAN_MAX.min(count - index) * BLOCK) as u32);
+            }
+            let stamp = stamp_of(block, &span[within..][..BLOCK as usize]);
             let expected = stamp.is_some_and(|stamp| stamp == known.held || known.possible.contains(&stamp));
             assert!(
                 expected,

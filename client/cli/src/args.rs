@@ -6,12 +6,14 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::commands::access::AccessCommand;
 use crate::commands::attach::{Attach, Detach};
+use crate::commands::balance::BalanceCommand;
 use crate::commands::device::DeviceCommand;
 use crate::commands::events::Events;
 use crate::commands::explain::ExplainCommand;
 use crate::commands::key::KeyCommand;
 use crate::commands::meta::MetaCommand;
 use crate::commands::node::NodeCommand;
+use crate::commands::profile::ProfileCommand;
 use crate::commands::schedule::ScheduleCommand;
 use crate::commands::setting::SettingCommand;
 use crate::commands::snapshot::{SNAPSHOT_HELP, SnapshotCommand};
@@ -30,7 +32,7 @@ Exit codes:
   0  done
   1  failed
   2  the command line or the configuration file is wrong
-  3  not found: no such volume, snapshot, node or device
+  3  not found: no such volume, snapshot, profile, node or device
   4  exists already
   5  unreachable: no metadata server, or no majority of them, answered in time
   6  refused as things are now: in use, too few devices, not confirmed, a missing key
@@ -96,21 +98,27 @@ pub(crate) enum Command {
     Trash(TrashCommand),
     Attach(Attach),
     Detach(Detach),
-    /// List, show, scrub, drain and remove storage nodes
+    /// List, show, label, scrub, drain and remove storage nodes
     #[command(subcommand)]
     Node(NodeCommand),
-    /// List, show, find, drain, remove, inspect and format devices
+    /// List, show, weight, find, drain, remove, inspect and format devices
     #[command(
         subcommand,
         after_help = "To replace a disk: put in the new one, then `drain` and `remove` the old one."
     )]
     Device(DeviceCommand),
+    /// Show, pause and resume the balancing of devices
+    #[command(subcommand)]
+    Balance(BalanceCommand),
+    /// Create, list, change and delete profiles, which say where volumes are kept
+    #[command(subcommand)]
+    Profile(ProfileCommand),
     /// Create, list, rotate and revoke credentials
     #[command(subcommand)]
     Access(AccessCommand),
     Status(Status),
     Events(Events),
-    /// Ask what would happen
+    /// Ask what would happen, and why something does not
     #[command(subcommand)]
     Explain(ExplainCommand),
     /// List and change the settings of the cluster

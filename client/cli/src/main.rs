@@ -76,6 +76,8 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Detach(args) => commands::attach::detach(global, args),
         Command::Device(command) => commands::device::run(global, command),
         Command::Explain(command) => commands::explain::run(global, command),
+        Command::Balance(command) => commands::balance::run(global, command),
+        Command::Profile(command) => commands::profile::run(global, command),
         Command::Setting(command) => commands::setting::run(global, command),
         Command::Access(command) => commands::access::run(global, command),
         Command::Status(args) => commands::status::run(global, args),

@@ -19,8 +19,10 @@ pub struct CopyJob {
     pub target: String,
     /// `None` for the size of the source.
     pub size: Option<ByteSize>,
-    /// How far apart the new replicas stand.
-    pub failure_domain: admin::FailureDomain,
+    /// How far apart the new replicas stand; `None` for "as the source".
+    pub failure_domain: Option<admin::FailureDomain>,
+    /// `None` for the profile of the source, unless a failure domain is given.
+    pub profile: Option<String>,
     /// Whether the new volume is encrypted; `None` for "as the source".
     pub encrypt: Option<bool>,
     /// Its key-encryption key; `None` for that of the source, or else the default one.
@@ -67,13 +69,15 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<Copied, Failure> {
         allow_single_replica: source.allow_single_replica,
         on_full: source.on_full,
         shared: source.shared,
-        failure_domain: args.failure_domain.into(),
+        failure_domain: args.failure_domain.map_or(source.failure_domain, Into::into),
         kek: match (args.encrypt, source.key.as_ref().map(|key| key.kek.clone())) {
             (Some(false), _) | (None, None) => None,
             (_, inherited) => args.kek.clone().or(inherited).or(Some(DEFAULT_KEK.to_string())),
         },
         ..create_request(&args.target, args.size.unwrap_or(size), source.replicas)
     };
+    let inherited = source.profile.as_deref().filter(|_| args.failure_domain.is_none());
+    let request = crate::volumes::with_profile(request, args.profile.as_deref().or(inherited));
     let is_smaller = request.size_bytes < size.0;
     let earlier = look_up_if_there(meta, "copy", &args.target).await?;
     let (volume, copied_bytes) = if source.key.is_none() && request.kek.is_none() && !is_smaller {

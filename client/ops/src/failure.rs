@@ -151,6 +151,7 @@ fn kind_of(code: Code) -> Kind {
         | Code::SnapshotNotFound
         | Code::DeviceNotFound
         | Code::NodeNotFound
+        | Code::ProfileNotFound
         | Code::PrincipalNotFound => Kind::NotFound,
         Code::NameTaken => Kind::Exists,
         Code::Unreachable | Code::Timeout | Code::NotLeader | Code::NotReady | Code::Busy => Kind::Unreachable,
@@ -159,6 +160,8 @@ fn kind_of(code: Code) -> Kind {
         | Code::HasClones
         | Code::SnapshotInUse
         | Code::NoSpace
+        | Code::ProfileInUse
+        | Code::Overcommitted
         | Code::TooDeep
         | Code::NotAtOneInstant
         | Code::GroupWaits

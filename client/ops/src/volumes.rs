@@ -51,6 +51,19 @@ pub fn create_request(name: &str, size: ByteSize, replicas: u32) -> admin::Creat
     }
 }
 
+/// The same request with a profile, if one is named. The profile then sets the replicas and the failure domain.
+pub fn with_profile(mut request: admin::CreateVolumeRequest, profile: Option<&str>) -> admin::CreateVolumeRequest {
+    if let Some(profile) = profile {
+        (
+            request.profile,
+            request.replicas,
+            request.write_quorum,
+            request.failure_domain,
+        ) = (profile.into(), 0, 0, 0);
+    }
+    request
+}
+
 /// The volume that has the name of a request, if it is what the request would make.
 pub async fn look_up_same(meta: &MetaClient, wanted: &admin::CreateVolumeRequest) -> Result<admin::Volume, Failure> {
     let has = look_up(meta, "create", &wanted.name).await?;
@@ -82,13 +95,18 @@ pub async fn look_up_same(meta: &MetaClient, wanted: &admin::CreateVolumeRequest
             "--failure-domain",
             [has.failure_domain(), wanted.failure_domain()].map(spread),
         ),
+        ("--profile", [has.profile(), &wanted.profile].map(or_none)),
         ("--tenant", [has.tenant(), tenant].map(or_none)),
         (
             "key",
             [has.key.as_ref().map_or("", |key| &key.kek), wanted.kek()].map(or_none),
         ),
     ];
-    let differing = facts.iter().filter(|(_, [has, wanted])| has != wanted);
+    let is_asked =
+        |what| wanted.profile.is_empty() || !["--replicas", "--write-quorum", "--failure-domain"].contains(what);
+    let differing = facts
+        .iter()
+        .filter(|(what, [has, wanted])| has != wanted && is_asked(what));
     let differing = Vec::from_iter(differing.map(|(what, [has, wanted])| format!("{what} is {has}, not {wanted}")));
     if differing.is_empty() {
         return Ok(has);

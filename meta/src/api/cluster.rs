@@ -81,11 +81,17 @@ async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<S
         rebuild_after_ms,
         trash_keep_ms,
         purge_when_full,
+        overcommit_percent,
+        refuse_overcommit,
+        balance_paused,
     } = request.settings.unwrap_or_default();
     let change = command::ChangeSettings {
         rebuild_after_ms,
         trash_keep_ms,
         purge_when_full,
+        overcommit_percent,
+        refuse_overcommit,
+        balance_paused,
     };
     call.propose(|_, _| Ok(change.into()), |_, world| convert::to_settings(world.state))
         .await

@@ -118,6 +118,15 @@ pub(crate) fn spread(number: i32) -> Result<Spread, Refusal> {
     }
 }
 
+pub(crate) fn to_failure_domain(spread: Spread) -> admin::FailureDomain {
+    match spread {
+        Spread::Device => admin::FailureDomain::Device,
+        Spread::Host => admin::FailureDomain::Host,
+        Spread::Rack => admin::FailureDomain::Rack,
+        Spread::Room => admin::FailureDomain::Room,
+    }
+}
+
 pub(crate) fn domain(domain: Option<admin::Location>) -> model::FailureDomain {
     let admin::Location { room, rack, host } = domain.unwrap_or_default();
     model::FailureDomain { room, rack, host }
@@ -238,13 +247,10 @@ pub(crate) fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
             .history
             .import
             .and_then(|it| Some(volume.history.snapshots.get(&it.undo?)?.size_bytes)),
-        failure_domain: match volume.spread {
-            Spread::Device => admin::FailureDomain::Device,
-            Spread::Host => admin::FailureDomain::Host,
-            Spread::Rack => admin::FailureDomain::Rack,
-            Spread::Room => admin::FailureDomain::Room,
-        }
-        .into(),
+        failure_domain: to_failure_domain(volume.spread).into(),
+        profile: present(&volume.profile),
+        medium: None,
+        coverage: None,
         generation: volume.generation.get(),
         attachment: volume.holder.as_ref().map(attachment),
         replicas_missing: None,
@@ -314,6 +320,9 @@ pub(crate) fn to_settings(state: &State) -> admin::Settings {
         rebuild_after_ms: Some(state.settings().rebuild_after_ms),
         trash_keep_ms: Some(state.settings().trash_keep_ms),
         purge_when_full: Some(state.settings().purge_when_full),
+        overcommit_percent: Some(state.settings().overcommit_percent),
+        refuse_overcommit: Some(state.settings().refuse_overcommit),
+        balance_paused: Some(state.settings().balance_paused),
     }
 }
 
@@ -431,7 +440,8 @@ pub(crate) fn to_device(id: &DeviceId, world: &World<'_>) -> Option<admin::Devic
         by_id: present(&disk.by_id),
         model: present(&disk.model),
         serial: present(&disk.serial),
-        medium: present(&disk.medium),
+        medium: device.medium().map(|medium| medium.to_string()),
+        weight: device.weight(),
         size_bytes: Some(disk.size_bytes).filter(|size| *size > 0),
         write_cache: world.soft.write_cache(id).into(),
         scrub: world.soft.scrub(id),
@@ -500,6 +510,7 @@ pub(crate) fn to_placement(world: &World<'_>, id: VolumeId) -> admin::Placement 
 pub(crate) fn to_node(id: NodeId, node: &Node, world: &World<'_>, devices: Vec<admin::Device>) -> admin::Node {
     let is_up = world.state.principals.contains_key(&node.principal) && world.soft.is_alive(id, world.now);
     admin::Node {
+        labels: node.labels.clone(),
         id: id.0,
         name: node.name.clone(),
         state: match is_up {

@@ -33,6 +33,7 @@ mod pages;
 mod recovery;
 mod remaining;
 mod snapshots;
+mod space;
 pub(crate) mod status;
 pub(crate) mod volumes;
 
@@ -40,6 +41,7 @@ use cairn_api::admin::access_server::AccessServer;
 use cairn_api::admin::cluster_server::ClusterServer;
 use cairn_api::admin::nodes_server::NodesServer;
 use cairn_api::admin::snapshots_server::SnapshotsServer;
+use cairn_api::admin::space_server::SpaceServer;
 use cairn_api::admin::volumes_server::VolumesServer;
 use cairn_api::internal::clients_server::ClientsServer;
 use cairn_api::internal::members_server::MembersServer;
@@ -64,6 +66,7 @@ pub(crate) fn routes(calls: &Calls) -> Routes {
         VolumesServer: GetStatus, REQUEST_BYTES_MAX;
         SnapshotsServer: GetStatus, REQUEST_BYTES_MAX;
         NodesServer: GetStatus, REQUEST_BYTES_MAX;
+        SpaceServer: GetStatus, REQUEST_BYTES_MAX;
         AccessServer: GetStatus, REQUEST_BYTES_MAX;
         ClusterServer: GetStatus, REQUEST_BYTES_MAX;
         ClientsServer: GetStatus, REQUEST_BYTES_MAX;

@@ -27,6 +27,8 @@ service! {
         RemoveDevice: remove_device(RemoveDeviceRequest) -> RemoveDeviceResponse;
         LocateDevice: locate_device(LocateDeviceRequest) -> LocateDeviceResponse;
         SetMaintenance: set_maintenance(SetMaintenanceRequest) -> Maintenance;
+        UpdateNode: update_node(UpdateNodeRequest) -> UpdateNodeResponse;
+        UpdateDevice: update_device(UpdateDeviceRequest) -> Device;
         ExplainStop: explain_stop(ExplainStopRequest) -> ExplainStopResponse;
     }
 }
@@ -162,6 +164,49 @@ async fn drain_device(call: Call, request: DrainDeviceRequest) -> Result<DrainDe
             device: device.uuid.to_string(),
             draining: drain,
             replicas: world.state.replicas_on_device(device).count() as u64,
+        },
+    );
+    answer.await
+}
+
+async fn update_node(call: Call, request: UpdateNodeRequest) -> Result<UpdateNodeResponse, Status> {
+    let (node, labels) = (
+        NodeId(request.node_id),
+        super::volumes::edits(request.set_labels.into_iter(), request.remove_labels),
+    );
+    let answer = call.propose(
+        move |_, _| Ok(command::UpdateNode { node, labels }.into()),
+        move |_, world| UpdateNodeResponse {
+            node: name_of(world.state, node),
+            node_id: node.0,
+            labels: world
+                .state
+                .node(node)
+                .map(|node| node.labels.clone())
+                .unwrap_or_default(),
+        },
+    );
+    answer.await
+}
+
+async fn update_device(
+    call: Call,
+    UpdateDeviceRequest { device, weight, medium }: UpdateDeviceRequest,
+) -> Result<Device, Status> {
+    let device = call.read(move |world, _| device_named(world.state, &device)).await?;
+    let medium = medium
+        .map(|name| super::space::medium(&name, "auto"))
+        .transpose()
+        .map_err(refuse)?;
+    let answer = call.propose(
+        move |_, _| Ok(command::UpdateDevice { device, weight, medium }.into()),
+        move |_, world| Device {
+            groups: world
+                .state
+                .replicas_on_device(device)
+                .filter(|(_, group, _)| group.has(&device))
+                .count() as u64,
+            ..to_device(&device, world).unwrap_or_default()
         },
     );
     answer.await

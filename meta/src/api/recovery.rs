@@ -80,7 +80,7 @@ pub(crate) async fn discard_found(call: Call, request: DiscardFoundRequest) -> R
 
 /// Has all nodes report their usage again. What they said of volumes that were not served has been dropped.
 fn ask_for_usage(world: &mut World<'_>) {
-    world.soft.usage = Default::default();
+    world.soft.heal.usage = Default::default();
 }
 
 /// Whether running clients may not have called yet. After `finish` an unknown one would need a new credential.

@@ -9,10 +9,9 @@ use cairn_proto::time::Time;
 
 use crate::heal::View;
 use crate::heal::condition::{Repair, RepairState, VolumeCondition, time_for};
-use crate::retention::Usage;
 
 /// Completes the repairs of a volume that are rebuilds, under way or waiting for their turn.
-pub(crate) fn estimate(view: &View, usage: &Usage, now: Time, condition: &mut VolumeCondition) {
+pub(crate) fn estimate(view: &View, now: Time, condition: &mut VolumeCondition) {
     for repair in &mut condition.repairs {
         let is_rebuild = match repair.state {
             RepairState::Comparing => repair.rebuild,
@@ -20,7 +19,7 @@ pub(crate) fn estimate(view: &View, usage: &Usage, now: Time, condition: &mut Vo
             _ => false,
         };
         let (volume, index) = (condition.volume, repair.index);
-        if let Some(held) = usage.of_group(GroupId { volume, index }).filter(|_| is_rebuild) {
+        if let Some(held) = view.usage.of_group(GroupId { volume, index }).filter(|_| is_rebuild) {
             expect(repair, held / BLOCK_BYTES as u64);
         }
     }

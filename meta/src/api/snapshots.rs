@@ -60,7 +60,7 @@ pub(crate) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Opti
     let snapshot = volume.history.snapshots.get(&layer)?;
     let bytes = match snapshot.kind {
         Kind::Mark => Some(Default::default()),
-        Kind::Kept | Kind::Hidden => world.soft.usage.of_view(world.state, id, layer),
+        Kind::Kept | Kind::Hidden => world.soft.heal.usage.of_view(world.state, id, layer),
     };
     Some(admin::Snapshot {
         id: uuid_text(snapshot.id(id, layer)),

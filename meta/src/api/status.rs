@@ -5,16 +5,18 @@ use std::collections::BTreeSet;
 use cairn_api::admin::{ClientAttachments, ClusterStatus, Drain, DrainState, Health, Problem, VolumeHealth};
 use cairn_api::{ProblemCode, admin};
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
-use cairn_proto::units::ByteSize;
 
+use crate::api::space;
 use crate::api::{convert, nodes, remaining};
 use crate::heal::HealSettings;
 use crate::heal::condition::{Conditions, GroupCondition, RepairState, Survey, Totals, VolumeCondition, time_for};
+use crate::limits::FULL_PERCENT;
 use crate::limits::{EAGER_DEVICES_MAX, SPARE_SEARCHES_MAX, UNHEALTHY_MAX};
 use crate::server::driver::World;
 use crate::server::waits;
 use crate::state::access::{Access, Rpc};
 use crate::state::model::{self, Device, DeviceState};
+use crate::state::space::percent;
 
 /// Problems in one answer at the most.
 const PROBLEMS_MAX: usize = 100;
@@ -22,8 +24,6 @@ const PROBLEMS_MAX: usize = 100;
 const HOLDERS_MAX: usize = 100;
 /// Volumes that one problem or holder names at the most.
 const NAMES_MAX: usize = 3;
-/// From this part of a device's capacity on it is said to fill up: 90 of 100.
-const FULL_PERCENT: u64 = 90;
 
 /// The numbers are of the whole cluster. Volumes are named only if the caller may look at them.
 pub(crate) fn status(world: &World<'_>, access: &Access, backup: Option<Problem>) -> ClusterStatus {
@@ -88,7 +88,7 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
         totals,
         mut unwell,
         is_partial,
-    } = conditions(world).survey_with(|view, it| remaining::estimate(view, &world.soft.usage, world.now, it));
+    } = conditions(world).survey_with(|view, it| remaining::estimate(view, world.now, it));
     answer.volumes_unhealthy = totals.unwell_volumes;
     answer.repair_remaining_bytes = totals.lacking_bytes;
     answer.repair_remaining_ms = time_for(totals.lacking_bytes, totals.bytes_per_second);
@@ -120,6 +120,11 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
     answer.problems.extend(waits::problems(&answer.waits));
     answer.waits.truncate(UNHEALTHY_MAX);
     answer.problems.extend(clones);
+    let (pools, of_pools) = space::survey(world);
+    answer.pools = pools;
+    answer
+        .problems
+        .extend(of_pools.into_iter().chain(space::misplaced(world, access)));
     answer.problems.extend(crate::api::volumes::problem(world, access));
     answer.problems.extend(crate::api::volumes::unfinished(world, access));
     answer.groups = totals.groups;
@@ -165,7 +170,7 @@ pub(crate) fn survey_on(world: &mut World<'_>) -> bool {
     let (soft, now) = (&mut *world.soft, world.now);
     soft.heal
         .survey_on(world.state, now, &HealSettings::of(world.state), |view, it| {
-            remaining::estimate(view, &soft.usage, now, it)
+            remaining::estimate(view, now, it)
         })
 }
 
@@ -221,8 +226,8 @@ fn drains(world: &World<'_>) -> Vec<Drain> {
             let waiting = state.resolve(state.groups_on(device)).filter(|(.., group)| {
                 group.has(device) && group.moving.as_ref().is_none_or(|moving| moving.from != *device)
             });
-            for ((_, volume, group), _) in waiting.zip(&mut searches) {
-                drain.replicas_without_place += u64::from(!conditions.has_spare(volume, group, device));
+            for ((group, ..), _) in waiting.zip(&mut searches) {
+                drain.replicas_without_place += u64::from(!conditions.has_spare(group, device));
             }
         }
         let is_here = |device: &&DeviceId| {
@@ -398,16 +403,6 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
             ),
         ));
     }
-    if device.state == DeviceState::Active && is_full(&found) {
-        return Some((
-            ProblemCode::DeviceFull,
-            format!(
-                "device {id} of node `{node}` fills up ({} of {}): add devices, or delete what is not needed",
-                ByteSize(found.used_bytes),
-                ByteSize(found.capacity_bytes)
-            ),
-        ));
-    }
     let scrub = scrub.filter(|scrub| scrub.overdue)?;
     let percent = (scrub.checked_blocks.saturating_mul(100) / scrub.data_blocks.max(1)).min(99);
     let message = format!(
@@ -417,14 +412,15 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
     Some((ProblemCode::ScrubOverdue, message))
 }
 
+/// Whether the device refuses writes that need new blocks.
 pub(crate) fn is_full(device: &cairn_api::admin::Device) -> bool {
-    device.used_bytes / FULL_PERCENT >= (device.capacity_bytes / 100).max(1)
+    percent(device.used_bytes, device.capacity_bytes) >= FULL_PERCENT
 }
 
 /// How a volume is, all its groups included.
 pub(crate) fn volume(world: &World<'_>, id: VolumeId) -> Option<VolumeHealth> {
     let mut condition = conditions(world).volume(id)?;
-    remaining::estimate(&world.soft.heal, &world.soft.usage, world.now, &mut condition);
+    remaining::estimate(&world.soft.heal, world.now, &mut condition);
     let mut health = VolumeHealth {
         wait: waits::of_volume(world, id),
         device_full: convert::heard_devices(world, id).iter().any(is_full),
@@ -517,7 +513,7 @@ fn volume_problems(
             ProblemCode::NoSpare,
             format!(
                 "{} replicas of {} are lost, and no device with enough room stands far enough from the others to take them: \
-                 add a node, or bring the old ones back",
+                 add a node, or bring the old ones back. `cairn explain heal` says more",
                 totals.no_spare,
                 that(no_spare)
             ),
@@ -532,7 +528,9 @@ fn volume_problems(
             ),
         );
     }
-    let cared_for = |condition: &&VolumeCondition| condition.repair_worker;
+    // One that only moves or compares replicas is no problem.
+    let cared_for =
+        |it: &&VolumeCondition| it.repair_worker && (it.damaged || it.groups.iter().any(|group| group.is_degraded()));
     if totals.repair_workers > 0 && unwell.iter().any(|condition| cared_for(&condition)) {
         say(
             ProblemCode::RepairWorkerAtWork,
@@ -571,5 +569,6 @@ pub(crate) fn gauge(world: &World<'_>) {
             0
         },
     );
+    space::gauge(world);
     set("cairn_meta_events", world.state.last_event());
 }

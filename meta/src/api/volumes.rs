@@ -11,11 +11,14 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::api::call::{Call, refuse};
-use crate::api::convert::{invalid, page, parse, spread, to_placement, to_schedule, to_volume, volume_key};
+use crate::api::convert::{
+    invalid, page, parse, spread, to_failure_domain, to_placement, to_schedule, to_volume, volume_key,
+};
 use crate::api::snapshots::layer_of;
-use crate::api::{recovery, status};
+use crate::api::{recovery, space, status};
 use crate::limits::{
-    COMMAND_SILENCE_MS, FLATTEN_FREE_PERCENT_MIN, PAGE_BYTES_MAX, PAGE_MAX, PAGE_VISITS_MAX, UNHEALTHY_MAX,
+    COMMAND_SILENCE_MS, DEFAULT_REPLICAS, FLATTEN_FREE_PERCENT_MIN, PAGE_BYTES_MAX, PAGE_MAX, PAGE_VISITS_MAX,
+    UNHEALTHY_MAX,
 };
 use crate::retention::Moment;
 use crate::server::driver::World;
@@ -62,11 +65,25 @@ async fn create_volume(call: Call, request: CreateVolumeRequest) -> Result<Volum
 }
 
 fn creation(
-    request: CreateVolumeRequest,
+    mut request: CreateVolumeRequest,
     world: &mut World<'_>,
     access: &Access,
 ) -> Result<command::CreateVolume, Refusal> {
-    let replicas = if request.replicas == 0 { 3 } else { request.replicas };
+    if !request.profile.is_empty() {
+        if (request.replicas, request.write_quorum, request.failure_domain) != (0, 0, 0) {
+            return Err(invalid(
+                "a profile sets the replicas, the write quorum and the failure domain: leave them out",
+            ));
+        }
+        let profile = world.state.profile(&request.profile)?;
+        (request.replicas, request.write_quorum) = (profile.replicas.into(), profile.write_quorum.into());
+        request.set_failure_domain(to_failure_domain(profile.spread));
+    }
+    let replicas = if request.replicas == 0 {
+        DEFAULT_REPLICAS.into()
+    } else {
+        request.replicas
+    };
     let quorum = if request.write_quorum == 0 {
         replicas / 2 + 1
     } else {
@@ -91,6 +108,8 @@ fn creation(
         kek: request.kek,
         spread: spread(request.failure_domain)?,
         shared: request.shared,
+        profile: request.profile,
+        force: request.force,
         silent: world.soft.recently_silent(world.state, world.now)?,
     })
 }
@@ -99,6 +118,8 @@ fn created(outcome: Outcome, world: &mut World<'_>) -> Volume {
     let volume = volume_of(outcome);
     Volume {
         replicas_missing: Some(world.state.replicas_missing(VolumeId(volume.id)) as u32),
+        coverage: space::coverage(world.state, VolumeId(volume.id)),
+        medium: world.state.medium_of(VolumeId(volume.id)).map(|it| it.to_string()),
         ..volume
     }
 }
@@ -110,7 +131,7 @@ fn waits_when_full(on_full: i32) -> Result<Option<bool>, Refusal> {
 }
 
 /// A small number of a request that must fit where it goes.
-fn small(number: u32, what: &str) -> Result<u8, Refusal> {
+pub(super) fn small(number: u32, what: &str) -> Result<u8, Refusal> {
     u8::try_from(number).map_err(|_| invalid(format!("{number} is too large for the {what}")))
 }
 
@@ -122,13 +143,20 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
         if new.size_bytes == 0 {
             new.size_bytes = source.snapshot(layer)?.size_bytes;
         }
-        if (new.replicas, new.write_quorum) == (0, 0) {
+        let is_told = !new.profile.is_empty() || (new.replicas, new.write_quorum, new.failure_domain) != (0, 0, 0);
+        if !is_told && world.state.profile(&source.profile).is_ok() {
+            new.profile.clone_from(&source.profile);
+        }
+        if new.profile.is_empty() && (new.replicas, new.write_quorum) == (0, 0) {
             (new.replicas, new.write_quorum) = (source.replicas.into(), source.write_quorum.into());
         }
         if new.tenant.is_empty() && access.reaches(Rpc::CreateVolume, &source.tenant, false) {
             new.tenant.clone_from(&source.tenant);
         }
-        let (has_spread, spread) = (new.failure_domain != 0, source.spread);
+        let (has_spread, spread) = (
+            new.failure_domain != 0 || !new.profile.is_empty(),
+            world.state.spread_of(source),
+        );
         if new.on_full == 0 && source.waits_when_full {
             new.set_on_full(OnFull::Wait);
         }
@@ -198,13 +226,14 @@ async fn resize_volume(mut call: Call, request: ResizeVolumeRequest) -> Result<V
     let grow = move |world: &mut World<'_>, _: &Access| {
         let silent = world.soft.known_silent(world.state, world.now)?;
         Ok(command::GrowVolume {
+            force: request.force,
             volume,
             size_bytes,
             silent,
         }
         .into())
     };
-    call.propose(grow, |outcome, _| volume_of(outcome)).await
+    call.propose(grow, created).await
 }
 
 async fn rekey_volume(mut call: Call, request: RekeyVolumeRequest) -> Result<Volume, Status> {
@@ -278,7 +307,9 @@ fn page_of(world: &World<'_>, ids: impl Iterator<Item = VolumeId>, limit: usize)
 /// A volume that exists, with what the nodes have reported of it.
 pub(crate) fn with_usage(world: &World<'_>, id: VolumeId) -> Volume {
     Volume {
-        used_bytes: world.soft.usage.of_volume(world.state, id),
+        used_bytes: world.soft.heal.usage.of_volume(world.state, id),
+        medium: world.state.medium_of(id).map(|medium| medium.to_string()),
+        failure_domain: to_failure_domain(world.state.spread_of(&world.state.volumes()[&id])).into(),
         ..to_volume(id, &world.state.volumes()[&id])
     }
 }
@@ -306,6 +337,7 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
         force: request.force,
         public: request.public,
         waits_when_full: waits_when_full(request.on_full).map_err(refuse)?,
+        profile: request.profile,
         description: request.description,
         labels: edits(request.set_labels.into_iter(), request.remove_labels),
         schedules: edits(
@@ -441,7 +473,7 @@ pub(crate) fn retention(world: &mut World<'_>) -> Vec<command::Command> {
     );
     let moment = Moment {
         state: world.state,
-        usage: &world.soft.usage,
+        usage: &world.soft.heal.usage,
         is_read: &|id, layer| world.soft.readers.reader_of((id, layer), world.now).is_some(),
         is_in_doubt: &|id| check_not_behind(world, id).is_err(),
         now: world.now,
@@ -502,7 +534,7 @@ fn check_not_behind(world: &World<'_>, id: VolumeId) -> Result<(), Refusal> {
     world.check_ids_are_new().and_then(|()| world.check_grant_is_new(id))
 }
 
-fn edits<T>(set: impl Iterator<Item = (String, T)>, remove: Vec<String>) -> Edits<T> {
+pub(super) fn edits<T>(set: impl Iterator<Item = (String, T)>, remove: Vec<String>) -> Edits<T> {
     let removed = remove.into_iter().map(|key| (key, None));
     removed.chain(set.map(|(key, value)| (key, Some(value)))).collect()
 }

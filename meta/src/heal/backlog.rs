@@ -148,6 +148,7 @@ impl View {
                 .unwrap_or((VolumeId(0), SPARE_SEARCHES_MAX, Survey::default()));
         let mut conditions = Conditions::new(state, self, now, settings);
         if !conditions.standings.has_backlog(state, self) {
+            drop(conditions);
             self.backlog.survey = None;
             return false;
         }

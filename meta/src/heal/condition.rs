@@ -281,11 +281,9 @@ impl<'a> Conditions<'a> {
             let is_filled = progress.connected && (lacks || !is_in_sync);
             let state = match self.standings.of(device) {
                 Standing::Away => RepairState::AwaitingReturn,
-                Standing::Lost if (is_kept || !is_in_sync) && !self.has_spare(volume, group, device) => {
-                    RepairState::NoSpare
-                }
+                Standing::Lost if (is_kept || !is_in_sync) && !self.has_spare(of_group, device) => RepairState::NoSpare,
                 Standing::Lost => RepairState::Waiting,
-                Standing::Well if is_kept && !self.has_spare(volume, group, device) => RepairState::NoSpare,
+                Standing::Well if is_kept && !self.has_spare(of_group, device) => RepairState::NoSpare,
                 Standing::Well if is_kept => RepairState::Waiting,
                 Standing::Well if is_filled && progress.comparing => RepairState::Comparing,
                 Standing::Well if is_filled && (is_in_sync || group.joining.contains(device)) => RepairState::Copying,
@@ -317,7 +315,7 @@ impl<'a> Conditions<'a> {
     }
 
     /// Whether a spare could replace this device in the group. After too many searches the answer is always true.
-    pub fn has_spare(&mut self, volume: &Volume, group: &Group, lost: &DeviceId) -> bool {
+    pub fn has_spare(&mut self, id: GroupId, lost: &DeviceId) -> bool {
         // The replica is then said to wait for a spare, which is true as well.
         let Some(left) = self.spare_searches.checked_sub(1) else {
             return true;
@@ -326,8 +324,8 @@ impl<'a> Conditions<'a> {
         let (state, view, now) = (self.state, self.view, self.now);
         let spares = self
             .spares
-            .get_or_insert_with(|| Spares::new(state, |device| view.served_for(device, now).is_none()));
-        spares.has(volume, group, *lost)
+            .get_or_insert_with(|| super::moves::usable(state, view, now));
+        spares.has(id, *lost)
     }
 }
 

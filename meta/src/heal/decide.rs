@@ -12,16 +12,18 @@ use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::absence::notes;
+use super::balance::balance;
 use super::chores::places;
-use super::moves::moves;
+use super::moves::{moves, usable};
 use super::view::{Task, View};
 use crate::limits::{
     NODE_SILENCE_MS, REBUILD_AFTER_MS, REBUILDS_MAX, REPAIR_PAUSE_MS, REPAIR_STUCK_MS, SURVEY_VOLUMES_MAX, SWEEP_MAX,
     TASKS_PER_PLACE_MAX, UNEQUAL_REPLICAS_PAUSE_MS,
 };
 use crate::state::command::{Command, MoveMember, NoteDevices, ReplaceMember};
-use crate::state::model::{DeviceState, Group, State, Volume};
+use crate::state::model::{DeviceState, Group, Purpose, State, Volume};
 use crate::state::placement::Spares;
+use crate::state::space::Fullness;
 
 /// What an operator decides about healing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -141,6 +143,7 @@ impl Standings {
 pub fn decide(state: &State, view: &mut View, now: Time, settings: &HealSettings) -> Vec<Command> {
     view.timeout = settings.timeout();
     view.follow(state, now);
+    view.usage.forget_deleted(state);
     let mut standings = Standings::new(state, view, now, settings);
     standings.visited = view.next_groups(state, &standings, now);
     assign(state, view, &standings, now);
@@ -155,11 +158,21 @@ pub fn decide(state: &State, view: &mut View, now: Time, settings: &HealSettings
     if is_calm {
         commands.extend(moves(state, view, &standings, now));
     }
+    // Balancing must see the copies that begin now, so it waits for the next round.
+    let begins_copy = |command: &Command| {
+        matches!(
+            command,
+            Command::MoveMember(_) | Command::ReplaceMember(ReplaceMember { spare: Some(_), .. })
+        )
+    };
+    if !commands.iter().any(begins_copy) {
+        commands.extend(balance(state, view, &standings, now));
+    }
     commands
 }
 
 /// A change that a group needs.
-enum Want {
+pub(super) enum Want {
     /// A spare must replace this member.
     Spare(DeviceId),
     /// A spare must replace this member, which stays in sync until the spare is.
@@ -176,12 +189,13 @@ fn want(state: &State, id: GroupId, volume: &Volume, group: &Group, standings: &
     }
     // During a move the group has one replica more.
     let replicas = usize::from(volume.replicas) + usize::from(group.moving.is_some());
-    let mut others = group.joining.iter().chain(&group.stale);
-    // Filling a device of a node that is being emptied would be in vain too.
+    let others = group.joining.iter().chain(&group.stale);
+    // Filling a device that is drained or full would be in vain too.
     // A placeholder has no data that is worth waiting for.
     let is_lost = |device: &DeviceId| {
         standings.is_lost(device)
-            || (state.is_draining(device) && !standings.may_mend.contains(&(id, *device)))
+            || ((state.is_draining(device) || is_full(state, standings, device))
+                && !standings.may_mend.contains(&(id, *device)))
             || (state.may_be_newer(id, device) && !state.wants_found(device))
             || (group.is_placeholder(device) && standings.of(device) == Standing::Away)
     };
@@ -195,7 +209,16 @@ fn want(state: &State, id: GroupId, volume: &Volume, group: &Group, standings: &
         return lost.iter().chain(surplus).find(can_go).copied().map(Want::Release);
     }
     // Members of the rescue set keep their replicas, and a spare comes beside them.
-    others.find(|device| is_lost(device)).copied().map(Want::Spare)
+    let lost = *lost.iter().min_by_key(|device| is_full(state, standings, device))?;
+    // Balancing chooses its targets itself.
+    match group.optional_move().is_some() && is_only_target(volume, group, &lost) {
+        true => Some(Want::Release(lost)),
+        false => Some(Want::Spare(lost)),
+    }
+}
+
+fn is_full(state: &State, standings: &Standings, device: &DeviceId) -> bool {
+    standings.is_well(device) && state.devices()[device].fullness() == Fullness::Full
 }
 
 /// A lost member that can't be ejected, though the group has all its replicas. That happens in volumes that need all
@@ -222,55 +245,82 @@ fn is_only_target(volume: &Volume, group: &Group, device: &DeviceId) -> bool {
     is_target && group.in_sync.len() >= usize::from(volume.replicas)
 }
 
-/// The members that are replaced now: groups with the fewest replicas first, and no more at once than the limits allow.
-fn replacements(state: &State, view: &View, standings: &Standings, now: Time) -> Vec<Command> {
-    let mut wanted: Vec<(usize, GroupId, &Volume, &Group, Want)> = Vec::new();
-    let mut filling: BTreeMap<DeviceId, usize> = BTreeMap::new();
-    for (id, volume, group) in state.resolve(standings.troubled(state)) {
-        let want = want(state, id, volume, group, standings);
-        if want.is_none() && group.rebuilding.is_empty() {
-            continue;
-        }
-        let copies = replicas_within_reach(volume, group, standings);
-        if copies.is_some() {
-            for device in &group.rebuilding {
-                *filling.entry(*device).or_default() += 1;
+/// The groups that need a change, and the rebuilds that they wait for.
+pub(super) struct Queue<'a> {
+    /// Each with its replicas within reach, those with the fewest first.
+    pub(super) wanted: Vec<(usize, GroupId, &'a Volume, &'a Group, Want)>,
+    /// Spares that are being filled, on each device.
+    filling: BTreeMap<DeviceId, usize>,
+    pub(super) under_way: usize,
+}
+
+impl<'a> Queue<'a> {
+    pub(super) fn new<'b>(
+        state: &'a State,
+        view: &View,
+        standings: &Standings,
+        groups: impl IntoIterator<Item = &'b GroupId>,
+    ) -> Queue<'a> {
+        let mut wanted = Vec::new();
+        let mut filling: BTreeMap<DeviceId, usize> = BTreeMap::new();
+        for (id, volume, group) in state.resolve(groups) {
+            let want = want(state, id, volume, group, standings);
+            if want.is_none() && group.rebuilding.is_empty() {
+                continue;
+            }
+            let copies = replicas_within_reach(volume, group, standings);
+            if copies.is_some() && group.optional_move().is_none() {
+                for device in &group.rebuilding {
+                    *filling.entry(*device).or_default() += 1;
+                }
+            }
+            match (want, copies) {
+                // A spare could not be filled: too few members are within reach.
+                (None, _) | (Some(Want::Spare(_) | Want::Move(_)), None) => {}
+                (Some(Want::Move(_)), _) if view.planted.is(Planted::LeftLost) => {}
+                // One spare is not enough for this group to be written again. Other groups need it more.
+                (Some(Want::Move(_)), Some(copies)) if copies + 1 < volume.quorums().in_sync_min() => {}
+                (Some(want), copies) => wanted.push((copies.unwrap_or(0), id, volume, group, want)),
             }
         }
-        match (want, copies) {
-            // A spare could not be filled: too few members are within reach.
-            (None, _) | (Some(Want::Spare(_) | Want::Move(_)), None) => {}
-            (Some(Want::Move(_)), _) if view.planted.is(Planted::LeftLost) => {}
-            // One spare is not enough for this group to be written again. Other groups need it more.
-            (Some(Want::Move(_)), Some(copies)) if copies + 1 < volume.quorums().in_sync_min() => {}
-            (Some(want), copies) => wanted.push((copies.unwrap_or(0), id, volume, group, want)),
+        wanted.sort_by_key(|(copies, id, ..)| (*copies, *id));
+        let under_way = filling
+            .iter()
+            .filter(|(device, _)| !standings.is_lost(device))
+            .map(|(_, count)| count)
+            .sum();
+        Queue {
+            wanted,
+            filling,
+            under_way,
         }
     }
-    wanted.sort_by_key(|(copies, id, ..)| (*copies, *id));
-    let mut under_way: usize = filling
-        .iter()
-        .filter(|(device, _)| !standings.is_lost(device))
-        .map(|(_, count)| count)
-        .sum();
+
+    /// Whether one more spare may be filled on the device.
+    pub(super) fn has_turn(&self, device: &DeviceId) -> bool {
+        self.filling.get(device).is_none_or(|count| *count < REBUILDS_MAX.1)
+    }
+}
+
+/// The members that are replaced now: groups with the fewest replicas first, and no more at once than the limits allow.
+fn replacements(state: &State, view: &View, standings: &Standings, now: Time) -> Vec<Command> {
+    let mut queue = Queue::new(state, view, standings, standings.troubled(state));
     let mut spares: Option<Spares<'_>> = None;
     let mut replacements = Vec::new();
-    for (_, id, volume, group, want) in wanted {
+    for (_, id, volume, group, want) in std::mem::take(&mut queue.wanted) {
         if replacements.len() >= REBUILDS_MAX.0 {
             break;
         }
         let is_move = matches!(want, Want::Move(_));
         let (lost, spare) = match want {
             Want::Release(lost) => (lost, None),
-            Want::Spare(_) | Want::Move(_) if under_way >= REBUILDS_MAX.0 => continue,
+            Want::Spare(_) | Want::Move(_) if queue.under_way >= REBUILDS_MAX.0 => continue,
             Want::Spare(lost) | Want::Move(lost) => {
-                // Only devices that this leader has really heard of: in its first seconds it takes all for served.
-                let is_silent = |device: &DeviceId| view.served_for(device, now).is_none();
-                let spares = spares.get_or_insert_with(|| Spares::new(state, is_silent));
-                let has_room = |device: &DeviceId| filling.get(device).is_none_or(|count| *count < REBUILDS_MAX.1);
-                match spares.choose(volume, group, lost, has_room) {
+                let spares = spares.get_or_insert_with(|| usable(state, view, now));
+                match spares.choose(&spares.vacancy(id, lost), |device| queue.has_turn(device)) {
                     Some(spare) => {
-                        *filling.entry(spare).or_default() += 1;
-                        under_way += 1;
+                        *queue.filling.entry(spare).or_default() += 1;
+                        queue.under_way += 1;
                         (lost, Some(spare))
                     }
                     // The move ends. A new one may go to the failure domain of the leaving copy, which a spare may not.
@@ -291,6 +341,7 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
                 epoch,
                 from: lost,
                 to,
+                purpose: Purpose::Safety,
                 cause,
             }),
             None => Command::from(ReplaceMember {
@@ -306,7 +357,14 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
     replacements
 }
 
-fn why_lost(state: &State, view: &View, standings: &Standings, group: &Group, device: &DeviceId, now: Time) -> String {
+pub(super) fn why_lost(
+    state: &State,
+    view: &View,
+    standings: &Standings,
+    group: &Group,
+    device: &DeviceId,
+    now: Time,
+) -> String {
     if state.keeps_newer_copy(device) {
         return "it keeps a replica that may be newer".to_string();
     }
@@ -316,6 +374,7 @@ fn why_lost(state: &State, view: &View, standings: &Standings, group: &Group, de
     if !standings.is_lost(device) {
         return match state.is_draining(device) {
             true => "it is to hold nothing".to_string(),
+            false if is_full(state, standings, device) => "it is full".to_string(),
             false => "the group has all its replicas on others".to_string(),
         };
     }

@@ -11,12 +11,11 @@ use cairn_proto::ids::{DeviceId, Epoch, GroupId};
 use cairn_proto::time::Time;
 
 use super::decide::Standings;
-use super::moves::{Load, begin, whole_groups};
+use super::moves::{Load, begin, usable, whole_groups};
 use super::view::View;
 use crate::limits::{DAMAGED_VOLUMES_MAX, DRAINS_MAX, LATE_COPIES_MAX};
 use crate::state::command::Command;
 use crate::state::model::State;
-use crate::state::placement::Spares;
 
 impl View {
     /// Whether a device may drop its replica of the group, which a configuration named `last`.
@@ -105,16 +104,16 @@ pub(super) fn returns(state: &State, view: &View, standings: &Standings, now: Ti
     if view.late.values().all(|waits| !waits) {
         return commands;
     }
-    let mut spares = Spares::with_drained(state, |device| view.served_for(device, now).is_none());
+    let mut spares = usable(state, view, now);
     let waiting = view.late.iter().filter(|(_, waits)| **waits);
     let ids: BTreeSet<&GroupId> = waiting.map(|((id, _), _)| id).collect();
-    for (id, volume, group) in whole_groups(state, standings, ids) {
+    for (id, _, group) in whole_groups(state, standings, ids) {
         if load.moving >= DRAINS_MAX {
             break;
         }
         let may = |device: &DeviceId| view.may_mend(id, device);
         let chosen = group.in_sync.iter().find_map(|from| {
-            let to = spares.choose_within(&mut u64::MAX.clone(), volume, group, *from, may)?;
+            let to = spares.choose_anew(&spares.vacancy(id, *from).for_late_replica(), may)?;
             Some((*from, to))
         });
         let cause = "blocks of the volume are damaged, and it may have them";

@@ -2,11 +2,13 @@
 
 mod absence;
 mod backlog;
+pub(crate) mod balance;
 mod chores;
 pub mod condition;
 pub(crate) mod cursor;
 pub mod decide;
 mod digests;
+pub(crate) mod explain;
 mod follow;
 mod held;
 mod late;

@@ -10,15 +10,16 @@ use cairn_proto::limits::MEMBERS_MAX;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
+use super::balance;
 use super::decide::{Standings, kept_though_lost, replicas_within_reach};
 use super::late::returns;
 use super::view::View;
 use crate::limits::{
-    DRAINS_MAX, REBUILDS_MAX, SPARE_SEARCHES_MAX, SPREAD_GROUPS_MAX, SPREAD_INTERVAL_MS, SPREAD_LOOKS_MAX,
-    SPREAD_STEADY_MS, SPREADS_MAX,
+    BALANCE_FILL_PERCENT, DRAINS_MAX, REBUILDS_MAX, SPARE_SEARCHES_MAX, SPREAD_GROUPS_MAX, SPREAD_INTERVAL_MS,
+    SPREAD_LOOKS_MAX, SPREAD_STEADY_MS, SPREADS_MAX,
 };
 use crate::state::command::{Command, MoveMember, ReplaceMember};
-use crate::state::model::{Group, Move, Spread, State, Volume};
+use crate::state::model::{Group, Move, Purpose, Spread, State, Volume};
 use crate::state::placement::{Site, Spares};
 
 /// How close a device stands to the nearest of the others in sync.
@@ -39,10 +40,13 @@ fn sites_beside<'a>(state: &'a State, group: &Group, member: &DeviceId) -> Vec<S
 /// few members answer for any change of the group.
 fn is_wanted(state: &State, view: &View, standings: &Standings, now: Time, id: &GroupId, moving: &Move) -> bool {
     let (volume, group) = (&state.volumes()[&id.volume], &state.groups()[id]);
-    let Move { from, to } = moving;
+    let Move { from, to, purpose } = moving;
     let is_lost = standings.is_lost(from) || standings.refuses(*id, from);
     if is_lost || view.served_for(from, now).is_none() || view.may_mend(*id, to) {
         return true;
+    }
+    if *purpose != Purpose::Safety {
+        return balance::is_wanted(state, standings, *id) && kept_though_lost(*id, volume, group, standings).is_none();
     }
     let is_closer = nearest(state, group, from, to) < nearest(state, group, from, from);
     (state.is_draining(from) || is_closer) && kept_though_lost(*id, volume, group, standings).is_none()
@@ -59,7 +63,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Groups that nobody can serve now don't count: nothing is copied there.
+    /// Groups that nobody can serve now don't count: nothing is copied there. Nor does balancing, which gives way.
     fn new(state: &State, standings: &Standings) -> Load {
         let mut load = Load {
             filling: BTreeMap::new(),
@@ -67,7 +71,10 @@ impl Load {
             rebuilding: 0,
         };
         for (_, volume, group) in state.resolve(state.groups_under_way()) {
-            if group.rebuilding.is_empty() || replicas_within_reach(volume, group, standings).is_none() {
+            if group.rebuilding.is_empty()
+                || group.optional_move().is_some()
+                || replicas_within_reach(volume, group, standings).is_none()
+            {
                 continue;
             }
             let moves = usize::from(group.moving.is_some());
@@ -114,16 +121,16 @@ fn drains(state: &State, view: &View, standings: &Standings, now: Time, load: &m
     let mut commands = Vec::new();
     let draining = state.devices().keys().filter(|device| state.is_draining(device));
     let ids: BTreeSet<&GroupId> = draining.flat_map(|device| state.groups_on(device)).collect();
-    let wanted = whole_groups(state, standings, ids).filter_map(|(id, volume, group)| {
+    let wanted = whole_groups(state, standings, ids).filter_map(|(id, _, group)| {
         let from = group.in_sync.iter().find(|device| state.is_draining(device))?;
-        Some((id, volume, group, *from))
+        Some((id, group, *from))
     });
-    for (id, volume, group, from) in wanted.take(SPARE_SEARCHES_MAX) {
+    for (id, group, from) in wanted.take(SPARE_SEARCHES_MAX) {
         if load.moving >= DRAINS_MAX || load.moving + load.rebuilding >= REBUILDS_MAX.0 {
             break;
         }
         let spares = spares.get_or_insert_with(|| usable(state, view, now));
-        let chosen = spares.choose(volume, group, from, |device| has_turn(load, device));
+        let chosen = spares.choose(&spares.vacancy(id, from), |device| has_turn(load, device));
         commands.extend(chosen.map(|to| begin(load, id, group, (from, to), "it is to hold nothing")));
     }
     commands
@@ -149,7 +156,7 @@ fn spreads(
     let groups = whole_groups(state, standings, ids.by_ref().take(SPREAD_GROUPS_MAX));
     let uneven =
         groups.filter(|(_, _, group)| is_uneven(state, group, &landmarks) && group.in_sync.iter().all(is_steady));
-    for (searches, (id, volume, group)) in uneven.enumerate() {
+    for (searches, (id, _, group)) in uneven.enumerate() {
         if searches >= searches_max.max(1) || load.moving >= SPREADS_MAX {
             return (commands, Some(id));
         }
@@ -160,8 +167,8 @@ fn spreads(
                 let is_further = Site::of(state, device).is_some_and(|site| site.nearest(&others) < close);
                 is_further && is_steady(device) && has_turn(load, device)
             };
-            let mut unbounded = u64::MAX;
-            Some((*from, spares.choose_within(&mut unbounded, volume, group, *from, able)?))
+            let vacancy = spares.vacancy(id, *from).below(BALANCE_FILL_PERCENT);
+            Some((*from, spares.choose_anew(&vacancy, able)?))
         });
         if let Some(places) = chosen {
             let cause = "it stands close to another replica, and there is room further away";
@@ -195,8 +202,12 @@ fn landmarks(state: &State) -> [Vec<Site<'_>>; 3] {
 }
 
 /// The devices that can take a replica: only those that this leader has really heard of.
-pub(super) fn usable<'a>(state: &'a State, view: &View, now: Time) -> Spares<'a> {
-    Spares::new(state, |device| view.served_for(device, now).is_none())
+pub(super) fn usable<'a>(state: &'a State, view: &'a View, now: Time) -> Spares<'a> {
+    Spares::new(
+        state,
+        move |device| view.served_for(device, now).is_none(),
+        |id| view.usage.of_group(id),
+    )
 }
 
 fn has_turn(load: &Load, device: &DeviceId) -> bool {
@@ -218,6 +229,7 @@ pub(super) fn begin(
         epoch: group.epoch,
         from,
         to,
+        purpose: Purpose::Safety,
         cause: cause.to_string(),
     };
     command.into()

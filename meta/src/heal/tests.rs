@@ -1,5 +1,6 @@
 //! What the leader decides, without a leader.
 
+mod balance;
 mod late;
 mod moving;
 mod nodes;

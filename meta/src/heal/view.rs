@@ -11,6 +11,7 @@ use cairn_proto::replication::GroupPhase;
 use cairn_proto::time::Time;
 
 use super::backlog::Backlog;
+use super::balance::Balancing;
 use super::chores::Chores;
 use super::cursor::Cursor;
 use super::digests::{Healthy, Sum};
@@ -19,6 +20,7 @@ use crate::limits::{
     COMMAND_SILENCE_MS, DAMAGED_VOLUMES_MAX, HOLDER_SILENCE_MS, NODE_SILENCE_MS, RATE_SAMPLE_MS,
     REPAIR_WORKER_SILENCE_MS, UNEQUAL_REPLICAS_PAUSE_MS,
 };
+use crate::retention::Usage;
 use crate::state::model::{Device, Group, State, Volume};
 use crate::state::watchlist::Client;
 
@@ -173,6 +175,9 @@ pub struct View {
     /// Volumes whose repair made no progress: when it may be tried again, and how long it had to wait.
     pub(crate) paused: BTreeMap<VolumeId, (Time, Duration)>,
     pub(super) chores: Chores,
+    pub(crate) balancing: Balancing,
+    /// The sizes of the replicas.
+    pub usage: Usage,
     /// A planted bug.
     pub planted: Planted,
 }

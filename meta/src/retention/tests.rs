@@ -139,9 +139,8 @@ impl Leader {
         }
         leader.report(V, 0..4, 20);
         let change = ChangeSettings {
-            rebuild_after_ms: None,
-            trash_keep_ms: None,
             purge_when_full: Some(purge_when_full),
+            ..Default::default()
         };
         leader.fixture.apply(change).unwrap();
         leader
@@ -280,6 +279,7 @@ fn an_import_is_finished_by_its_client_or_undone_before_a_guest_comes() {
             leader
                 .fixture
                 .apply(GrowVolume {
+                    force: true,
                     volume,
                     size_bytes,
                     silent: Vec::new()

@@ -7,6 +7,7 @@ use cairn_proto::time::Time;
 
 use crate::limits::GROWTH_HALF_LIFE_MS;
 use crate::state::State;
+use crate::state::watchlist::Sweep;
 
 /// The data of one view, in one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -49,17 +50,22 @@ pub struct Usage {
     growth: BTreeMap<GroupId, Growth>,
     /// The devices that have begun a report of all replicas, and whether they have ended it.
     devices: BTreeMap<DeviceId, bool>,
-    /// [`State::deletions`] when deleted volumes were last forgotten.
-    deletions: u64,
+    sweep: Sweep<GroupId>,
 }
 
 impl Usage {
+    /// Forgets some groups of deleted volumes. Each call goes on behind the last one.
+    pub(crate) fn forget_deleted(&mut self, state: &State) {
+        for id in self.sweep.next(|from| self.groups.range(from..).map(|(id, _)| *id)) {
+            if !state.volumes().contains_key(&id.volume) {
+                self.groups.remove(&id);
+                self.growth.remove(&id);
+            }
+        }
+    }
+
     /// Notes a replica's views. A copy does not count if it is not in sync, or has more views than the table allows.
     pub fn heard(&mut self, state: &State, device: &DeviceId, id: GroupId, views: Vec<(Layer, ViewBytes)>, now: Time) {
-        if std::mem::replace(&mut self.deletions, state.deletions()) != state.deletions() {
-            self.groups.retain(|id, _| state.volumes().contains_key(&id.volume));
-            self.growth.retain(|id, _| state.volumes().contains_key(&id.volume));
-        }
         if state
             .groups()
             .get(&id)

@@ -21,7 +21,7 @@ use crate::limits::{
     EAGER_DEVICES_MAX, LISTED_AHEAD_MS, LISTED_PER_SECOND_MAX, MEMBER_SILENCE_MS, NODE_HEARTBEAT_MS,
     RELEASE_INTERVAL_MS, REPORT_INTERVAL_MS, REPORTS_MAX,
 };
-use crate::retention::{Retention, Usage};
+use crate::retention::Retention;
 use crate::snapshot_jobs::SnapshotJobs;
 use crate::state::Refusal;
 use crate::state::command::DeviceReport;
@@ -106,7 +106,7 @@ pub(crate) struct Soft {
     pub(crate) listeners: Listeners,
     pub(crate) readers: Readers,
     pub(crate) disks: Disks,
-    pub(crate) usage: Usage,
+
     pub(crate) retention: Retention,
     pub(crate) keys: KeyUse,
     pub(crate) waits: Waits,
@@ -167,7 +167,7 @@ impl Soft {
         self.devices.clear();
         self.evidence = Evidence::default();
         self.disks = Disks::default();
-        self.usage = Usage::default();
+
         self.retention = Retention::new(now);
         self.wanted_scrubs.clear();
         self.listeners.callers.clear();
@@ -400,8 +400,8 @@ impl Soft {
         !self.urgent.is_empty()
     }
 
-    /// What should be written to the log now: at once when a device fails or recovers, now and then when its usage or
-    /// commit sequence has moved.
+    /// What should be written to the log now: at once when a device fails, recovers or is a point fuller or emptier;
+    /// now and then when its usage or commit sequence has moved.
     pub(crate) fn due_reports(&mut self, state: &State, now: Time) -> Vec<DeviceReport> {
         let (mut ids, mut due) = (std::mem::take(&mut self.urgent), Vec::new());
         ids.extend(self.reports.next(|from| self.devices.range(from..).map(|(id, _)| *id)));
@@ -415,7 +415,7 @@ impl Soft {
             let report = &soft.report;
             let failed = device.state == DeviceState::Failed;
             let in_use = matches!(device.state, DeviceState::Active | DeviceState::Failed);
-            let urgent = in_use && failed != report.failed;
+            let urgent = in_use && (failed != report.failed || device.is_outdated_by(report));
             let moved = device.used_bytes != report.used_bytes
                 || device.capacity_bytes != report.capacity_bytes
                 || device.commit_seq < report.commit_seq

@@ -282,6 +282,7 @@ async fn a_single_server_does_all_that_clients_and_nodes_ask() {
         .await
         .unwrap();
     let grown = ResizeVolumeRequest {
+        force: false,
         volume: by_name("a"),
         size_bytes: 20 << 30,
     };

@@ -70,6 +70,9 @@ table! {
     ListNodes:         All      All      No         No          No     No   No   "list nodes";
     ListDevices:       All      All      No         No          No     No   No   "list devices";
     ExplainStop:       All      All      No         No          No     No   No   "ask what would stop";
+    ExplainHeal:       All      Own      No         No          No     No   No   "ask why replicas wait";
+    GetBalance:        All      All      No         No          No     No   No   "look at balancing";
+    ListProfiles:      All      All      No         All         No     No   No   "list profiles";
     ListPrincipals:    All      All      No         No          No     No   No   "list credentials";
     GetGroups:         All      Own      Own        No          Own    Task No   "see where replicas are";
     Attach:            All      No       Own        No          No     Task No   "attach volumes";
@@ -109,6 +112,10 @@ table! {
     LocateDevice:      All      No       No         No          No     No   No   "light the slots of devices";
     SetMaintenance:    All      No       No         No          No     No   No   "put nodes in maintenance";
     ChangeSettings:    All      No       No         No          No     No   No   "change settings";
+    SetProfile:        All      No       No         No          No     No   No   "change profiles";
+    DeleteProfile:     All      No       No         No          No     No   No   "delete profiles";
+    UpdateDevice:      All      No       No         No          No     No   No   "change devices";
+    UpdateNode:        All      No       No         No          No     No   No   "change nodes";
     ScrubDevices:      All      No       No         No          No     No   No   "scrub devices";
     AssignDevice:      All      No       No         No          No     No   No   "assign devices";
     CreatePrincipal:   All      No       No         No          No     No   No   "create credentials";
@@ -349,6 +356,9 @@ impl State {
             Command::RemoveNode(_) => access.check(Rpc::RemoveNode),
             Command::RemoveDevice(_) => access.check(Rpc::RemoveDevice),
             Command::SetMaintenance(_) => access.check(Rpc::SetMaintenance),
+            Command::SetProfile(_) => access.check(Rpc::SetProfile),
+            Command::UpdateDevice(_) => access.check(Rpc::UpdateDevice),
+            Command::UpdateNode(_) => access.check(Rpc::UpdateNode),
             Command::ChangeSettings(_) => access.check(Rpc::ChangeSettings),
             Command::AssignDevice(_) => access.check(Rpc::AssignDevice),
             Command::AddMember(_) => access.check(Rpc::AddMember),

@@ -19,11 +19,12 @@ pub use crate::state::history::{
     NumberLayers, RollBack,
 };
 pub use crate::state::labels::{ChangeSchedules, UpdateVolume};
-use crate::state::model::{FailureDomain, Spread, VolumeKey};
+use crate::state::model::{FailureDomain, Purpose, Spread, VolumeKey};
 pub use crate::state::nodes::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
 pub use crate::state::principals::{
     AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
 };
+pub use crate::state::profiles::{SetProfile, UpdateDevice, UpdateNode};
 pub use crate::state::recovery::{AdoptVolume, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal};
 pub use crate::state::settings::ChangeSettings;
 pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
@@ -173,6 +174,10 @@ record! {
         pub kek: Option<String>,
         /// How far apart the replicas stand at least.
         pub spread: Spread,
+        /// The name of its profile; empty for none.
+        pub profile: String,
+        /// Even beyond the overcommit.
+        pub force: bool,
         /// Whether all guests of one export may write.
         pub shared: bool,
         /// Devices that the proposer holds for dead: nothing is placed there.
@@ -187,6 +192,8 @@ record! {
         pub volume: Selector,
         /// Not below what it is.
         pub size_bytes: u64,
+        /// Even beyond the overcommit.
+        pub force: bool,
         /// Devices that the proposer holds for dead: no new group is placed there.
         pub silent: Vec<DeviceId>,
     }
@@ -390,6 +397,8 @@ record! {
         pub from: DeviceId,
         /// Who takes its place.
         pub to: DeviceId,
+        /// Why.
+        pub purpose: Purpose,
         /// Why, for people.
         pub cause: String,
     }
@@ -566,6 +575,12 @@ commands! {
     EndOrigin = 149,
     /// Undoes an import whose client has gone.
     UndoImport = 180,
+    /// Creates, replaces or deletes a profile.
+    SetProfile = 181,
+    /// Changes the weight or the medium of a device.
+    UpdateDevice = 182,
+    /// Changes the labels of a node.
+    UpdateNode = 183,
 }
 
 /// Why bytes are no command.

@@ -55,6 +55,7 @@ impl State {
             self.end_maintenance(time_ms, id, "it was stopped, and is back");
         }
         let node = Node {
+            labels: self.nodes.get(&id).map(|node| node.labels.clone()).unwrap_or_default(),
             maintenance_until_ms: self.nodes.get(&id).and_then(|node| node.maintenance_until_ms),
             draining: self.nodes.get(&id).and_then(|node| node.draining.clone()),
             name: command.name.clone(),
@@ -287,6 +288,7 @@ impl State {
                 self.note_device(Event::new(time_ms, kind, message).because(cause), report.id);
             }
         }
+        self.sample_usage(time_ms);
         Ok(Outcome::Done)
     }
 

@@ -100,21 +100,17 @@ impl State {
 
     /// Checks whether the devices that are not silent can take all replicas of this one.
     pub(crate) fn check_drain(&self, id: DeviceId, silent: &[DeviceId]) -> Result<(), Refusal> {
-        self.check_room_elsewhere(
-            self.replicas_on_device(id),
-            &self.device_message(&id),
-            &[silent, &[id]].concat(),
-        )
+        self.check_room_elsewhere(self.replicas_on_device(id), &self.device_message(&id), silent)
     }
 
-    /// Checks whether other devices have room for these replicas. Their own devices must be draining or in `silent`.
+    /// Checks whether other devices have room for these replicas. Their node must be draining, or they are of one device.
     fn check_room_elsewhere<'a>(
         &self,
         copies: impl Iterator<Item = (&'a GroupId, &'a Group, DeviceId)>,
         what: &str,
         silent: &[DeviceId],
     ) -> Result<(), Refusal> {
-        let mut spares = Spares::new(self, |device| silent.contains(device));
+        let mut spares = Spares::new(self, |device| silent.contains(device), |_| None);
         let counted = |(_, group, device): &(&GroupId, &Group, DeviceId)| group.has(device);
         let (mut all, mut stuck, mut first) = (0, 0, None);
         // The size of a single replica is not known. All replicas on a device together have the bytes that are used there.
@@ -128,19 +124,22 @@ impl State {
                 true => rests.entry(device).or_insert(self.devices[&device].used_bytes),
                 false => &mut unbounded,
             };
-            if spares.choose_within(rest, volume, group, device, |_| true).is_none() {
+            let vacancy = spares.vacancy(*group_id, device).within(rest);
+            if spares.choose_anew(&vacancy, |_| true).is_none() {
                 stuck += 1;
-                first.get_or_insert((group_id.index, volume));
+                first.get_or_insert_with(|| (group_id.index, volume, spares.obstacles(&vacancy, |_| true).0));
             }
         }
-        let Some((index, volume)) = first else { return Ok(()) };
-        let spread = format!("{:?}", volume.spread).to_lowercase();
+        let Some((index, volume, obstacles)) = first else {
+            return Ok(());
+        };
+        let spread = self.spread_of(volume).as_str();
         Err(Refusal::new(
             Code::NotEnoughDevices,
             format!(
                 "{what} can't be emptied: {stuck} of its {all} replicas (the first is of group {index} of volume \
                  `{}`) have no other device that answers, has room, and stands on a distinct {spread} from the other \
-                 replicas; add a node, or start those that are down, and try again",
+                 replicas ({obstacles}); add a node, or start those that are down, and try again",
                 volume.name
             ),
         ))

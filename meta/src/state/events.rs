@@ -95,6 +95,12 @@ numbered! {
         MaintenanceEnded = 105,
         /// A setting of the cluster was changed.
         SettingChanged = 106,
+        /// A profile was created, changed or deleted.
+        ProfileChanged = 181,
+        /// A device has another weight or medium.
+        DeviceSet = 182,
+        /// A node has other labels.
+        NodeSet = 183,
         /// An encrypted volume has got its key.
         VolumeKeySet = 29,
         /// The key of a volume was wrapped anew.
@@ -195,6 +201,9 @@ impl EventKind {
             EventKind::MaintenanceBegan => "maintenance-began",
             EventKind::MaintenanceEnded => "maintenance-ended",
             EventKind::SettingChanged => "setting-changed",
+            EventKind::ProfileChanged => "profile-changed",
+            EventKind::DeviceSet => "device-set",
+            EventKind::NodeSet => "node-set",
             EventKind::NodeAdded => "node-added",
             EventKind::MemberAdded => "member-added",
             EventKind::MemberRemoved => "member-removed",

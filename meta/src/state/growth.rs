@@ -6,11 +6,11 @@ use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
 use cairn_proto::replication::Origin;
 use cairn_proto::units::ByteSize;
 
-use crate::limits::{GROUPS_PER_DEVICE, PLACEMENT_SAMPLE};
+use crate::limits::GROUPS_PER_DEVICE;
 use crate::state::Refusal;
 use crate::state::events::{Event, EventKind};
-use crate::state::model::{DeviceState, Group, State, Volume};
-use crate::state::placement::{self, Placed};
+use crate::state::model::{Group, State, Volume};
+use crate::state::placement::{Placed, Placer};
 
 /// A larger size, with the devices of the groups that it adds.
 pub(super) struct Growth {
@@ -30,29 +30,15 @@ impl Volume {
     }
 }
 
+/// The size that the groups of a new volume should have: a small part of a small device. The lower quartile counts, so
+/// that one tiny device does not multiply the groups of all volumes.
+pub(super) fn wanted_group_bytes(capacities: impl Iterator<Item = u64>) -> u64 {
+    let mut sizes = Vec::from_iter(capacities);
+    sizes.sort_unstable();
+    sizes.get(sizes.len() / 4).map_or(0, |bytes| bytes / GROUPS_PER_DEVICE)
+}
+
 impl State {
-    /// The size that the groups of a new volume should have: a small part of a small device. The lower quartile counts,
-    /// so that one tiny device does not multiply the groups of all volumes.
-    pub(super) fn wanted_group_bytes(&self) -> u64 {
-        // UUIDs are random, so the first devices are a fair sample.
-        let active = self
-            .devices
-            .values()
-            .filter(|device| device.state == DeviceState::Active);
-        let mut sizes = Vec::from_iter(active.take(PLACEMENT_SAMPLE).map(|device| device.capacity_bytes));
-        sizes.sort_unstable();
-        sizes.get(sizes.len() / 4).map_or(0, |bytes| bytes / GROUPS_PER_DEVICE)
-    }
-
-    /// Finds devices for the groups of a volume from this index on.
-    pub(super) fn place_from(&self, volume: &Volume, first: u8, silent: &[DeviceId]) -> Result<Vec<Placed>, Refusal> {
-        let bytes = Vec::from_iter((first..volume.group_count()).map(|index| volume.group_bytes(GroupIndex(index))));
-        match bytes.is_empty() {
-            true => Ok(Vec::new()),
-            false => placement::place(self, volume, silent, &bytes),
-        }
-    }
-
     /// Appends groups to those that the volume has.
     pub(super) fn add_groups(&mut self, volume: VolumeId, placed: Vec<Placed>) {
         let (first, epoch) = (self.groups_of(volume).count() as u8, self.first_epoch(volume));
@@ -83,13 +69,27 @@ impl State {
     }
 
     /// Checks a larger size, and changes nothing.
-    pub(super) fn plan_growth(&self, volume: &Volume, size_bytes: u64, silent: &[DeviceId]) -> Result<Growth, Refusal> {
+    pub(super) fn plan_growth(
+        &self,
+        id: VolumeId,
+        size_bytes: u64,
+        force: bool,
+        silent: &[DeviceId],
+    ) -> Result<Growth, Refusal> {
         super::volumes::check_size(size_bytes)?;
+        let (volume, medium) = (&self.volumes[&id], self.medium_of(id));
+        if !force {
+            self.check_overcommit(
+                medium,
+                size_bytes.saturating_sub(volume.extent_bytes()),
+                volume.replicas,
+            )?;
+        }
         let grown = Volume {
             size_bytes,
             ..volume.clone()
         };
-        let placed = self.place_from(&grown, volume.group_count(), silent)?;
+        let placed = Placer::new(self, volume, medium, silent).place_from(&grown, volume.group_count())?;
         Ok(Growth { size_bytes, placed })
     }
 
@@ -132,6 +132,7 @@ mod tests {
 
     fn grow(size_bytes: u64, silent: &[u8]) -> GrowVolume {
         GrowVolume {
+            force: true,
             volume: by_name("v"),
             size_bytes,
             silent: silent.iter().copied().map(device).collect(),

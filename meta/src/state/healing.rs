@@ -151,10 +151,10 @@ impl State {
         if without.stale.len() >= STALE_MAX {
             return refuse(format!("it has {STALE_MAX} stale members already"));
         }
-        if !placement::is_apart(self, volume, now, without, lost, spare) {
+        if !placement::is_apart(self, id, without, lost, spare) {
             return refuse(format!(
                 "{spare} stands too close to another member: the replicas of the volume stand on distinct {}s",
-                format!("{:?}", volume.spread).to_lowercase()
+                self.spread_of(volume).as_str()
             ));
         }
         Ok(())
@@ -190,7 +190,11 @@ impl State {
         next.stale.push(to);
         next.rebuilding.push(to);
         next.rebuilding.sort_unstable();
-        next.moving = Some(Move { from, to });
+        next.moving = Some(Move {
+            from,
+            to,
+            purpose: command.purpose,
+        });
         let name = volume.name.clone();
         let message = format!(
             "the replica of group {index} of volume `{name}` on {} moves to {}",

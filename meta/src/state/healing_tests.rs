@@ -206,6 +206,7 @@ fn a_new_disk_takes_the_place_of_a_dead_one_of_its_host_though_there_are_two_cop
             assert_eq!(group(&fixture).stale, [device(2), device(3)]);
         } else {
             let moved = MoveMember {
+                purpose: Purpose::Safety,
                 volume: FIRST.volume,
                 index: FIRST.index,
                 epoch: Epoch(1),
@@ -369,14 +370,14 @@ fn where_nobody_can_take_a_copy_the_devices_are_looked_at_once_for_all_groups_wi
     register(&mut fixture, 4, 10 * GIB, 0);
 
     let state = &fixture.0;
-    let mut spares = Spares::new(state, |silent| *silent == device(3));
+    let mut spares = Spares::new(state, |silent| *silent == device(3), |_| None);
     let looked_at = Cell::new(0);
-    let chosen = state.groups().iter().filter_map(|(id, group)| {
+    let chosen = state.groups().keys().filter_map(|id| {
         let may = |_: &DeviceId| {
             looked_at.set(looked_at.get() + 1);
             true
         };
-        let spare = spares.choose(&state.volumes()[&id.volume], group, device(3), may)?;
+        let spare = spares.choose(&spares.vacancy(*id, device(3)), may)?;
         Some((id.volume, spare))
     });
     assert_eq!(

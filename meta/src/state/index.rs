@@ -183,6 +183,12 @@ impl State {
             .map(|id| (*id, &self.volumes[&id.volume], &self.groups[id]))
     }
 
+    /// What is promised on each device that a group names, in the order of the devices.
+    pub(super) fn promises(&self) -> impl Iterator<Item = (&DeviceId, u64)> {
+        let duties = self.groups.index.devices.iter();
+        duties.map(|(id, duties)| (id, duties.promised_bytes.try_into().unwrap_or(u64::MAX)))
+    }
+
     pub(super) fn duties(&self, device: &DeviceId) -> &Duties {
         self.groups.index.devices.get(device).unwrap_or(&NO_DUTIES)
     }

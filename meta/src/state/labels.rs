@@ -68,6 +68,8 @@ record! {
         pub public: Option<bool>,
         /// See [`Volume::waits_when_full`].
         pub waits_when_full: Option<bool>,
+        /// See [`Volume::profile`].
+        pub profile: Option<String>,
         /// See [`Notes::description`].
         pub description: Option<String>,
         /// See [`Notes::labels`].
@@ -141,13 +143,22 @@ impl State {
         let growth = command.import.filter(|it| !it.finish && it.size_bytes > old.size_bytes);
         let silent = || Vec::from_iter(self.devices.iter().filter(|(_, it)| it.silent).map(|(id, _)| *id));
         let growth = growth
-            .map(|it| self.plan_growth(old, it.size_bytes, &silent()))
+            .map(|it| self.plan_growth(id, it.size_bytes, command.force, &silent()))
             .transpose()?;
         if let Some(step) = command.import {
             new.step_import(step)?;
         }
         let ended = old.history.import.filter(|_| new.history.import.is_none());
         let mut events = Vec::new();
+        if let Some(profile) = command.profile.as_ref().filter(|name| **name != old.profile) {
+            self.assign_profile(id, &mut new, profile)?;
+            let words = if profile.is_empty() {
+                "has no profile now".to_string()
+            } else {
+                format!("has profile `{profile}` now")
+            };
+            events.push((EventKind::VolumeSet, words));
+        }
         if new.name != old.name {
             check_name(&new.name, "volume", VOLUME_NAME_BYTES_MAX)?;
             self.check_name_is_free(&new.name)?;
@@ -289,7 +300,7 @@ fn check_count(count: usize, max: usize, what: &str) -> Result<(), Refusal> {
     }
 }
 
-fn edited<T: Clone>(map: &BTreeMap<String, T>, edits: &Edits<T>) -> BTreeMap<String, T> {
+pub(crate) fn edited<T: Clone>(map: &BTreeMap<String, T>, edits: &Edits<T>) -> BTreeMap<String, T> {
     let mut map = map.clone();
     for (key, edit) in edits {
         match edit {
@@ -310,6 +321,7 @@ pub(crate) mod tests {
     pub(crate) fn update(name: &str, change: impl FnOnce(&mut UpdateVolume)) -> UpdateVolume {
         let mut update = UpdateVolume {
             import: None,
+            profile: None,
             volume: by_name(name),
             name: None,
             force: false,

@@ -11,6 +11,7 @@ use cairn_proto::keys::Fingerprint;
 use crate::state::map::{Map, Set};
 use crate::state::model::{Device, Node, State, Volume};
 use crate::state::principals::Principal;
+use crate::state::profiles::Medium;
 use crate::state::recovery::Found;
 
 /// Derived, not encoded.
@@ -37,6 +38,10 @@ pub(crate) struct Tables {
     pub(crate) volumes_by_origin: Table<VolumeId, VolumeId>,
     pub(crate) found_by_origin: Table<VolumeId, VolumeId>,
     pub(crate) found_by_name: Table<String, VolumeId>,
+    /// How many volumes have each profile and number of replicas.
+    pub(crate) volumes_per_profile: Map<(String, u8), u64>,
+    /// Only those in use.
+    pub(crate) devices_by_medium: Table<Medium, DeviceId>,
     pub(crate) devices_by_node: Table<NodeId, DeviceId>,
     pub(crate) devices_by_principal: Table<String, DeviceId>,
     pub(crate) nodes_by_name: Table<String, NodeId>,
@@ -203,6 +208,21 @@ pub(super) fn follow_set(
     };
 }
 
+fn follow_counts<K: Ord + Clone>(
+    counts: &mut Map<K, u64>,
+    (_, old, new): Change<'_, VolumeId, Volume>,
+    key: fn(&Volume) -> Option<K>,
+) {
+    if let Some(key) = new.and_then(key) {
+        *counts.get_or_insert_with(key, || 0) += 1;
+    }
+    if let Some(key) = old.and_then(key)
+        && let Some(count @ 2..) = counts.remove(&key)
+    {
+        counts.insert(key, count - 1);
+    }
+}
+
 impl State {
     pub(crate) fn lookup(&self) -> &Tables {
         &self.lookup.tables
@@ -224,6 +244,9 @@ impl State {
                 .volumes_by_holder
                 .follow(change, |it| Some(it.holder.as_ref()?.principal.clone()));
             tables.volumes_by_origin.follow(change, origin);
+            follow_counts(&mut tables.volumes_per_profile, change, |it| {
+                (!it.profile.is_empty()).then(|| (it.profile.clone(), it.replicas))
+            });
             tables.watchlist.follow(change);
             tables.listings.follow(change);
         });
@@ -233,6 +256,9 @@ impl State {
         });
         follow(&mut seen.devices, &self.devices, |change| {
             tables.devices_by_node.follow(change, |it| [it.node]);
+            tables
+                .devices_by_medium
+                .follow(change, |it| it.medium().filter(|_| it.is_in_use()));
             tables.devices_by_principal.follow(change, |it| [it.principal.clone()]);
         });
         follow(&mut seen.nodes, &self.nodes, |change| {

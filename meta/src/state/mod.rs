@@ -30,11 +30,13 @@ mod nodes_tests;
 pub(crate) mod parts;
 pub(crate) mod placement;
 pub mod principals;
+pub mod profiles;
 #[cfg(test)]
 mod properties;
 pub mod recovery;
 pub mod settings;
 pub mod snapshot;
+pub mod space;
 pub mod stop;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -185,6 +187,9 @@ impl State {
             Command::Expire(command) => self.expire(time_ms, command),
             Command::NoteWaits(command) => self.note_waits(command),
             Command::NoteHardware(command) => self.note_hardware(command),
+            Command::SetProfile(command) => self.set_profile(time_ms, command),
+            Command::UpdateDevice(command) => self.update_device(time_ms, command),
+            Command::UpdateNode(command) => self.update_node(time_ms, command),
             Command::ChangeSettings(command) => self.change_settings(time_ms, command),
             Command::CreatePrincipal(command) => self.create_principal(time_ms, command),
             Command::RotatePrincipal(command) => self.rotate_principal(time_ms, command),

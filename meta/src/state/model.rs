@@ -22,6 +22,7 @@ use crate::state::nodes::DeviceLife;
 use crate::state::principals::Principal;
 use crate::state::recovery::Recovery;
 use crate::state::settings::Settings;
+use crate::state::space::UsageDays;
 use crate::state::trash::Trashed;
 
 record! {
@@ -47,6 +48,32 @@ numbered! {
         Rack = 3,
         /// In distinct rooms.
         Room = 4,
+    }
+}
+
+impl Spread {
+    /// The failure domain, as users name it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Spread::Device => "device",
+            Spread::Host => "host",
+            Spread::Rack => "rack",
+            Spread::Room => "room",
+        }
+    }
+}
+
+numbered! {
+    /// Why a replica moves. All but the first give way to repairs.
+    pub enum Purpose {
+        /// Its device is lost or drained, or stands too close to another.
+        Safety = 1,
+        /// Its device is about to refuse writes.
+        Full = 2,
+        /// Its device does not fit its volume.
+        Profile = 3,
+        /// Another device is emptier.
+        Balance = 4,
     }
 }
 
@@ -136,6 +163,8 @@ record! {
         pub checksum: ChecksumAlgorithm,
         /// How far apart its replicas stand at least.
         pub spread: Spread,
+        /// The name of its profile; empty for none. While it has one, [`State::spread_of`] has its spread.
+        pub profile: String,
         /// `None` for a volume without encryption.
         pub key: Option<VolumeKey>,
         /// The head of its table.
@@ -175,6 +204,8 @@ record! {
         /// The new one: joining or stale, and rebuilding. It is in sync already if the old member was still needed when
         /// it was full, because another one was away.
         pub to: DeviceId,
+        /// Why it moves.
+        pub purpose: Purpose,
     }
 }
 
@@ -251,6 +282,8 @@ record! {
         pub run: [u8; 16],
         /// Where its devices stand.
         pub domain: FailureDomain,
+        /// What an operator says of it, for profiles.
+        pub labels: BTreeMap<String, String>,
         /// The version of its program.
         pub version: String,
         /// The highest feature level that it understands.
@@ -308,6 +341,7 @@ pub struct State {
     pub(crate) devices: Map<DeviceId, Device>,
     pub(crate) nodes: Map<NodeId, Node>,
     pub(crate) settings: Settings,
+    pub(crate) usage_days: UsageDays,
     pub(crate) members: BTreeMap<u64, Member>,
     /// The id of the newest event.
     pub(crate) last_event: u64,
@@ -437,8 +471,13 @@ impl Group {
             moving: self
                 .moving
                 .clone()
-                .map(|Move { from, to }| replication::Move { from, to }),
+                .map(|Move { from, to, .. }| replication::Move { from, to }),
         }
+    }
+
+    /// Its move, unless the safety of the group needs that.
+    pub fn optional_move(&self) -> Option<&Move> {
+        self.moving.as_ref().filter(|moving| moving.purpose != Purpose::Safety)
     }
 
     /// Whether the device is a member, in sync or joining.

@@ -14,6 +14,7 @@ use crate::state::command::{DeviceRegistration, RegisterNode};
 use crate::state::devices::formats;
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Device, DeviceState, Drain, Node};
+use crate::state::profiles::Medium;
 use crate::state::stop::Outage;
 use crate::state::{DeviceOutcome, Outcome, Refusal, State};
 
@@ -48,6 +49,10 @@ record! {
         pub absent_ms: u64,
         /// Unix time in milliseconds at which it was removed or replaced.
         pub gone_ms: Option<u64>,
+        /// As an operator has told: see [`Device::medium`].
+        pub medium: Option<Medium>,
+        /// Likewise: see [`Device::weight`].
+        pub weight: Option<u32>,
     }
 }
 

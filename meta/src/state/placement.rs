@@ -5,25 +5,25 @@
 //! volume with them. With few sets hardly any three do. Why there are not fewer still: all devices that share a set
 //! with a dead one help to make its replicas again.
 
+mod rule;
 mod site;
 mod spares;
 #[cfg(test)]
 mod tests;
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_api::Code;
 use cairn_proto::ids::*;
+pub(crate) use rule::{Obstacle, Obstacles, Rule};
 pub(crate) use site::Site;
-pub(crate) use spares::{Spares, is_apart};
+pub(crate) use spares::{Spares, Vacancy, is_apart};
 
 use crate::limits::{COPYSETS_PER_DEVICE, COPYSETS_PER_DEVICE_MIN, PLACEMENT_SAMPLE};
 use crate::state::Refusal;
-use crate::state::model::{Device, DeviceState, Spread, State, Volume};
-
-/// A device that is fuller than this is chosen only if there is no other.
-const NEARLY_FULL_PERCENT: u64 = 95;
+use crate::state::model::{Device, DeviceState, State, Volume};
+use crate::state::profiles::Medium;
+use crate::state::space::Fullness;
 
 /// The devices of a new group. Both lists are sorted.
 pub(super) struct Placed {
@@ -39,80 +39,40 @@ struct Candidate<'a> {
     site: Site<'a>,
     /// It is silent or has failed.
     absent: bool,
-    nearly_full: bool,
-    capacity_bytes: u64,
+    device: &'a Device,
     promised_bytes: u128,
-    /// The part of its capacity that is promised, times 2²⁰.
+    /// See [`load`].
     load: u128,
     copysets: &'a BTreeMap<Vec<DeviceId>, u32>,
 }
 
-impl<'a> Candidate<'a> {
-    fn new(state: &'a State, id: &DeviceId, device: &Device, is_silent: bool) -> Option<Candidate<'a>> {
-        Candidate::even_if_drained(state, id, device, is_silent).filter(|_| !state.is_draining(id))
-    }
+/// The part of a device's weighted capacity that is promised, times 2²⁰.
+fn load(device: &Device, promised_bytes: u128) -> u128 {
+    promised_bytes.saturating_mul(1 << 20) / u128::from(device.weighted_bytes())
+}
 
-    fn even_if_drained(state: &'a State, id: &DeviceId, device: &Device, is_silent: bool) -> Option<Candidate<'a>> {
-        // A node in maintenance may stop at any moment.
-        let is_silent = is_silent || state.is_in_maintenance(id);
-        if !device.is_in_use() || device.forgot {
-            return None;
-        }
-        let duties = state.duties(id);
-        let mut candidate = Candidate {
-            id: *id,
-            site: Site::on(state, device.node, id)?,
-            absent: is_silent || device.state == DeviceState::Failed,
-            nearly_full: device.used_bytes / NEARLY_FULL_PERCENT >= device.capacity_bytes / 100,
-            capacity_bytes: device.capacity_bytes,
-            promised_bytes: 0,
-            load: 0,
-            copysets: &duties.copysets,
-        };
-        candidate.promise(duties.promised_bytes);
-        Some(candidate)
-    }
-
-    fn is_good(&self) -> bool {
-        !self.absent && !self.nearly_full
-    }
-
+impl Candidate<'_> {
     fn promise(&mut self, bytes: u128) {
         self.promised_bytes += bytes;
-        self.load = self.promised_bytes.saturating_mul(1 << 20) / u128::from(self.capacity_bytes.max(1));
+        self.load = load(self.device, self.promised_bytes);
     }
 }
 
-/// The devices for each group of the next volume, in order.
-pub(super) fn place(
-    state: &State,
-    volume: &Volume,
-    silent: &[DeviceId],
-    group_bytes: &[u64],
-) -> Result<Vec<Placed>, Refusal> {
-    let mut placer = Placer {
-        state,
-        volume,
-        silent: silent.iter().collect(),
-        candidates: BTreeMap::new(),
-        new_sets: BTreeSet::new(),
-    };
-    placer.sample();
-    group_bytes
-        .iter()
-        .map(|bytes| placer.place(*bytes).ok_or_else(|| placer.not_enough()))
-        .collect()
-}
-
-/// The placement of one volume.
-struct Placer<'a> {
+/// The placement of some groups of one volume.
+pub(super) struct Placer<'a> {
+    pub(super) rule: Rule<'a>,
     state: &'a State,
-    volume: &'a Volume,
+    replicas: u8,
+    write_quorum: u8,
     silent: BTreeSet<&'a DeviceId>,
     /// The sample, and the members of the replica sets that were considered.
     candidates: BTreeMap<DeviceId, Candidate<'a>>,
     /// The replica sets that this volume is the first to use.
     new_sets: BTreeSet<Vec<DeviceId>>,
+    /// Why devices are not in the sample.
+    obstacles: Obstacles,
+    /// The failure domains of the devices that were drawn and fit, the full ones too.
+    domains: BTreeSet<Site<'a>>,
 }
 
 /// How bad a replica set is. Less is better, and the first field counts most.
@@ -124,31 +84,90 @@ struct Burden {
 }
 
 impl<'a> Placer<'a> {
-    /// Draws devices until there are enough good ones, in a failure domain for each replica. If there are not, it takes
-    /// all. So a sample never costs a volume a replica.
+    /// For a volume that is on this medium. Without one it takes the fastest that has a failure domain for each replica,
+    /// even if that is full: a volume on hard disks must not be a surprise.
+    pub(super) fn new(state: &'a State, volume: &Volume, medium: Option<Medium>, silent: &'a [DeviceId]) -> Placer<'a> {
+        let on = |medium| {
+            let mut placer = Placer {
+                rule: Rule::on(state, volume, medium),
+                state,
+                replicas: volume.replicas,
+                write_quorum: volume.write_quorum,
+                silent: silent.iter().collect(),
+                candidates: BTreeMap::new(),
+                new_sets: BTreeSet::new(),
+                obstacles: Obstacles::default(),
+                domains: BTreeSet::new(),
+            };
+            placer.sample();
+            placer
+        };
+        let mut media = state.media().filter(|_| medium.is_none());
+        let mut best = on(medium.or(media.next()));
+        while best.domains.len() < volume.replicas.into()
+            && let Some(medium) = media.next()
+        {
+            best = std::cmp::max_by_key(on(Some(medium)), best, |placer| placer.domains.len());
+        }
+        best
+    }
+
+    /// The capacities of a sample of the devices that the volume may use.
+    pub(super) fn capacities(&self) -> impl Iterator<Item = u64> {
+        self.candidates.values().map(|it| it.device.capacity_bytes)
+    }
+
+    /// The devices for each group of the volume from this index on.
+    pub(super) fn place_from(mut self, volume: &Volume, first: u8) -> Result<Vec<Placed>, Refusal> {
+        let sizes = (first..volume.group_count()).map(|index| volume.group_bytes(GroupIndex(index)));
+        sizes
+            .map(|bytes| self.place(bytes).ok_or_else(|| self.not_enough()))
+            .collect()
+    }
+
+    /// Draws devices until enough are up, in a failure domain for each replica. If there are too few, it takes all. So a
+    /// sample never costs a volume a replica.
     fn sample(&mut self) {
-        let Volume { spread, replicas, .. } = *self.volume;
-        let mut rest: Vec<&DeviceId> = self.state.devices.keys().collect();
-        let (mut good, mut domains) = (0, BTreeSet::new());
-        while !rest.is_empty() && (good < PLACEMENT_SAMPLE || domains.len() < replicas.into()) {
-            let id = rest.swap_remove(draw(self.state.last_volume, rest.len() as u64, rest.len()));
-            if let Some(candidate) = self.candidate(id).filter(|candidate| candidate.is_good()) {
-                good += 1;
+        let (spread, mut up, mut domains) = (self.rule.spread, 0, BTreeSet::new());
+        let all = devices_from_random(self.state, self.state.last_volume, self.state.last_event);
+        for (id, device) in all.filter(|(_, device)| device.is_in_use()) {
+            let verdict = self.judge(id, device);
+            let Some(candidate) = self.obstacles.count(verdict) else {
+                continue;
+            };
+            if !candidate.absent {
+                up += 1;
                 domains.insert(candidate.site.domain(spread));
+            }
+            self.candidates.insert(*id, candidate);
+            if up >= PLACEMENT_SAMPLE && domains.len() >= self.replicas.into() {
+                return;
             }
         }
     }
 
-    fn candidate(&mut self, id: &DeviceId) -> Option<&mut Candidate<'a>> {
-        Some(match self.candidates.entry(*id) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(free) => free.insert(Candidate::new(
-                self.state,
-                id,
-                self.state.devices.get(id)?,
-                self.silent.contains(id),
-            )?),
+    fn judge(&mut self, id: &DeviceId, device: &'a Device) -> Result<Candidate<'a>, Obstacle> {
+        let (site, duties) = (self.rule.admit(self.state, id, device)?, self.state.duties(id));
+        self.domains.insert(site.domain(self.rule.spread));
+        Obstacle::Full.when(device.fullness() >= Fullness::Closed)?;
+        Ok(Candidate {
+            id: *id,
+            site,
+            // A node in maintenance may stop at any moment.
+            absent: self.silent.contains(id) || device.state == DeviceState::Failed || self.state.is_in_maintenance(id),
+            device,
+            promised_bytes: duties.promised_bytes,
+            load: load(device, duties.promised_bytes),
+            copysets: &duties.copysets,
         })
+    }
+
+    fn candidate(&mut self, id: &DeviceId) -> Option<&mut Candidate<'a>> {
+        if !self.candidates.contains_key(id) {
+            let candidate = self.judge(id, self.state.devices.get(id)?).ok()?;
+            self.candidates.insert(*id, candidate);
+        }
+        self.candidates.get_mut(id)
     }
 
     fn place(&mut self, group_bytes: u64) -> Option<Placed> {
@@ -161,20 +180,20 @@ impl<'a> Placer<'a> {
         if !self.candidates[&set[0]].copysets.contains_key(&set) {
             self.new_sets.insert(set);
         }
-        (in_sync.len() >= self.volume.write_quorum.into()).then_some(Placed { in_sync, stale })
+        (in_sync.len() >= self.write_quorum.into()).then_some(Placed { in_sync, stale })
     }
 
     /// Chooses the least loaded device first. Each further one is the furthest from those chosen; of several, the least
     /// loaded. Absent devices come last.
     fn fresh_set(&self) -> Option<Vec<DeviceId>> {
-        let spread = self.volume.spread;
+        let spread = self.rule.spread;
         let (mut set, mut sites, mut taken) = (Vec::new(), Vec::new(), Vec::new());
-        for _ in 0..self.volume.replicas {
+        for _ in 0..self.replicas {
             let apart = self
                 .candidates
                 .values()
                 .filter(|it| !taken.contains(&it.site.domain(spread)));
-            let best = apart.min_by_key(|it| (it.absent, it.nearly_full, it.site.nearest(&sites), it.load))?;
+            let best = apart.min_by_key(|it| (it.absent, it.site.nearest(&sites), it.device.fullness(), it.load))?;
             set.push(best.id);
             sites.push(best.site);
             taken.push(best.site.domain(spread));
@@ -208,50 +227,58 @@ impl<'a> Placer<'a> {
     fn sets_of(&self, device: &DeviceId) -> impl Iterator<Item = &Vec<DeviceId>> {
         let new = self.new_sets.iter().filter(|set| set.contains(device));
         let all = self.candidates[device].copysets.keys().chain(new);
-        all.filter(|set| set.len() == usize::from(self.volume.replicas))
+        all.filter(|set| set.len() == usize::from(self.replicas))
     }
 
     /// `None` if the volume can't use the set.
     fn burden(&mut self, set: &[DeviceId]) -> Option<Burden> {
-        let (spread, mut burden, mut taken) = (self.volume.spread, Burden::default(), Vec::new());
+        let (spread, mut burden, mut taken) = (self.rule.spread, Burden::default(), Vec::new());
         for device in set {
             let candidate = self
                 .candidate(device)
                 .filter(|it| !taken.contains(&it.site.domain(spread)))?;
             taken.push(candidate.site.domain(spread));
             burden.absent += usize::from(candidate.absent);
-            burden.nearly_full += usize::from(candidate.nearly_full);
+            burden.nearly_full += usize::from(candidate.device.fullness() >= Fullness::NearlyFull);
             burden.load = burden.load.saturating_add(candidate.load);
         }
         Some(burden)
     }
 
     fn not_enough(&self) -> Refusal {
-        let Volume {
-            spread,
+        let Placer {
+            rule,
             replicas,
             write_quorum,
+            ref obstacles,
             ..
-        } = *self.volume;
+        } = *self;
+        let spread = rule.spread;
         let domains = |absent_too: bool| {
             let counted = self.candidates.values().filter(|it| absent_too || !it.absent);
             counted.map(|it| it.site.domain(spread)).collect::<BTreeSet<_>>().len()
         };
         let (all, present) = (domains(true), domains(false));
-        let places = match spread {
-            Spread::Device => "devices",
-            Spread::Host => "hosts",
-            Spread::Rack => "racks",
-            Spread::Room => "rooms",
-        };
+        let place = spread.as_str();
+        if all < replicas.into() && self.domains.len() >= replicas.into() {
+            let words = format!(
+                "a volume with {replicas} replicas needs {replicas} {rule}, and {all} have room ({obstacles}): add \
+                 devices, or delete what is not needed"
+            );
+            return Refusal::new(Code::NoSpace, words);
+        }
         let words = match all < replicas.into() {
             true => format!(
-                "a volume with {replicas} replicas needs {replicas} usable devices on distinct {places}, and there are \
-                 {all}: add or start storage nodes, or ask for fewer replicas; a device that is drained, or has \
-                 forgotten data, is not usable"
+                "a volume with {replicas} replicas needs {replicas} {rule}, and there are {all} ({obstacles}): add or \
+                 start storage nodes, or ask for fewer replicas{}",
+                if obstacles.counts.contains_key(&Obstacle::Medium) {
+                    "; `cairn device set --help` tells how to correct a medium"
+                } else {
+                    ""
+                }
             ),
             false => format!(
-                "a volume with {replicas} replicas needs {write_quorum} working devices on distinct {places} to be \
+                "a volume with {replicas} replicas needs {write_quorum} working devices on distinct {place}s to be \
                  written, and has {present} ({} more do not answer, or have failed): start the storage nodes that \
                  `cairn status` names",
                 all - present
@@ -259,6 +286,22 @@ impl<'a> Placer<'a> {
         };
         Refusal::new(Code::NotEnoughDevices, words)
     }
+}
+
+/// All devices, from one on that the two numbers choose. UUIDs are random, so the first few are a fair sample.
+fn devices_from_random(state: &State, seed: u64, round: u64) -> impl Iterator<Item = (&DeviceId, &Device)> {
+    const STEPS: usize = 1 << 30;
+    let number = |id: Option<&DeviceId>| id.map_or(0, |id| u128::from_be_bytes(id.uuid.0));
+    let (first, last) = (
+        number(state.devices.keys().next()),
+        number(state.devices.keys().next_back()),
+    );
+    let (span, step, steps) = (last - first, draw(seed, round, STEPS) as u128, STEPS as u128);
+    let start = DeviceId {
+        uuid: DeviceUuid((first + span / steps * step + span % steps * step / steps).to_be_bytes()),
+        incarnation: Incarnation(0),
+    };
+    state.devices.range(start..).chain(state.devices.range(..start))
 }
 
 /// Number `round` of the SplitMix64 sequence of `seed`, scaled to below `bound`. It must never change: all members

@@ -118,6 +118,8 @@ fn any_command() -> impl Strategy<Value = Command> {
                 let spread = Spread::Device;
                 let kek = (name != "a").then(|| "k".to_string());
                 CreateVolume {
+                    profile: String::new(),
+                    force: true,
                     tenant: String::new(),
                     name,
                     size_bytes,
@@ -144,6 +146,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         }),
         (any_selector(), any_key(), any_key()).prop_map(|(volume, old, new)| RekeyVolume { volume, old, new }.into()),
         (any_selector(), sizes).prop_map(|(volume, size_bytes)| GrowVolume {
+            force: true,
             volume,
             size_bytes,
             silent: Vec::new()
@@ -199,6 +202,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         }),
         (0..3u8, 0..5u64, any_device(), any_device()).prop_map(|(index, epoch, from, to)| {
             MoveMember {
+                purpose: crate::state::model::Purpose::Safety,
                 volume: VolumeId(1),
                 index: GroupIndex(index),
                 epoch: Epoch(epoch),

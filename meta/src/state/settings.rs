@@ -4,10 +4,14 @@ use std::collections::BTreeMap;
 
 use cairn_api::Code;
 
-use crate::limits::{REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, TRASH_KEEP_MS, TRASH_KEEP_MS_MAX};
+use crate::limits::{
+    OVERCOMMIT_PERCENT, OVERCOMMIT_PERCENT_RANGE, REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, TRASH_KEEP_MS,
+    TRASH_KEEP_MS_MAX,
+};
 use crate::state::codec::record;
 use crate::state::events::{Event, EventKind};
 use crate::state::labels::LabelSchedule;
+use crate::state::profiles::Profile;
 use crate::state::{Outcome, Refusal, State};
 
 record! {
@@ -19,6 +23,14 @@ record! {
         pub trash_keep_ms: u64,
         /// Whether the trash and scheduled snapshots may go before their time when devices are full.
         pub purge_when_full: bool,
+        /// How much of its capacity a pool may promise to volumes.
+        pub overcommit_percent: u32,
+        /// Whether a volume beyond that is refused. Otherwise the answer only warns.
+        pub refuse_overcommit: bool,
+        /// Whether replicas move only for repairs, drains and distance.
+        pub balance_paused: bool,
+        /// By name.
+        pub profiles: BTreeMap<String, Profile>,
         /// The schedules that stand on labels, by name.
         pub schedules: BTreeMap<String, LabelSchedule>,
     }
@@ -30,6 +42,10 @@ impl Default for Settings {
             rebuild_after_ms: REBUILD_AFTER_MS.0,
             trash_keep_ms: TRASH_KEEP_MS,
             purge_when_full: false,
+            overcommit_percent: OVERCOMMIT_PERCENT,
+            refuse_overcommit: true,
+            balance_paused: false,
+            profiles: BTreeMap::new(),
             schedules: BTreeMap::new(),
         }
     }
@@ -45,6 +61,12 @@ record! {
         pub trash_keep_ms: Option<u64>,
         /// See [`Settings::purge_when_full`].
         pub purge_when_full: Option<bool>,
+        /// See [`Settings::overcommit_percent`].
+        pub overcommit_percent: Option<u32>,
+        /// See [`Settings::refuse_overcommit`].
+        pub refuse_overcommit: Option<bool>,
+        /// See [`Settings::balance_paused`].
+        pub balance_paused: Option<bool>,
     }
 }
 
@@ -85,9 +107,43 @@ impl State {
             ));
             *setting = after;
         }
-        if let Some(is_on) = command.purge_when_full.filter(|is_on| *is_on != new.purge_when_full) {
-            messages.push(format!("purge-when-full is {} now", if is_on { "on" } else { "off" }));
-            new.purge_when_full = is_on;
+        if let Some(percent) = command.overcommit_percent.filter(|it| *it != new.overcommit_percent) {
+            let (factor, allowed) = (|percent: &u32| f64::from(*percent) / 100.0, OVERCOMMIT_PERCENT_RANGE);
+            if !allowed.contains(&percent) {
+                let words = format!(
+                    "give overcommit a factor of {} to {}",
+                    factor(allowed.start()),
+                    factor(allowed.end())
+                );
+                return Err(Refusal::new(Code::InvalidArgument, words));
+            }
+            messages.push(format!("overcommit is {} now", factor(&percent)));
+            new.overcommit_percent = percent;
+        }
+        for (name, setting, wanted, words) in [
+            (
+                "purge-when-full",
+                &mut new.purge_when_full,
+                command.purge_when_full,
+                ["off", "on"],
+            ),
+            (
+                "on-overcommit",
+                &mut new.refuse_overcommit,
+                command.refuse_overcommit,
+                ["warn", "refuse"],
+            ),
+            (
+                "balancing",
+                &mut new.balance_paused,
+                command.balance_paused,
+                ["on", "paused"],
+            ),
+        ] {
+            if let Some(after) = wanted.filter(|after| after != setting) {
+                messages.push(format!("{name} is {} now", words[usize::from(after)]));
+                *setting = after;
+            }
         }
         self.settings = new;
         for message in messages {

@@ -87,6 +87,7 @@ impl State {
         out.map(&self.devices)?;
         out.map(&self.nodes)?;
         out.record(&self.settings)?;
+        out.record(&self.usage_days)?;
         out.record(&self.members)?;
         out.record(&self.last_event)?;
         out.map(&self.events)?;
@@ -116,6 +117,7 @@ impl State {
             devices: reader.map()?,
             nodes: reader.map()?,
             settings: reader.record()?,
+            usage_days: reader.record()?,
             members: reader.record()?,
             last_event: reader.record()?,
             events: reader.map()?,

@@ -58,6 +58,8 @@ pub(crate) fn create(name: &str, size_bytes: u64) -> CreateVolume {
         kek: None,
         tenant: String::new(),
         spread: Spread::Host,
+        profile: String::new(),
+        force: true,
         shared: false,
         silent: vec![],
     }
@@ -229,6 +231,7 @@ fn volumes_are_created_grown_and_deleted_and_ids_are_never_reused() {
     );
     assert_eq!(fixture.refused(create("v", GIB)), ErrorCode::NameTaken);
     let shrink = GrowVolume {
+        force: true,
         volume: by_name("v"),
         size_bytes: GIB / 2,
         silent: Vec::new(),
@@ -236,6 +239,7 @@ fn volumes_are_created_grown_and_deleted_and_ids_are_never_reused() {
     assert_eq!(fixture.refused(shrink), ErrorCode::InvalidSize);
     fixture
         .apply(GrowVolume {
+            force: true,
             volume: by_name("v"),
             size_bytes: 2 * GIB,
             silent: Vec::new(),

@@ -10,8 +10,10 @@ use cairn_proto::units::{ByteSize, nearest_sizes};
 use crate::limits::{TENANT_BYTES_MAX, TEXT_BYTES_MAX, VOLUMES_MAX};
 use crate::state::command::{Attach, CreateVolume, DeleteVolume, Detach, GrowVolume, NoteProbe, Selector};
 use crate::state::events::{Event, EventKind};
+use crate::state::growth::wanted_group_bytes;
 use crate::state::guests::Guests;
 use crate::state::model::{Group, Holder, State, Volume, VolumeKey};
+use crate::state::placement::Placer;
 use crate::state::principals::check_name;
 use crate::state::recovery::holder_unknown;
 use crate::state::{Outcome, Refusal};
@@ -120,17 +122,18 @@ impl State {
                 ),
             ));
         }
-        let layout = command
-            .layout
-            .unwrap_or_else(|| Layout::choose(command.size_bytes, self.wanted_group_bytes()));
-        let volume = Volume {
+        if !command.profile.is_empty() {
+            self.profile(&command.profile)?;
+        }
+        let mut volume = Volume {
             name: name.clone(),
             tenant: command.tenant.clone(),
             public: false,
             notes: Default::default(),
             trash: None,
             size_bytes: command.size_bytes,
-            layout,
+            // The devices decide it below.
+            layout: Layout::choose(command.size_bytes, command.size_bytes),
             replicas: command.replicas,
             write_quorum: command.write_quorum,
             allow_single_replica: command.allow_single_replica,
@@ -138,6 +141,7 @@ impl State {
             checksum: ChecksumAlgorithm::Crc32,
             key,
             spread: command.spread,
+            profile: command.profile.clone(),
             layer: Layer(0),
             history: Default::default(),
             named: (self.incarnation, self.last_event),
@@ -155,7 +159,13 @@ impl State {
             replicas_equal: true,
             holder_revoked: false,
         };
-        let placed = self.place_from(&volume, 0, &command.silent)?;
+        let placer = Placer::new(self, &volume, None, &command.silent);
+        let chosen = || Layout::choose(command.size_bytes, wanted_group_bytes(placer.capacities()));
+        volume.layout = command.layout.unwrap_or_else(chosen);
+        let (medium, placed) = (placer.rule.medium, placer.place_from(&volume, 0)?);
+        if !command.force {
+            self.check_overcommit(medium, volume.size_bytes, volume.replicas)?;
+        }
         self.last_volume += 1;
         let id = VolumeId(self.last_volume);
         self.names.insert(name.clone(), id);
@@ -191,7 +201,7 @@ impl State {
             ));
         }
         if command.size_bytes > volume.size_bytes {
-            let growth = self.plan_growth(volume, command.size_bytes, &command.silent)?;
+            let growth = self.plan_growth(id, command.size_bytes, command.force, &command.silent)?;
             self.grow(time_ms, id, growth);
         }
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))

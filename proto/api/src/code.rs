@@ -79,14 +79,20 @@ codes! {
     HasClones = "has-clones" / FailedPrecondition,
     /// The clone would have too many origins.
     TooDeep = "too-deep" / FailedPrecondition,
-    /// A device of the volume is nearly full.
+    /// There is no such profile.
+    ProfileNotFound = "profile-not-found" / NotFound,
+    /// A volume has the profile.
+    ProfileInUse = "profile-in-use" / FailedPrecondition,
+    /// More would be promised to volumes than the overcommit allows.
+    Overcommitted = "overcommitted" / ResourceExhausted,
+    /// A device of the volume is nearly full, or too few devices have room for it.
     NoSpace = "no-space" / ResourceExhausted,
     /// The clients of the volumes did not take the snapshot in time.
     NotAtOneInstant = "not-at-one-instant" / Aborted,
     /// A group of the volume waits for its replicas.
     GroupWaits = "group-waits" / FailedPrecondition,
     /// The bookmark is on another line, so a full backup is due. The client finds that.
-    MarkUnusable = "bookbookmark-unusable" / FailedPrecondition,
+    MarkUnusable = "bookmark-unusable" / FailedPrecondition,
     /// The volume has another key or wrapping by now.
     StaleKey = "stale-key" / FailedPrecondition,
     /// The client lacks the KEK of an encrypted volume, or has a wrong one. Metadata servers never say this.

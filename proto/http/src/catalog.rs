@@ -128,6 +128,12 @@ pub const ALL: &[(&str, &[Metric])] = &[
         gauge("cairn_meta_repairs_without_spare", "Lost replicas that no device can take."),
         gauge("cairn_meta_repair_workers", "Volumes that a repair worker has attached."),
         gauge("cairn_meta_repair_bytes_per_second", "The rate of all repairs together."),
+        gauge("cairn_meta_pool_capacity_bytes", "The capacity of the devices of each `medium`."),
+        gauge("cairn_meta_pool_used_bytes", "What they hold, by `medium`."),
+        gauge("cairn_meta_pool_promised_bytes", "What they hold if all volumes are filled, by `medium`."),
+        gauge("cairn_meta_pool_writable_bytes", "What guests can still write with three replicas, by `medium`."),
+        gauge("cairn_meta_pool_fullest_percent", "How full the fullest device of each `medium` is."),
+        gauge("cairn_meta_balance_remaining_bytes", "About how much balancing has yet to move, by `medium`."),
     ]),
     ("Exports, and the repair workers of storage nodes.", &[
         gauge("cairn_client_open_volumes", "Volumes and snapshots that are open."),

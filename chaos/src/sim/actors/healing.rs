@@ -10,10 +10,11 @@ use cairn_client::repair_worker::Task;
 use cairn_meta::heal::{self, HealSettings, View};
 use cairn_meta::limits::{HEAL_INTERVAL_MS, REPORT_INTERVAL_MS};
 use cairn_meta::raft::Ticket;
+use cairn_meta::retention::ViewBytes;
 use cairn_meta::state::command::{Command, DeviceReport, ReportDevices};
 use cairn_meta::state::model::{DeviceState, State};
 use cairn_meta::state::{Outcome, Refusal};
-use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
+use cairn_proto::ids::{DeviceId, GroupId, Layer, NodeId, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::{GroupStatus, MemberRole};
 use cairn_proto::time::Time;
@@ -71,9 +72,13 @@ impl Healing {
         }
         let mut commands = heal::decide(state, &mut self.view, now, &self.settings);
         let news = |report: &&DeviceReport| {
-            // Production commits each change of the space. The simulator commits only that a full device has room.
+            // Production commits each change of the space. Most seeds commit only that a full device has room.
             let has_room = now >= self.space_due && report.used_bytes < report.capacity_bytes;
             state.devices().get(&report.id).is_some_and(|known| match known.state {
+                DeviceState::Active if self.view.usage.knows(&report.id) => {
+                    report.failed
+                        || (known.used_bytes, known.capacity_bytes) != (report.used_bytes, report.capacity_bytes)
+                }
                 DeviceState::Active => report.failed || (has_room && known.used_bytes >= known.capacity_bytes),
                 DeviceState::Failed => !report.failed,
                 DeviceState::Replaced | DeviceState::Removed => false,
@@ -144,6 +149,18 @@ impl Healing {
         if state.devices().get(&id).is_some_and(|known| known.node == node) {
             self.view.heard_device(id, now);
             self.reports.insert(id, heartbeat.device.clone());
+            if let Some(usage) = &heartbeat.usage {
+                for &(group, new) in usage {
+                    self.view.usage.heard(
+                        state,
+                        &id,
+                        group,
+                        vec![(Layer(0), ViewBytes { new, exclusive: 0 })],
+                        now,
+                    );
+                }
+                self.view.usage.heard_page(id, true, true);
+            }
         }
         let digest = self.view.heard_held(node, &heartbeat.changes, state, now);
         self.view.heard_damaged(node, heartbeat.damaged.iter().copied(), state);

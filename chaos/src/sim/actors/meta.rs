@@ -12,7 +12,7 @@ use cairn_meta::heal::HealSettings;
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{self, MetaAction, MetaNode, NodeConfig, Ticket};
 use cairn_meta::state::command::{Command, InitCluster, Selector};
-use cairn_meta::state::model::{Device, Group, State};
+use cairn_meta::state::model::{Device, Group, Purpose, State};
 use cairn_meta::state::{FEATURE_LEVEL, Outcome};
 use cairn_proto::ids::{ClusterId, DeviceId, VolumeId};
 use cairn_proto::planted::Planted;
@@ -23,6 +23,7 @@ use cairn_testkit::rng::Rng;
 pub use self::orders::Order;
 use super::healing::Healing;
 use super::{Ctx, Input, Output};
+use crate::sim::balance::{Sizes, judge_move};
 use crate::sim::msg::{Answer, Msg, Placed, Request};
 use crate::sim::network::Delivery;
 use crate::sim::process::Process;
@@ -43,6 +44,8 @@ pub struct MetaSetup {
     pub log: MemoryLogStore,
     /// How the cluster heals.
     pub heal: HealSettings,
+    /// Of a seed about space.
+    pub sizes: Option<Sizes>,
     /// For the time of flushes.
     pub rng: Rng,
     /// A planted bug of healing.
@@ -71,6 +74,7 @@ pub struct MetaActor {
     /// Whether it has heard of a later incarnation. Then it only says so.
     is_superseded: bool,
     healing: Healing,
+    sizes: Option<Sizes>,
     orders: orders::Orders,
 }
 
@@ -87,6 +91,7 @@ impl MetaActor {
             node,
             cluster: setup.cluster,
             flush: setup.flush,
+            sizes: setup.sizes,
             rng: setup.rng,
             writing_until: None,
             waiting: VecDeque::new(),
@@ -189,6 +194,12 @@ impl MetaActor {
         }
         for command in commands {
             ctx.note(format_args!("heals: {command:?}"));
+            if let (Command::MoveMember(moving), Some(sizes)) = (&command, &self.sizes)
+                && moving.purpose != Purpose::Safety
+            {
+                ctx.out
+                    .push(Output::Moves(judge_move(self.node.state(), sizes, moving)));
+            }
             let ticket = self.ticket();
             self.healing.proposed(ticket);
             self.node.propose(ticket, unix_ms(ctx.now), command);

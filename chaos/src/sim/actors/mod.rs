@@ -108,6 +108,8 @@ pub enum Output {
     Unusable(String),
     /// A device has accepted a capability from another key than its owner's.
     Stolen(String),
+    /// A leader moves a replica for the sake of space; with what is wrong with that.
+    Moves(Option<String>),
     /// A device has taken a copy that names an older table than its own.
     Crossed(String),
     /// A device has served a snapshot that it may lack blocks of.

@@ -13,7 +13,7 @@ use cairn_meta::state::{FEATURE_LEVEL, Outcome};
 use cairn_proto::capability::Capability;
 use cairn_proto::disk::{DiskDone, DiskGeometry};
 use cairn_proto::found::FoundVolume;
-use cairn_proto::ids::{ClusterId, ClusterIncarnation, Correlation, DeviceId, NodeId, Version};
+use cairn_proto::ids::{ClusterId, ClusterIncarnation, Correlation, DeviceId, GroupId, NodeId, Version};
 use cairn_proto::keys::Roots;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::{Envelope, FailureKind, Message, ReadSnapshot};
@@ -26,6 +26,7 @@ use cairn_storage_node::host::{
 use cairn_storage_node::store::{OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 
 use super::{Ctx, Input, Output, address_of, node_at};
+use crate::sim::balance::Sizes;
 use crate::sim::caller::{Caller, Ended};
 use crate::sim::model_store::ModelStore;
 use crate::sim::msg::{Answer, Heartbeat, Msg, Request};
@@ -55,6 +56,8 @@ pub struct NodeSetup {
     pub geometry: DiskGeometry,
     /// The rack that it stands in.
     pub rack: String,
+    /// Of a seed about space.
+    pub sizes: Option<Sizes>,
     /// For the host.
     pub host: HostLimits,
     /// A planted bug of the host.
@@ -501,12 +504,31 @@ impl NodeActor {
 
     /// The bytes of its device, and how many are taken. Of a full one the store takes all for its reserve.
     fn space(&self, status: &HostStatus) -> (u64, u64) {
+        if let Some((sizes, usage)) = self.setup.sizes.zip(self.usage()) {
+            let used: u64 = usage.iter().map(|(_, bytes)| bytes).sum();
+            return match status.capacity_blocks {
+                0 => (used.max(1), used.max(1)),
+                _ => (sizes.of_device(&self.setup.device), used),
+            };
+        }
         let all = self.setup.geometry.blocks;
         let (capacity, used) = match status.capacity_blocks {
             0 => (all, all),
             capacity => (capacity, status.used_blocks),
         };
         (capacity * BLOCK_BYTES as u64, used * BLOCK_BYTES as u64)
+    }
+
+    fn usage(&self) -> Option<Vec<(GroupId, u64)>> {
+        let (Some(sizes), Stage::Serving(host)) = (self.setup.sizes, &self.stage) else {
+            return None;
+        };
+        Some(
+            host.inventory()
+                .iter()
+                .map(|held| (held.group, sizes.of_group(held.group)))
+                .collect(),
+        )
     }
 
     /// What tells this run of the process from others.
@@ -535,6 +557,7 @@ impl NodeActor {
         };
         self.held.set(status.held.iter().copied());
         let heartbeat = Heartbeat {
+            usage: self.usage(),
             changes: self.held.changes(),
             node,
             run: self.run(),

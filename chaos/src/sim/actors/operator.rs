@@ -1,6 +1,6 @@
 //! Who sets the cluster up: waits for the nodes, creates the volumes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_api::Code;
@@ -28,6 +28,8 @@ pub enum Wish {
     Grow(VolumeId, u64, Vec<DeviceId>),
     /// Let a node hold nothing, or let it hold replicas again.
     Drain(NodeId, bool),
+    /// Ask for this once, whatever comes of it.
+    Try(Box<Command>),
 }
 
 /// A volume that was created.
@@ -56,6 +58,7 @@ pub struct OperatorActor {
     /// What is wanted of nodes, until they have it.
     drains: BTreeMap<NodeId, bool>,
     draining: BTreeMap<u64, (NodeId, bool)>,
+    tries: BTreeSet<u64>,
 }
 
 impl OperatorActor {
@@ -73,6 +76,7 @@ impl OperatorActor {
             growing: BTreeMap::new(),
             drains: BTreeMap::new(),
             draining: BTreeMap::new(),
+            tries: BTreeSet::new(),
         }
     }
 
@@ -88,6 +92,12 @@ impl OperatorActor {
             Input::Operator(Wish::Grow(id, size_bytes, silent)) => {
                 self.gone = silent;
                 self.grow(ctx, id, size_bytes);
+            }
+            Input::Operator(Wish::Try(command)) => {
+                let mut calls = Vec::new();
+                self.tries
+                    .insert(self.caller.call(ctx.now, Request::Command(*command), &mut calls));
+                ctx.send_calls(calls);
             }
             Input::Operator(Wish::Drain(node, drain)) => {
                 self.drains.insert(node, drain);
@@ -141,6 +151,8 @@ impl OperatorActor {
             kek: None,
             tenant: String::new(),
             spread: self.spread,
+            profile: String::new(),
+            force: true,
             shared: false,
             silent: self.silent.clone(),
         };
@@ -152,6 +164,7 @@ impl OperatorActor {
 
     fn grow(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, size_bytes: u64) {
         let command = Command::GrowVolume(GrowVolume {
+            force: true,
             volume: Selector::Id(id),
             size_bytes,
             silent: self.gone.clone(),
@@ -191,6 +204,9 @@ impl OperatorActor {
     }
 
     fn ended(&mut self, ctx: &mut Ctx<'_>, (call, answer): Ended) {
+        if self.tries.remove(&call) {
+            return;
+        }
         if let Some(asked) = self.draining.remove(&call) {
             return self.drained(ctx, asked, answer);
         }
@@ -198,7 +214,7 @@ impl OperatorActor {
             match answer {
                 Some(Answer::Done { .. }) => ctx.out.push(Output::Grown(id, size_bytes)),
                 // New groups have no place now.
-                Some(Answer::Refused(refusal)) if refusal.code == Code::NotEnoughDevices => {}
+                Some(Answer::Refused(refusal)) if matches!(refusal.code, Code::NotEnoughDevices | Code::NoSpace) => {}
                 Some(Answer::Refused(refusal)) => ctx
                     .out
                     .push(Output::Broken(format!("volume {id} can't grow: {refusal}"))),

@@ -223,6 +223,8 @@ impl World {
             .max(source.history.snapshots[&layer].size_bytes)
             .max(more_bytes);
         let volume = CreateVolume {
+            profile: String::new(),
+            force: true,
             name: format!("clone-{}", self.users.requests.len()),
             size_bytes,
             layout: self.options.volumes[self.index_of(id)].layout(size_bytes),

@@ -51,6 +51,8 @@ impl Cluster {
         self.spawn(first, File::create(self.dir().join("log/init.log"))?)?;
         let rebuild_after = format!("{}ms", self.rebuild_after().as_millis());
         self.ask_leader(&["setting", "set", "rebuild-after", &rebuild_after])?;
+        // Scenarios have large thin volumes on small devices.
+        self.ask_leader(&["setting", "set", "on-overcommit", "warn"])?;
         for part in self.nodes().chain((1..=FIRST_EXPORTS).map(Part::Export)) {
             self.provide_credential(part)?;
         }

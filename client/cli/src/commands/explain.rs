@@ -1,4 +1,4 @@
-//! `cairn explain stop`, and the same explanation before commands that take nodes or devices away.
+//! `cairn explain`. Commands that take nodes or devices away print what `explain stop` says first.
 
 use cairn_api::{ClientError, Json, MetaClient, admin};
 use cairn_ops::{Failure, Kind};
@@ -20,16 +20,76 @@ pub(crate) enum ExplainCommand {
         #[arg(long)]
         more: bool,
     },
+    /// Say why replicas are not healthy, or do not move yet; the most urgent first
+    #[command(after_help = "Example:\n  cairn explain heal\n  cairn explain heal vm1")]
+    Heal {
+        /// Only this volume
+        volume: Option<String>,
+    },
 }
 
 const DOING: &str = "find out what would stop";
 
 pub(crate) fn run(global: &Global, command: &ExplainCommand) -> Result<(), Failure> {
-    let ExplainCommand::Stop { nodes, more } = command;
+    match command {
+        ExplainCommand::Stop { nodes, more } => stop(global, nodes, *more),
+        ExplainCommand::Heal { volume } => heal(global, volume.as_deref()),
+    }
+}
+
+fn heal(global: &Global, volume: Option<&str>) -> Result<(), Failure> {
+    let volume = volume.and_then(admin::VolumeSelector::name);
+    let answer = call(global, "find out what healing waits for", async |meta| {
+        status::known(meta).await?;
+        meta.explain_heal(admin::ExplainHealRequest { volume }).await
+    })?;
+    output::show(global.json, &Json(&answer), || describe_heal(&answer))
+}
+
+fn describe_heal(answer: &admin::ExplainHealResponse) -> String {
+    // A large volume has the same answer for many groups.
+    let mut alike: Vec<(admin::ReplicaExplanation, Vec<String>)> = Vec::new();
+    for replica in &answer.replicas {
+        let common = admin::ReplicaExplanation {
+            group: 0,
+            ..replica.clone()
+        };
+        match alike.iter_mut().find(|(other, _)| *other == common) {
+            Some((_, groups)) => groups.push(replica.group.to_string()),
+            None => alike.push((common, vec![replica.group.to_string()])),
+        }
+    }
+    let mut text = String::new();
+    for (it, groups) in alike {
+        text += &format!(
+            "{}/{} on {} {:.8} ({} of {} replicas):\n  {}.\n",
+            it.volume,
+            groups.join(","),
+            it.node,
+            it.device,
+            it.replicas_reachable,
+            it.replicas_wanted,
+            it.message
+        );
+        text.extend(it.advice.map(|advice| format!("  {advice}.\n")));
+    }
+    if answer.more {
+        text += "There are more: name a volume, or ask again when these are done.\n";
+    } else if answer.some_unknown {
+        text += "A new leader has not heard everybody yet: ask again in 5 s.\n";
+    } else if text.is_empty() {
+        text += "No replica waits for a repair, a drain or its profile.\n";
+    }
+    let mut pools = Table::pairs();
+    super::balance::add_rows(&mut pools, &answer.pools, true);
+    format!("{text}\n{}", pools.render())
+}
+
+fn stop(global: &Global, nodes: &[String], more: bool) -> Result<(), Failure> {
     let known = node::all(global)?.nodes;
     let ids = nodes.iter().map(|name| node::find(&known, name).map(|node| node.id));
     let request = admin::ExplainStopRequest {
-        more: *more,
+        more,
         ..of_nodes(ids.collect::<Result<_, _>>()?)
     };
     let answer = call(global, DOING, async |meta| {
@@ -37,7 +97,7 @@ pub(crate) fn run(global: &Global, command: &ExplainCommand) -> Result<(), Failu
         meta.explain_stop(request).await
     });
     let answer = answer?;
-    output::show(global.json, &Json(&answer), || describe(&answer, *more))?;
+    output::show(global.json, &Json(&answer), || describe(&answer, more))?;
     let what = match (answer.stopped.map_or(0, |it| it.count), answer.metadata_stops) {
         (0, false) => return Ok(()),
         (0, true) => "the metadata servers".to_string(),

@@ -113,7 +113,7 @@ pub(super) fn describe(health: &VolumeHealth) -> String {
         );
     }
     if health.device_full {
-        parts.push("a device is full, or nearly, so new data may be refused".to_string());
+        parts.push("device full: new data is refused".to_string());
     }
     if health.damaged_blocks > 0 {
         parts.push(format!(

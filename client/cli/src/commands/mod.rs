@@ -3,6 +3,7 @@
 
 pub(crate) mod access;
 pub(crate) mod attach;
+pub(crate) mod balance;
 pub(crate) mod completion;
 pub(crate) mod device;
 pub(crate) mod events;
@@ -11,6 +12,7 @@ pub(crate) mod health;
 pub(crate) mod key;
 pub(crate) mod meta;
 pub(crate) mod node;
+pub(crate) mod profile;
 pub(crate) mod progress;
 mod qemu;
 pub(crate) mod recover;
@@ -104,6 +106,16 @@ fn size_if_known(bytes: Option<u64>) -> String {
 pub(crate) fn label(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("write KEY=VALUE, as tier=gold")?;
     Ok((key.to_string(), value.to_string()))
+}
+
+/// `a=1,b=2`, or a dash.
+fn labels(labels: &std::collections::BTreeMap<String, String>) -> String {
+    let pairs = Vec::from_iter(labels.iter().map(|(key, value)| format!("{key}={value}")));
+    if pairs.is_empty() {
+        "-".to_string()
+    } else {
+        pairs.join(",")
+    }
 }
 
 fn or_dash(text: &Option<String>) -> &str {

@@ -7,7 +7,7 @@ use cairn_ops::{Failure, Kind};
 use cairn_proto::units::{ByteSize, utc};
 use clap::{Args, Subcommand};
 
-use super::{ago, call, call_confirmed, explain, health, or_dash, percent, status};
+use super::{ago, call, call_confirmed, explain, health, label, labels, or_dash, percent, status};
 use crate::args::Global;
 use crate::output::{self, Table, count};
 
@@ -18,6 +18,8 @@ pub(crate) enum NodeCommand {
     List,
     /// Show one storage node and its devices
     Show(ShowNode),
+    /// Change the labels of a node, by which profiles choose it
+    Set(SetNode),
     /// Scrub the devices of a node now: read and check all that they hold
     Scrub(ScrubNode),
     /// Empty a node while it serves on: its replicas are made elsewhere, and it gets no new ones
@@ -62,7 +64,7 @@ pub(crate) struct DrainNode {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "What was made elsewhere stays there.\n\nExample:\n  cairn node undrain node-1")]
+#[command(after_help = "Balancing then fills it again.\n\nExample:\n  cairn node undrain node-1")]
 pub(crate) struct UndrainNode {
     /// Its name or number
     pub(crate) node: String,
@@ -104,6 +106,22 @@ pub(crate) struct RemoveNode {
     pub(crate) yes: bool,
 }
 
+#[derive(Args, Debug)]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+#[command(
+    after_help = "Replicas whose profile needs a removed label move away.\n\nExample:\n  cairn node set node-1 --label tier=gold"
+)]
+pub(crate) struct SetNode {
+    /// Its name or number
+    pub(crate) node: String,
+    /// Add or replace a label; may be repeated
+    #[arg(long = "label", group = "change", value_name = "KEY=VALUE", value_parser = label)]
+    pub(crate) labels: Vec<(String, String)>,
+    /// Remove a label; may be repeated
+    #[arg(long = "remove-label", group = "change", value_name = "KEY")]
+    pub(crate) remove_labels: Vec<String>,
+}
+
 pub(crate) fn run(global: &Global, command: &NodeCommand) -> Result<(), Failure> {
     let all = all(global)?;
     let named = |wanted| find(&all.nodes, wanted);
@@ -112,6 +130,7 @@ pub(crate) fn run(global: &Global, command: &NodeCommand) -> Result<(), Failure>
         NodeCommand::Show(args) => {
             named(&args.node).and_then(|node| output::show(global.json, &Json(node), || describe(node)))
         }
+        NodeCommand::Set(args) => set(global, named(&args.node)?, args),
         NodeCommand::Scrub(args) => scrub(global, named(&args.node)?, &args.devices),
         NodeCommand::Drain(args) => drain(global, named(&args.node)?, true, args.yes),
         NodeCommand::Undrain(args) => drain(global, named(&args.node)?, false, true),
@@ -142,6 +161,20 @@ fn in_use(node: &Node) -> impl Iterator<Item = &Device> {
     node.devices
         .iter()
         .filter(|device| matches!(device.state(), State::Up | State::Down | State::Unknown))
+}
+
+fn set(global: &Global, node: &Node, args: &SetNode) -> Result<(), Failure> {
+    let request = UpdateNodeRequest {
+        node_id: node.id,
+        set_labels: args.labels.iter().cloned().collect(),
+        remove_labels: args.remove_labels.clone(),
+    };
+    let changed = call(global, &format!("change node `{}`", node.name), async |meta| {
+        meta.update_node(request).await
+    })?;
+    output::show(global.json, &Json(&changed), || {
+        format!("labels of node {}: {}\n", node.name, labels(&changed.labels))
+    })
 }
 
 fn scrub(global: &Global, node: &Node, wanted: &[String]) -> Result<(), Failure> {
@@ -291,6 +324,9 @@ fn describe(node: &Node) -> String {
     facts.row(["id", &node.id.to_string()]);
     facts.row(["state", &state(node)]);
     facts.row(["location", &location(&node.location)]);
+    if !node.labels.is_empty() {
+        facts.row(["labels", &labels(&node.labels)]);
+    }
     facts.row(["version", &node.version]);
     let headings = "DEVICE,STATE,SIZE,USED,GROUPS,WRITE CACHE,SCRUB,DAMAGED,ADDRESS,PATH,SERIAL,ERROR";
     let mut table = Table::new(&Vec::from_iter(headings.split(','))).right(&[2, 3, 4]);

@@ -36,6 +36,10 @@ pub(crate) enum Setting {
     TrashKeep,
     /// Whether the trash and scheduled snapshots may go early to free a full device: on or off; default off
     PurgeWhenFull,
+    /// How many times their capacity the devices of a medium may promise to volumes: 0.1 to 1000; default 4
+    Overcommit,
+    /// What becomes of a volume beyond that: refuse or warn; default refuse, and warn in `cairn dev`
+    OnOvercommit,
 }
 
 pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failure> {
@@ -56,6 +60,14 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
                 (Setting::RebuildAfter, _) => change.rebuild_after_ms = Some(span()?),
                 (Setting::TrashKeep, _) => change.trash_keep_ms = Some(span()?),
                 (Setting::PurgeWhenFull, "on" | "off") => change.purge_when_full = Some(value == "on"),
+                (Setting::Overcommit, _) => {
+                    let factor: f64 = value
+                        .parse()
+                        .map_err(|_| Failure::usage("overcommit is a factor, as 4 or 1.5"))?;
+                    change.overcommit_percent = Some((factor * 100.0).round() as u32);
+                }
+                (Setting::OnOvercommit, "refuse" | "warn") => change.refuse_overcommit = Some(value == "refuse"),
+                (Setting::OnOvercommit, _) => return Err(Failure::usage("on-overcommit is `refuse` or `warn`")),
                 (Setting::PurgeWhenFull, _) => return Err(Failure::usage("purge-when-full is `on` or `off`")),
             }
             call(global, "change the setting", async |meta| {
@@ -68,6 +80,18 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
         let [rebuild_after, trash_keep] =
             [settings.rebuild_after_ms(), settings.trash_keep_ms()].map(|ms| Span(Duration::from_millis(ms)));
         let purge = if settings.purge_when_full() { "on" } else { "off" };
-        format!("rebuild-after    {rebuild_after}\ntrash-keep       {trash_keep}\npurge-when-full  {purge}\n")
+        let mut table = output::Table::pairs();
+        table.row(["rebuild-after", &rebuild_after.to_string()]);
+        table.row(["trash-keep", &trash_keep.to_string()]);
+        table.row(["purge-when-full", purge]);
+        table.row([
+            "overcommit",
+            &(f64::from(settings.overcommit_percent()) / 100.0).to_string(),
+        ]);
+        table.row([
+            "on-overcommit",
+            if settings.refuse_overcommit() { "refuse" } else { "warn" },
+        ]);
+        table.render()
     })
 }

@@ -110,6 +110,7 @@ fn summary(status: &ClusterStatus) -> Table {
             percent(used.0, capacity.0)
         ),
     ]);
+    super::balance::add_rows(&mut table, &status.pools, false);
     table.row(["volumes", &volumes(status)]);
     if status.repair_remaining_bytes > 0 {
         let time = status
@@ -166,7 +167,7 @@ fn drains_table(drains: &[Drain]) -> String {
             match drain.state() {
                 DrainState::Empty if drain.device.is_some() => "holds nothing: `cairn device remove` can remove it",
                 DrainState::Empty => "holds nothing: it may be stopped and removed",
-                DrainState::NoPlace => "waits: no other failure domain has room, so add a node or a disk",
+                DrainState::NoPlace => "waits: no device can take its replicas, and `cairn explain heal` says why",
                 _ => "its replicas move elsewhere",
             }
             .to_string(),

@@ -7,7 +7,7 @@ use cairn_ops::copy::{self, CopyJob};
 use cairn_ops::image::{Format, Told};
 use cairn_ops::transfer::export::{self, Export, is_stdout};
 use cairn_ops::transfer::import::{self, Destination, Import};
-use cairn_ops::volumes::create_request;
+use cairn_ops::volumes::{create_request, with_profile};
 use cairn_ops::{Failure, Ops};
 use cairn_proto::limits::REPLICAS_MAX;
 use cairn_proto::units::ByteSize;
@@ -43,9 +43,12 @@ pub(crate) struct CopyVolume {
     /// Do not encrypt the new volume, even if the source is encrypted
     #[arg(long, conflicts_with_all = ["encrypt", "kek"])]
     pub(crate) decrypt: bool,
-    /// What the replicas of a block must not share
-    #[arg(long, value_enum, default_value_t = DomainArg::Host)]
-    pub(crate) failure_domain: DomainArg,
+    /// What the replicas of a block must not share [default: as the source]
+    #[arg(long, value_enum)]
+    pub(crate) failure_domain: Option<DomainArg>,
+    /// Keep it where this profile says [default: as the source]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["failure_domain"])]
+    pub(crate) profile: Option<String>,
 }
 
 #[derive(Args, Debug)]
@@ -88,6 +91,9 @@ pub(crate) struct ImportVolume {
     /// What the replicas of a block must not share
     #[arg(long, value_enum, default_value_t = DomainArg::Host)]
     pub(crate) failure_domain: DomainArg,
+    /// Keep it where this profile says
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["onto", "replicas", "failure_domain"])]
+    pub(crate) profile: Option<String>,
     #[command(flatten)]
     pub(crate) encrypt: Encrypt,
 }
@@ -131,7 +137,8 @@ pub(super) async fn copy(global: &Global, ops: &Ops, args: &CopyVolume) -> Resul
         source: args.source.clone(),
         target: args.target.clone(),
         size: args.size,
-        failure_domain: args.failure_domain.into(),
+        failure_domain: args.failure_domain.map(Into::into),
+        profile: args.profile.clone(),
         encrypt: (args.encrypt.encrypt || args.decrypt).then_some(args.encrypt.encrypt),
         kek: args.encrypt.kek.clone(),
         no_wait: args.no_wait,
@@ -170,12 +177,15 @@ pub(super) async fn import(global: &Global, ops: &Ops, args: &ImportVolume) -> R
         size: args.size,
     };
     let into = match (&args.name, &args.onto) {
-        (Some(name), _) => Destination::New(admin::CreateVolumeRequest {
-            tenant: args.tenant.clone().unwrap_or_default(),
-            failure_domain: args.failure_domain.into(),
-            kek: args.encrypt.kek(None),
-            ..create_request(name, ByteSize(0), args.replicas)
-        }),
+        (Some(name), _) => Destination::New(with_profile(
+            admin::CreateVolumeRequest {
+                tenant: args.tenant.clone().unwrap_or_default(),
+                failure_domain: args.failure_domain.into(),
+                kek: args.encrypt.kek(None),
+                ..create_request(name, ByteSize(0), args.replicas)
+            },
+            args.profile.as_deref(),
+        )),
         (_, Some(volume)) => Destination::Onto {
             volume: volume.clone(),
             force: args.force,

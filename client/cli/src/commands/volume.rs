@@ -7,7 +7,7 @@ use cairn_api::admin::*;
 use cairn_api::{Code, Json, MetaClient};
 use cairn_ops::settle::{Obstacle, look_up_settled};
 use cairn_ops::snapshots::{self, SnapshotName};
-use cairn_ops::volumes::{DEFAULT_KEK, create_request, failed, look_up_same, update};
+use cairn_ops::volumes::{DEFAULT_KEK, create_request, failed, look_up_same, update, with_profile};
 use cairn_ops::{Failure, Ops, clones};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::REPLICAS_MAX;
@@ -15,6 +15,7 @@ use cairn_proto::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 
+use super::balance::tell_coverage;
 use super::recover::{self, AdoptVolume};
 use super::transfer::{self, CopyVolume, ExportVolume, ImportVolume};
 use super::trash::{self, DeleteVolume};
@@ -114,6 +115,12 @@ pub(crate) struct CreateVolume {
     /// What the replicas of a block must not share
     #[arg(long, value_enum, default_value_t = DomainArg::Host)]
     pub(crate) failure_domain: DomainArg,
+    /// Keep it where this profile says
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["replicas", "write_quorum", "failure_domain"])]
+    pub(crate) profile: Option<String>,
+    /// Even if the devices would promise more than the setting `overcommit` allows
+    #[arg(long)]
+    pub(crate) force: bool,
     /// Let all guests of one export write at once: only for cluster file systems
     #[arg(long)]
     pub(crate) shared: bool,
@@ -180,6 +187,9 @@ pub(crate) struct ResizeVolume {
     pub(crate) name: String,
     /// Its new size, as 20GiB, or what to add, as +5GiB; it can't become smaller
     pub(crate) size: Growth,
+    /// Even if the devices would promise more than the setting `overcommit` allows
+    #[arg(long)]
+    pub(crate) force: bool,
 }
 
 /// How far a volume grows.
@@ -236,6 +246,12 @@ pub(crate) struct SetVolume {
     /// One line for people
     #[arg(long, group = "change", value_name = "TEXT")]
     pub(crate) description: Option<String>,
+    /// Move its replicas to where this profile says, in the background
+    #[arg(long, group = "change", value_name = "NAME", conflicts_with = "shared")]
+    pub(crate) profile: Option<String>,
+    /// Take it out of its profile. It keeps its medium and its failure domain
+    #[arg(long, group = "change", conflicts_with_all = ["profile", "shared"])]
+    pub(crate) no_profile: bool,
     /// Let all tenants read and clone its snapshots
     #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) public: Option<bool>,
@@ -275,6 +291,12 @@ pub(crate) struct CloneVolume {
     /// What the replicas of a block must not share [default: as the source]
     #[arg(long, value_enum)]
     pub(crate) failure_domain: Option<DomainArg>,
+    /// Keep it where this profile says [default: as the source]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["replicas", "failure_domain"])]
+    pub(crate) profile: Option<String>,
+    /// Even if the devices would promise more than the setting `overcommit` allows
+    #[arg(long)]
+    pub(crate) force: bool,
     #[command(flatten)]
     pub(crate) encrypt: Encrypt,
 }
@@ -366,13 +388,16 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
         kek: args.encrypt.kek(None),
         shared: args.shared,
         group_bytes: args.group_size.unwrap_or_default().0,
+        force: args.force,
         ..create_request(&args.name, args.size, args.replicas)
     };
+    let request = with_profile(request, args.profile.as_deref());
     let (volume, is_new) = match meta.create_volume(request.clone()).await {
         Ok(volume) => (volume, true),
         Err(error) if error.code == Code::NameTaken && args.if_missing => (look_up_same(meta, &request).await?, false),
         Err(error) => return Err(failed(meta, format!("create volume `{}`", args.name), &error)),
     };
+    tell_coverage(global, &volume);
     output::show(
         global.json,
         &output::With {
@@ -542,6 +567,11 @@ fn facts(volume: &Volume) -> Table {
     if volume.on_full() == OnFull::Wait {
         table.row(["on full", "writes wait for up to 10 min"]);
     }
+    for (name, value) in [("profile", &volume.profile), ("medium", &volume.medium)] {
+        if let Some(value) = value {
+            table.row([name, value]);
+        }
+    }
     table.row(["created", &format!("{} ago", ago(since(volume.created_unix_ms)))]);
     let used = |it: &Attachment| format!("{} for {}", it.address, ago(since(it.since_unix_ms)));
     table.row(["used by", &volume.attachment.as_ref().map_or("nobody".into(), used)]);
@@ -603,8 +633,16 @@ async fn resize(global: &Global, ops: &Ops, args: &ResizeVolume) -> Result<(), F
         Growth::By(more) => before.size_bytes.saturating_add(more.0),
     };
     let volume = VolumeSelector::id(before.id);
-    let answer = ops.meta.resize_volume(ResizeVolumeRequest { volume, size_bytes }).await;
+    let answer = ops
+        .meta
+        .resize_volume(ResizeVolumeRequest {
+            volume,
+            size_bytes,
+            force: args.force,
+        })
+        .await;
     let volume = answer.map_err(|error| failed(&ops.meta, format!("resize volume `{}`", args.name), &error))?;
+    tell_coverage(global, &volume);
     output::show(global.json, &Json(&volume), || {
         format!("volume {} has {} now\n", volume.name, ByteSize(volume.size_bytes))
     })
@@ -633,6 +671,7 @@ async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(),
         volume: VolumeSelector::name(&args.name),
         public: args.public,
         on_full: args.on_full.map_or(0, |it| it as i32),
+        profile: args.profile.clone().or(args.no_profile.then(String::new)),
         description: args.description.clone(),
         set_labels: args.labels.iter().cloned().collect(),
         remove_labels: args.remove_labels.clone(),
@@ -669,11 +708,14 @@ async fn clone(global: &Global, meta: &MetaClient, args: &CloneVolume) -> Result
         tenant: args.tenant.clone().unwrap_or_default(),
         size_bytes: args.size.unwrap_or_default().0,
         replicas: args.replicas.unwrap_or_default(),
+        profile: args.profile.clone().unwrap_or_default(),
+        force: args.force,
         failure_domain: args.failure_domain.map(i32::from).unwrap_or_default(),
         kek: args.encrypt.kek(None),
         ..Default::default()
     };
     let volume = clones::create(meta, snapshots::named(&args.source), request).await?;
+    tell_coverage(global, &volume);
     output::show(global.json, &Json(&volume), || {
         format!(
             "created volume {} ({}) as a clone of {}\n",
@@ -751,7 +793,7 @@ mod tests {
 
     #[test]
     fn volumes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm created_unix_ms description failure_domain first_groups flatten generation group_bytes group_count guest guest_turn health id importing key labels layer name on_full origin placement public purge_unix_ms replicas replicas_missing schedules shared size_before_import size_bytes tenant trashed_unix_ms used_bytes write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm coverage created_unix_ms description failure_domain first_groups flatten generation group_bytes group_count guest guest_turn health id importing key labels layer medium name on_full origin placement profile public purge_unix_ms replicas replicas_missing schedules shared size_before_import size_bytes tenant trashed_unix_ms used_bytes write_quorum");
     }
 
     #[test]

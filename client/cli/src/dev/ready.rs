@@ -95,22 +95,14 @@ impl Start<'_> {
     pub(crate) async fn bring_up(&self) -> Result<Vec<String>, Failure> {
         self.wait_for_leader().await;
         self.wait_for_nodes().await?;
-        if let Some(span) = self.rebuild_after {
-            let change = cairn_api::admin::Settings {
-                trash_keep_ms: None,
-                purge_when_full: None,
-                rebuild_after_ms: Some(span.as_ms()),
-            };
-            self.persist(
-                "set rebuild-after",
-                || {
-                    self.meta
-                        .change_settings(admin::ChangeSettingsRequest { settings: Some(change) })
-                },
-                |_| (),
-            )
-            .await?;
-        }
+        let settings = Some(admin::Settings {
+            rebuild_after_ms: self.rebuild_after.map(|span| span.as_ms()),
+            // A trial has large volumes on small files.
+            refuse_overcommit: Some(false),
+            ..Default::default()
+        });
+        let change = || self.meta.change_settings(admin::ChangeSettingsRequest { settings });
+        self.persist("change the settings", change, |_| ()).await?;
         super::recover::finish(self.layout, &self.meta, self.nodes, self.progress).await;
         let (existing, missing) = self.look_for_volumes().await?;
         let made = missing.iter().map(|spec| spec.name.clone());

@@ -10,6 +10,7 @@
 mod access;
 mod attacks;
 mod backups;
+mod balance;
 mod cli;
 mod clocks;
 mod clones;

@@ -7,22 +7,10 @@ use cairn_testkit::wait::wait_until;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::cluster::{WHOLE_BOUND, device_file, events, json, log_of, settled_hosts, wait_healthy};
+use crate::support::cluster::{
+    WHOLE_BOUND, device_file, ends, events, json, log_of, says, settled_hosts, wait_healthy,
+};
 use crate::support::{cairn, start, start_with, start_with_one_group};
-
-/// Runs a command that must end with this code, and returns all that it printed.
-#[track_caller]
-fn ends(dev: &Dev, code: i32, line: &str) -> String {
-    let ran = run(&mut dev.cairn(&line.split(' ').collect::<Vec<_>>()));
-    assert_eq!(ran.status.code(), Some(code), "{line}: {ran:#?}");
-    ran.out + &ran.err
-}
-
-#[track_caller]
-fn says(dev: &Dev, code: i32, line: &str, words: &str) {
-    let text = ends(dev, code, line);
-    assert!(text.contains(words), "{line}: {text}");
-}
 
 /// Waits for a status of which `holds` is true.
 #[track_caller]
@@ -190,7 +178,7 @@ fn a_copy_on_a_full_device_is_not_in_sync() {
         "{group}"
     );
     says(&dev, 0, "volume show demo", "degraded: replicas are missing");
-    says(&dev, 0, "volume show filler", "a device is full");
+    says(&dev, 0, "volume show filler", "device full: new data is refused");
     ends(&dev, 0, "volume delete filler --now --force --yes");
     wait_healthy(&dev);
 }

@@ -63,6 +63,12 @@ pub(crate) fn give_causes(world: &World<'_>, configure: &mut command::ConfigureG
         let ejected = group.in_sync.iter().find(|device| !change.in_sync.contains(device));
         change.cause = match ejected {
             None => continue,
+            Some(device)
+                if change.in_sync.len() >= group.in_sync.len()
+                    && group.moving.as_ref().is_some_and(|it| it.from == *device) =>
+            {
+                "its replica has moved".to_string()
+            }
             Some(device) if world.state.is_shut_out(&world.state.devices()[device]) => {
                 "its credential was revoked".to_string()
             }

@@ -256,7 +256,7 @@ pub(super) fn take_heartbeat(
         soft.weigh_report(&report, state);
         let looked = Looked::at(&id, device.inventory_digest, state, &soft.heal);
         let wants_inventory = soft.heard_device(report, looked, now);
-        let wants_usage = !soft.usage.knows(&id);
+        let wants_usage = !soft.heal.usage.knows(&id);
         for (is_wanted, list) in [
             (wants_inventory, &mut answer.send_inventory),
             (wants_usage, &mut answer.send_usage),
@@ -380,9 +380,10 @@ fn heard_usage(world: &mut World<'_>, device: DeviceId, request: &ReportUsageReq
         });
         world
             .soft
+            .heal
             .usage
             .heard(world.state, &device, id, views.collect(), world.now);
     }
-    world.soft.usage.heard_page(device, request.first, request.last);
+    world.soft.heal.usage.heard_page(device, request.first, request.last);
     Ok(())
 }

@@ -110,6 +110,7 @@ fn it_is_known_which_copy_is_to_go_while_there_is_one_too_many() {
     story.configure(&[1, 2, 3], &[4]);
     story.configure(&[1, 2, 3, 4], &[]);
     let moving = Move {
+        purpose: Purpose::Safety,
         from: device(2),
         to: device(4),
     };

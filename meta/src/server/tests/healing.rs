@@ -116,9 +116,8 @@ async fn a_device_that_is_gone_is_replaced_and_all_of_it_is_told() {
     client
         .change_settings(ChangeSettingsRequest {
             settings: Some(Settings {
-                trash_keep_ms: None,
-                purge_when_full: None,
                 rebuild_after_ms: Some(1000),
+                ..Default::default()
             }),
         })
         .await

@@ -208,6 +208,7 @@ fn a_rollback_can_be_undone_and_a_repeated_or_late_one_undoes_nothing() {
     let small = fixture.take(V, "small");
     fixture
         .apply(GrowVolume {
+            force: true,
             volume: by_name("v"),
             size_bytes: 2 * GIB,
             silent: Vec::new(),

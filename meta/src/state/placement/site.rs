@@ -2,7 +2,7 @@
 
 use cairn_proto::ids::{DeviceId, DeviceUuid, NodeId};
 
-use crate::state::model::{Node, Spread, State};
+use crate::state::model::{Device, Node, Spread, State};
 
 /// Where a device stands, or one of the failure domains around it. Rooms and racks without a name count as the same
 /// one. Hosts without a name differ by their node.
@@ -45,6 +45,14 @@ impl<'a> Site<'a> {
         })
     }
 
+    /// The same for a caller that has the records.
+    pub(crate) fn of_device(id: &DeviceId, device: &Device, node: &'a Node) -> Site<'a> {
+        Site {
+            device: Some(id.uuid),
+            ..Site::of_node(device.node, node)
+        }
+    }
+
     /// The failure domain that two replicas must not share under this spread.
     pub(crate) fn domain(&self, spread: Spread) -> Site<'a> {
         Site {
@@ -66,6 +74,12 @@ impl<'a> Site<'a> {
         } else {
             3
         }
+    }
+
+    /// Whether it shares its room, its rack or its host with more of the others than `old` does.
+    pub(crate) fn is_closer_than(&self, old: &Site<'_>, others: &[Site<'_>]) -> bool {
+        let sharing = |site: &Site<'_>, level| others.iter().filter(|other| site.closeness(other) >= level).count();
+        (1..=3).any(|level| sharing(self, level) > sharing(old, level))
     }
 
     /// Its closeness to the nearest of the others.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::state::command::CreateVolume;
+use crate::state::model::Spread;
 use crate::state::tests::{Fixture, GIB, create, device, node, registration};
 
 fn add_node(fixture: &mut Fixture, rack: &str, numbers: std::ops::Range<u8>) {
@@ -70,9 +71,12 @@ fn the_only_device_that_fits_is_found_among_many() {
     assert_eq!(fixture.0.groups_on(&device(201)).len(), 10);
     add_node(&mut fixture, "c", 202..203);
     let state = &fixture.0;
-    let mut spares = Spares::new(state, |id| *id == device(201));
-    for (_, volume, group) in state.resolve(state.groups.keys()) {
-        assert_eq!(spares.choose(volume, group, device(201), |_| true), Some(device(202)));
+    let mut spares = Spares::new(state, |id| *id == device(201), |_| None);
+    for id in state.groups.keys() {
+        assert_eq!(
+            spares.choose(&spares.vacancy(*id, device(201)), |_| true),
+            Some(device(202))
+        );
     }
 }
 

@@ -6,7 +6,7 @@ use cairn_proto::ids::{ClusterId, ClusterIncarnation, ExportId, Generation, Gues
 use cairn_proto::keys::SecretKey;
 use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 
-use crate::limits::TENANT_BYTES_MAX;
+use crate::limits::{PROFILE_NAME_BYTES_MAX, TENANT_BYTES_MAX};
 use crate::state::codec::{Code as _, record};
 use crate::state::guests::Guests;
 use crate::state::is_name;
@@ -99,6 +99,7 @@ impl Volume {
         let is_sound = reader.finish().is_ok()
             && is_name(&volume.name, VOLUME_NAME_BYTES_MAX)
             && volume.tenant.len() <= TENANT_BYTES_MAX
+            && (volume.profile.is_empty() || is_name(&volume.profile, PROFILE_NAME_BYTES_MAX))
             && volume.revision == descriptor.revision()
             && volume.key.as_ref().is_none_or(|key| key.check().is_ok())
             && check_size(volume.size_bytes).is_ok()

@@ -225,6 +225,7 @@ impl State {
             },
             rebuilding: Vec::from_iter(moving.map(|it| it.to).filter(is_filled)),
             moving: moving.map(|it| Move {
+                purpose: crate::state::model::Purpose::Safety,
                 from: it.from,
                 to: it.to,
             }),

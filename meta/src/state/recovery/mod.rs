@@ -250,7 +250,7 @@ impl State {
     }
 
     /// The device of each replica that waits for the operator's decision. No drain moves these replicas.
-    pub(crate) fn kept_copies(&self) -> impl Iterator<Item = &DeviceId> {
+    pub fn kept_copies(&self) -> impl Iterator<Item = &DeviceId> {
         let found = self.found().values().flat_map(|found| found.groups.values());
         found
             .flat_map(|group| group.copies.keys())

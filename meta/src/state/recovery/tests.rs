@@ -93,6 +93,7 @@ impl Fixture {
 
     fn grow(&mut self, size_bytes: u64) {
         self.apply(GrowVolume {
+            force: true,
             volume: by_name("v"),
             size_bytes,
             silent: Vec::new(),

@@ -33,6 +33,21 @@ pub(crate) enum DeviceCommand {
         /// The start of its UUID, or the serial number of its disk
         device: String,
     },
+    /// Change the weight or the medium of a device. Replicas follow in the background
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+    #[command(
+        after_help = "Example:\n  cairn device set bd5cf62d --weight 50\n  cairn device set bd5cf62d --medium ssd"
+    )]
+    Set {
+        /// The start of its UUID, or the serial number of its disk
+        device: String,
+        /// 0 to 100. With 50 balancing keeps it half as full as the others; with 0 it gets no more replicas
+        #[arg(long, group = "change", value_name = "N")]
+        weight: Option<u32>,
+        /// What it really is, as for a virtual disk that claims to rotate; `auto` lets its node detect that
+        #[arg(long, group = "change", value_parser = ["nvme", "ssd", "hdd", "file", "auto"])]
+        medium: Option<String>,
+    },
     /// Say which disk a device is, and light its slot for 15 minutes
     #[command(after_help = "It ends with code 6 if the slot can't be lit.\n\nExample:\n  cairn device locate bd5cf62d")]
     Locate {
@@ -84,6 +99,19 @@ pub(crate) fn run(global: &Global, command: &DeviceCommand) -> Result<(), Failur
             output::show(global.json, &Json(&all), || table(&all.devices))
         }
         DeviceCommand::Show { device } => show(global, &named(device)?),
+        DeviceCommand::Set { device, weight, medium } => {
+            let request = UpdateDeviceRequest {
+                device: named(device)?.uuid,
+                weight: *weight,
+                medium: medium.clone(),
+            };
+            show(
+                global,
+                &call(global, "change the device", async |meta| {
+                    meta.update_device(request).await
+                })?,
+            )
+        }
         DeviceCommand::Locate { device, off } => locate(global, &named(device)?, !off),
         DeviceCommand::Drain { device, yes } => drain(global, &named(device)?, true, *yes),
         DeviceCommand::Undrain { device } => drain(global, &named(device)?, false, true),
@@ -204,6 +232,7 @@ fn show(global: &Global, device: &Device) -> Result<(), Failure> {
     table.row(["model", or_dash(&device.model)]);
     table.row(["serial", or_dash(&device.serial)]);
     table.row(["medium", or_dash(&device.medium)]);
+    table.row(["weight", &device.weight.to_string()]);
     table.row([
         "size",
         or_dash(&device.size_bytes.map(|size| ByteSize(size).to_string())),
@@ -220,9 +249,9 @@ fn table(all: &[Device]) -> String {
         return "there is no device: `cairn serve node --help` tells how to start a storage node\n".to_string();
     }
     let headings = [
-        "DEVICE", "NODE", "STATE", "SIZE", "USED", "GROUPS", "MEDIUM", "MODEL", "SERIAL", "PATH",
+        "DEVICE", "NODE", "STATE", "SIZE", "USED", "GROUPS", "WEIGHT", "MEDIUM", "MODEL", "SERIAL", "PATH",
     ];
-    let mut table = Table::new(&headings).right(&[3, 4, 5]);
+    let mut table = Table::new(&headings).right(&[3, 4, 5, 6]);
     for device in all {
         table.row([
             format!("{:.8}", device.uuid).as_str(),
@@ -231,6 +260,7 @@ fn table(all: &[Device]) -> String {
             &ByteSize(device.capacity_bytes).to_string(),
             &percent(device.used_bytes, device.capacity_bytes),
             &device.groups.to_string(),
+            &device.weight.to_string(),
             or_dash(&device.medium),
             or_dash(&device.model),
             or_dash(&device.serial),

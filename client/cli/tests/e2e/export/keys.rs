@@ -201,6 +201,7 @@ fn a_guest_gets_no_error_until_its_own_host_is_revoked() {
     let by = Some(admin::volume_selector::By::Name("demo".to_string()));
     let (volume, size_bytes) = (Some(admin::VolumeSelector { by }), 2 * CHUNK_BYTES);
     let grow = admin::ResizeVolumeRequest {
+        force: false,
         volume: volume.clone(),
         size_bytes,
     };

@@ -147,6 +147,7 @@ async fn exports_are_what_meta_says_and_open_ones_outlive_it() {
     // A volume that grows is larger for those who come later.
     let by = Some(admin::volume_selector::By::Name("demo".to_string()));
     let grow = admin::ResizeVolumeRequest {
+        force: false,
         volume: Some(admin::VolumeSelector { by }),
         size_bytes: 2 * SIZE,
     };

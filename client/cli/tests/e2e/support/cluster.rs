@@ -143,3 +143,17 @@ pub(crate) fn assert_on_device(dev: &Dev, node: &str, nbd: &mut Connection, bloc
         wanted.len()
     );
 }
+
+/// Runs a command that must end with this code, and returns all that it printed.
+#[track_caller]
+pub(crate) fn ends(dev: &Dev, code: i32, line: &str) -> String {
+    let ran = run(&mut dev.cairn(&line.split(' ').collect::<Vec<_>>()));
+    assert_eq!(ran.status.code(), Some(code), "{line}: {ran:#?}");
+    ran.out + &ran.err
+}
+
+#[track_caller]
+pub(crate) fn says(dev: &Dev, code: i32, line: &str, words: &str) {
+    let text = ends(dev, code, line);
+    assert!(text.contains(words), "{line}: {text}");
+}

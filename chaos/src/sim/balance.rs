@@ -1,0 +1,223 @@
+//! Seeds about space: devices of unequal size are added, weighted, drained and filled among the seed's other faults.
+//!
+//! Guests write far too little to fill a device. So nodes report each replica that they hold with a size that the seed
+//! has drawn, and a capacity to match. The moves themselves copy the real blocks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_meta::state::State;
+use cairn_meta::state::command::{MoveMember, UpdateDevice};
+use cairn_meta::state::model::{DeviceState, Group};
+use cairn_proto::ids::{DeviceId, GroupId};
+use cairn_testkit::rng::mix;
+
+use super::actors::{Actor, Input, operator};
+use super::ending::Goal;
+use super::process::Process;
+use super::world::World;
+use crate::checker::history::Broken;
+
+/// Virtual time in which balancing must end, once all is well.
+const BALANCE_BOUND: Duration = Duration::from_secs(600);
+/// For so long nothing may move then. It covers the wait for devices that have just started.
+const QUIET: Duration = Duration::from_secs(25);
+/// The same where replicas may still move apart, which they do after a minute.
+const QUIET_WITH_RACKS: Duration = Duration::from_secs(80);
+/// The first groups of the first volumes have a size that counts.
+pub(super) const SIZED_GROUPS: u8 = 3;
+const UNIT_BYTES: u64 = 1 << 20;
+
+/// The sizes of one seed.
+#[derive(Clone, Copy, Debug)]
+pub struct Sizes {
+    pub(super) seed: u64,
+    /// The number of groups of each of the first volumes, up to [`SIZED_GROUPS`].
+    pub(super) groups: [u8; 3],
+    /// Nodes name so many racks, though volumes ask only for distinct hosts.
+    pub(super) racks: u8,
+}
+
+impl Sizes {
+    /// The size of each replica of a group.
+    pub(super) fn of_group(&self, id: GroupId) -> u64 {
+        match self.groups.get(id.volume.0 as usize - 1) {
+            Some(groups) if id.index.0 < *groups => self.drawn(id.volume.0, id.index.0),
+            _ => 0,
+        }
+    }
+
+    fn drawn(&self, volume: u64, index: u8) -> u64 {
+        (1 + mix(self.seed ^ (volume << 40) ^ (u64::from(index) << 32)) % 3) * UNIT_BYTES
+    }
+
+    /// The capacity of a device. The smallest is 80 % full with a replica of every group, so each repair has a place.
+    pub(super) fn of_device(&self, device: &DeviceId) -> u64 {
+        let groups = (1..)
+            .zip(self.groups)
+            .flat_map(|(volume, groups)| (0..groups).map(move |index| (volume, index)));
+        let all: u64 = groups.map(|(volume, index)| self.drawn(volume, index)).sum();
+        all * [5, 5, 7, 12][(mix(self.seed ^ (u64::from(device.uuid.0[15]) << 48)) % 4) as usize] / 4
+    }
+
+    /// What a device holds when the moves under way are over.
+    fn on(&self, state: &State, device: &DeviceId) -> u64 {
+        let stays = |group: &Group| match &group.moving {
+            Some(moving) if moving.from == *device => false,
+            moving => group.in_sync.contains(device) || moving.as_ref().is_some_and(|it| it.to == *device),
+        };
+        let groups = state.groups().iter().filter(|(_, group)| stays(group));
+        groups.map(|(id, _)| self.of_group(*id)).sum()
+    }
+}
+
+/// How many other replicas of the group would be lost together with one on `device`: in its rack, and on its host.
+fn shared_fate(state: &State, group: &Group, leaving: &DeviceId, device: &DeviceId) -> [usize; 2] {
+    let domain = |id: &DeviceId| state.nodes().get(&state.devices()[id].node).map(|node| &node.domain);
+    let others = group
+        .in_sync
+        .iter()
+        .filter(|it| *it != leaving)
+        .filter_map(|it| domain(it).zip(domain(device)));
+    [
+        others.clone().filter(|(a, b)| a.rack == b.rack).count(),
+        others.filter(|(a, b)| a == b).count(),
+    ]
+}
+
+fn is_less_safe(state: &State, group: &Group, from: &DeviceId, to: &DeviceId) -> bool {
+    let [before, after] = [from, to].map(|device| shared_fate(state, group, from, device));
+    after[0] > before[0] || after[1] > before[1]
+}
+
+/// What is wrong with a move for the sake of space, which a leader proposes from this state.
+pub(super) fn judge_move(state: &State, sizes: &Sizes, command: &MoveMember) -> Option<String> {
+    let MoveMember {
+        volume,
+        index,
+        from,
+        to,
+        ..
+    } = *command;
+    let id = GroupId { volume, index };
+    let (group, target) = (&state.groups()[&id], &state.devices()[&to]);
+    let fault = if group.in_sync.len() < state.volumes()[&volume].replicas.into() {
+        "its group lacks a replica"
+    } else if is_less_safe(state, group, &from, &to) {
+        "the replica comes closer to another"
+    } else if (target.used_bytes.max(sizes.on(state, &to)) + sizes.of_group(id)) * 10 > target.capacity_bytes * 9 {
+        "it fills the device above 90 %"
+    } else {
+        return None;
+    };
+    Some(format!("{fault}: {command:?} of {group:?}"))
+}
+
+impl World {
+    /// An operator gives some device another weight.
+    pub(super) fn reweight(&mut self) -> Result<(), Broken> {
+        *self.faulting.counts.entry("reweighted").or_default() += 1;
+        let node = self.faulting.rng.below(self.options.nodes.into()) as u8;
+        let command = UpdateDevice {
+            device: self.setup.device(node),
+            weight: Some(*self.faulting.rng.pick(&[20, 50, 80, 100])),
+            medium: None,
+        };
+        self.deliver(
+            Process::Operator,
+            Input::Operator(operator::Wish::Try(Box::new(command.into()))),
+        )
+    }
+
+    /// Once all is well, balancing ends without passing any placement twice, and leaves no move that would clearly help.
+    pub(super) fn come_to_balance(&mut self) -> Result<(), Broken> {
+        let Some(sizes) = self.options.sizes else { return Ok(()) };
+        let quiet = if sizes.racks.max(self.options.racks) > 0 {
+            QUIET_WITH_RACKS
+        } else {
+            QUIET
+        };
+        let (end, mut changed) = (self.now() + BALANCE_BOUND, self.now());
+        let (mut begun, mut last) = (BTreeMap::new(), BTreeSet::new());
+        loop {
+            self.pass(Duration::from_secs(1))?;
+            let Some(state) = self.newest_state().cloned() else {
+                continue;
+            };
+            let beyond = self.beyond_help();
+            let groups = state.groups().iter().filter(|(id, _)| !beyond.contains_key(id));
+            let moves = BTreeSet::from_iter(
+                groups
+                    .clone()
+                    .filter_map(|(id, it)| Some((*id, it.moving.as_ref()?.to))),
+            );
+            for (id, to) in moves.difference(&last) {
+                // The first move may stem from the time of the faults, and a second one may follow other groups' moves.
+                let times: &mut u8 = begun.entry((*id, *to)).or_default();
+                *times += 1;
+                if *times > 2 {
+                    return Err(self.broken(
+                        "no replica moves to and fro",
+                        format!("group {id} moves to {to} a third time"),
+                    ));
+                }
+            }
+            if !moves.is_empty() {
+                changed = self.now();
+            }
+            last = moves;
+            let missing = match self.now().saturating_since(changed) < quiet {
+                true => Some(format!("replicas still move: {last:?}")),
+                false => groups
+                    .clone()
+                    .find_map(|(id, group)| self.helpful_move(&state, &sizes, *id, group)),
+            };
+            match missing {
+                None => return self.reach(Goal::Members),
+                Some(words) if self.now() >= end => return Err(self.broken("devices are balanced in the end", words)),
+                Some(_) => {}
+            }
+        }
+    }
+
+    /// A safe move between devices that differ by over 10 points, after which the emptier one is still not the fuller.
+    fn helpful_move(&self, state: &State, sizes: &Sizes, id: GroupId, group: &Group) -> Option<String> {
+        let is_usable = |device: &DeviceId| {
+            self.setup
+                .node_of(device)
+                .is_some_and(|node| self.may_hold(state, node))
+                && state
+                    .devices()
+                    .get(device)
+                    .is_some_and(|it| it.state == DeviceState::Active && !it.forgot)
+                && !state.kept_copies().any(|kept| kept == device)
+        };
+        let is_damaged = self.slots.values().any(|slot| match &slot.actor {
+            Some(Actor::Node(node)) => node.status().is_some_and(|it| !it.damaged_volumes.is_empty()),
+            _ => false,
+        });
+        let bytes = sizes.of_group(id);
+        if bytes == 0 || is_damaged || state.groups_not_whole().contains(&id) || !group.in_sync.iter().all(is_usable) {
+            return None;
+        }
+        let level = |device: &DeviceId, bytes: u64| {
+            bytes as f64 * 1e4 / sizes.of_device(device) as f64 / f64::from(state.devices()[device].weight())
+        };
+        let targets = state
+            .devices()
+            .keys()
+            .filter(|to| is_usable(to) && !group.in_sync.contains(to));
+        let mut pairs = targets.flat_map(|to| group.in_sync.iter().map(move |from| (from, to)));
+        let (from, to) = pairs.find(|(from, to)| {
+            let (high, low) = (sizes.on(state, from), sizes.on(state, to));
+            level(from, high) > level(to, low) + 10.1
+                && level(from, high - bytes) >= level(to, low + bytes)
+                && !is_less_safe(state, group, from, to)
+                && (self.options.racks == 0 || shared_fate(state, group, from, to)[0] == 0)
+        })?;
+        Some(format!(
+            "group {id} could move from {from} to {to}: {:?}",
+            state.devices()
+        ))
+    }
+}

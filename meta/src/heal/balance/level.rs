@@ -1,0 +1,384 @@
+//! Levels the devices of one pool.
+//!
+//! The used bytes of the devices only start the work. The moves follow the *planned* bytes: the replicas that a device
+//! has when all moves are over. *Why:* 1. A replica has moved. 2. Its old device frees the space half a minute later.
+//! 3. Until then that device seems as full as before, and gives away too much. 4. Replicas move back.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_proto::ids::{DeviceId, GroupId};
+use cairn_proto::planted::Planted;
+
+use super::Round;
+use crate::limits::{
+    BALANCE_DEVICES, BALANCE_FILL_PERCENT, BALANCE_POINTS, BALANCE_REPLICAS_MAX, BALANCE_SOURCES_MAX, CLOSED_PERCENT,
+};
+use crate::state::model::{Device, DeviceState, Purpose};
+use crate::state::placement::{Obstacle, Obstacles, Site, Vacancy};
+use crate::state::profiles::Medium;
+use crate::state::space::{Fullness, percent};
+
+/// A level is used bytes divided by weighted capacity, in millionths. This is one percentage point.
+const POINT: u64 = 10_000;
+
+/// What balancing does in a pool.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum Phase {
+    /// The levels are close enough.
+    #[default]
+    Balanced,
+    Moving,
+    /// The replicas are in their places, and devices have yet to free the old ones.
+    Freeing,
+    Paused,
+    AwaitsRepairs,
+    /// A device is down, has just started, or has not reported its replicas.
+    AwaitsDevices,
+    /// No move is allowed that would help.
+    Blocked,
+}
+
+/// What a round has found in a pool.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Verdict {
+    pub(crate) phase: Phase,
+    /// The lowest and the highest level, in percent of the weighted capacity.
+    pub(crate) levels: (u64, u64),
+    /// About how much has yet to move.
+    pub(crate) remaining_bytes: u64,
+    /// While it is blocked: the fullest device, and what keeps the others from taking a replica of it.
+    pub(crate) blocked: Option<(DeviceId, Obstacles)>,
+}
+
+#[derive(Clone, Copy)]
+struct Member<'a> {
+    id: DeviceId,
+    device: &'a Device,
+    /// Planned for those that are compared, else used.
+    bytes: u64,
+}
+
+impl Member<'_> {
+    fn level_of(&self, bytes: u64) -> u64 {
+        let level = u128::from(bytes) * u128::from(100 * POINT) / u128::from(self.device.weighted_bytes());
+        // Sums of some levels must not overflow.
+        level.min(u32::MAX.into()) as u64
+    }
+
+    fn level(&self) -> u64 {
+        self.level_of(self.bytes)
+    }
+
+    fn percent_with(&self, more: u64) -> u64 {
+        percent(self.bytes.saturating_add(more), self.device.capacity_bytes)
+    }
+
+    fn overflows(&self) -> bool {
+        self.device.fullness() >= Fullness::Closed && self.percent_with(0) >= BALANCE_FILL_PERCENT
+    }
+}
+
+/// One pool in one round.
+pub(super) struct Pool<'a> {
+    medium: Option<Medium>,
+    /// All that have a weight, the emptiest first.
+    all: Vec<Member<'a>>,
+    /// The lowest and highest level of used bytes.
+    extremes: (u64, u64),
+    is_uneven: bool,
+    /// The few devices between which replicas may move in this round.
+    compared: Vec<Member<'a>>,
+    lacks_reports: bool,
+    blocked: Option<(DeviceId, Obstacles)>,
+}
+
+/// All pools. `before` tells where balancing has begun.
+pub(super) fn pools<'a>(
+    round: &Round<'a>,
+    before: &BTreeMap<Option<Medium>, Verdict>,
+) -> BTreeMap<Option<Medium>, Pool<'a>> {
+    let mut by_medium: BTreeMap<Option<Medium>, Vec<Member<'a>>> = BTreeMap::new();
+    for (&id, device) in round.state.devices() {
+        if device.state == DeviceState::Active && !device.forgot {
+            let bytes = device.used_bytes;
+            by_medium
+                .entry(device.medium())
+                .or_default()
+                .push(Member { id, device, bytes });
+        }
+    }
+    let pool = |(medium, members)| {
+        let has_ended = |it: &Verdict| matches!(it.phase, Phase::Balanced | Phase::Freeing | Phase::Blocked);
+        (
+            medium,
+            Pool::new(round, medium, members, !before.get(&medium).is_none_or(has_ended)),
+        )
+    };
+    by_medium.into_iter().map(pool).collect()
+}
+
+impl<'a> Pool<'a> {
+    fn new(round: &Round<'a>, medium: Option<Medium>, mut all: Vec<Member<'a>>, has_begun: bool) -> Pool<'a> {
+        let closed = Vec::from_iter(
+            all.iter()
+                .copied()
+                .filter(|it| it.device.fullness() >= Fullness::Closed),
+        );
+        all.retain(|member| member.device.weight() > 0);
+        all.sort_by_cached_key(Member::level);
+        let stays = |it: &&Member<'a>| !round.standings.is_lost(&it.id) && !round.state.is_draining(&it.id);
+        let ends = [all.iter().find(stays), all.iter().rfind(stays)];
+        let [low, high] = ends.map(|member| member.map_or(0, Member::level));
+        let is_uneven = has_begun || moves_in(round, medium).count() > 0 || high - low > BALANCE_POINTS.0 * POINT;
+        let (mut compared, mut lacks_reports, mut seen) = (Vec::new(), false, BTreeSet::new());
+        if is_uneven || !closed.is_empty() {
+            let free = all.iter().filter(stays).filter(|it| round.traffic.has_turn(&it.id));
+            let outer = free
+                .clone()
+                .take(BALANCE_DEVICES)
+                .chain(free.rev().take(BALANCE_DEVICES));
+            // The fullest and the emptiest may be unable to exchange anything, and must not keep the others waiting.
+            let others = [&all, &closed].map(|list| some_of(list.iter(), BALANCE_DEVICES, round.number));
+            let chosen = ends
+                .into_iter()
+                .flatten()
+                .chain(outer)
+                .chain(others.into_iter().flatten().filter(stays));
+            for member in chosen.filter(|member| seen.insert(member.id)) {
+                match planned_bytes(round, &member.id) {
+                    Some(bytes) => compared.push(Member { bytes, ..*member }),
+                    None => lacks_reports = true,
+                }
+            }
+        }
+        Pool {
+            medium,
+            all,
+            extremes: (low, high),
+            is_uneven,
+            compared,
+            lacks_reports,
+            blocked: None,
+        }
+    }
+
+    /// Moves replicas away from devices that are about to refuse writes. That does not wait for repairs: a repair may
+    /// need the room.
+    pub(super) fn relieve(&mut self, round: &mut Round<'a>) {
+        if !round.state.settings().balance_paused {
+            self.exchange(round, Purpose::Full, |from, _| from.overflows());
+        }
+        self.compared.retain(|member| member.device.weight() > 0);
+    }
+
+    /// Moves replicas from fuller devices to emptier ones.
+    pub(super) fn level(mut self, round: &mut Round<'a>) -> Verdict {
+        let (low, high) = self.planned_extremes();
+        let is_due = self.is_uneven && high - low > BALANCE_POINTS.1 * POINT;
+        let is_paused = round.state.settings().balance_paused;
+        let awaits_devices = self.lacks_reports || !self.compared.iter().all(|it| round.is_steady(&it.id));
+        let is_moving = |round: &Round<'a>, medium| moves_in(round, medium).count() > 0;
+        if is_due && !is_paused && !round.traffic.has_repairs && !round.view.planted.is(Planted::LeftUnbalanced) {
+            let differ = |from: &Member<'_>, to: &Member<'_>| from.level() > to.level() + BALANCE_POINTS.1 * POINT;
+            // Otherwise two full devices would exchange replicas while the empty ones are busy, and these would move twice.
+            let middle = low.midpoint(high);
+            self.exchange(round, Purpose::Balance, |from, to| {
+                differ(from, to) && (to.level()..=from.level()).contains(&middle)
+            });
+            if !is_moving(round, self.medium) && !awaits_devices {
+                self.exchange(round, Purpose::Balance, differ);
+            }
+        }
+        let is_wide = |(low, high): (u64, u64)| high - low > BALANCE_POINTS.0 * POINT;
+        let phase = match is_due || (self.is_uneven && self.lacks_reports) {
+            _ if is_paused => Phase::Paused,
+            _ if is_moving(round, self.medium) => Phase::Moving,
+            true if round.traffic.has_repairs => Phase::AwaitsRepairs,
+            true if awaits_devices => Phase::AwaitsDevices,
+            _ if is_wide((low, high)) => Phase::Blocked,
+            _ if is_wide(self.extremes) => Phase::Freeing,
+            _ => Phase::Balanced,
+        };
+        let under_way = moves_in(round, self.medium).filter_map(|id| round.view.usage.of_group(id));
+        let to_come = if is_due && !matches!(phase, Phase::Blocked | Phase::Balanced | Phase::Freeing) {
+            self.surplus_bytes(round)
+        } else {
+            0
+        };
+        Verdict {
+            phase,
+            levels: (
+                percent(self.extremes.0, 100 * POINT),
+                percent(self.extremes.1, 100 * POINT),
+            ),
+            remaining_bytes: under_way.fold(to_come, u64::saturating_add),
+            blocked: self.blocked.filter(|_| phase == Phase::Blocked),
+        }
+    }
+
+    fn planned_extremes(&self) -> (u64, u64) {
+        let levels = self.compared.iter().map(Member::level);
+        (levels.clone().min().unwrap_or(0), levels.max().unwrap_or(0))
+    }
+
+    /// What lies above the mean level.
+    fn surplus_bytes(&self, round: &Round<'a>) -> u64 {
+        let planned = BTreeMap::from_iter(self.compared.iter().map(|it| (it.id, it.bytes)));
+        let counted = self.all.iter().filter(|it| !round.standings.is_lost(&it.id));
+        let pairs = counted.map(|it| {
+            (
+                *planned.get(&it.id).unwrap_or(&it.bytes) as f64,
+                it.device.weighted_bytes() as f64,
+            )
+        });
+        let (bytes, room) = pairs.clone().fold((0.0, 0.0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
+        pairs.map(|it| (it.0 - it.1 * bytes / room).max(0.0)).sum::<f64>() as u64
+    }
+
+    /// Begins moves between the pairs that `is_pair` allows, the fullest source and the emptiest target first.
+    fn exchange(
+        &mut self,
+        round: &mut Round<'a>,
+        purpose: Purpose,
+        is_pair: impl Fn(&Member<'_>, &Member<'_>) -> bool,
+    ) {
+        let mut stuck = BTreeSet::new();
+        while stuck.len() < BALANCE_SOURCES_MAX {
+            self.compared.sort_by_key(|member| (member.level(), member.id));
+            let is_source = |it: &&Member<'a>| {
+                !stuck.contains(&it.id) && round.traffic.has_turn(&it.id) && is_pair(it, &self.compared[0])
+            };
+            let sources = Vec::from_iter(self.compared.iter().rev().filter(is_source));
+            // After a failure any source may come next, so that none waits for ever behind those that are stuck.
+            let turn = if stuck.is_empty() {
+                0
+            } else {
+                round.number % sources.len().max(1)
+            };
+            let Some(&&from) = sources.get(turn) else { return };
+            match self.best_move(round, &from, purpose, &is_pair) {
+                Ok((id, vacancy, to)) => {
+                    let cause = format!(
+                        "balancing: its device holds {} %, and the new one {} %",
+                        from.percent_with(0),
+                        to.percent_with(0)
+                    );
+                    round.spares.give(&vacancy, to.id);
+                    round.begin(id, (from.id, to.id), purpose, cause);
+                    for member in &mut self.compared {
+                        if member.id == from.id {
+                            member.bytes = member.bytes.saturating_sub(vacancy.bytes);
+                        } else if member.id == to.id {
+                            member.bytes = member.bytes.saturating_add(vacancy.bytes);
+                        }
+                    }
+                }
+                Err(obstacles) => {
+                    self.blocked.get_or_insert((from.id, obstacles));
+                    stuck.insert(from.id);
+                }
+            }
+        }
+    }
+
+    /// The emptiest device that can take a replica of `from`, and the replica that helps most. Among those that help
+    /// about as much, one that makes no new replica set.
+    fn best_move(
+        &self,
+        round: &Round<'a>,
+        from: &Member<'a>,
+        purpose: Purpose,
+        is_pair: impl Fn(&Member<'_>, &Member<'_>) -> bool,
+    ) -> Result<(GroupId, Vacancy<'a>, Member<'a>), Obstacles> {
+        let (mut offers, mut obstacles) = (offers(round, &from.id), Obstacles::default());
+        for to in self.compared.iter().filter(|to| to.id != from.id) {
+            let judge = |vacancy: &Vacancy<'a>| {
+                round.spares.judge(vacancy, &to.id)?;
+                Obstacle::Down.when(!round.is_steady(&to.id))?;
+                Obstacle::NoGain.when(!is_pair(from, to))?;
+                let gain = gain(from, to, vacancy.bytes, purpose, round.view.planted)?;
+                Obstacle::Busy.when(!round.traffic.has_turn(&to.id))?;
+                Ok(Reverse((
+                    gain.checked_ilog2(),
+                    round.spares.is_known_set(vacancy, &to.id),
+                    gain,
+                )))
+            };
+            // The best replica, else the obstacle of the one that came closest.
+            let verdicts = offers
+                .iter()
+                .map(|(_, vacancy)| judge(vacancy).map_err(Reverse::<Obstacle>));
+            let Some((verdict, at)) = verdicts.zip(0..).min() else {
+                break;
+            };
+            if obstacles.count(verdict.map_err(|obstacle| obstacle.0)).is_some() {
+                let (id, vacancy) = offers.swap_remove(at);
+                return Ok((id, vacancy, *to));
+            }
+        }
+        Err(obstacles)
+    }
+}
+
+/// How much a move of so many bytes helps. Only gains of the same pair can be compared.
+fn gain(from: &Member<'_>, to: &Member<'_>, bytes: u64, purpose: Purpose, planted: Planted) -> Result<u128, Obstacle> {
+    if purpose == Purpose::Full {
+        return Obstacle::NoRoom
+            .when(to.percent_with(bytes) >= CLOSED_PERCENT - 1)
+            .map(|()| bytes.into());
+    }
+    // Replicas leave a full device until it is below this level. So they never come back for the sake of the weights.
+    Obstacle::NoRoom.when(to.percent_with(bytes) >= BALANCE_FILL_PERCENT)?;
+    let (gap, step) = (from.level() - to.level(), from.level_of(bytes) + to.level_of(bytes));
+    // The sum of squares falls while `step < 2 × gap`. The margin keeps a guest's writes from reversing the move.
+    Obstacle::NoGain.when(2 * step > 3 * gap && !planted.is(Planted::BalanceOvershoots))?;
+    Ok(u128::from(bytes) * u128::from((2 * gap).saturating_sub(step)))
+}
+
+/// Some replicas with data that may leave the device now.
+fn offers<'a>(round: &Round<'a>, from: &DeviceId) -> Vec<(GroupId, Vacancy<'a>)> {
+    let has_data = |id: &&GroupId| round.view.usage.of_group(**id).is_some_and(|bytes| bytes > 0);
+    let groups = Vec::from_iter(round.state.groups_on(from).iter().filter(has_data));
+    let site = Site::of(round.state, from).filter(|_| !round.view.planted.is(Planted::BalanceCloser));
+    let movable =
+        some_of(groups.into_iter(), BALANCE_REPLICAS_MAX, round.number).filter(|id| round.may_move(**id, from));
+    // The point that is left covers the replica's index.
+    let vacancy = |id| {
+        round
+            .spares
+            .vacancy(id, *from)
+            .no_closer_than(site)
+            .below(CLOSED_PERCENT - 1)
+    };
+    movable.map(|id| (*id, vacancy(*id))).collect()
+}
+
+/// At most `count` items, evenly spread. Each item has its round.
+fn some_of<I: ExactSizeIterator>(items: I, count: usize, round: usize) -> impl Iterator<Item = I::Item> {
+    let step = items.len().div_ceil(count).max(1);
+    items.skip(round % step).step_by(step)
+}
+
+fn moves_in(round: &Round<'_>, medium: Option<Medium>) -> impl Iterator<Item = GroupId> {
+    let moves = round.traffic.moves.iter();
+    moves.filter_map(move |(id, to)| (round.state.devices()[to].medium() == medium).then_some(*id))
+}
+
+/// `None` while the size of one of its replicas is not reported.
+fn planned_bytes(round: &Round<'_>, device: &DeviceId) -> Option<u64> {
+    let (state, usage) = (round.state, &round.view.usage);
+    let leaves = |id: &GroupId| {
+        let (volume, group) = (&state.volumes()[&id.volume], &state.groups()[id]);
+        let is_surplus = group.in_sync.len() >= volume.replicas.into() && !group.in_sync.contains(device);
+        group
+            .moving
+            .as_ref()
+            .map_or(is_surplus, |moving| moving.from == *device)
+    };
+    let (groups, has_reported) = (state.groups_on(device).iter(), usage.knows(device));
+    let mut staying = groups.filter(|id| !state.groups_not_whole().contains(*id) || !leaves(id));
+    staying.try_fold(0u64, |sum, id| {
+        Some(sum.saturating_add(usage.of_group(*id).or(has_reported.then_some(0))?))
+    })
+}

@@ -1,0 +1,78 @@
+//! Replicas on devices that do not fit their volume any more, because a profile, a label or a medium has changed.
+
+use std::collections::BTreeSet;
+
+use cairn_proto::ids::{DeviceId, GroupId};
+
+use super::Round;
+use crate::limits::{MISFIT_FAILURES_MAX, MISFIT_GROUPS_MAX, UNHEALTHY_MAX};
+use crate::state::model::{Purpose, State};
+use crate::state::placement::{Rule, Site};
+
+/// Goes through all groups, a part in each round.
+#[derive(Debug, Default)]
+pub(crate) struct Sweep {
+    next: GroupId,
+    /// Some groups with such a replica.
+    pub(crate) known: BTreeSet<GroupId>,
+    /// Those of them for which no device was found.
+    pub(crate) homeless: BTreeSet<GroupId>,
+}
+
+/// A member of the group that should be on another device.
+pub(crate) fn misfit(state: &State, id: GroupId) -> Option<DeviceId> {
+    let (members, rule) = (&state.groups().get(&id)?.in_sync, Rule::of(state, id.volume));
+    let unfit = members
+        .iter()
+        .find(|it| rule.fit(state, &state.devices()[*it]).is_err());
+    let too_close = || {
+        // Without a profile the failure domain never changes, and `moves` spreads what was carried around.
+        state.settings().profiles.get(&state.volumes()[&id.volume].profile)?;
+        let mut taken = BTreeSet::new();
+        members
+            .iter()
+            .find(|it| Site::of(state, it).is_some_and(|site| !taken.insert(site.domain(rule.spread))))
+    };
+    unfit.or_else(too_close).copied()
+}
+
+impl Sweep {
+    pub(super) fn go_on(&mut self, round: &mut Round<'_>) {
+        let state = round.state;
+        if state.settings().profiles.is_empty() && state.media().count() <= 1 {
+            *self = Sweep::default();
+            return;
+        }
+        self.known.retain(|id| misfit(state, *id).is_some());
+        self.homeless.retain(|id| self.known.contains(id));
+        let mut ids = state.groups().range(self.next..).map(|(id, _)| *id);
+        let mut failures = 0;
+        for id in ids.by_ref().take(MISFIT_GROUPS_MAX) {
+            let Some(from) = misfit(state, id) else { continue };
+            self.known.extend((self.known.len() < UNHEALTHY_MAX).then_some(id));
+            failures += usize::from(!self.try_move(round, id, from));
+            if failures >= MISFIT_FAILURES_MAX {
+                break;
+            }
+        }
+        self.next = ids.next().unwrap_or_default();
+    }
+
+    /// False after a search in vain, which has visited all devices.
+    fn try_move(&mut self, round: &mut Round<'_>, id: GroupId, from: DeviceId) -> bool {
+        let must_wait = round.state.settings().balance_paused || round.traffic.has_repairs;
+        if must_wait || !round.traffic.has_turn(&from) || !round.may_move(id, &from) {
+            return true;
+        }
+        let vacancy = round.spares.vacancy(id, from);
+        let chosen = round.spares.choose(&vacancy, |device| round.traffic.has_turn(device));
+        if let Some(to) = chosen {
+            self.homeless.remove(&id);
+            let cause = "its device does not fit the volume's medium or profile".to_string();
+            round.begin(id, (from, to), Purpose::Profile, cause);
+        } else if round.traffic.moves.is_empty() && self.known.contains(&id) {
+            self.homeless.insert(id);
+        }
+        chosen.is_some()
+    }
+}

@@ -1,0 +1,186 @@
+//! Moves that no group's safety needs: away from full devices, to the devices of a profile, and from fuller devices to
+//! emptier ones. They come in that order.
+//!
+//! Invariants (rules L1 to L4 in `meta/DESIGN.md`):
+//! 1. Only a healthy group moves a replica, and never closer to the others for the sake of space.
+//! 2. A move leaves its target below the level at which replicas would leave again.
+//! 3. Each move that levels a pool lowers the sum of squares of its levels. So no placement comes twice.
+//! 4. No repair waits for such a move.
+
+mod level;
+mod misfits;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_proto::ids::{DeviceId, GroupId};
+use cairn_proto::time::Time;
+
+pub(crate) use self::level::{Phase, Verdict};
+pub(crate) use self::misfits::misfit;
+use super::decide::{Standings, replicas_within_reach};
+use super::moves::{usable, whole_groups};
+use super::view::View;
+use crate::limits::{BALANCE_MOVES, BALANCE_MOVES_PER_DEVICE, BALANCE_REST_MS, BALANCE_STEADY_MS, SPARE_SEARCHES_MAX};
+use crate::state::command::{Command, MoveMember};
+use crate::state::model::{Purpose, State};
+use crate::state::placement::{Rule, Spares};
+use crate::state::profiles::Medium;
+use crate::state::space::Fullness;
+
+/// What the leader remembers of balancing. A new leader begins without it.
+#[derive(Debug, Default)]
+pub(crate) struct Balancing {
+    /// What the last round has found in each pool.
+    pub(crate) pools: BTreeMap<Option<Medium>, Verdict>,
+    pub(crate) misfits: misfits::Sweep,
+    /// While nothing moves: until when the pools are left alone, and the last event before that.
+    rest: Option<(Time, u64)>,
+    rounds: usize,
+}
+
+/// The copies that are under way.
+#[derive(Default)]
+pub(super) struct Traffic {
+    /// Moves of this module: for each device, those from it and those to it.
+    per_device: BTreeMap<DeviceId, usize>,
+    /// Their groups and targets.
+    moves: Vec<(GroupId, DeviceId)>,
+    moves_max: usize,
+    /// Whether a repair or a drain is making progress, or could.
+    pub(super) has_repairs: bool,
+}
+
+impl Traffic {
+    pub(super) fn new(state: &State, standings: &Standings) -> Traffic {
+        let mut traffic = Traffic {
+            moves_max: (state.groups().len() / 100).clamp(BALANCE_MOVES.0, BALANCE_MOVES.1),
+            ..Traffic::default()
+        };
+        let can_be_filled = |id: &DeviceId| standings.is_well(id) && state.devices()[id].fullness() < Fullness::Full;
+        let some_others = state.groups_not_whole().iter().take(SPARE_SEARCHES_MAX);
+        let ids = BTreeSet::from_iter(state.groups_under_way().iter().chain(some_others));
+        for (id, volume, group) in state.resolve(ids) {
+            match group.optional_move() {
+                _ if replicas_within_reach(volume, group, standings).is_none() => {}
+                Some(moving) => traffic.add(id, moving.from, moving.to),
+                None => traffic.has_repairs |= group.joining.iter().chain(&group.rebuilding).any(can_be_filled),
+            }
+        }
+        traffic
+    }
+
+    fn add(&mut self, id: GroupId, from: DeviceId, to: DeviceId) {
+        self.moves.push((id, to));
+        for device in [from, to] {
+            *self.per_device.entry(device).or_default() += 1;
+        }
+    }
+
+    /// Whether another move from or to the device may begin.
+    pub(super) fn has_turn(&self, device: &DeviceId) -> bool {
+        let own = self.per_device.get(device).copied().unwrap_or(0);
+        self.moves.len() < self.moves_max && own < BALANCE_MOVES_PER_DEVICE
+    }
+}
+
+/// One round of decisions.
+struct Round<'a> {
+    state: &'a State,
+    view: &'a View,
+    standings: &'a Standings,
+    now: Time,
+    /// Counts rounds, so that each looks at other devices and groups.
+    number: usize,
+    spares: Spares<'a>,
+    traffic: Traffic,
+    begun: Vec<MoveMember>,
+}
+
+/// The moves that begin now.
+pub(super) fn balance(state: &State, view: &mut View, standings: &Standings, now: Time) -> Vec<Command> {
+    if state.is_recovering() {
+        return Vec::new();
+    }
+    let mut memory = std::mem::take(&mut view.balancing);
+    memory.rounds += 1;
+    let mut round = Round {
+        state,
+        view,
+        standings,
+        now,
+        number: memory.rounds,
+        spares: usable(state, view, now),
+        traffic: Traffic::new(state, standings),
+        begun: Vec::new(),
+    };
+    let rests = |(until, event)| now < until && event == state.last_event();
+    if !round.traffic.moves.is_empty() || !memory.rest.is_some_and(rests) {
+        let mut pools = level::pools(&round, &memory.pools);
+        pools.values_mut().for_each(|pool| pool.relieve(&mut round));
+        memory.misfits.go_on(&mut round);
+        let verdicts = pools.into_iter().map(|(medium, pool)| (medium, pool.level(&mut round)));
+        memory.pools = verdicts.collect();
+        memory.rest = Some((now + Duration::from_millis(BALANCE_REST_MS), state.last_event()));
+    } else {
+        memory.misfits.go_on(&mut round);
+    }
+    let begun = std::mem::take(&mut round.begun);
+    drop(round);
+    view.balancing = memory;
+    begun.into_iter().map(Command::from).collect()
+}
+
+impl Round<'_> {
+    /// Whether the device has been up for a while. So nodes that are added together are filled together.
+    fn is_steady(&self, device: &DeviceId) -> bool {
+        let served = self.view.served_for(device, self.now);
+        served.is_some_and(|served| served >= Duration::from_millis(BALANCE_STEADY_MS))
+            && !self.state.is_in_maintenance(device)
+    }
+
+    /// Whether the group may move its replica on this device. That replica alone may lack blocks: its device may be full.
+    fn may_move(&self, id: GroupId, from: &DeviceId) -> bool {
+        let is_sound =
+            |member: &DeviceId| self.is_steady(member) && (member == from || !self.view.lacks(self.state, id, member));
+        !self
+            .begun
+            .iter()
+            .any(|it| (it.volume, it.index) == (id.volume, id.index))
+            && !self.view.is_damaged(id.volume)
+            && whole_groups(self.state, self.standings, [&id]).any(|(_, volume, group)| {
+                group.in_sync.len() == usize::from(volume.replicas) && group.in_sync.iter().all(is_sound)
+            })
+    }
+
+    fn begin(&mut self, id: GroupId, (from, to): (DeviceId, DeviceId), purpose: Purpose, cause: String) {
+        self.traffic.add(id, from, to);
+        self.begun.push(MoveMember {
+            volume: id.volume,
+            index: id.index,
+            epoch: self.state.groups()[&id].epoch,
+            from,
+            to,
+            purpose,
+            cause,
+        });
+    }
+}
+
+/// Whether such a move should go on.
+///
+/// It ends when its group lacks a replica. *Why:* 1. a moves to d, and c is ejected. 2. c comes back at once. 3. The
+/// holder has `R` members with d, so c waits until d has everything.
+pub(super) fn is_wanted(state: &State, standings: &Standings, id: GroupId) -> bool {
+    let (volume, group) = (&state.volumes()[&id.volume], &state.groups()[&id]);
+    let Some(moving) = &group.moving else { return false };
+    let rule = Rule::of(state, id.volume);
+    let others_stay = group
+        .in_sync
+        .iter()
+        .all(|it| *it == moving.from || !standings.is_lost(it));
+    !state.settings().balance_paused
+        && others_stay
+        && group.in_sync.len() >= usize::from(volume.replicas)
+        && rule.admit(state, &moving.to, &state.devices()[&moving.to]).is_ok()
+}

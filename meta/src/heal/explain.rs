@@ -1,0 +1,368 @@
+//! Why a replica is not healthy, or does not move yet. It asks the functions that decide, so the two can't differ.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
+use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::time::Time;
+use cairn_proto::units::ByteSize;
+
+use super::balance::{Traffic, misfit};
+use super::condition::{Conditions, GroupCondition, Repair, RepairState};
+use super::decide::{HealSettings, Queue, Standings, Want, replicas_within_reach, why_lost};
+use super::moves::{usable, whole_groups};
+use super::view::View;
+use crate::limits::{DRAINS_MAX, EXPLAIN_LOOKS_MAX, REBUILDS_MAX, REPAIRS_PER_NODE_MAX, UNHEALTHY_MAX};
+use crate::state::model::State;
+use crate::state::placement::{Obstacle, Obstacles, Spares};
+use crate::state::space::Fullness;
+
+/// One replica that is not as it should be.
+#[derive(Debug)]
+pub(crate) struct Explanation {
+    pub(crate) group: GroupId,
+    pub(crate) device: DeviceId,
+    /// Replicas of the group that are in sync and within reach.
+    pub(crate) reachable: usize,
+    pub(crate) why: Why,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Why {
+    /// A stable code.
+    pub(crate) reason: &'static str,
+    pub(crate) message: String,
+    pub(crate) advice: Option<String>,
+    pub(crate) obstacles: Obstacles,
+}
+
+fn why(reason: &'static str, message: impl Into<String>) -> Why {
+    let message = message.into();
+    Why {
+        reason,
+        message,
+        ..Why::default()
+    }
+}
+
+impl Why {
+    fn advise(mut self, advice: impl Into<String>) -> Why {
+        self.advice = Some(advice.into());
+        self
+    }
+}
+
+/// What is the matter with a replica.
+enum Case {
+    Repair(Repair),
+    Drained,
+    Misfit,
+    /// Its holder has compared so many percent of the group.
+    Uncompared(u8),
+    Damaged,
+}
+
+struct Explainer<'a> {
+    state: &'a State,
+    view: &'a View,
+    standings: &'a Standings,
+    now: Time,
+    spares: Spares<'a>,
+    queue: Queue<'a>,
+    /// Devices that were judged so far.
+    looks: usize,
+}
+
+/// Explains the replicas of one volume or of all visible ones, the most urgent first. Also says if there may be more.
+pub(crate) fn explain(
+    state: &State,
+    view: &View,
+    now: Time,
+    only: Option<VolumeId>,
+    is_visible: impl Fn(VolumeId) -> bool,
+) -> (Vec<Explanation>, bool) {
+    let mut conditions = Conditions::new(state, view, now, &HealSettings::of(state));
+    let (totals, unwell) = conditions.survey();
+    let drained = state
+        .devices()
+        .keys()
+        .filter(|id| state.is_draining(id))
+        .flat_map(|id| state.groups_on(id));
+    let to_move = drained
+        .take(UNHEALTHY_MAX + 1)
+        .chain(&view.balancing.misfits.known)
+        .map(|id| id.volume);
+    let volumes = BTreeSet::from_iter(unwell.iter().map(|it| it.volume).chain(to_move).chain(only));
+    let mut cases = Vec::new();
+    for id in volumes
+        .iter()
+        .filter(|id| only.is_none_or(|only| only == **id) && is_visible(**id))
+    {
+        let Some(volume) = conditions.volume(*id) else { continue };
+        for group in &volume.groups {
+            let id = GroupId {
+                volume: *id,
+                index: group.index,
+            };
+            let found = cases_of(state, id, group, &volume.repairs);
+            cases.extend(
+                found
+                    .into_iter()
+                    .map(|(device, case)| (!group.is_degraded(), group.reachable, id, device, case)),
+            );
+        }
+        if let Some((id, device)) = damaged_replica(state, view, *id) {
+            cases.push((false, volume.fewest_replicas(), id, device, Case::Damaged));
+        }
+    }
+    cases.sort_by_key(|(is_safe, reachable, id, ..)| (*is_safe, *reachable, *id));
+    let groups = volumes
+        .iter()
+        .flat_map(|&volume| state.groups_of(volume).map(move |(index, _)| GroupId { volume, index }));
+    let groups = BTreeSet::from_iter(groups.chain(state.groups_under_way().iter().copied()));
+    let mut explainer = Explainer {
+        state,
+        view,
+        standings: &conditions.standings,
+        now,
+        spares: usable(state, view, now),
+        queue: Queue::new(state, view, &conditions.standings, &groups),
+        looks: 0,
+    };
+    let mut found = Vec::new();
+    for (_, reachable, group, device, case) in cases {
+        if found.len() >= UNHEALTHY_MAX || explainer.looks >= EXPLAIN_LOOKS_MAX {
+            return (found, true);
+        }
+        let why = explainer.why(group, device, &case);
+        found.push(Explanation {
+            group,
+            device,
+            reachable,
+            why,
+        });
+    }
+    (found, only.is_none() && totals.unwell_volumes > unwell.len() as u64)
+}
+
+fn cases_of(state: &State, id: GroupId, condition: &GroupCondition, repairs: &[Repair]) -> BTreeMap<DeviceId, Case> {
+    let group = &state.groups()[&id];
+    let mut cases = BTreeMap::from_iter(
+        condition
+            .compared_percent
+            .map(|it| (group.in_sync[0], Case::Uncompared(it))),
+    );
+    cases.extend(misfit(state, id).map(|device| (device, Case::Misfit)));
+    cases.extend(
+        group
+            .in_sync
+            .iter()
+            .filter(|it| state.is_draining(it))
+            .map(|it| (*it, Case::Drained)),
+    );
+    cases.extend(
+        repairs
+            .iter()
+            .filter(|it| it.index == id.index)
+            .map(|it| (it.device, Case::Repair(*it))),
+    );
+    // The new replica stands for a move.
+    cases.retain(|device, _| group.moving.as_ref().is_none_or(|moving| moving.from != *device));
+    cases
+}
+
+/// A replica of the volume on a node that knows of damage in it. Nodes do not name the group.
+fn damaged_replica(state: &State, view: &View, volume: VolumeId) -> Option<(GroupId, DeviceId)> {
+    let (node, _) = view.damaged().find(|(_, volumes)| volumes.contains(&volume))?;
+    state.groups_of(volume).find_map(|(index, group)| {
+        let device = group.named().find(|it| state.devices()[*it].node == node)?;
+        Some((GroupId { volume, index }, *device))
+    })
+}
+
+impl Explainer<'_> {
+    fn why(&mut self, id: GroupId, device: DeviceId, case: &Case) -> Why {
+        let state = self.state;
+        if replicas_within_reach(&state.volumes()[&id.volume], &state.groups()[&id], self.standings).is_none() {
+            return why(
+                "too-few-replicas",
+                "too few replicas are within reach to know the newest data",
+            )
+            .advise("Bring back the nodes and devices that `cairn status` names");
+        }
+        match case {
+            Case::Repair(repair) => self.in_queue(id, device).unwrap_or_else(|| self.of_repair(id, repair)),
+            Case::Drained => {
+                let turn = why(
+                    "queued",
+                    format!("it waits for its turn: drains move {DRAINS_MAX} replicas at once"),
+                );
+                self.of_move(id, device, "its device is drained", turn)
+            }
+            Case::Misfit => {
+                let turn = match Traffic::new(state, self.standings).has_repairs {
+                    _ if state.settings().balance_paused => {
+                        why("paused", "balancing is paused").advise("Run `cairn balance resume`")
+                    }
+                    true => why("queued", "it waits for repairs and drains"),
+                    false => why("queued", "it waits for its turn"),
+                };
+                self.of_move(
+                    id,
+                    device,
+                    "its device does not fit the volume's medium or profile",
+                    turn,
+                )
+            }
+            Case::Uncompared(percent) => why(
+                "comparing",
+                format!("its client compares the replicas ({percent} % done)"),
+            ),
+            Case::Damaged => self.without_client(id.volume).unwrap_or_else(|| {
+                why(
+                    "damaged",
+                    "its node has damaged blocks of the volume, which the client repairs from other replicas",
+                )
+            }),
+        }
+    }
+
+    /// `None` unless healing wants to take this member out of its group.
+    fn in_queue(&mut self, id: GroupId, device: DeviceId) -> Option<Why> {
+        let place = self.queue.wanted.iter().position(|(_, group, ..)| *group == id)?;
+        let (.., group, want) = &self.queue.wanted[place];
+        let cause = why_lost(self.state, self.view, self.standings, group, &device, self.now);
+        match *want {
+            Want::Release(member) if member == device => {
+                Some(why("surplus", "the group does not need it, and releases it"))
+            }
+            Want::Spare(member) | Want::Move(member) if member == device => {
+                let turn = format!(
+                    "it is number {} in the queue for another device. {} rebuilds run, of at most {}, and {} on one device",
+                    place + 1,
+                    self.queue.under_way,
+                    REBUILDS_MAX.0,
+                    REBUILDS_MAX.1
+                );
+                Some(self.of_search(id, device, &cause, why("queued", turn)))
+            }
+            _ => None,
+        }
+    }
+
+    fn of_move(&mut self, id: GroupId, device: DeviceId, cause: &str, turn: Why) -> Why {
+        match whole_groups(self.state, self.standings, [&id]).next() {
+            Some(_) => self.of_search(id, device, cause, turn),
+            None => why("queued", format!("{cause}; another replica of its group comes first")),
+        }
+    }
+
+    /// The replica needs another device. `turn` is the answer if there is one.
+    fn of_search(&mut self, id: GroupId, device: DeviceId, cause: &str, turn: Why) -> Why {
+        self.looks += self.state.devices().len();
+        let vacancy = self.spares.vacancy(id, device);
+        let (obstacles, examples) = self.spares.obstacles(&vacancy, |it| self.queue.has_turn(it));
+        let found = match obstacles.fitting > 0 || examples.contains_key(&Obstacle::Busy) {
+            true => turn,
+            false => {
+                why("no-place", format!("no device can take the replica: {obstacles}")).advise(self.cure(id, &examples))
+            }
+        };
+        let message = format!("{cause}; {}", found.message);
+        Why {
+            message,
+            obstacles,
+            ..found
+        }
+    }
+
+    /// The later an obstacle, the less stands between its device and the replica.
+    fn cure(&self, id: GroupId, examples: &BTreeMap<Obstacle, DeviceId>) -> String {
+        let state = self.state;
+        let other_way = examples.last_key_value().and_then(|(obstacle, id)| {
+            let node = state.node(state.devices()[id].node).ok()?;
+            let (name, uuid) = (&node.name, id.uuid);
+            Some(match obstacle {
+                Obstacle::NoWeight => format!("run `cairn device set {uuid} --weight 100`"),
+                Obstacle::Draining if node.draining.is_some() => format!("run `cairn node undrain {name}`"),
+                Obstacle::Draining => format!("run `cairn device undrain {uuid}`"),
+                Obstacle::Down => format!("bring back {}", state.device_message(id)),
+                Obstacle::Full | Obstacle::NoRoom => "delete what is not needed".to_string(),
+                Obstacle::Labels => {
+                    format!("run `cairn node set {name} --label KEY=VALUE` with the labels of the profile")
+                }
+                _ => return None,
+            })
+        });
+        let domain = state.spread_of(&state.volumes()[&id.volume]).as_str();
+        format!(
+            "Add a {domain}{}",
+            other_way.map(|way| format!(", or {way}")).unwrap_or_default()
+        )
+    }
+
+    fn of_repair(&self, id: GroupId, repair: &Repair) -> Why {
+        let (state, device) = (self.state, &repair.device);
+        match (repair.state, repair.remaining_ms) {
+            (RepairState::AwaitingReturn, None) => why("maintenance", "its node is in maintenance, so nothing is rebuilt"),
+            (RepairState::AwaitingReturn, Some(ms)) => {
+                why("device-down", format!("its device is down. Cairn waits {} s more before it looks for another", ms / 1000))
+                    .advise(format!("Bring back {}", state.device_message(device)))
+            }
+            _ if self.standings.is_well(device) && state.devices()[device].fullness() == Fullness::Full => {
+                why("device-full", "its device is full").advise("Add a device, or delete what is not needed")
+            }
+            (RepairState::Comparing | RepairState::Copying, _) => why("copying", self.pace(id, repair)),
+            _ => self.without_client(id.volume).unwrap_or_else(|| {
+                why("awaits-client", match self.standings.is_lost(device) {
+                    true => "its device is lost. The volume's client ejects it, and then it gets another device",
+                    false => "the volume's client fills it when it has reached the device. It fills a few replicas at a time",
+                })
+            }),
+        }
+    }
+
+    fn pace(&self, id: GroupId, repair: &Repair) -> String {
+        let copied = ByteSize(repair.copied_blocks.saturating_mul(BLOCK_BYTES as u64));
+        let size = self
+            .view
+            .usage
+            .of_group(id)
+            .filter(|_| repair.rebuild)
+            .map(|it| format!(" of {}", ByteSize(it)));
+        let rate = repair.bytes_per_second.map(|rate| format!(" at {}/s", ByteSize(rate)));
+        let limit = match self.state.volumes()[&id.volume].is_held_for_guest() {
+            true => "Its client lowers the pace while copies slow its guests down",
+            false => "The devices set the pace, and serve guests first",
+        };
+        format!(
+            "it is being filled: {copied}{}{}. {limit}",
+            size.unwrap_or_default(),
+            rate.unwrap_or_default()
+        )
+    }
+
+    /// Only a client copies data. `None` if one is at work.
+    fn without_client(&self, id: VolumeId) -> Option<Why> {
+        let (view, now, volume) = (self.view, self.now, &self.state.volumes()[&id]);
+        if let Some((until, _)) = view
+            .paused
+            .get(&id)
+            .filter(|(until, _)| *until > now && !volume.is_held_for_guest())
+        {
+            let seconds = until.saturating_since(now).as_secs();
+            let message = format!("the last repair worker made no progress. The next one comes in {seconds} s");
+            return Some(
+                why("repair-worker-paused", message).advise("Check the network between the nodes, and their logs"),
+            );
+        }
+        let worker = view.tasks.get(&id).and_then(|task| self.state.node(task.node).ok());
+        let message = match (&volume.holder, worker) {
+            (Some(holder), _) if holder.repair_worker || view.is_held(id, self.state, now) => return None,
+            (_, Some(node)) => format!("node `{}` is about to attach the volume as a repair worker", node.name),
+            (Some(_), None) => "its client does not answer. A repair worker takes over after a minute".to_string(),
+            (None, None) => format!("the volume waits for a repair worker. A node runs {REPAIRS_PER_NODE_MAX} at once"),
+        };
+        Some(why("awaits-repair-worker", message))
+    }
+}

@@ -1,0 +1,162 @@
+//! What a volume asks of its devices, and why a device can't take a replica.
+//!
+//! Decisions and explanations call the same functions. A decision takes a device without an [`Obstacle`], and an
+//! explanation counts the obstacles of the others.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use cairn_proto::ids::{DeviceId, VolumeId};
+
+use super::Site;
+use crate::state::model::{Device, Node, Spread, State, Volume};
+use crate::state::profiles::{Medium, Profile};
+
+static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
+
+/// Why a device can't take a replica.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Obstacle {
+    Member,
+    SameDomain,
+    Closer,
+    Medium,
+    Labels,
+    Unusable,
+    Full,
+    NoRoom,
+    Down,
+    Draining,
+    NoWeight,
+    NoGain,
+    Busy,
+}
+
+impl Obstacle {
+    /// The stable code, and what follows a number of devices in a sentence.
+    pub(crate) fn text(self) -> (&'static str, &'static str) {
+        match self {
+            Obstacle::Member => ("member", "in the group already"),
+            Obstacle::SameDomain => ("failure-domain", "in the failure domain of another replica"),
+            Obstacle::Closer => ("closer", "closer to the other replicas"),
+            Obstacle::Medium => ("medium", "of another medium"),
+            Obstacle::Labels => ("labels", "without the labels of the profile"),
+            Obstacle::Unusable => ("unusable", "failed or unusable"),
+            Obstacle::Full => ("full", "at least 90 % full"),
+            Obstacle::NoRoom => ("no-room", "without room for the replica"),
+            Obstacle::Down => ("down", "down or in maintenance"),
+            Obstacle::Draining => ("draining", "draining"),
+            Obstacle::NoWeight => ("weight", "at weight 0"),
+            Obstacle::NoGain => ("no-gain", "not empty enough for a replica of this size"),
+            Obstacle::Busy => ("busy", "busy with other replicas"),
+        }
+    }
+
+    /// Fails with this obstacle if it is there.
+    pub(crate) fn when(self, is_there: bool) -> Result<(), Obstacle> {
+        if is_there { Err(self) } else { Ok(()) }
+    }
+}
+
+/// How many devices have each obstacle.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Obstacles {
+    pub(crate) counts: BTreeMap<Obstacle, u64>,
+    /// Devices without an obstacle.
+    pub(crate) fitting: u64,
+}
+
+impl Obstacles {
+    /// Counts the verdict on one device.
+    pub(crate) fn count<T>(&mut self, verdict: Result<T, Obstacle>) -> Option<T> {
+        match &verdict {
+            Ok(_) => self.fitting += 1,
+            Err(obstacle) => *self.counts.entry(*obstacle).or_default() += 1,
+        }
+        verdict.ok()
+    }
+}
+
+impl fmt::Display for Obstacles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let all = self.fitting + self.counts.values().sum::<u64>();
+        write!(f, "of {all} {}", if all == 1 { "device" } else { "devices" })?;
+        let counts = self.counts.iter().map(|(obstacle, count)| (*count, obstacle.text().1));
+        let mut counts = counts
+            .chain([(self.fitting, "suitable")])
+            .filter(|(count, _)| *count > 0);
+        counts.try_for_each(|(count, text)| write!(f, ", {count} {} {text}", if count == 1 { "is" } else { "are" }))
+    }
+}
+
+/// What a volume asks of each of its devices.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Rule<'a> {
+    pub(crate) spread: Spread,
+    /// `None` allows any.
+    pub(crate) medium: Option<Medium>,
+    /// Whether a profile names the medium. Otherwise a device whose medium is not known yet fits too.
+    is_strict: bool,
+    labels: &'a BTreeMap<String, String>,
+}
+
+impl<'a> Rule<'a> {
+    /// The rule of a volume that exists.
+    pub(crate) fn of(state: &'a State, id: VolumeId) -> Rule<'a> {
+        Rule::on(state, &state.volumes[&id], state.medium_of(id))
+    }
+
+    /// The rule of a volume that is on this medium unless its profile names one. A recovery may have lost the profile.
+    pub(super) fn on(state: &'a State, volume: &Volume, medium: Option<Medium>) -> Rule<'a> {
+        match state.settings.profiles.get(&volume.profile) {
+            Some(profile) => Rule::of_profile(profile, medium),
+            None => Rule {
+                spread: volume.spread,
+                medium,
+                is_strict: false,
+                labels: &NO_LABELS,
+            },
+        }
+    }
+
+    pub(crate) fn of_profile(profile: &'a Profile, medium: Option<Medium>) -> Rule<'a> {
+        Rule {
+            spread: profile.spread,
+            medium: profile.medium.or(medium),
+            is_strict: profile.medium.is_some(),
+            labels: &profile.labels,
+        }
+    }
+
+    /// Whether a replica may stay on the device. Returns the device's node.
+    pub(crate) fn fit<'s>(&self, state: &'s State, device: &Device) -> Result<&'s Node, Obstacle> {
+        let differs = |own| self.medium.is_some_and(|wanted| wanted != own);
+        Obstacle::Medium.when(device.medium().map_or(self.is_strict, differs))?;
+        let node = state.nodes.get(&device.node).ok_or(Obstacle::Unusable)?;
+        Obstacle::Labels.when(
+            self.labels
+                .iter()
+                .any(|(key, value)| node.labels.get(key) != Some(value)),
+        )?;
+        Ok(node)
+    }
+
+    /// Whether the device may get a replica once it is up and has room. Returns where it stands.
+    pub(crate) fn admit<'s>(&self, state: &'s State, id: &DeviceId, device: &Device) -> Result<Site<'s>, Obstacle> {
+        Obstacle::Unusable.when(!device.is_in_use() || device.forgot)?;
+        let node = self.fit(state, device)?;
+        Obstacle::Draining.when(device.life.draining.is_some() || node.draining.is_some())?;
+        Obstacle::NoWeight.when(device.weight() == 0)?;
+        Ok(Site::of_device(id, device, node))
+    }
+}
+
+impl fmt::Display for Rule<'_> {
+    /// As "usable devices on distinct racks, of medium ssd, with the label tier=gold".
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "usable devices on distinct {}s", self.spread.as_str())?;
+        self.medium.map_or(Ok(()), |medium| write!(f, ", of medium {medium}"))?;
+        let mut labels = self.labels.iter();
+        labels.try_for_each(|(key, value)| write!(f, ", with the label {key}={value}"))
+    }
+}

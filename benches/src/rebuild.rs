@@ -54,7 +54,7 @@ pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
     let dir = DevDir::new(&dir).map_err(|error| anyhow!("{}: {error}", dir.display()))?;
     let device = ByteSize(options.size.0 * 2);
     let dev = DevOptions::new(cairn)
-        .volumes(&[])
+        .volumes(&["first:1M"])
         .device_size(&device.0.to_string())
         .args(&[
             "--nodes",
@@ -72,8 +72,11 @@ pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
         "--group-size",
         "256T",
     ];
-    let created = dev.cairn(&create).output()?;
-    anyhow::ensure!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
+    // `cairn dev` always makes a volume.
+    for args in [["volume", "delete", "first", "--yes", "--now", "--force"], create] {
+        let ran = dev.cairn(&args).output()?;
+        anyhow::ensure!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+    }
     let target = Target::Nbd(dev.uri(VOLUME));
     let size = format!("--size={}", options.size.0);
     let fill = ["--rw=write", "--bs=1M", "--iodepth=8", &size];

@@ -32,7 +32,10 @@ pub(crate) fn start_with(options: DevOptions) -> Dev {
 
 /// A cluster whose volume `demo` has this size and a single group, so that three nodes have all of it.
 pub(crate) fn start_with_one_group(size: &str, args: &[&str]) -> Dev {
-    let dev = start_with(DevOptions::new(cairn()).volumes(&[]).args(args));
+    let dev = start_with(DevOptions::new(cairn()).volumes(&["first:1M"]).args(args));
+    // `cairn dev` always makes a volume.
+    let delete = ["volume", "delete", "first", "--yes", "--now", "--force"];
+    cairn_testkit::process::run(&mut dev.cairn(&delete)).expect_success();
     let created = cluster::json(&dev, &["volume", "create", "demo", size, "--group-size", size]);
     assert_eq!(created["group_count"], 1, "{created}");
     dev

@@ -156,6 +156,7 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
     }
     if matches!(planted, Planted::NewGroupBelowCut | Planted::NewGroupUnannounced) {
         options.gain_groups();
+        options.faults.weights[FaultKind::Grow as usize] *= 10;
     }
     if matches!(
         planted,

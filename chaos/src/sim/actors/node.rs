@@ -305,6 +305,8 @@ impl NodeActor {
         let mut tried = None;
         if let HostEvent::Frame { conn, envelope } = &event {
             self.tables.asked(*conn, envelope);
+            ctx.out
+                .extend(self.tables.below_cut(*conn, envelope).map(Output::Broken));
             tried = match &envelope.message {
                 Message::Seal(_) => Some(envelope.message.clone()),
                 Message::ReadSnapshot(read) if self.cuts_tried.insert(read.cut) => Some(envelope.message.clone()),

@@ -1,9 +1,11 @@
 //! Watches a device's frames for rule V16. A copy that crosses a merge does harm only in a very rare order of events,
 //! so the simulator also demands that the device refuses it.
+//!
+//! It watches rule G2 too. A device refuses a write below the cut, and the next attachment hides that the guest waited.
 
 use std::collections::BTreeMap;
 
-use cairn_proto::ids::{Correlation, Generation, TableNumber, VolumeId};
+use cairn_proto::ids::{Correlation, Generation, Layer, TableNumber, Version, VolumeId};
 use cairn_proto::message::{Envelope, Message};
 use cairn_storage_node::host::ConnId;
 
@@ -14,11 +16,35 @@ type Stamp = (Generation, TableNumber);
 pub(super) struct TableWatch {
     /// The newest table of each volume that the device has answered.
     viewed: BTreeMap<VolumeId, Stamp>,
+    /// The head and the last cut of the last table on each connection.
+    heads: BTreeMap<(ConnId, VolumeId, Generation), (Layer, Version)>,
     /// Tables and outdated replicas without an answer.
     open: BTreeMap<(ConnId, Correlation), (VolumeId, Stamp)>,
 }
 
 impl TableWatch {
+    /// Returns words if a holder writes to its head with a version that belongs to a snapshot.
+    pub(super) fn below_cut(&mut self, conn: ConnId, envelope: &Envelope) -> Option<String> {
+        match &envelope.message {
+            Message::Views(views) => {
+                let key = (conn, views.holder.volume, views.holder.generation);
+                self.heads.insert(key, (views.table.head(), views.table.last_cut()));
+                None
+            }
+            Message::Write(write) => {
+                let (head, cut) = *self.heads.get(&(conn, write.holder.volume, write.holder.generation))?;
+                let is_below = write.layer == head && write.version <= cut;
+                is_below.then(|| {
+                    format!(
+                        "a write to the head has version {}, and the cut is {cut}",
+                        write.version
+                    )
+                })
+            }
+            _ => None,
+        }
+    }
+
     pub(super) fn asked(&mut self, conn: ConnId, envelope: &Envelope) {
         let (holder, number) = match &envelope.message {
             Message::Views(views) => (views.holder, views.number),

@@ -134,6 +134,7 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::HoldersOfOneLayer => Some(25),
         Planted::OlderTableTaken => Some(23),
         Planted::LeftUntold => Some(40),
+        Planted::DigestUnchecked => Some(26),
         _ => None,
     }
 }
@@ -169,6 +170,14 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
     }
     if matches!(planted, Planted::AheadAfterWrite | Planted::AheadUnconfirmed) {
         options.use_scans();
+    }
+    if planted == Planted::DigestUnchecked {
+        // An attachment must outlast two heartbeats, with a change of leader between them.
+        options.faulty *= 5;
+        options
+            .volumes
+            .iter_mut()
+            .for_each(|volume| volume.think = Duration::from_secs(1));
     }
     if planted == Planted::AheadUnconfirmed {
         // A take-over and a write must fit between two reads of a scan.

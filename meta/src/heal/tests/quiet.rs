@@ -196,6 +196,20 @@ fn a_digest_hides_neither_news_nor_a_late_report() {
 }
 
 #[test]
+fn a_digest_does_not_hide_the_new_key_of_a_node() {
+    use crate::state::access_tests::{cluster, rotate};
+    let mut story = Story::new();
+    story.fixture.0 = cluster();
+    story.attach(1, false);
+    story.pass(1);
+    story.healthy(V);
+    assert_eq!(story.view.heard_digest("", CLIENT, 1, story.now), 1);
+    story.fixture.apply(rotate("n1", 9)).unwrap();
+    story.pass(1);
+    assert_eq!(story.view.heard_digest("", CLIENT, 1, story.now), 0);
+}
+
+#[test]
 fn a_quiet_second_visits_no_volume_and_dead_guests_are_found_in_parts() {
     let mut story = Story::with_held(10_000);
     assert_eq!(story.visits(|story| story.pass_with_digest(10_000, 70)), 0);

@@ -77,8 +77,8 @@ pub const BALANCE_REPLICAS_MAX: usize = 32;
 pub const BALANCE_SOURCES_MAX: usize = 4;
 /// For how long a device must have been up before it takes part.
 pub const BALANCE_STEADY_MS: u64 = 10_000;
-/// How often the levels are compared while nothing happens.
-pub const BALANCE_REST_MS: u64 = 3000;
+/// Devices whose levels are compared in a second. So a large cluster rests between two rounds.
+pub const BALANCE_DEVICES_PER_SECOND: u32 = 4000;
 /// Groups that a round compares with their profiles.
 pub const MISFIT_GROUPS_MAX: usize = 1024;
 /// Searches in vain after which that round ends.

@@ -347,6 +347,14 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
         // Whatever was wrong with it: what counts from now on is whether its replicas are elsewhere.
         return None;
     }
+    let scrub = world.soft.scrub(id).unwrap_or_default();
+    let has_failed = device.state == DeviceState::Failed || world.soft.report(id).is_some_and(|it| it.failed);
+    let is_damaged = scrub.damaged_blocks + scrub.damaged_metadata > 0;
+    // Nearly all devices end here, so `status` describes only a few.
+    if !(has_failed || is_damaged || scrub.overdue || device.forgot || device.silent || world.state.is_shut_out(device))
+    {
+        return None;
+    }
     let found = convert::to_device(id, world)?;
     let node = world.state.nodes().get(&device.node).map_or("?", |node| &node.name);
     if world.state.is_shut_out(device) {

@@ -21,7 +21,9 @@ pub(crate) use self::misfits::misfit;
 use super::decide::{Standings, replicas_within_reach};
 use super::moves::{usable, whole_groups};
 use super::view::View;
-use crate::limits::{BALANCE_MOVES, BALANCE_MOVES_PER_DEVICE, BALANCE_REST_MS, BALANCE_STEADY_MS, SPARE_SEARCHES_MAX};
+use crate::limits::{
+    BALANCE_DEVICES_PER_SECOND, BALANCE_MOVES, BALANCE_MOVES_PER_DEVICE, BALANCE_STEADY_MS, SPARE_SEARCHES_MAX,
+};
 use crate::state::command::{Command, MoveMember};
 use crate::state::model::{Purpose, State};
 use crate::state::placement::{Rule, Spares};
@@ -34,8 +36,8 @@ pub(crate) struct Balancing {
     /// What the last round has found in each pool.
     pub(crate) pools: BTreeMap<Option<Medium>, Verdict>,
     pub(crate) misfits: misfits::Sweep,
-    /// While nothing moves: until when the pools are left alone, and the last event before that.
-    rest: Option<(Time, u64)>,
+    /// When the levels are compared next.
+    due: Time,
     rounds: usize,
 }
 
@@ -103,7 +105,6 @@ pub(super) fn balance(state: &State, view: &mut View, standings: &Standings, now
         return Vec::new();
     }
     let mut memory = std::mem::take(&mut view.balancing);
-    memory.rounds += 1;
     let mut round = Round {
         state,
         view,
@@ -114,14 +115,14 @@ pub(super) fn balance(state: &State, view: &mut View, standings: &Standings, now
         traffic: Traffic::new(state, standings),
         begun: Vec::new(),
     };
-    let rests = |(until, event)| now < until && event == state.last_event();
-    if !round.traffic.moves.is_empty() || !memory.rest.is_some_and(rests) {
+    if now >= memory.due {
         let mut pools = level::pools(&round, &memory.pools);
         pools.values_mut().for_each(|pool| pool.relieve(&mut round));
         memory.misfits.go_on(&mut round);
         let verdicts = pools.into_iter().map(|(medium, pool)| (medium, pool.level(&mut round)));
         memory.pools = verdicts.collect();
-        memory.rest = Some((now + Duration::from_millis(BALANCE_REST_MS), state.last_event()));
+        memory.rounds += 1;
+        memory.due = now + Duration::from_secs(state.devices().len() as u64) / BALANCE_DEVICES_PER_SECOND;
     } else {
         memory.misfits.go_on(&mut round);
     }

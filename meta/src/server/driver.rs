@@ -356,6 +356,7 @@ impl Driver {
     /// Runs until something ends it.
     pub(crate) fn run(mut self) -> End {
         self.node.tick(self.now());
+        let mut own_work = Duration::ZERO;
         loop {
             let timeout = self
                 .node
@@ -372,18 +373,20 @@ impl Driver {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return End::Stopped,
             }
-            // What has come in meanwhile shares the flush.
-            while woken.elapsed() < Duration::from_millis(TURN_MS) {
+            // What has come in meanwhile shares the flush. Requests get half of the time even on a slow disk.
+            while woken.elapsed() < own_work.max(Duration::from_millis(TURN_MS)) {
                 let Ok(event) = self.events.try_recv() else { break };
                 if let Some(end) = self.handle(event) {
                     return end;
                 }
             }
+            let taken = Instant::now();
             self.node.tick(self.now());
             self.housekeep();
             if let Err(error) = self.work() {
                 return End::Failed(error);
             }
+            own_work = taken.elapsed();
             self.turn_seconds.record(woken.elapsed());
             if self.node.is_removed() {
                 return End::Removed;

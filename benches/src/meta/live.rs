@@ -178,17 +178,21 @@ impl Rig {
         std::thread::sleep(PERIOD);
         let quiet = (self.servers.cpu(self.leader)? - cpu).div_f64(began.elapsed().as_secs_f64());
         self.end_phase("quiet")?;
-        let (cpu, began) = (self.servers.cpu(self.leader)?, Instant::now());
+        let (mut times, mut took) = (Vec::new(), Duration::ZERO);
         for number in 0..creations {
+            let (cpu, began) = (self.servers.cpu(self.leader)?, Instant::now());
             let request = CreateVolumeRequest {
                 name: format!("new-{number}"),
                 size_bytes: VOLUME_BYTES,
                 ..Default::default()
             };
             self.runtime.block_on(self.admin.create_volume(request))?;
+            took += began.elapsed();
+            times.push(self.servers.cpu(self.leader)? - cpu);
         }
-        let (cpu, took) = (self.servers.cpu(self.leader)? - cpu, began.elapsed());
-        let creation = cpu.saturating_sub(quiet.mul_f64(took.as_secs_f64())) / creations;
+        // The median leaves out the periodic work that falls into some creations.
+        times.sort();
+        let creation = times[times.len() / 2];
         self.say(format!(
             "CPU time: {quiet:.1?} a quiet second, {creation:.1?} a creation"
         ));

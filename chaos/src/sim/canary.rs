@@ -93,11 +93,10 @@ fn focus_of(planted: Planted) -> Option<Focus> {
         | P::OlderTableTaken
         | P::CopyAcrossMerge
         | P::LateTable
-        | P::NewGroupBelowCut
         | P::EarlyProposal
         | P::HoldersOfOneLayer
         | P::ReusedNumber => Some(Focus::Merges),
-        P::AckBeforeAllClosed | P::GoOnEarly | P::ReadWithoutCut => Some(Focus::Instants),
+        P::AckBeforeAllClosed | P::GoOnEarly | P::ReadWithoutCut | P::NewGroupBelowCut => Some(Focus::Instants),
         P::CloneDiscardsAsAbsence | P::OriginEndedEarly => Some(Focus::Clones),
         P::LeftUntold => Some(Focus::Rollbacks),
         _ => None,
@@ -134,6 +133,8 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::HoldersOfOneLayer => Some(25),
         Planted::OlderTableTaken => Some(23),
         Planted::LeftUntold => Some(40),
+        Planted::NewGroupUnannounced => Some(267),
+        Planted::BalanceCloser => Some(15),
         Planted::DigestUnchecked => Some(26),
         _ => None,
     }

@@ -18,6 +18,8 @@ use crate::state::model::{State, Volume};
 const URGENT: usize = 0;
 const TELLING: usize = usize::MAX - 1;
 const FLATTENING: usize = usize::MAX;
+/// It leaves each node a place for a repair.
+pub(super) const BALANCING: usize = FLATTENING;
 
 /// A node gets a task of this rank only while it has fewer tasks than this.
 pub(super) fn places(rank: usize) -> usize {

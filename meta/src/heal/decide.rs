@@ -13,7 +13,7 @@ use cairn_proto::time::Time;
 
 use super::absence::notes;
 use super::balance::balance;
-use super::chores::places;
+use super::chores::{BALANCING, places};
 use super::moves::{moves, usable};
 use super::view::{Task, View};
 use crate::limits::{
@@ -158,16 +158,7 @@ pub fn decide(state: &State, view: &mut View, now: Time, settings: &HealSettings
     if is_calm {
         commands.extend(moves(state, view, &standings, now));
     }
-    // Balancing must see the copies that begin now, so it waits for the next round.
-    let begins_copy = |command: &Command| {
-        matches!(
-            command,
-            Command::MoveMember(_) | Command::ReplaceMember(ReplaceMember { spare: Some(_), .. })
-        )
-    };
-    if !commands.iter().any(begins_copy) {
-        commands.extend(balance(state, view, &standings, now));
-    }
+    commands.extend(balance(state, view, &standings, now, &commands));
     commands
 }
 
@@ -518,7 +509,7 @@ fn needy(
         .collect()
 }
 
-/// The replicas of the worst group of a volume for which a coordinator could do something.
+/// The replicas of the worst group of a volume for which a coordinator could do something. Balancing comes after all.
 fn need(state: &State, view: &View, standings: &Standings, id: VolumeId, now: Time) -> Option<usize> {
     let volume = state.volumes().get(&id)?;
     let is_unequal = !view.has_reporting_guest(id, volume, now) && view.needs_equal_replicas(id, state, now);
@@ -530,8 +521,12 @@ fn need(state: &State, view: &View, standings: &Standings, id: VolumeId, now: Ti
     let groups = state
         .groups_of(id)
         .filter(|(_, group)| needs_all || is_actionable(volume, group, standings));
+    let rank = |group: &Group, replicas: usize| match group.optional_move() {
+        Some(_) if replicas >= volume.replicas.into() && !view.is_damaged(id) => BALANCING,
+        _ => replicas,
+    };
     groups
-        .filter_map(|(_, group)| replicas_within_reach(volume, group, standings))
+        .filter_map(|(_, group)| Some(rank(group, replicas_within_reach(volume, group, standings)?)))
         .min()
 }
 

@@ -279,6 +279,7 @@ impl Explainer<'_> {
     /// The later an obstacle, the less stands between its device and the replica.
     fn cure(&self, id: GroupId, examples: &BTreeMap<Obstacle, DeviceId>) -> String {
         let state = self.state;
+        let medium = state.medium_of(id.volume);
         let other_way = examples.last_key_value().and_then(|(obstacle, id)| {
             let node = state.node(state.devices()[id].node).ok()?;
             let (name, uuid) = (&node.name, id.uuid);
@@ -291,6 +292,10 @@ impl Explainer<'_> {
                 Obstacle::Labels => {
                     format!("run `cairn node set {name} --label KEY=VALUE` with the labels of the profile")
                 }
+                Obstacle::Medium => format!(
+                    "run `cairn device set {uuid} --medium {}` if that disk is at least as fast",
+                    medium?
+                ),
                 _ => return None,
             })
         });

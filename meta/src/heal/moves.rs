@@ -206,7 +206,7 @@ pub(super) fn usable<'a>(state: &'a State, view: &'a View, now: Time) -> Spares<
     Spares::new(
         state,
         move |device| view.served_for(device, now).is_none(),
-        |id| view.usage.of_group(id),
+        |id| view.usage.credible_bytes(state, id),
     )
 }
 

@@ -421,7 +421,11 @@ fn room_is_given_to_one_copy_only() {
         trouble: String::new(),
     };
     let room = 5 * GIB / 2;
-    let devices = vec![report(1, 10 * GIB), report(2, 10 * GIB), report(4, 40 * GIB - room)];
+    let devices = vec![
+        report(1, 10 * GIB),
+        report(2, 10 * GIB),
+        report(4, 40 * GIB * FULL_PERCENT / 100 - room),
+    ];
     story.fixture.apply(ReportDevices { devices }).unwrap();
     assert_eq!(story.eject_everywhere(3).len(), 4);
     story.dies(3);

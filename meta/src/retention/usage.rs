@@ -115,6 +115,19 @@ impl Usage {
         Some(views.sum::<ViewBytes>().new)
     }
 
+    /// The same, but no more than an in-sync device holds. So the last report of a lost node can't keep a group from
+    /// getting a spare. The used bytes of a device may lag by a point.
+    pub(crate) fn credible_bytes(&self, state: &State, id: GroupId) -> Option<u64> {
+        let devices = state
+            .groups()
+            .get(&id)?
+            .in_sync
+            .iter()
+            .map(|device| &state.devices()[device]);
+        let bounds = devices.map(|device| device.used_bytes.saturating_add(device.capacity_bytes / 100));
+        Some(self.of_group(id)?.min(bounds.max()?))
+    }
+
     /// The bytes of one view; `None` while a group is not reported.
     pub fn of_view(&self, state: &State, volume: VolumeId, view: Layer) -> Option<ViewBytes> {
         self.sum(state, volume, Some(view), None)

@@ -10,6 +10,7 @@ use crate::limits::{
 use crate::state::command::{DeviceRegistration, RegisterNode, ReportDevices};
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Device, DeviceState, Node, State};
+use crate::state::nodes::DeviceLife;
 use crate::state::recovery::{NO_NODE, NO_RUN};
 use crate::state::{DeviceOutcome, Outcome, Refusal, is_name};
 
@@ -150,7 +151,7 @@ impl State {
             forgot,
             trouble,
             silent: known.is_some_and(|known| known.silent),
-            life: known.map(|known| known.life.clone()).unwrap_or_default(),
+            life: known.map_or_else(|| self.life_after_format(id), |known| known.life.clone()),
             run,
         };
         let former_node = known.map(|known| known.node);
@@ -200,6 +201,19 @@ impl State {
             );
         }
         Ok(forgot_now)
+    }
+
+    /// A new format of a disk keeps what an operator has told of the disk.
+    fn life_after_format(&self, id: DeviceId) -> DeviceLife {
+        let former = self
+            .devices_with(id.uuid)
+            .map(|(_, device)| device)
+            .find(|device| device.is_in_use());
+        DeviceLife {
+            medium: former.and_then(|it| it.life.medium),
+            weight: former.and_then(|it| it.life.weight),
+            ..DeviceLife::default()
+        }
     }
 
     /// One device, one node: two that serve the same one would each acknowledge what the other does not have.

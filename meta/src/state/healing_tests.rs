@@ -385,5 +385,9 @@ fn where_nobody_can_take_a_copy_the_devices_are_looked_at_once_for_all_groups_wi
         [(VolumeId(51), device(4))],
         "the small one has room"
     );
-    assert_eq!(looked_at.get(), 2 * 3, "for the first large one and the small one");
+    assert_eq!(
+        looked_at.get(),
+        2 * state.devices().len(),
+        "for the first large one and the small one"
+    );
 }

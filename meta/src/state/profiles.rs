@@ -142,6 +142,7 @@ impl State {
     }
 
     /// The medium on which a volume belongs: that of its profile, else the one that most devices of its first group have.
+    /// `None` if there is no such medium.
     ///
     /// The volume's record does not name it. *Why:* 1. Virtual disks claim to rotate, and a volume is created on them.
     /// 2. An operator tells their true medium. 3. No device has the volume's medium, so no replica is ever rebuilt.
@@ -151,8 +152,9 @@ impl State {
             let (_, first) = self.groups_of(id).next()?;
             let members = first.named().filter(|device| !first.rebuilding.contains(device));
             let media = Vec::from_iter(members.filter_map(|device| self.devices.get(device)?.medium()));
-            let others = |medium: &Medium| media.iter().filter(|other| *other != medium).count();
-            media.iter().copied().min_by_key(|medium| (others(medium), *medium))
+            let has_majority =
+                |medium: &Medium| media.iter().filter(|other| *other == medium).count() * 2 > media.len();
+            media.iter().copied().find(has_majority)
         })
     }
 

@@ -153,7 +153,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
         counter("cairn_client_read_ahead_bytes_total", "Data that was read ahead of sequential reads."),
         counter("cairn_client_read_ahead_used_bytes_total", "The part of it that a guest has asked for afterwards."),
         counter("cairn_client_written_back_bytes_total", "Data that reads have written back, before the replicas were compared."),
-        counter("cairn_client_copied_bytes_total", "Data that this client has had copied between replicas."),
+        counter("cairn_client_copied_bytes_total", "Data that this client has copied between replicas. Fetches are left out."),
         counter("cairn_client_copied_hole_bytes_total", "Holes that it has had copied."),
         counter("cairn_client_damaged_bytes_total", "Data that a replica could not read."),
         counter("cairn_client_repaired_bytes_total", "The part of it that was repaired from another replica."),

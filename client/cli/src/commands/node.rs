@@ -456,8 +456,8 @@ mod tests {
     #[test]
     fn nodes_have_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&node(1, "node-1", State::Up))), @"
-        devices draining heard_ms_ago id location maintenance_until_unix_ms name principal state version
-        addresses by_id capacity_bytes draining error groups incarnation location medium memory model node node_id path scrub serial size_bytes state used_bytes uuid write_cache
+        devices draining heard_ms_ago id labels location maintenance_until_unix_ms name principal state version
+        addresses by_id capacity_bytes draining error groups incarnation location medium memory model node node_id path scrub serial size_bytes state used_bytes uuid weight write_cache
         begun_unix_ms checked_blocks compacted_bytes damaged_blocks damaged_metadata data_blocks finished_pass finished_unix_ms overdue pass under_way
         host rack room
         ");

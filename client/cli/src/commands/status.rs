@@ -301,7 +301,7 @@ pub(super) mod tests {
         insta::assert_snapshot!(drains_table(&drains), @"
         NODE    LEFT  OF  MOVING  SINCE  STATE
         node-3     5   8       2  0 s    its replicas move elsewhere
-        node-3     5   8       0  0 s    waits: no other failure domain has room, so add a node or a disk
+        node-3     5   8       0  0 s    waits: no device can take its replicas, and `cairn explain heal` says why
         node-3     0   8       0  0 s    holds nothing: it may be stopped and removed
         ");
         assert_eq!(drains_table(&[]), "");
@@ -310,7 +310,7 @@ pub(super) mod tests {
     #[test]
     fn the_state_of_the_cluster_has_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&status())), @"
-        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable leader_address leader_id maintenance members nodes problems repair_remaining_bytes repair_remaining_ms repairs settings state term unhealthy used_bytes version volumes volumes_unhealthy waits
+        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable leader_address leader_id maintenance members nodes pools problems repair_remaining_bytes repair_remaining_ms repairs settings state term unhealthy used_bytes version volumes volumes_unhealthy waits
         address directory id matched_index state
         code message
         ");

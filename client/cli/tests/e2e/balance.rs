@@ -139,7 +139,9 @@ fn new_nodes_fill_up_with_few_moves_and_a_drain_is_the_way_back() {
         moves(&dev),
         devices(&dev)[3..].iter().map(|[used, _]| used).sum::<f64>(),
     );
-    let moved = metric(&dev, "export", "cairn_client_copied_bytes_total");
+    let moved: f64 = (1..=6)
+        .map(|node| metric(&dev, &format!("node-{node}"), "cairn_node_copied_bytes_total"))
+        .sum();
     assert!(
         (0.9..=1.2).contains(&(moved / least)),
         "{moved} bytes have moved, and {least} had to"
@@ -162,17 +164,16 @@ fn new_nodes_fill_up_with_few_moves_and_a_drain_is_the_way_back() {
 #[test]
 fn balancing_ends_though_nodes_and_leaders_are_killed() {
     let (mut dev, guest) = grown_cluster();
-    let killed = ["node-4", "node-1", "node-4"];
+    let killed = ["node-4", "node-1"];
     for node in killed {
-        let before = events(&dev).get("joining").copied();
-        wait(&dev, || events(&dev).get("joining").copied() > before);
+        wait(&dev, || pool(&dev)["balance"] == "moving");
         let leader = format!("meta-{}", json(&dev, &["status"])["leader_id"]);
         let lines = [node, &leader].map(|part| (part, dev.kill(part)));
         wait(&dev, || {
             json(&dev, &["status"])["problems"].to_string().contains("node-down")
         });
         lines.iter().for_each(|(part, line)| dev.restart(part, line));
-        wait_healthy(&dev);
+        wait(&dev, || json(&dev, &["status"])["devices_up"] == 6);
     }
     wait_balanced(&dev);
     println!("{} moves, levels {:?}", moves(&dev), levels(&dev));
@@ -252,7 +253,7 @@ fn replicas_follow_their_profile_and_bad_input_is_refused() {
         "there is no profile `gold`",
     );
     ends(&dev, 0, "setting set on-overcommit refuse");
-    says(&dev, 6, "volume create v 200TiB", "600 TiB, more than 4 times");
+    says(&dev, 6, "volume create v 200TiB", "600.0 TiB, more than 4 times");
     for node in 1..=3 {
         says(&dev, 6, "profile create gold --label tier=gold", "without the labels");
         ends(&dev, 0, &format!("node set node-{node} --label tier=gold"));

@@ -24,7 +24,7 @@ use super::view::View;
 use crate::limits::{
     BALANCE_DEVICES_PER_SECOND, BALANCE_MOVES, BALANCE_MOVES_PER_DEVICE, BALANCE_STEADY_MS, SPARE_SEARCHES_MAX,
 };
-use crate::state::command::{Command, MoveMember};
+use crate::state::command::{Command, MoveMember, ReplaceMember};
 use crate::state::model::{Purpose, State};
 use crate::state::placement::{Rule, Spares};
 use crate::state::profiles::Medium;
@@ -97,10 +97,18 @@ struct Round<'a> {
     spares: Spares<'a>,
     traffic: Traffic,
     begun: Vec<MoveMember>,
+    /// The groups that get another device in this round.
+    changing: BTreeSet<GroupId>,
 }
 
-/// The moves that begin now.
-pub(super) fn balance(state: &State, view: &mut View, standings: &Standings, now: Time) -> Vec<Command> {
+/// The moves that begin now, beside the commands that healing has just decided on.
+pub(super) fn balance(
+    state: &State,
+    view: &mut View,
+    standings: &Standings,
+    now: Time,
+    healing: &[Command],
+) -> Vec<Command> {
     if state.is_recovering() {
         return Vec::new();
     }
@@ -114,7 +122,9 @@ pub(super) fn balance(state: &State, view: &mut View, standings: &Standings, now
         spares: usable(state, view, now),
         traffic: Traffic::new(state, standings),
         begun: Vec::new(),
+        changing: BTreeSet::new(),
     };
+    healing.iter().for_each(|command| round.give_way_to(command));
     if now >= memory.due {
         let mut pools = level::pools(&round, &memory.pools);
         pools.values_mut().for_each(|pool| pool.relieve(&mut round));
@@ -133,6 +143,22 @@ pub(super) fn balance(state: &State, view: &mut View, standings: &Standings, now
 }
 
 impl Round<'_> {
+    fn give_way_to(&mut self, command: &Command) {
+        if let Command::MoveMember(MoveMember { volume, index, to, .. })
+        | Command::ReplaceMember(ReplaceMember {
+            volume,
+            index,
+            spare: Some(to),
+            ..
+        }) = *command
+        {
+            self.changing.insert(GroupId { volume, index });
+            self.traffic.has_repairs = true;
+            // The state does not show yet how much room that device has left.
+            self.traffic.per_device.insert(to, BALANCE_MOVES_PER_DEVICE);
+        }
+    }
+
     /// Whether the device has been up for a while. So nodes that are added together are filled together.
     fn is_steady(&self, device: &DeviceId) -> bool {
         let served = self.view.served_for(device, self.now);
@@ -144,10 +170,7 @@ impl Round<'_> {
     fn may_move(&self, id: GroupId, from: &DeviceId) -> bool {
         let is_sound =
             |member: &DeviceId| self.is_steady(member) && (member == from || !self.view.lacks(self.state, id, member));
-        !self
-            .begun
-            .iter()
-            .any(|it| (it.volume, it.index) == (id.volume, id.index))
+        !self.changing.contains(&id)
             && !self.view.is_damaged(id.volume)
             && whole_groups(self.state, self.standings, [&id]).any(|(_, volume, group)| {
                 group.in_sync.len() == usize::from(volume.replicas) && group.in_sync.iter().all(is_sound)
@@ -156,6 +179,7 @@ impl Round<'_> {
 
     fn begin(&mut self, id: GroupId, (from, to): (DeviceId, DeviceId), purpose: Purpose, cause: String) {
         self.traffic.add(id, from, to);
+        self.changing.insert(id);
         self.begun.push(MoveMember {
             volume: id.volume,
             index: id.index,

@@ -187,6 +187,7 @@ fn a_released_volume_is_in_use_until_its_guest_says_goodbye() {
 fn the_claim_of_a_holder_waits_until_a_recovery_has_heard_of_it() {
     let mut story = Story::new();
     story.fixture.0.find_mut(&by_name("v")).unwrap().1.unclaimed = true;
+    story.fixture.0.follow_changes();
     let mut reader = story.claim(1, 2, Want::Beside);
     reader.claim.holds = true;
     assert_eq!(story.refusal(reader), Some(Code::Recovering));

@@ -269,7 +269,10 @@ fn balance_of(state: &State, verdict: Option<&Verdict>) -> (BalanceState, String
     let (low, high) = verdict.levels;
     (
         kind,
-        format!("{words} (levels {low} to {high} %){}", why.unwrap_or_default()),
+        format!(
+            "{words} (levels {low} to {high} % of the weighted capacity){}",
+            why.unwrap_or_default()
+        ),
     )
 }
 

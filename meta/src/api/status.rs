@@ -520,7 +520,7 @@ fn volume_problems(
         say(
             ProblemCode::NoSpare,
             format!(
-                "{} replicas of {} are lost, and no device with enough room stands far enough from the others to take them: \
+                "{} replicas of {} are lost, and no other device can take them: \
                  add a node, or bring the old ones back. `cairn explain heal` says more",
                 totals.no_spare,
                 that(no_spare)

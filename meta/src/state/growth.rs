@@ -42,13 +42,11 @@ impl State {
     /// Appends groups to those that the volume has.
     pub(super) fn add_groups(&mut self, volume: VolumeId, placed: Vec<Placed>) {
         let (first, epoch) = (self.groups_of(volume).count() as u8, self.first_epoch(volume));
+        let origin = self.first_origin(volume);
         for (Placed { in_sync, stale }, index) in placed.into_iter().zip((first..).map(GroupIndex)) {
             let group = Group {
                 epoch,
-                origin: Origin {
-                    incarnation: self.incarnation,
-                    ..Origin::default()
-                },
+                origin,
                 in_sync,
                 joining: vec![],
                 stale,
@@ -66,6 +64,16 @@ impl State {
         self.groups_of(volume)
             .map(|(_, group)| group.epoch)
             .fold(Epoch(1), Epoch::max)
+    }
+
+    /// The origin of a new group. After an accepted loss, a late device may have data in a lost group of the same index.
+    /// It keeps that replica only while the group has such an origin (rule M5).
+    pub(super) fn first_origin(&self, volume: VolumeId) -> Origin {
+        let mut origins = self.groups_of(volume).map(|(_, group)| group.origin);
+        Origin {
+            incarnation: self.incarnation,
+            ..origins.find(|origin| origin.loss_accepted).unwrap_or_default()
+        }
     }
 
     /// Checks a larger size, and changes nothing.
@@ -89,7 +97,10 @@ impl State {
             size_bytes,
             ..volume.clone()
         };
-        let placed = Placer::new(self, volume, medium, silent).place_from(&grown, volume.group_count())?;
+        // A device that keeps a newer replica may have data in a new group, so it is not in sync with the empty ones.
+        let keeping = self.recovery.newer.get(&id).into_iter().flatten();
+        let silent = Vec::from_iter(silent.iter().chain(keeping).copied());
+        let placed = Placer::new(self, volume, medium, &silent).place_from(&grown, volume.group_count())?;
         Ok(Growth { size_bytes, placed })
     }
 

@@ -216,7 +216,7 @@ impl State {
         if let count @ 1.. = self.volumes_in_profile(name) {
             let words = format!(
                 "volumes have profile `{name}` ({count}, the trash included): run `cairn volume set NAME --no-profile` \
-                 for each, or delete them"
+                 for each, or delete and purge them"
             );
             return Err(Refusal::new(Code::ProfileInUse, words));
         }

@@ -144,7 +144,8 @@ impl State {
         let needed = after.promised_bytes.div_ceil(allowed.into()).saturating_mul(100);
         let words = format!(
             "the replicas of all volumes would be promised {}, more than {} times the {} of the devices: add {} of \
-             devices, raise the limit with `cairn setting set overcommit FACTOR`, or create or resize with --force",
+             devices, raise the limit with `cairn setting set overcommit FACTOR`, or create, clone or resize with \
+             --force",
             ByteSize(after.promised_bytes),
             f64::from(allowed) / 100.0,
             ByteSize(after.capacity_bytes),

@@ -351,7 +351,7 @@ impl State {
             let (kind, message) = match holder.repair_worker {
                 true => (
                     EventKind::RepairWorkerDone,
-                    format!("{} has repaired volume `{name}`", say(&holder)),
+                    format!("{} has finished its work on volume `{name}`", say(&holder)),
                 ),
                 false => (
                     EventKind::Detached,
@@ -375,7 +375,8 @@ pub(super) fn check_copies(replicas: u8, write_quorum: u8) -> Result<(), Refusal
     }
     if write_quorum > replicas || u16::from(write_quorum) * 2 <= u16::from(replicas) {
         return refuse(format!(
-            "a write quorum of {write_quorum} does not go with {replicas} replicas: it must be more than half of them"
+            "{replicas} replicas need a write quorum of {} to {replicas}, not {write_quorum}",
+            replicas / 2 + 1
         ));
     }
     Ok(())

@@ -23,7 +23,7 @@ pub(super) struct Channel {
     taken: usize,
     /// Bytes of answers that the connection has not taken.
     unsent: usize,
-    /// Since when the host holds back its requests for that.
+    /// While the host holds back its requests for that: when the connection last made progress.
     congested: Option<Time>,
 }
 
@@ -60,6 +60,7 @@ impl Serving {
                     };
                     channel.unsent -= bytes;
                     self.unsent -= bytes;
+                    channel.congested = channel.congested.and(Some(self.now));
                     if channel.unsent < self.limits.send_bytes_low && channel.congested.take().is_some() {
                         self.host.set_congested(conn, false);
                         self.take_frames(conn);

@@ -20,7 +20,7 @@ pub(super) enum ToDevice {
     Opened(ReturnPath, Option<Remote>, Charge),
     /// A frame, and its cost in the device's backlog.
     Frame(ConnId, Box<Envelope>, Charge),
-    /// The connection has taken so many bytes of answers.
+    /// The connection has taken so many bytes of answers. 0 says that it is behind, and its peer still reads.
     Taken(ConnId, usize),
     Closed(ConnId),
 }

@@ -182,6 +182,12 @@ impl Network {
         self.connections.get(&conn).is_some_and(|it| it.congested)
     }
 
+    /// Whether the peer has taken none of its answers for the stall timeout.
+    pub(super) fn is_stalled(&self, conn: ConnId) -> bool {
+        let connection = self.connections.get(&conn);
+        connection.is_none_or(|it| it.outgoing.is_stuck(self.now, self.limits.stall_timeout))
+    }
+
     pub(super) fn trust(&mut self, conn: ConnId, trust: Trust) {
         if let Some(connection) = self.connections.get_mut(&conn) {
             connection.inbox.trust(trust);

@@ -145,6 +145,15 @@ impl Relay {
 
     fn sweep(&mut self) {
         self.network.sweep();
+        // The rests of idle channels would add up at the device. And a busy connection must not seem stalled there.
+        for route in self.routes.values_mut().filter(|route| route.answered > 0) {
+            let bytes = match self.network.is_congested(route.conn) {
+                false => std::mem::take(&mut route.answered),
+                true if self.network.is_stalled(route.conn) => continue,
+                true => 0,
+            };
+            self.batch.push(&route.device.mailbox, ToDevice::Taken(route.id, bytes));
+        }
         let is_late =
             |it: &Client| it.channels.is_empty() && it.unused_since + UNAUTHENTICATED_TIMEOUT <= self.network.now;
         let late = self.clients.iter().filter(|(_, client)| is_late(client));

@@ -108,7 +108,7 @@ pub(crate) fn tell_coverage(global: &Global, volume: &Volume) {
         return;
     };
     output::say(format_args!(
-        "{}: {} of this volume are covered if all volumes fill up ({} promised on {} of devices)",
+        "{}: if all volumes fill up, this one has room for {} ({} promised on {} of devices)",
         if coverage.overcommitted {
             "warning: beyond the overcommit"
         } else {

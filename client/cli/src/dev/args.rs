@@ -43,7 +43,7 @@ pub(crate) struct Dev {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=THREADS_MAX as i64))]
     pub(crate) export_threads: Option<u8>,
     /// Size of each new device file; it takes space only as it is written, and never gives that back [default: 8GiB]
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", value_parser = device_size)]
     pub(crate) device_size: Option<ByteSize>,
     /// Memory for the indexes of all nodes together; with the default the whole cluster stays within 1GiB [default:
     /// 512MiB]
@@ -105,5 +105,14 @@ fn odd(text: &str) -> Result<u32, String> {
         Ok(number)
     } else {
         Err(format!("write an odd number up to {DEV_METAS_MAX}: 1, 3 or 5"))
+    }
+}
+
+/// A tiny device has no room for data, so the cluster would never get its first volume.
+fn device_size(text: &str) -> Result<ByteSize, String> {
+    const LEAST: ByteSize = ByteSize(32 << 20);
+    match text.parse::<ByteSize>().map_err(|error| error.to_string())? {
+        size if size.0 < LEAST.0 => Err(format!("a device needs at least {LEAST}")),
+        size => Ok(size),
     }
 }

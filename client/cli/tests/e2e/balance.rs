@@ -185,7 +185,7 @@ fn balancing_ends_though_nodes_and_leaders_are_killed() {
 fn grown_volumes_fill_unequal_devices_as_far_as_status_says() {
     let options = DevOptions::new(cairn()).volumes(&["a:64M", "b:256M"]).device_size("1G");
     let dev = start_with(options.args(&["--metas", "1"]));
-    says(&dev, 0, "volume resize a 4G", "covered");
+    says(&dev, 0, "volume resize a 4G", "this one has room for");
     grow(&dev, 4, "512M");
     grow(&dev, 5, "3G");
     says(&dev, 0, "volume resize b 100G", "warning: beyond the overcommit");

@@ -63,8 +63,10 @@ impl Relay {
             .ok()?
             .answers;
         for (place, node) in (0..).zip(batch.waiting) {
-            // The node may have given up.
-            let _ = answers.remove(&place).map(|answer| node.send(answer));
+            if let Some(answer) = answers.remove(&place) {
+                // The node may have given up.
+                let _ = node.send(answer);
+            }
         }
         Some(())
     }

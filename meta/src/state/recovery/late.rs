@@ -66,9 +66,12 @@ impl State {
             volume: report.volume,
             index,
         };
+        let first = self.groups[&id(GroupIndex(0))].clone();
+        let after_loss = Some(self.first_origin(report.volume)).filter(|origin| origin.loss_accepted);
         let group = Group {
             epoch: self.first_epoch(report.volume),
-            ..self.groups[&id(GroupIndex(0))].clone()
+            origin: after_loss.unwrap_or(first.origin),
+            ..first
         };
         added.for_each(|index| self.put_group(id(index), group.clone()));
     }

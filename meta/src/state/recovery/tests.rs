@@ -158,6 +158,25 @@ fn a_grown_volume_needs_its_new_groups_and_a_late_holder_brings_back_a_lost_grow
 }
 
 #[test]
+fn a_late_replica_of_a_lost_growth_is_kept_when_the_volume_grows_again() {
+    let mut old = cluster();
+    let small = old.replica(V);
+    old.grow(96 * GIB);
+    let mut new = recovered(&State::default(), 10);
+    new.hear(&[1], &[&small]);
+    new.hear(&[4, 5, 6], &[]);
+    new.apply(finish(&[2, 3], &[V])).unwrap();
+    new.hear(&[2], &[&old.replica(V)]);
+    new.grow(96 * GIB);
+    let added = GroupId {
+        volume: V,
+        index: GroupIndex(1),
+    };
+    assert!(!new.0.groups[&added].has(&device(2)));
+    assert!(!new.0.is_unnamed(added, &device(2), Epoch(1)));
+}
+
+#[test]
 fn another_cluster_or_a_clock_that_is_behind_is_refused() {
     let old = recovered(&cluster().0, 10).0;
     let refused = |restart| old.clone().recover(restart).unwrap_err().code;

@@ -470,3 +470,12 @@ fn a_volume_far_larger_than_the_memory_of_its_devices_comes_back_at_a_bounded_co
         assert_eq!(report.stats.faults.get("size"), Some(&3));
     }
 }
+
+#[test]
+fn a_single_replica_does_not_move_back_before_its_new_device_has_reported_its_space() {
+    for seed in [
+        80_053_968, 80_055_882, 80_055_924, 80_056_517, 80_058_848, 80_059_183, 80_059_500,
+    ] {
+        assert_kept(&run_seed(seed, Keep::Hash).0);
+    }
+}

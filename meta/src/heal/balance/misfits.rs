@@ -64,7 +64,7 @@ impl Sweep {
         if must_wait || !round.traffic.has_turn(&from) || !round.may_move(id, &from) {
             return true;
         }
-        let vacancy = round.spares.vacancy(id, from);
+        let vacancy = round.vacancy(id, from);
         let chosen = round.spares.choose(&vacancy, |device| round.traffic.has_turn(device));
         if let Some(to) = chosen {
             self.homeless.remove(&id);

@@ -26,7 +26,7 @@ use crate::limits::{
 };
 use crate::state::command::{Command, MoveMember, ReplaceMember};
 use crate::state::model::{Purpose, State};
-use crate::state::placement::{Rule, Spares};
+use crate::state::placement::{Rule, Spares, Vacancy};
 use crate::state::profiles::Medium;
 use crate::state::space::Fullness;
 
@@ -142,7 +142,7 @@ pub(super) fn balance(
     begun.into_iter().map(Command::from).collect()
 }
 
-impl Round<'_> {
+impl<'a> Round<'a> {
     fn give_way_to(&mut self, command: &Command) {
         if let Command::MoveMember(MoveMember { volume, index, to, .. })
         | Command::ReplaceMember(ReplaceMember {
@@ -175,6 +175,12 @@ impl Round<'_> {
             && whole_groups(self.state, self.standings, [&id]).any(|(_, volume, group)| {
                 group.in_sync.len() == usize::from(volume.replicas) && group.in_sync.iter().all(is_sound)
             })
+    }
+
+    /// The place of a replica, at its reported size. Repairs bound that size by the used bytes of its devices. Those
+    /// lag after a move, so the replica would seem small enough to move back.
+    fn vacancy(&self, id: GroupId, from: DeviceId) -> Vacancy<'a> {
+        self.spares.vacancy(id, from).of_size(self.view.usage.of_group(id))
     }
 
     fn begin(&mut self, id: GroupId, (from, to): (DeviceId, DeviceId), purpose: Purpose, cause: String) {

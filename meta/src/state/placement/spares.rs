@@ -92,10 +92,7 @@ impl<'a> Spares<'a> {
             // A member of the rescue set stays named there.
             list.retain(|device| *device != leaving);
         }
-        let mut vacancy = Vacancy::between(self.state, id, &left, leaving);
-        if let Some(bytes) = (self.reported_bytes)(id) {
-            (vacancy.bytes, vacancy.share_bytes) = (bytes, bytes);
-        }
+        let mut vacancy = Vacancy::between(self.state, id, &left, leaving).of_size((self.reported_bytes)(id));
         // Only a replica that is missing is worth a device above the level.
         let is_sound = !(self.is_down)(&leaving) && self.state.devices[&leaving].state == DeviceState::Active;
         if is_sound && group.in_sync.contains(&leaving) {
@@ -240,6 +237,14 @@ impl<'a> Spares<'a> {
 }
 
 impl<'a> Vacancy<'a> {
+    /// For a replica that takes so many bytes, if that is known.
+    pub(crate) fn of_size(mut self, bytes: Option<u64>) -> Self {
+        if let Some(bytes) = bytes {
+            (self.bytes, self.share_bytes) = (bytes, bytes);
+        }
+        self
+    }
+
     /// The `lost` device does not count if it can't be a member beside the spare: a new disk may stand where the dead
     /// one stood. An in-sync member leaves in the same change that admits the spare, and a volume with two replicas never
     /// has a third.

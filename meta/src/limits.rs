@@ -122,6 +122,9 @@ pub const RETENTION_COMMANDS_MAX: usize = 32;
 pub const CLOCK_TOLERANCE_MS: u64 = 60_000;
 /// What a volume has grown by counts half after this time.
 pub const GROWTH_HALF_LIFE_MS: u64 = 600_000;
+
+/// For so many replicas of a device the leader remembers that they leave it. Others count as used until they are freed.
+pub const LEAVING_REPLICAS_MAX: usize = 256;
 /// With less free space a device is full for the setting `purge-when-full`.
 pub const ROOM_FREE_PERCENT: u64 = 10;
 /// The time between two such purges. Devices must free the space, and report that.
@@ -210,7 +213,8 @@ pub const TASKS_PER_PLACE_MAX: usize = 128;
 pub const LISTED_PER_SECOND_MAX: u32 = 100_000;
 /// How far it may be ahead of that rate.
 pub const LISTED_AHEAD_MS: u64 = 20;
-/// Up to so many devices, each deletion has all inventories read again, and `Status` checks the drains that it suggests.
+/// Up to so many devices, each deletion has all inventories read again, and `Status` checks the drains that it
+/// suggests.
 pub const EAGER_DEVICES_MAX: usize = 64;
 /// Replicas on full devices after which one search for something to purge takes no further device.
 pub const ROOM_REPLICAS_MAX: usize = 4096;

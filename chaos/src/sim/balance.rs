@@ -129,7 +129,8 @@ impl World {
         )
     }
 
-    /// Once all is well, balancing ends without passing any placement twice, and leaves no move that would clearly help.
+    /// Once all is well, balancing ends without passing any placement twice, and leaves no move that would clearly
+    /// help.
     pub(super) fn come_to_balance(&mut self) -> Result<(), Broken> {
         let Some(sizes) = self.options.sizes else { return Ok(()) };
         let quiet = if sizes.racks.max(self.options.racks) > 0 {

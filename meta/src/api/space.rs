@@ -209,7 +209,8 @@ pub(super) fn survey(world: &World<'_>) -> (Vec<Pool>, Vec<Problem>) {
     let (state, view) = (world.state, &world.soft.heal);
     let standings = Standings::new(state, view, world.now, &HealSettings::of(state));
     let (mut pools, mut problems) = (Vec::new(), Vec::new());
-    for pool in state.pools(|device| standings.is_lost(device)) {
+    let leftover = |device: &_| view.usage.leftover_bytes(state, device);
+    for pool in state.pools(|device| standings.is_lost(device), leftover) {
         let verdict = view.balancing.pools.get(&pool.medium);
         let (balance, balance_message) = balance_of(state, verdict);
         let shown = Pool {

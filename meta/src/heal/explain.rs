@@ -238,7 +238,8 @@ impl Explainer<'_> {
             }
             Want::Spare(member) | Want::Move(member) if member == device => {
                 let turn = format!(
-                    "it is number {} in the queue for another device. {} rebuilds run, of at most {}, and {} on one device",
+                    "it is number {} in the queue for another device. {} rebuilds run, of at most {}, and \
+                     {} on one device",
                     place + 1,
                     self.queue.under_way,
                     REBUILDS_MAX.0,
@@ -309,20 +310,32 @@ impl Explainer<'_> {
     fn of_repair(&self, id: GroupId, repair: &Repair) -> Why {
         let (state, device) = (self.state, &repair.device);
         match (repair.state, repair.remaining_ms) {
-            (RepairState::AwaitingReturn, None) => why("maintenance", "its node is in maintenance, so nothing is rebuilt"),
-            (RepairState::AwaitingReturn, Some(ms)) => {
-                why("device-down", format!("its device is down. Cairn waits {} s more before it looks for another", ms / 1000))
-                    .advise(format!("Bring back {}", state.device_message(device)))
+            (RepairState::AwaitingReturn, None) => {
+                why("maintenance", "its node is in maintenance, so nothing is rebuilt")
             }
+            (RepairState::AwaitingReturn, Some(ms)) => why(
+                "device-down",
+                format!(
+                    "its device is down. Cairn waits {} s more before it looks for another",
+                    ms / 1000
+                ),
+            )
+            .advise(format!("Bring back {}", state.device_message(device))),
             _ if self.standings.is_well(device) && state.devices()[device].fullness() == Fullness::Full => {
                 why("device-full", "its device is full").advise("Add a device, or delete what is not needed")
             }
             (RepairState::Comparing | RepairState::Copying, _) => why("copying", self.pace(id, repair)),
             _ => self.without_client(id.volume).unwrap_or_else(|| {
-                why("awaits-client", match self.standings.is_lost(device) {
-                    true => "its device is lost. The volume's client ejects it, and then it gets another device",
-                    false => "the volume's client fills it when it has reached the device. It fills a few replicas at a time",
-                })
+                why(
+                    "awaits-client",
+                    match self.standings.is_lost(device) {
+                        true => "its device is lost. The volume's client ejects it, and then it gets another device",
+                        false => {
+                            "the volume's client fills it when it has reached the device. \
+                         It fills a few replicas at a time"
+                        }
+                    },
+                )
             }),
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cairn_proto::ids::{DeviceId, GroupId, Layer, VolumeId};
 use cairn_proto::time::Time;
 
-use crate::limits::GROWTH_HALF_LIFE_MS;
+use crate::limits::{GROWTH_HALF_LIFE_MS, LEAVING_REPLICAS_MAX};
 use crate::state::State;
 use crate::state::watchlist::Sweep;
 
@@ -50,6 +50,8 @@ pub struct Usage {
     growth: BTreeMap<GroupId, Growth>,
     /// The devices that have begun a report of all replicas, and whether they have ended it.
     devices: BTreeMap<DeviceId, bool>,
+    /// For each device, the bytes of replicas that it may hold after their groups have ceased to need them.
+    leaving: BTreeMap<DeviceId, BTreeMap<GroupId, u64>>,
     sweep: Sweep<GroupId>,
 }
 
@@ -66,12 +68,16 @@ impl Usage {
 
     /// Notes a replica's views. A copy does not count if it is not in sync, or has more views than the table allows.
     pub fn heard(&mut self, state: &State, device: &DeviceId, id: GroupId, views: Vec<(Layer, ViewBytes)>, now: Time) {
-        if state
-            .groups()
-            .get(&id)
-            .is_some_and(|group| group.in_sync.contains(device))
-            && views.len() <= state.volumes()[&id.volume].history.table.views().len() + 1
-        {
+        let Some(group) = state.groups().get(&id) else { return };
+        let is_in_sync = group.in_sync.contains(device);
+        if !is_in_sync || group.moving.as_ref().is_some_and(|moving| moving.from == *device) {
+            self.note_leaving(
+                *device,
+                id,
+                views.iter().map(|(_, bytes)| *bytes).sum::<ViewBytes>().new,
+            );
+        }
+        if is_in_sync && views.len() <= state.volumes()[&id.volume].history.table.views().len() + 1 {
             let before = self.of_group(id).or(self.knows(device).then_some(0));
             self.groups.insert(id, views);
             let grown = self
@@ -84,6 +90,33 @@ impl Usage {
         }
     }
 
+    /// Notes that a replica of so many bytes may leave the device.
+    pub(crate) fn note_leaving(&mut self, device: DeviceId, id: GroupId, bytes: u64) {
+        let replicas = self.leaving.entry(device).or_default();
+        if replicas.len() < LEAVING_REPLICAS_MAX {
+            replicas.insert(id, bytes);
+        }
+    }
+
+    /// The bytes of replicas that have moved away, and that the device has yet to free.
+    pub(crate) fn leftover_bytes(&self, state: &State, device: &DeviceId) -> u64 {
+        let has_left = |id: &GroupId| {
+            state.groups().get(id).is_some_and(|group| {
+                let is_wanted = [&group.in_sync, &group.joining, &group.rebuilding]
+                    .iter()
+                    .any(|it| it.contains(device));
+                !is_wanted && group.in_sync.len() >= state.volumes()[&id.volume].replicas.into()
+            })
+        };
+        let left = self
+            .leaving
+            .get(device)
+            .into_iter()
+            .flatten()
+            .filter(|(id, _)| has_left(id));
+        left.fold(0, |sum, (_, bytes)| sum.saturating_add(*bytes))
+    }
+
     /// By how many bytes a volume has grown lately. What is older counts less.
     pub(super) fn growth(&self, state: &State, volume: VolumeId, now: Time) -> u64 {
         let groups = state.groups_of(volume).map(|(index, _)| GroupId { volume, index });
@@ -91,12 +124,15 @@ impl Usage {
         known.fold(0, |sum, growth| sum.saturating_add(growth.at(now).bytes))
     }
 
-    /// Notes that a page begins or ends a report of all replicas. The begin may have gone to another leader.
-    pub fn heard_page(&mut self, device: DeviceId, first: bool, last: bool) {
-        if first {
-            self.devices.entry(device).or_default();
-        }
-        self.devices.entry(device).and_modify(|ended| *ended |= last);
+    /// Notes that a report of all replicas begins.
+    pub fn heard_begin(&mut self, device: DeviceId) {
+        self.devices.entry(device).or_default();
+        self.leaving.remove(&device);
+    }
+
+    /// Notes that such a report has ended. Its begin may have gone to another leader.
+    pub fn heard_end(&mut self, device: DeviceId) {
+        self.devices.entry(device).and_modify(|ended| *ended = true);
     }
 
     /// Whether the device has reported all its replicas.
@@ -172,9 +208,10 @@ mod tests {
         let (mut fixture, mut usage, volume) = (Fixture::new(3), Usage::default(), VolumeId(1));
         fixture.apply(create("v", GIB)).unwrap();
         let state = &fixture.0;
-        usage.heard_page(device(1), false, true);
+        usage.heard_end(device(1));
         assert_eq!(usage.of_volume(state, volume), None);
-        usage.heard_page(device(1), true, true);
+        usage.heard_begin(device(1));
+        usage.heard_end(device(1));
         assert_eq!(usage.of_volume(state, volume), Some(0));
         for (number, new) in [(1, 5), (2, 5), (9, 70)] {
             let views = [0, 1].map(|layer| (Layer(layer), ViewBytes { new, exclusive: 2 }));

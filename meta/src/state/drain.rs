@@ -103,7 +103,8 @@ impl State {
         self.check_room_elsewhere(self.replicas_on_device(id), &self.device_message(&id), silent)
     }
 
-    /// Checks whether other devices have room for these replicas. Their node must be draining, or they are of one device.
+    /// Checks whether other devices have room for these replicas. Their node must be draining, or they are of one
+    /// device.
     fn check_room_elsewhere<'a>(
         &self,
         copies: impl Iterator<Item = (&'a GroupId, &'a Group, DeviceId)>,

@@ -66,7 +66,8 @@ impl State {
             .fold(Epoch(1), Epoch::max)
     }
 
-    /// The origin of a new group. After an accepted loss, a late device may have data in a lost group of the same index.
+    /// The origin of a new group. After an accepted loss, a late device may have data in a lost group of the same
+    /// index.
     /// It keeps that replica only while the group has such an origin (rule M5).
     pub(super) fn first_origin(&self, volume: VolumeId) -> Origin {
         let mut origins = self.groups_of(volume).map(|(_, group)| group.origin);

@@ -84,8 +84,8 @@ struct Burden {
 }
 
 impl<'a> Placer<'a> {
-    /// For a volume that is on this medium. Without one it takes the fastest that has a failure domain for each replica,
-    /// even if that is full: a volume on hard disks must not be a surprise.
+    /// For a volume that is on this medium. Without one it takes the fastest that has a failure domain for each
+    /// replica, even if that is full: a volume on hard disks must not be a surprise.
     pub(super) fn new(state: &'a State, volume: &Volume, medium: Option<Medium>, silent: &'a [DeviceId]) -> Placer<'a> {
         let on = |medium| {
             let mut placer = Placer {
@@ -125,8 +125,8 @@ impl<'a> Placer<'a> {
             .collect()
     }
 
-    /// Draws devices until enough are up, in a failure domain for each replica. If there are too few, it takes all. So a
-    /// sample never costs a volume a replica.
+    /// Draws devices until enough are up, in a failure domain for each replica. If there are too few, it takes all. So
+    /// a sample never costs a volume a replica.
     fn sample(&mut self) {
         let (spread, mut up, mut domains) = (self.rule.spread, 0, BTreeSet::new());
         let all = devices_from_random(self.state, self.state.last_volume, self.state.last_event);

@@ -1,9 +1,10 @@
 //! Which devices a volume may use: media, weights, labels of nodes, and profiles.
 //!
-//! The replicas of a volume share one medium. *Why:* 1. A hard disk stands beside two flash devices. 2. It lags, and the
-//! holder ejects it. 3. It joins again, and so on.
+//! The replicas of a volume share one medium. *Why:* 1. A hard disk stands beside two flash devices. 2. It lags, and
+//! the holder ejects it. 3. It joins again, and so on.
 //!
-//! A volume keeps the number of replicas and the write quorum that it was created with, whatever its profile says later.
+//! A volume keeps the number of replicas and the write quorum that it was created with, whatever its profile says
+//! later.
 //! *Why:* 1. With `W` = 2, a and b acknowledge a write. 2. `W` becomes 3, so one sealed member is enough for the next
 //! holder. 3. That holder hears only c, and the write is gone.
 
@@ -141,7 +142,8 @@ impl State {
         })
     }
 
-    /// The medium on which a volume belongs: that of its profile, else the one that most devices of its first group have.
+    /// The medium on which a volume belongs: that of its profile, else the one that most devices of its first group
+    /// have.
     /// `None` if there is no such medium.
     ///
     /// The volume's record does not name it. *Why:* 1. Virtual disks claim to rotate, and a volume is created on them.

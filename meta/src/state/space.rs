@@ -36,7 +36,8 @@ pub enum Fullness {
     Full,
 }
 
-/// `part` of `whole` in percent, rounded to the nearest. So a device that stops a few blocks below a level has reached it.
+/// `part` of `whole` in percent, rounded to the nearest. So a device that stops a few blocks below a level has reached
+/// it.
 pub(crate) fn percent(part: u64, whole: u64) -> u64 {
     let halves = u128::from(part) * 200 / u128::from(whole.max(1));
     u64::try_from(halves.div_ceil(2)).unwrap_or(u64::MAX)
@@ -155,23 +156,30 @@ impl State {
     }
 
     /// The space of each pool, without the devices that `is_lost` names. It visits all devices.
-    pub fn pools(&self, is_lost: impl Fn(&DeviceId) -> bool) -> Vec<Pool> {
+    /// `leftover` gives the used bytes that a device is about to free. They count as writable.
+    pub fn pools(&self, is_lost: impl Fn(&DeviceId) -> bool, leftover: impl Fn(&DeviceId) -> u64) -> Vec<Pool> {
         let mut by_medium: BTreeMap<Option<Medium>, Vec<(&DeviceId, &Device)>> = BTreeMap::new();
         for (id, device) in &self.devices {
             if device.state == DeviceState::Active && !is_lost(id) {
                 by_medium.entry(device.medium()).or_default().push((id, device));
             }
         }
-        by_medium.values().filter_map(|devices| self.pool(devices)).collect()
+        by_medium
+            .values()
+            .filter_map(|devices| self.pool(devices, &leftover))
+            .collect()
     }
 
-    fn pool(&self, devices: &[(&DeviceId, &Device)]) -> Option<Pool> {
+    fn pool(&self, devices: &[(&DeviceId, &Device)], leftover: impl Fn(&DeviceId) -> u64) -> Option<Pool> {
         let sum = |of: fn(&Device) -> u64| devices.iter().map(|(_, it)| of(it)).fold(0, u64::saturating_add);
         let (fullest, device) = devices.iter().max_by_key(|(_, device)| device.used_percent())?;
         let (domains, used_bytes) = (self.domains(devices), sum(|it| it.used_bytes));
         let replicas = (domains.len() as u64).clamp(1, DEFAULT_REPLICAS.into());
         let fitting = |room: fn(&Domain) -> u64| fitting(domains.iter().map(room).collect(), replicas);
-        let after_moves = fitting(|it| it.limit_bytes).saturating_sub(used_bytes / replicas);
+        let kept = devices
+            .iter()
+            .map(|(id, it)| it.used_bytes.saturating_sub(leftover(id)));
+        let after_moves = fitting(|it| it.limit_bytes).saturating_sub(kept.fold(0, u64::saturating_add) / replicas);
         let is_draining = self.is_any_draining(devices);
         Some(Pool {
             medium: device.medium(),

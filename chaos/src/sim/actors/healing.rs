@@ -150,6 +150,7 @@ impl Healing {
             self.view.heard_device(id, now);
             self.reports.insert(id, heartbeat.device.clone());
             if let Some(usage) = &heartbeat.usage {
+                self.view.usage.heard_begin(id);
                 for &(group, new) in usage {
                     self.view.usage.heard(
                         state,
@@ -159,7 +160,7 @@ impl Healing {
                         now,
                     );
                 }
-                self.view.usage.heard_page(id, true, true);
+                self.view.usage.heard_end(id);
             }
         }
         let digest = self.view.heard_held(node, &heartbeat.changes, state, now);

@@ -466,8 +466,11 @@ async fn list(global: &Global, meta: &MetaClient, args: &ListVolumes) -> Result<
     let waits = |RecoveredVolume { name, id, .. }: &RecoveredVolume| {
         format!("{name} (id {id}) is not served: see `cairn meta recover status`\n")
     };
-    let last = all.volumes.last().filter(|_| all.more && args.sort == Order::Name);
-    let next = last.map(|last| format!("there are more: go on with --after {}\n", last.name));
+    let last = all.volumes.last().filter(|_| all.more);
+    let next = last.map(|last| match args.sort {
+        Order::Name => format!("there are more: go on with --after {}\n", last.name),
+        Order::Used => "there are more: raise --limit\n".to_string(),
+    });
     output::show(global.json, &Json(&all), || {
         match String::from_iter(all.not_served.iter().map(waits)) {
             waiting if all.volumes.is_empty() && !waiting.is_empty() => waiting,

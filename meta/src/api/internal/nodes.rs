@@ -368,6 +368,9 @@ fn heard_usage(world: &mut World<'_>, device: DeviceId, request: &ReportUsageReq
             "a page has at most {USAGE_PAGE_MAX} replicas and views"
         )));
     }
+    if request.first {
+        world.soft.heal.usage.heard_begin(device);
+    }
     for replica in &request.replicas {
         let id = GroupId {
             volume: VolumeId(replica.volume_id),
@@ -384,6 +387,8 @@ fn heard_usage(world: &mut World<'_>, device: DeviceId, request: &ReportUsageReq
             .usage
             .heard(world.state, &device, id, views.collect(), world.now);
     }
-    world.soft.heal.usage.heard_page(device, request.first, request.last);
+    if request.last {
+        world.soft.heal.usage.heard_end(device);
+    }
     Ok(())
 }

@@ -181,7 +181,8 @@ impl<'a> Pool<'a> {
         let is_moving = |round: &Round<'a>, medium| moves_in(round, medium).count() > 0;
         if is_due && !is_paused && !round.traffic.has_repairs && !round.view.planted.is(Planted::LeftUnbalanced) {
             let differ = |from: &Member<'_>, to: &Member<'_>| from.level() > to.level() + BALANCE_POINTS.1 * POINT;
-            // Otherwise two full devices would exchange replicas while the empty ones are busy, and these would move twice.
+            // Otherwise two full devices would exchange replicas while the empty ones are busy, and these would move
+            // twice.
             let middle = low.midpoint(high);
             self.exchange(round, Purpose::Balance, |from, to| {
                 differ(from, to) && (to.level()..=from.level()).contains(&middle)
@@ -191,11 +192,13 @@ impl<'a> Pool<'a> {
             }
         }
         let is_wide = |(low, high): (u64, u64)| high - low > BALANCE_POINTS.0 * POINT;
+        let frees = |it: &Member<'_>| round.view.usage.leftover_bytes(round.state, &it.id) > 0;
         let phase = match is_due || (self.is_uneven && self.lacks_reports) {
             _ if is_paused => Phase::Paused,
             _ if is_moving(round, self.medium) => Phase::Moving,
             true if round.traffic.has_repairs => Phase::AwaitsRepairs,
             true if awaits_devices => Phase::AwaitsDevices,
+            _ if is_wide(self.extremes) && self.compared.iter().any(frees) => Phase::Freeing,
             _ if is_wide((low, high)) => Phase::Blocked,
             _ if is_wide(self.extremes) => Phase::Freeing,
             _ => Phase::Balanced,

@@ -139,6 +139,13 @@ pub(super) fn balance(
     let begun = std::mem::take(&mut round.begun);
     drop(round);
     view.balancing = memory;
+    for &MoveMember {
+        volume, index, from, ..
+    } in &begun
+    {
+        let id = GroupId { volume, index };
+        view.usage.note_leaving(from, id, view.usage.of_group(id).unwrap_or(0));
+    }
     begun.into_iter().map(Command::from).collect()
 }
 
@@ -166,7 +173,8 @@ impl<'a> Round<'a> {
             && !self.state.is_in_maintenance(device)
     }
 
-    /// Whether the group may move its replica on this device. That replica alone may lack blocks: its device may be full.
+    /// Whether the group may move its replica on this device. That replica alone may lack blocks: its device may be
+    /// full.
     fn may_move(&self, id: GroupId, from: &DeviceId) -> bool {
         let is_sound =
             |member: &DeviceId| self.is_steady(member) && (member == from || !self.view.lacks(self.state, id, member));

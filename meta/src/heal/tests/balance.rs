@@ -56,7 +56,9 @@ impl Story {
             self.fixture
                 .apply(Story::uses(number, count as u64 * 32 * GIB))
                 .unwrap();
-            for id in self.fixture.0.groups_on(&device(number)) {
+            self.view.usage.heard_begin(device(number));
+            let is_held = |id: &&GroupId| self.fixture.0.groups()[*id].in_sync.contains(&device(number));
+            for id in self.fixture.0.groups_on(&device(number)).iter().filter(is_held) {
                 let views = vec![(
                     Layer(0),
                     ViewBytes {
@@ -68,7 +70,7 @@ impl Story {
                     .usage
                     .heard(&self.fixture.0, &device(number), *id, views, self.now);
             }
-            self.view.usage.heard_page(device(number), true, true);
+            self.view.usage.heard_end(device(number));
         }
     }
 
@@ -97,19 +99,25 @@ impl Story {
         self.fixture.0.put_group(id, group);
     }
 
+    /// Returns the number of moves that the holder has carried out.
+    fn move_for_a_second(&mut self) -> usize {
+        self.pass(1);
+        let moves = self.moves();
+        for &(id, Move { from, to, .. }) in &moves {
+            self.change(id, |group| {
+                group.in_sync.retain(|it| *it != from);
+                group.in_sync.push(to);
+                (group.stale, group.rebuilding, group.moving) = (vec![from], vec![], None);
+            });
+        }
+        moves.len()
+    }
+
     /// The holder carries out all moves for two minutes, and devices report late. Returns the number of moves.
     fn settle(&mut self) -> usize {
         let mut count = 0;
         for second in 0..120 {
-            self.pass(1);
-            for (id, Move { from, to, .. }) in self.moves() {
-                count += 1;
-                self.change(id, |group| {
-                    group.in_sync.retain(|it| *it != from);
-                    group.in_sync.push(to);
-                    (group.stale, group.rebuilding, group.moving) = (vec![from], vec![], None);
-                });
-            }
+            count += self.move_for_a_second();
             if second % 30 == 0 {
                 self.measure();
             }
@@ -157,8 +165,25 @@ fn balancing_keeps_the_racks_apart_and_says_so() {
     );
     let (_, obstacles) = story.view.balancing.pools[&None].blocked.as_ref().unwrap();
     assert_eq!(obstacles.counts[&Obstacle::Closer], 2);
-    let pool = story.fixture.0.pools(|_| false).remove(0);
+    let pool = story.fixture.0.pools(|_| false, |_| 0).remove(0);
     assert_eq!(pool.writable_bytes / GIB, 972 - 640, "the fourth device adds nothing");
+}
+
+#[test]
+fn replicas_that_have_moved_away_count_as_writable_until_they_are_freed() {
+    let mut story = Story::filled(&["a", "b", "c"], 20);
+    story.add("a");
+    assert_eq!((0..60).map(|_| story.move_for_a_second()).sum::<usize>(), 10);
+    story.fixture.apply(Story::uses(4, 320 * GIB)).unwrap();
+    let leftover = |story: &Story| story.view.usage.leftover_bytes(&story.fixture.0, &device(1)) / GIB;
+    assert_eq!((leftover(&story), story.phase()), (320, Phase::Freeing));
+
+    story.add("d");
+    let (state, usage) = (&story.fixture.0, &story.view.usage);
+    let before = state.pools(|_| false, |id| usage.leftover_bytes(state, id))[0].writable_bytes;
+    story.measure();
+    let after = story.fixture.0.pools(|_| false, |_| 0)[0].writable_bytes;
+    assert_eq!((leftover(&story), after), (0, before));
 }
 
 #[test]
@@ -277,7 +302,7 @@ fn the_forecast_follows_the_usual_day() {
                 command,
             })
             .unwrap();
-        state.days_until_full(&state.pools(|_| false)[0], time_ms)
+        state.days_until_full(&state.pools(|_| false, |_| 0)[0], time_ms)
     }));
     assert_eq!(forecasts, [None, None, None, Some(27), Some(26)]);
 }

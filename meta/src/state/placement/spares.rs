@@ -301,7 +301,8 @@ impl<'a> Vacancy<'a> {
         self
     }
 
-    /// For a device that has the replica already, and may have its last good blocks. No drain, weight or profile counts.
+    /// For a device that has the replica already, and may have its last good blocks. No drain, weight or profile
+    /// counts.
     pub(crate) fn for_late_replica(mut self) -> Vacancy<'a> {
         (self.overrules_operator, self.level, self.bytes, self.share_bytes) = (true, FULL_PERCENT, 0, 0);
         self

@@ -63,14 +63,14 @@ pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
             REBUILD_AFTER,
         ]);
     let mut dev = Dev::start(dev, dir)?;
-    // With a single group the lost node has the whole volume.
+    // With a single group the lost node has the whole volume. Balancing needs many.
     let create = [
         "volume",
         "create",
         VOLUME,
         &options.size.0.to_string(),
         "--group-size",
-        "256T",
+        if options.balance { "128M" } else { "256T" },
     ];
     // `cairn dev` always makes a volume.
     for args in [["volume", "delete", "first", "--yes", "--now", "--force"], create] {

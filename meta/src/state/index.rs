@@ -28,6 +28,8 @@ struct Index {
     shapes: Map<VolumeId, Shape>,
     /// Has only devices that a group names.
     devices: Map<DeviceId, Duties>,
+    /// For the same devices, the bytes that their groups take if the volumes are filled.
+    promises: Map<DeviceId, u128>,
     not_whole: Set<GroupId>,
     under_way: Set<GroupId>,
 }
@@ -47,8 +49,6 @@ pub(super) struct Duties {
     memberships: u64,
     /// The groups that name it.
     groups: Set<GroupId>,
-    /// Bytes that these groups take if their volumes are filled.
-    pub(super) promised_bytes: u128,
     /// Its replica sets, each sorted, and how many groups use each.
     pub(super) copysets: BTreeMap<Vec<DeviceId>, u32>,
 }
@@ -183,10 +183,13 @@ impl State {
             .map(|id| (*id, &self.volumes[&id.volume], &self.groups[id]))
     }
 
-    /// What is promised on each device that a group names, in the order of the devices.
-    pub(super) fn promises(&self) -> impl Iterator<Item = (&DeviceId, u64)> {
-        let duties = self.groups.index.devices.iter();
-        duties.map(|(id, duties)| (id, duties.promised_bytes.try_into().unwrap_or(u64::MAX)))
+    /// What is promised on each device that a group names.
+    pub(super) fn promises(&self) -> &Map<DeviceId, u128> {
+        &self.groups.index.promises
+    }
+
+    pub(super) fn promised_bytes(&self, device: &DeviceId) -> u128 {
+        self.promises().get(device).copied().unwrap_or(0)
     }
 
     pub(super) fn duties(&self, device: &DeviceId) -> &Duties {
@@ -220,7 +223,8 @@ impl Index {
             let duties = self.devices.get_or_insert_with(*device, Duties::default);
             duties.memberships += u64::from(group.has(device));
             duties.groups.insert(id);
-            duties.promised_bytes += u128::from(shape.layout.bytes_of(id.index, shape.extent_bytes));
+            *self.promises.get_or_insert_with(*device, || 0) +=
+                u128::from(shape.layout.bytes_of(id.index, shape.extent_bytes));
             // While a replica moves, the group names a device more and counts for no replica set.
             if named.len() == shape.replicas {
                 *duties.copysets.entry(named.clone()).or_default() += 1;
@@ -236,7 +240,8 @@ impl Index {
             let duties = self.devices.get_mut(device).expect("the group was added");
             duties.memberships -= u64::from(group.has(device));
             duties.groups.remove(&id);
-            duties.promised_bytes -= u128::from(shape.layout.bytes_of(id.index, shape.extent_bytes));
+            *self.promises.get_mut(device).expect("the group was added") -=
+                u128::from(shape.layout.bytes_of(id.index, shape.extent_bytes));
             if named.len() == shape.replicas {
                 let count = duties.copysets.get_mut(&named).expect("the group was added");
                 *count -= 1;
@@ -246,6 +251,7 @@ impl Index {
             }
             if duties.groups.is_empty() {
                 self.devices.remove(device);
+                self.promises.remove(device);
             }
         }
     }
@@ -280,7 +286,7 @@ mod tests {
         state.volumes.get_mut(&VolumeId(1)).unwrap().size_bytes = 2 * GIB;
         assert!(!state.is_indexed());
         state.reindex();
-        assert_eq!(state.duties(&device(4)).promised_bytes, u128::from(2 * GIB));
+        assert_eq!(state.promised_bytes(&device(4)), u128::from(2 * GIB));
         state.remove_groups(VolumeId(1));
         assert_eq!(state.groups, Groups::default());
     }

@@ -20,6 +20,7 @@ pub(crate) struct Lookup {
     volumes: Map<VolumeId, Volume>,
     found: Map<VolumeId, Found>,
     devices: Map<DeviceId, Device>,
+    promises: Map<DeviceId, u128>,
     nodes: Map<NodeId, Node>,
     principals: Map<String, Principal>,
     tables: Tables,
@@ -40,6 +41,7 @@ pub(crate) struct Tables {
     pub(crate) found_by_name: Table<String, VolumeId>,
     /// How many volumes have each profile and number of replicas.
     pub(crate) volumes_per_profile: Map<(String, u8), u64>,
+    pub(crate) commitments: super::space::Commitments,
     /// Only those in use.
     pub(crate) devices_by_medium: Table<Medium, DeviceId>,
     pub(crate) devices_by_node: Table<NodeId, DeviceId>,
@@ -234,6 +236,7 @@ impl State {
     }
 
     pub(super) fn follow_changes(&mut self) {
+        let promises = self.promises().clone();
         let (seen, origin) = (&mut self.lookup, |it: &Volume| Some(it.history.origin?.volume));
         let tables = &mut seen.tables;
         follow(&mut seen.volumes, &self.volumes, |change| {
@@ -254,7 +257,16 @@ impl State {
             tables.found_by_origin.follow(change, |it| origin(it.record.as_ref()?));
             tables.found_by_name.follow(change, |it| it.name().map(String::from));
         });
+        // First the new promises with the old devices, then the new devices.
+        follow(&mut seen.promises, &promises, |(id, old, new)| {
+            tables
+                .commitments
+                .follow([old, new].map(|promise| (seen.devices.get(id), promise)));
+        });
         follow(&mut seen.devices, &self.devices, |change| {
+            tables
+                .commitments
+                .follow([change.1, change.2].map(|device| (device, promises.get(change.0))));
             tables.devices_by_node.follow(change, |it| [it.node]);
             tables
                 .devices_by_medium

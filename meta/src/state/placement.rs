@@ -150,14 +150,15 @@ impl<'a> Placer<'a> {
         let (site, duties) = (self.rule.admit(self.state, id, device)?, self.state.duties(id));
         self.domains.insert(site.domain(self.rule.spread));
         Obstacle::Full.when(device.fullness() >= Fullness::Closed)?;
+        let promised_bytes = self.state.promised_bytes(id);
         Ok(Candidate {
             id: *id,
             site,
             // A node in maintenance may stop at any moment.
             absent: self.silent.contains(id) || device.state == DeviceState::Failed || self.state.is_in_maintenance(id),
             device,
-            promised_bytes: duties.promised_bytes,
-            load: load(device, duties.promised_bytes),
+            promised_bytes,
+            load: load(device, promised_bytes),
             copysets: &duties.copysets,
         })
     }

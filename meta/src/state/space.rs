@@ -87,6 +87,23 @@ impl Commitment {
     }
 }
 
+/// The promised bytes and the capacity of each pool, so that no creation visits all devices.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Commitments(BTreeMap<Option<Medium>, [i128; 2]>);
+
+impl Commitments {
+    /// Takes a device with the bytes promised on it, before and after a change.
+    pub(super) fn follow(&mut self, change: [(Option<&Device>, Option<&u128>); 2]) {
+        for ((device, promise), sign) in change.into_iter().zip([-1, 1]) {
+            let Some(device) = device else { continue };
+            let [promised, capacity] = self.0.entry(device.medium()).or_default();
+            *promised += sign * promise.map_or(0, |bytes| *bytes as i128);
+            *capacity += sign * i128::from(device.capacity_bytes) * i128::from(device.is_in_use());
+        }
+        self.0.retain(|_, sums| *sums != [0, 0]);
+    }
+}
+
 /// The space of a pool.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pool {
@@ -120,16 +137,14 @@ struct Domain {
 impl State {
     /// What is promised in a pool. Devices of an unknown medium count for each pool.
     pub fn commitment(&self, medium: Option<Medium>) -> Commitment {
-        let (mut sum, mut promises) = (Commitment::default(), self.promises().peekable());
-        for (id, device) in &self.devices {
-            let promised = promises.next_if(|(of, _)| *of == id).map_or(0, |(_, bytes)| bytes);
-            if medium.zip(device.medium()).is_none_or(|(wanted, own)| wanted == own) {
-                let capacity = device.capacity_bytes * u64::from(device.is_in_use());
-                sum.promised_bytes = sum.promised_bytes.saturating_add(promised);
-                sum.capacity_bytes = sum.capacity_bytes.saturating_add(capacity);
-            }
+        let pools = self.lookup().commitments.0.iter();
+        let counted = pools.filter(|(own, _)| medium.zip(**own).is_none_or(|(wanted, own)| wanted == own));
+        let sums = counted.fold([0, 0], |sums, (_, it)| [sums[0] + it[0], sums[1] + it[1]]);
+        let [promised_bytes, capacity_bytes] = sums.map(|sum| u64::try_from(sum).unwrap_or(u64::MAX));
+        Commitment {
+            promised_bytes,
+            capacity_bytes,
         }
-        sum
     }
 
     /// Checks that a pool may promise so many more bytes in each of so many replicas.

@@ -222,7 +222,7 @@ impl<'a> Spares<'a> {
     fn give_to_best(&mut self, vacancy: &Vacancy<'a>, found: Vec<DeviceId>) -> Option<DeviceId> {
         let best = found.into_iter().filter(|id| vacancy.is_new(id)).min_by_key(|id| {
             let (device, duties) = (&self.state.devices[id], self.state.duties(id));
-            let promised = duties.promised_bytes + self.incoming.get(id).map_or(0, |it| it.promised_bytes);
+            let promised = self.state.promised_bytes(id) + self.incoming.get(id).map_or(0, |it| it.promised_bytes);
             (
                 duties.copysets.len() >= COPYSETS_PER_DEVICE && !self.is_known_set(vacancy, id),
                 Site::on(self.state, device.node, id).map(|site| site.nearest(&vacancy.sites)),

@@ -16,6 +16,7 @@ pub mod ceph;
 pub mod cost;
 pub mod fan_out;
 pub mod library;
+pub mod limits;
 pub mod matrix;
 pub mod meta;
 pub mod migrate;

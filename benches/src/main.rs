@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use cairn_benches::limits::{self, LimitsOptions};
 use cairn_benches::matrix::{self, MatrixOptions};
 use cairn_benches::meta::{self, MetaOptions};
 use cairn_benches::migrate::{self, MigrateOptions};
@@ -44,6 +45,8 @@ enum Benches {
     Meta(MetaOptions),
     /// How guests and copies share a device. Example: cargo run --release -p cairn-benches -- neighbours
     Neighbours(NeighboursOptions),
+    /// How exact the limits of a volume are. Example: cargo run --release -p cairn-benches -- limits
+    Limits(LimitsOptions),
     /// A full volume of 1 TiB on hollow devices; needs root. Example: cargo run --release -p cairn-benches -- size
     Size(SizeOptions),
     /// What snapshots and clones cost. Example: cargo run --release -p cairn-benches -- snapshots
@@ -272,6 +275,7 @@ fn main() -> ExitCode {
             cairn: arguments.cluster.cairn,
         }),
         Benches::Meta(options) => meta::run(&options),
+        Benches::Limits(options) => limits::run(&options),
         Benches::Neighbours(options) => neighbours::run(&options),
         Benches::Size(options) => size::run(&options),
         Benches::Snapshots(options) => snapshots::run(&options),

@@ -11,6 +11,7 @@ use cairn_proto::frame::Class;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::*;
+use cairn_proto::qos::Share;
 use cairn_proto::time::Time;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::driver::BareDevice;
@@ -133,10 +134,51 @@ pub fn run(options: &NeighboursOptions) -> anyhow::Result<()> {
             }
         }
     }
+    with_floor(&mut device, options)?;
     device.disk.settle()?;
     is_met
         .then_some(())
         .ok_or_else(|| anyhow!("a busy guest got less than {SHARE_MIN} % beside copies, or these got nothing"))
+}
+
+/// The quiet guest beside the heavy writer, with a floor of 60 % of its rate alone.
+fn with_floor(device: &mut Device, options: &NeighboursOptions) -> anyhow::Result<()> {
+    let (runtime, mut rounds) = (Duration::from_secs(options.runtime), Vec::new());
+    let figures = |tally: Tally| {
+        (
+            tally.latencies.count() as f64 / runtime.as_secs_f64(),
+            tally.latencies.quantiles_us([0.99])[0],
+        )
+    };
+    for _ in 0..options.rounds {
+        let [alone, _] = device.measure(&[QUIET], runtime)?;
+        let (rate_alone, p99_alone) = figures(alone);
+        device.seal(
+            0,
+            Share {
+                floor_iops: (rate_alone * 0.6) as u32,
+                weight: 0,
+            },
+        )?;
+        let [own, rest] = device.measure(&[QUIET, HEAVY], runtime)?;
+        let ((rate, p99), mib) = (figures(own), rest.blocks as f64 / 256.0 / runtime.as_secs_f64());
+        rounds.push([rate, 100.0 * rate / rate_alone, p99, mib, p99 / p99_alone]);
+    }
+    let [rate, kept, p99, mib, slower] = [0, 1, 2, 3, 4].map(|it| Spread::of(rounds.iter().map(|round| round[it])));
+    println!(
+        "| reads 4 KiB × 1, with a floor | writes 64 KiB × 128 | {:.0} | {kept} | {:.0} | {:.0} |",
+        rate.median, p99.median, mib.median
+    );
+    let verdict = |is_met| if is_met { "met" } else { "MISSED" };
+    println!(
+        "\nwith a floor, % of its rate alone: {kept}; at least 50: {}",
+        verdict(kept.median >= 50.0)
+    );
+    println!(
+        "with a floor, p99 / that alone: {slower}; at most 3: {}",
+        verdict(slower.median <= 3.0)
+    );
+    Ok(())
 }
 
 /// Answered requests.
@@ -206,14 +248,20 @@ impl Device {
             limits: PeerLimits::default(),
             capability: None,
         };
+        self.send(sender, Class::Guest, Message::Hello(hello));
+        self.answers()?;
+        self.seal(sender, Share::default())
+    }
+
+    fn seal(&mut self, sender: usize, share: Share) -> anyhow::Result<()> {
         let Holder { volume, generation } = holder(sender);
-        let capability =
-            Grant::of_any_size(volume, generation, Rights::Write, Fingerprint([0; 32])).sign(&KEY.root(), cluster);
-        for message in [Message::Hello(hello), Message::Seal(Seal::new(capability))] {
-            self.send(sender, Class::Guest, message);
-            self.answers()?;
-        }
-        Ok(())
+        let grant = Grant {
+            share,
+            ..Grant::of_any_size(volume, generation, Rights::Write, Fingerprint([0; 32]))
+        };
+        let capability = grant.sign(&KEY.root(), format_params().cluster);
+        self.send(sender, Class::Guest, Message::Seal(Seal::new(capability)));
+        self.answers().map(drop)
     }
 
     /// Runs the loads. Returns what the first one got, and what the others got together.

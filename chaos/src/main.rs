@@ -106,6 +106,9 @@ enum Command {
         /// In each seed devices of unequal size are added, weighted, drained and filled, and must end balanced
         #[arg(long, conflicts_with = "size")]
         space: bool,
+        /// Volumes have limits, floors and weights. In every fifth seed guests saturate one device
+        #[arg(long)]
+        qos: bool,
         /// Each seed has a volume that is far larger than the devices' memory, and counts what faults cost
         #[arg(long, conflicts_with_all = ["store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"])]
         size: bool,
@@ -231,6 +234,7 @@ fn main() -> ExitCode {
             grow,
             strays,
             space,
+            qos,
             size,
             planted,
             json,
@@ -250,6 +254,7 @@ fn main() -> ExitCode {
                 grow,
                 strays,
                 space,
+                qos,
                 size,
             };
             if trace {
@@ -368,13 +373,15 @@ fn replay(seed: u64, given: Given) -> String {
     let grow = if given.grow { " --grow" } else { "" };
     let strays = if given.strays { " --strays" } else { "" };
     let space = if given.space { " --space" } else { "" };
+    let qos = if given.qos { " --qos" } else { "" };
     let size = if given.size { " --size" } else { "" };
     let snapshots = given
         .snapshots
         .map(|are_used| format!(" --snapshots {are_used}"))
         .unwrap_or_default();
     format!(
-        "chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{space}{size} --trace"
+        "chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{space}{qos}{size} \
+         --trace"
     )
 }
 

@@ -45,6 +45,12 @@ pub const PROFILES_MAX: usize = 256;
 pub const PROFILE_NAME_BYTES_MAX: usize = 64;
 /// The highest weight of a device, and the default.
 pub const WEIGHT_MAX: u32 = 100;
+/// The part of a device's IOPS that floors may take.
+pub const FLOORS_PERCENT: u64 = 60;
+/// The IOPS of a device that was not measured.
+pub const ASSUMED_IOPS: u32 = 10_000;
+/// Volumes that one command visits after a change of default limits.
+pub const INHERIT_PAGE: usize = 1024;
 /// From this level on a device is a problem.
 pub const NEARLY_FULL_PERCENT: u64 = 80;
 /// Balancing fills a device to below this level, and empties a closed one to below it.

@@ -4,7 +4,8 @@
 //! |---:|---:|---|
 //! | 0 | 8 | volume |
 //! | 8 | 4 | generation; with right 4 the layer |
-//! | 12 | 4 | rights (1 probe, 2 write, 4 read a snapshot), then three zero bytes |
+//! | 12 | 2 | rights: 1 probe, 2 write, 4 read a snapshot |
+//! | 14 | 2 | weight |
 //! | 16 | 4 | chunks |
 //! | 20 | 4 | floor |
 //! | 24 | 32 | fingerprint |
@@ -18,6 +19,7 @@ use crate::ids::{ClusterId, ClusterIncarnation, Generation, Layer, VolumeId};
 pub use crate::keys::ClusterKey;
 use crate::keys::{Fingerprint, Roots, SecretKey, Signature};
 use crate::limits::{CHUNK_BYTES, VOLUME_BYTES_MAX};
+use crate::qos::Share;
 
 /// Bytes of a capability on the wire.
 pub const CAPABILITY_BYTES: usize = 128;
@@ -44,8 +46,8 @@ pub struct Grant {
     pub rights: Rights,
     /// Chunks of the volume. A device refuses writes beyond them.
     pub chunks: u32,
-    /// Operations per second that each device reserves; 0 for none. Devices do not use it yet.
-    pub floor: u32,
+    /// The volume's floor and weight on each device.
+    pub share: Share,
     /// The key that may use the capability.
     pub key: Fingerprint,
     /// The incarnation of the cluster that signed it.
@@ -60,7 +62,7 @@ impl Grant {
             generation,
             rights,
             chunks: (VOLUME_BYTES_MAX / CHUNK_BYTES) as u32,
-            floor: 0,
+            share: Share::default(),
             key,
             incarnation: ClusterIncarnation(0),
         }
@@ -91,9 +93,10 @@ impl Grant {
             Rights::Snapshot(layer) => (layer.0, 4),
         };
         out.put_u32(number);
-        out.put_u32(right);
+        out.put_u16(right);
+        out.put_u16(self.share.weight);
         out.put_u32(self.chunks);
-        out.put_u32(self.floor);
+        out.put_u32(self.share.floor_iops);
         out.put_bytes(&self.key.0);
         out.put_u64(self.incarnation.0);
     }
@@ -129,18 +132,22 @@ impl Capability {
     /// Reads its wire form, and does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Capability, DecodeError> {
         let (volume, number) = (VolumeId(reader.u64()?), reader.u32()?);
-        let (generation, rights) = match reader.u32()? {
+        let (generation, rights) = match reader.u16()? {
             1 => (number, Rights::Read),
             2 => (number, Rights::Write),
             4 => (0, Rights::Snapshot(Layer(number))),
             _ => return Err(DecodeError::Invalid("rights")),
         };
+        let weight = reader.u16()?;
         let grant = Grant {
             volume,
             generation: Generation::new(generation).ok_or(DecodeError::Invalid("generation"))?,
             rights,
             chunks: reader.u32()?,
-            floor: reader.u32()?,
+            share: Share {
+                floor_iops: reader.u32()?,
+                weight,
+            },
             key: Fingerprint(reader.array()?),
             incarnation: ClusterIncarnation(reader.u64()?),
         };
@@ -162,13 +169,16 @@ mod tests {
             generation: Generation::new(7).unwrap(),
             rights: Rights::Write,
             chunks: 4,
-            floor: 5,
+            share: Share {
+                floor_iops: 5,
+                weight: 8,
+            },
             key: Fingerprint([9; 32]),
             incarnation: ClusterIncarnation(6),
         };
         let (granted, mut bytes) = (grant.sign(&root, cluster), Vec::new());
         granted.encode(&mut bytes);
-        let numbers = [3u32, 0, 7, 2, 4, 5].map(u32::to_le_bytes).concat();
+        let numbers = [3u32, 0, 7, 0x8_0002, 4, 5].map(u32::to_le_bytes).concat();
         let claims = [&numbers[..], &[9; 32], &6u64.to_le_bytes()].concat();
         let signature = root.sign(&[&b"cairn-capability-1"[..], &[2; 16], &claims].concat());
         assert_eq!(bytes, [&claims[..], &signature.0].concat());

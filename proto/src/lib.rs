@@ -20,6 +20,7 @@ pub mod layout;
 pub mod limits;
 pub mod message;
 pub mod planted;
+pub mod qos;
 pub mod quorum;
 pub mod replica;
 pub mod replication;

@@ -77,6 +77,10 @@ planted! {
     FetchIgnoresGeneration = ("fetch-ignores-generation", "host"),
     /// What is fetched from another node is called durable before it is written.
     FetchAckedEarly = ("fetch-acked-early", "host"),
+    /// A device reserves nothing for a floor (rule Q2).
+    FloorIgnored = ("floor-ignored", "host"),
+    /// A device gives all volumes the same weight (rule Q3).
+    WeightIgnored = ("weight-ignored", "host"),
     /// A capability is accepted from any key.
     FingerprintIgnored = ("fingerprint-not-compared", "host"),
     /// A device takes a new configuration or descriptor of an older incarnation.
@@ -145,6 +149,8 @@ planted! {
     Impatient = ("impatient", "coordinator"),
     /// Who gives a volume back says that all its replicas are equal, whether they are or not.
     SettledUnseen = ("settled-unseen", "client"),
+    /// A holder does not keep the limits of its volume (rule Q1).
+    LimitIgnored = ("limit-ignored", "client"),
     /// A guest gets a new name whenever its export restarts.
     NameOfRun = ("name-of-run", "client"),
     /// Each end of a connection counts as the guest's goodbye.

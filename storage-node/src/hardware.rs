@@ -53,10 +53,10 @@ pub(crate) struct Disks {
 
 impl Disks {
     /// Begins to find out which disk a device is.
-    pub(crate) fn examine(&mut self, id: DeviceId, path: &Path) {
+    pub(crate) fn examine(&mut self, id: DeviceId, path: &Path, iops: u32) {
         if self.disks.get(&id).is_none_or(|disk| disk.get().is_some()) {
             let path = path.to_path_buf();
-            self.disks.insert(id, later(move || examine(&path)));
+            self.disks.insert(id, later(move || examine(&path, iops)));
         }
     }
 
@@ -114,7 +114,7 @@ fn switch(file: Option<PathBuf>, on: bool) -> Result<(), String> {
         .map_err(|error| format!("{error}: its node can't write {}", file.display()))
 }
 
-fn examine(path: &Path) -> Disk {
+fn examine(path: &Path, iops: u32) -> Disk {
     let mut disk = Disk::default();
     match fs::metadata(path) {
         Ok(found) if found.file_type().is_block_device() => {
@@ -127,6 +127,7 @@ fn examine(path: &Path) -> Disk {
         Ok(found) => (disk.hardware.medium, disk.hardware.size_bytes) = ("file".to_string(), found.len()),
         Err(_) => {}
     }
+    disk.hardware.iops = iops;
     disk.hardware.path = path.display().to_string();
     disk
 }

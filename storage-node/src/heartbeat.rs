@@ -178,7 +178,8 @@ impl Reporter {
                 continue;
             };
             asked.push(opened.identity.device);
-            self.disks.examine(opened.identity.device, &device.path);
+            self.disks
+                .examine(opened.identity.device, &device.path, opened.identity.iops);
             registrations.push(internal::RegisterDevice {
                 id: Some(opened.identity.device.into()),
                 addresses: vec![self.advertised.clone()],

@@ -122,6 +122,7 @@ impl World {
             device: self.setup.device(node),
             weight: Some(*self.faulting.rng.pick(&[20, 50, 80, 100])),
             medium: None,
+            iops: None,
         };
         self.deliver(
             Process::Operator,

@@ -149,6 +149,7 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         Planted::WritesOvertakeSeal => Options::with_plot(seed, Plot::HeldWrite),
         Planted::ReturnedIgnored => Options::with_plot(seed, Plot::LostStandIn),
         Planted::NoEarlyIo | Planted::WholeRejoin | Planted::Impatient => Options::at_size(seed),
+        Planted::LimitIgnored | Planted::FloorIgnored | Planted::WeightIgnored => Options::saturated(seed),
         _ => Options::of_seed(seed),
     };
     options.planted = planted;

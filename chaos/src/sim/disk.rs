@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cairn_proto::disk::{DeviceBlock, DiskDone, DiskGeometry, DiskOp, DiskToken};
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::time::Time;
 use cairn_storage_node::testing::{Fault, MemoryDevice, Prng};
 use cairn_testkit::rng::Rng;
 
@@ -37,6 +38,8 @@ pub struct Disk {
     options: DiskOptions,
     rng: Rng,
     prng: Prng,
+    /// Until then it moves the blocks of earlier operations.
+    busy_until: Time,
     slow: u32,
     stuck: u32,
     /// Completions that came while it was stuck.
@@ -71,6 +74,7 @@ impl Disk {
             options,
             prng: Prng::new(rng.word()),
             rng,
+            busy_until: Time::ZERO,
             slow: 0,
             stuck: 0,
             held: Vec::new(),
@@ -83,6 +87,12 @@ impl Disk {
             harmed: Vec::new(),
             hurt: false,
         }
+    }
+
+    /// Puts an operation of so many blocks in line. Returns when its latency begins.
+    pub fn line_up(&mut self, now: Time, blocks: u32) -> Time {
+        self.busy_until = self.busy_until.max(now) + self.options.block_time * blocks;
+        self.busy_until
     }
 
     /// Takes an operation; how long it will take.

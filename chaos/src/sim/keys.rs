@@ -58,6 +58,7 @@ impl Signer {
     pub fn capability(&self, id: VolumeId, volume: &Volume, holder: Process, of: ClusterIncarnation) -> Capability {
         let mut grant = Grant::of_any_size(id, volume.generation, Rights::Write, remote(holder).key);
         grant.incarnation = of;
+        grant.share = volume.qos.effective().share;
         if self.is_exact {
             grant.chunks = ByteSize(volume.size_bytes).chunks() as u32;
         }

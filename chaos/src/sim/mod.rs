@@ -25,6 +25,7 @@ mod operations;
 pub mod options;
 mod probe;
 pub mod process;
+pub mod qos;
 mod recovery;
 mod room;
 pub mod run;

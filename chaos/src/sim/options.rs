@@ -11,6 +11,7 @@ use cairn_testkit::rng::Rng;
 use super::balance::{SIZED_GROUPS, Sizes};
 use super::nemesis::FaultKind;
 use super::network::NetworkOptions;
+use super::qos::QosLoad;
 
 /// Seeds that run on the model of a store: they show what of a failure is the protocol's.
 const MODEL_STORE_PERMILLE: u32 = 150;
@@ -91,6 +92,8 @@ pub struct DiskOptions {
     pub latency: Duration,
     /// Usual time of a flush.
     pub flush_latency: Duration,
+    /// Time for each block, during which the disk serves no other one. With zero it is never saturated.
+    pub block_time: Duration,
     /// Whether completed writes are lost with the power.
     pub volatile_cache: bool,
     /// Its length.
@@ -208,6 +211,8 @@ pub struct Options {
     pub plot: Option<Plot>,
     /// The volume is far larger than the devices' memory, and the costs of faults are counted.
     pub size: bool,
+    /// Volumes have limits, floors and weights.
+    pub qos: Option<QosLoad>,
     /// In a seed about space: the sizes that nodes report.
     pub sizes: Option<Sizes>,
     /// Users work with snapshots, clones and rollbacks.
@@ -296,6 +301,7 @@ impl Options {
             strays,
             plot: None,
             size: false,
+            qos: None,
             sizes: None,
             snapshots: false,
             focus: Focus::Mixed,
@@ -608,6 +614,7 @@ fn disk(rng: &mut Rng) -> DiskOptions {
     DiskOptions {
         latency: Duration::from_micros(*rng.pick(&[20, 100, 1000])),
         flush_latency: Duration::from_micros(*rng.pick(&[50, 300, 5000])),
+        block_time: Duration::ZERO,
         volatile_cache: rng.permille(800),
         bytes: rng.within(24, 96) << 20,
     }
@@ -749,6 +756,9 @@ impl fmt::Display for Options {
         }
         if let Some(sizes) = self.sizes {
             writeln!(f, "  about space: {sizes:?}")?;
+        }
+        if let Some(load) = self.qos {
+            writeln!(f, "  with limits: {load:?}")?;
         }
         if self.strays {
             writeln!(f, "  requests arrive late")?;

@@ -13,6 +13,7 @@ use super::actors::{Actor, Input};
 use super::guest::Plan;
 use super::options::Options;
 use super::process::Process;
+use super::qos::QosLoad;
 use super::trace::{Keep, Trace};
 use super::world::{Event, SessionPhase, Slot, World};
 use crate::checker::history::{Broken, Checked, Op};
@@ -142,6 +143,8 @@ pub struct Given {
     pub strays: bool,
     /// Whether devices have unequal sizes, and are balanced.
     pub space: bool,
+    /// Whether volumes have limits, floors and weights.
+    pub qos: bool,
     /// Whether the seed is about size. Nothing else is given then.
     pub size: bool,
 }
@@ -159,6 +162,12 @@ pub fn run_seed_with(seed: u64, given: Given, keep: Keep) -> (Report, Trace) {
     };
     if given.size || (given == Given::default() && options.draws_size()) {
         return run(Options::at_size(seed), keep);
+    }
+    options.qos = options
+        .draws_qos(given.qos)
+        .filter(|_| given.qos || given == Given::default());
+    if options.qos == Some(QosLoad::Saturated) {
+        return run(Options::saturated(seed), keep);
     }
     if !given.vhost && (given.recover || options.draws_recovery()) {
         options.lose_metadata();
@@ -328,6 +337,11 @@ impl World {
     fn load(&mut self) -> Result<(), Broken> {
         if self.options.size {
             return self.load_at_size();
+        }
+        match self.options.qos {
+            Some(QosLoad::Saturated) => return self.saturate(),
+            Some(QosLoad::WithFaults) => self.limit_at_random()?,
+            None => {}
         }
         self.busy = true;
         self.begin_faults();

@@ -40,6 +40,7 @@ use super::keys::Signer;
 use super::model_store::{Kept, ModelStore};
 use super::options::Options;
 use super::process::Process;
+use super::qos::{GREEDY, QosLoad};
 
 /// What outlives processes, but for the disks.
 pub(super) struct Setup {
@@ -50,6 +51,8 @@ pub(super) struct Setup {
     store: StoreLimits,
     host: HostLimits,
     core: CoreLimits,
+    /// The client that ignores the limits of its volumes.
+    greedy: Option<u8>,
     meta_snapshots: (u64, u64),
     meta_flush: Duration,
     heal: HealSettings,
@@ -89,6 +92,7 @@ impl Setup {
             store: store_limits(options, &mut rng),
             host: host_limits(options, &mut rng),
             core: core_limits(options, &mut rng),
+            greedy: (options.qos == Some(QosLoad::Saturated)).then_some(GREEDY),
             meta_snapshots: *rng.pick(&[(8, 2), (30, 10), (4096, 1024)]),
             meta_flush: Duration::from_micros(*rng.pick(&[0, 300, 4000])),
             heal: HealSettings {
@@ -303,6 +307,7 @@ impl Setup {
     fn client(&self, index: u8, run: u32) -> ClientSetup {
         ClientSetup {
             config: self.core_config(index, run),
+            ignores_limits: self.greedy == Some(index),
             metas: self.metas,
             run,
             signer: self.signer.clone(),
@@ -384,7 +389,8 @@ fn member(id: u64) -> Member {
 }
 
 fn store_limits(options: &Options, rng: &mut Rng) -> StoreLimits {
-    let zero_ahead = rng.permille(300);
+    // The zeroes pass no queue. They would take all of a saturated disk for seconds.
+    let zero_ahead = rng.permille(300) && options.qos != Some(QosLoad::Saturated);
     let limits = if options.tiny_limits {
         StoreLimits::tiny()
     } else {
@@ -419,7 +425,7 @@ fn host_limits(options: &Options, rng: &mut Rng) -> HostLimits {
 
 fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
     let mut limits = CoreLimits::default();
-    if options.size {
+    if options.size || options.qos == Some(QosLoad::Saturated) {
         limits.replication.planted = options.planted;
         return limits;
     }

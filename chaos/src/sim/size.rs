@@ -252,7 +252,7 @@ impl World {
     }
 
     /// Waits until a session is open or closed, and its operations have ended.
-    fn finish(&mut self, session: usize) -> Result<(), Broken> {
+    pub(super) fn finish(&mut self, session: usize) -> Result<(), Broken> {
         self.reach_in_time("all operations end", |world| {
             let session = &world.sessions[session];
             matches!(session.phase, SessionPhase::Open | SessionPhase::Over) && session.guest.in_flight.is_empty()

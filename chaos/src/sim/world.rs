@@ -526,7 +526,8 @@ impl World {
         );
         let (token, latency) = self.disks[usize::from(node)].submit(op);
         let run = self.slots[&process].run;
-        self.schedule.at(now + latency, Event::Disk { node, run, token });
+        let begins = self.disks[usize::from(node)].line_up(now, place.1 as u32);
+        self.schedule.at(begins + latency, Event::Disk { node, run, token });
     }
 
     fn disk_done(&mut self, node: u8, run: u32, token: DiskToken) -> Result<(), Broken> {

@@ -463,6 +463,13 @@ fn with_one_node_at_fault_no_read_waits_for_a_lost_grant_or_a_confirmation() {
 }
 
 #[test]
+fn a_saturated_device_keeps_floors_and_weights_against_a_client_that_ignores_its_limit() {
+    let (report, _) = run(Options::saturated(1), Keep::Hash);
+    assert_kept(&report);
+    assert_eq!(report.stats.faults.get("limited"), Some(&4));
+}
+
+#[test]
 fn a_volume_far_larger_than_the_memory_of_its_devices_comes_back_at_a_bounded_cost() {
     for seed in 1..4 {
         let (report, _) = run(Options::at_size(seed), Keep::Hash);

@@ -160,6 +160,7 @@ fn kind_of(code: Code) -> Kind {
         | Code::HasClones
         | Code::SnapshotInUse
         | Code::NoSpace
+        | Code::FloorTooHigh
         | Code::ProfileInUse
         | Code::Overcommitted
         | Code::TooDeep

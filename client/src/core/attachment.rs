@@ -170,6 +170,7 @@ impl ClientCore {
         volume.layer.grow(described.size.0);
         volume.layer.attached();
         volume.layer.wait_when_full(lineage.waits_when_full);
+        volume.layer.limit(now, lineage.rates);
         let (settings, lineage) = (volume.settings(), volume.feasible(lineage));
         let mut coordinator = match Coordinator::new(settings, grant, groups, self.config.limits.replication) {
             Ok(coordinator) => coordinator.with_lineage(lineage),
@@ -223,6 +224,9 @@ impl ClientCore {
                 attachment.refresh.reported = Reported::NotAsked;
                 volume.layer.wait_when_full(lineage.waits_when_full);
                 volume.layer.grow(size.0);
+                if volume.closing.is_none() {
+                    volume.layer.limit(now, lineage.rates);
+                }
                 for answer in attachment.doubts.resolve() {
                     attachment.coordinator.handle(now, answer);
                 }
@@ -408,6 +412,10 @@ impl ClientCore {
             let is_abandoned = |op| volume.closing.is_some() || volume.guest_writes.get(&op).is_some_and(is_gone);
             volume.layer.retry_parked(now, is_abandoned);
         }
+        if volume.layer.throttled_until().is_some_and(|at| at <= now) {
+            volume.layer.resume(now);
+            self.waits.watch(now);
+        }
         if volume.scan_at.take_if(|at| *at <= now).is_some() {
             volume.layer.age_scan();
         }
@@ -454,6 +462,10 @@ impl ClientCore {
                 by: self.now + self.config.limits.close_timeout,
                 step: ClosingStep::FinishOperations,
             });
+            if matches!(volume.phase, Phase::Attached(_)) {
+                // Under a low limit the last operations would not end in time.
+                volume.layer.limit(self.now, Default::default());
+            }
             self.tell_gate(handle, Gate::detached);
             self.touched.insert(handle);
         }

@@ -134,7 +134,7 @@ impl ClientCore {
             Some(request) => self.start_request(session, need, request),
             None => {
                 self.gates.touched.insert(id);
-                self.watch_waits();
+                self.waits.watch(self.now);
             }
         }
     }

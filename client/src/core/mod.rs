@@ -251,6 +251,14 @@ impl ClientCore {
         })
     }
 
+    /// How many operations the limits of the open volumes have delayed since the last call.
+    pub fn take_throttled(&mut self) -> u64 {
+        self.volumes
+            .values_mut()
+            .map(|volume| volume.layer.take_throttled())
+            .sum()
+    }
+
     /// Blocks that early reads have written back (rule 70) since the last call, as far as reports have counted them.
     pub fn take_written_back_blocks(&mut self) -> u64 {
         std::mem::take(&mut self.written_back_blocks)
@@ -275,7 +283,7 @@ impl ClientCore {
                 // volume.
                 if volume.layer.operations() > before {
                     self.choose_phase(handle, is_probe);
-                    self.watch_waits();
+                    self.waits.watch(self.now);
                 }
                 self.touched.insert(handle);
                 return;
@@ -385,7 +393,10 @@ impl ClientCore {
                 let envelope = envelope(correlation, class, message);
                 self.send(&to, (handle, request), envelope);
             }
-            replication::Action::Done { op, result } => self.done(handle, op, result),
+            replication::Action::Done { op, result } => {
+                volume.layer.set_time(self.now);
+                self.done(handle, op, result);
+            }
             replication::Action::Notice(notice) => self.notice(handle, notice),
             replication::Action::Released => self.released(handle),
             replication::Action::Meta(ask) => self.ask_for_coordinator(handle, ask),

@@ -106,6 +106,7 @@ impl Volume {
             resolver,
             self.scan_at,
             self.retry_at,
+            self.layer.throttled_until(),
         ])
     }
 

@@ -25,6 +25,11 @@ pub(super) struct Waits {
 }
 
 impl Waits {
+    /// An operation is open.
+    pub(super) fn watch(&mut self, now: Time) {
+        self.tick_at.get_or_insert(now + WAIT_REPORTED_AFTER);
+    }
+
     /// When the next look is due. Without open volumes only the ends of waits are left to report.
     pub(super) fn timeout(&self, has_volumes: bool) -> Option<Time> {
         self.tick_at.filter(|_| has_volumes || !self.reported.is_empty())
@@ -32,11 +37,6 @@ impl Waits {
 }
 
 impl ClientCore {
-    /// An operation is open.
-    pub(super) fn watch_waits(&mut self) {
-        self.waits.tick_at.get_or_insert(self.now + WAIT_REPORTED_AFTER);
-    }
-
     /// Reports the long waits, and the end of those that were reported, if that is due.
     pub(super) fn waits_due(&mut self) {
         let now = self.now;

@@ -73,6 +73,8 @@ pub trait Core: Send + 'static {
     fn take_ahead_bytes(&mut self) -> AheadBytes;
     /// Blocks that early reads have written back since the last call, for metrics.
     fn take_written_back_blocks(&mut self) -> u64;
+    /// Operations that limits have delayed since the last call, for metrics.
+    fn take_throttled(&mut self) -> u64;
 }
 
 impl Core for ClientCore {
@@ -120,6 +122,10 @@ impl Core for ClientCore {
 
     fn take_written_back_blocks(&mut self) -> u64 {
         self.take_written_back_blocks()
+    }
+
+    fn take_throttled(&mut self) -> u64 {
+        self.take_throttled()
     }
 }
 

@@ -187,6 +187,10 @@ impl Core for TestCore {
         AheadBytes::default()
     }
 
+    fn take_throttled(&mut self) -> u64 {
+        0
+    }
+
     fn take_written_back_blocks(&mut self) -> u64 {
         0
     }

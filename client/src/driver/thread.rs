@@ -545,6 +545,7 @@ impl Driver {
         self.tell_all(|| frontend::Event::Tick);
         self.report_reading();
         self.metrics.read_ahead(self.core.take_ahead_bytes());
+        self.metrics.throttled.increment(self.core.take_throttled());
         self.metrics.written_back(self.core.take_written_back_blocks());
         self.metrics.publish();
         self.metrics.in_flight.set(self.pending.len() as f64);

@@ -65,6 +65,13 @@ pub const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes that are tried each time until one write succeeds. One write may pass it.
 pub const SPACE_RETRY_BYTES: u64 = 1 << 20;
 
+/// For a limit, each started so many bytes count as one operation.
+pub const BYTES_PER_IO: u64 = 256 << 10;
+/// A bucket holds at least what its rate brings in this time. So a late timer costs the guest nothing.
+pub const BUCKET_TIME: Duration = Duration::from_millis(100);
+/// Throttled volumes wake at multiples of this, so that one timeout serves many of them.
+pub const THROTTLE_TICK: Duration = Duration::from_millis(1);
+
 /// Reads ahead of one volume that are under way at a time.
 pub const WINDOWS_READING_MAX: usize = 8;
 /// After a guest had a deep queue, read-ahead pauses for so many times [`AheadLimits::bytes_max`] of its scan.

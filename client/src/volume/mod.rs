@@ -5,7 +5,7 @@
 //! (rule 15). A piece of zeroes first asks whether its blocks are blank, and then writes nothing (rule 54).
 //!
 //! Reading order: [`api`] (the seam to exports), `piece` (splitting), `order` (overlaps), this file, `assemble`
-//! (bytes out of blocks), `ahead` (scans), `full` (waits for space), [`crypt`].
+//! (bytes out of blocks), `ahead` (scans), `full` (waits for space), `throttle` (limits), [`crypt`].
 
 mod ahead;
 pub mod api;
@@ -15,6 +15,7 @@ mod full;
 pub mod limits;
 mod order;
 mod piece;
+mod throttle;
 
 use std::collections::VecDeque;
 
@@ -56,12 +57,14 @@ pub struct VolumeLayer {
     encryption: Encryption,
     /// Pieces that wait for the volume's key before they write.
     keyless: Vec<PieceKey>,
-    /// When the operations that are submitted now have come.
+    /// As it was told last.
     now: Time,
     /// Operations without a permit, in order, and when they came.
     waiting: VecDeque<(OpId, VolumeOp, Time)>,
     ops: Slab<Op>,
     parked: full::Parked,
+    /// `None` without limits.
+    throttle: Option<Box<throttle::Throttle>>,
     /// Operations of which some pieces are not made yet, in order.
     unsplit: VecDeque<OpKey>,
     pieces: Slab<Piece>,
@@ -162,6 +165,7 @@ impl VolumeLayer {
             waiting: VecDeque::new(),
             ops: Slab::new(),
             parked: full::Parked::default(),
+            throttle: None,
             unsplit: VecDeque::new(),
             pieces: Slab::new(),
             parts: Slab::new(),
@@ -231,7 +235,7 @@ impl VolumeLayer {
         self.waiting.len() + self.ops.len() + self.parked.ops.len()
     }
 
-    /// Operations that are submitted from now on have come at this time.
+    /// Tells the time, before operations are submitted or end.
     pub fn set_time(&mut self, now: Time) {
         self.now = now;
     }
@@ -453,7 +457,7 @@ impl VolumeLayer {
 
     /// Gives permits to waiting operations, in order.
     fn admit(&mut self) {
-        while let Some((_, request, _)) = self.waiting.front() {
+        while let Some((_, request, since)) = self.waiting.front_mut() {
             let bytes = match request {
                 VolumeOp::Read { length, .. } => u64::from(*length),
                 VolumeOp::Write { data, .. } => data.len() as u64,
@@ -462,6 +466,13 @@ impl VolumeLayer {
             let room = self.ops.len() < self.limits.ops_max && self.op_bytes + bytes <= self.limits.op_bytes_max;
             if !room && !self.ops.is_empty() {
                 return;
+            }
+            if let Some(throttle) = &mut self.throttle {
+                if !throttle.pass(self.now, *since, bytes) {
+                    return;
+                }
+                // A wait for the limit is no fault, so nobody reports it.
+                *since = self.now;
             }
             let (id, request, since) = self.waiting.pop_front().expect("it was just seen");
             let goes_on = matches!(request, VolumeOp::Read { offset, .. } if self.ahead.note_read(offset, bytes));

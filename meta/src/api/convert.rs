@@ -234,6 +234,8 @@ pub(crate) fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
             true => admin::OnFull::Wait.into(),
             false => admin::OnFull::Error.into(),
         },
+        limits: admin::Limits::of(volume.qos.effective()),
+        own_limits: admin::Limits::of(volume.qos.own),
         checksum_algorithm: volume.checksum as u32,
         key: volume
             .key
@@ -442,6 +444,10 @@ pub(crate) fn to_device(id: &DeviceId, world: &World<'_>) -> Option<admin::Devic
         serial: present(&disk.serial),
         medium: device.medium().map(|medium| medium.to_string()),
         weight: device.weight(),
+        iops: device.iops(),
+        measured_iops: Some(disk.iops).filter(|iops| *iops > 0),
+        floor_iops: world.state.floors_on(id),
+        floor_iops_max: device.floors_max(),
         size_bytes: Some(disk.size_bytes).filter(|size| *size > 0),
         write_cache: world.soft.write_cache(id).into(),
         scrub: world.soft.scrub(id),

@@ -191,7 +191,12 @@ async fn update_node(call: Call, request: UpdateNodeRequest) -> Result<UpdateNod
 
 async fn update_device(
     call: Call,
-    UpdateDeviceRequest { device, weight, medium }: UpdateDeviceRequest,
+    UpdateDeviceRequest {
+        device,
+        weight,
+        medium,
+        iops,
+    }: UpdateDeviceRequest,
 ) -> Result<Device, Status> {
     let device = call.read(move |world, _| device_named(world.state, &device)).await?;
     let medium = medium
@@ -199,7 +204,15 @@ async fn update_device(
         .transpose()
         .map_err(refuse)?;
     let answer = call.propose(
-        move |_, _| Ok(command::UpdateDevice { device, weight, medium }.into()),
+        move |_, _| {
+            Ok(command::UpdateDevice {
+                device,
+                weight,
+                medium,
+                iops,
+            }
+            .into())
+        },
         move |_, world| Device {
             groups: world
                 .state

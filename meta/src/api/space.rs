@@ -49,6 +49,7 @@ fn to_profiles(state: &State) -> Profiles {
         write_quorum: profile.write_quorum.into(),
         failure_domain: to_failure_domain(profile.spread).into(),
         volumes: state.volumes_in_profile(name),
+        limits: Limits::of(profile.qos),
     });
     Profiles {
         profiles: profiles.collect(),
@@ -80,6 +81,7 @@ fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command:
             replicas: DEFAULT_REPLICAS,
             write_quorum: DEFAULT_REPLICAS / 2 + 1,
             spread: Spread::Host,
+            qos: Default::default(),
         },
     );
     let old = if request.create {
@@ -104,6 +106,7 @@ fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command:
             0 => old.spread,
             number => spread(number)?,
         },
+        qos: request.limits.unwrap_or_default().applied_to(old.qos),
     };
     if request.create && state.profile(&name).is_ok_and(|known| *known != new) {
         let words = format!("there is another profile `{name}` already: change it with `cairn profile set {name}`");

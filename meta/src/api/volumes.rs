@@ -34,6 +34,7 @@ service! {
         ListVolumes: list_volumes(ListVolumesRequest) -> ListVolumesResponse;
         ResizeVolume: resize_volume(ResizeVolumeRequest) -> Volume;
         UpdateVolume: update_volume(UpdateVolumeRequest) -> Volume;
+        SetVolumeLimits: set_volume_limits(SetVolumeLimitsRequest) -> Volume;
         RekeyVolume: rekey_volume(RekeyVolumeRequest) -> Volume;
         CloneVolume: clone_volume(CloneVolumeRequest) -> Volume;
         FlattenVolume: flatten_volume(FlattenVolumeRequest) -> FlattenVolumeResponse;
@@ -234,6 +235,20 @@ async fn resize_volume(mut call: Call, request: ResizeVolumeRequest) -> Result<V
         .into())
     };
     call.propose(grow, created).await
+}
+
+async fn set_volume_limits(mut call: Call, request: SetVolumeLimitsRequest) -> Result<Volume, Status> {
+    let volume = call.about(request.volume)?;
+    let set = move |world: &mut World<'_>, _: &Access| {
+        let old = if request.clear {
+            Default::default()
+        } else {
+            world.state.find(&volume)?.1.qos.own
+        };
+        let own = request.limits.unwrap_or_default().applied_to(old);
+        Ok(command::SetVolumeLimits { volume, own }.into())
+    };
+    call.propose(set, |outcome, _| volume_of(outcome)).await
 }
 
 async fn rekey_volume(mut call: Call, request: RekeyVolumeRequest) -> Result<Volume, Status> {

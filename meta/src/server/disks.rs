@@ -32,6 +32,7 @@ impl Disks {
             serial: printable(&said.serial),
             medium: printable(&said.medium),
             size_bytes: said.size_bytes,
+            iops: said.iops,
         };
         if state.device(&id).is_ok_and(|known| known.life.hardware != hardware) {
             self.news.insert(id, hardware);

@@ -747,7 +747,12 @@ impl Driver {
         }
         // A large cluster always has some usage to write down, so that comes last.
         if !self.soft.has_urgent_report()
-            && let Some(command) = self.soft.keys.due(state, now).or_else(|| self.soft.disks.due())
+            && let Some(command) = self
+                .soft
+                .keys
+                .due(state, now)
+                .or_else(|| self.soft.disks.due())
+                .or_else(|| state.due_inheritance().map(Command::from))
         {
             return Some(command);
         }

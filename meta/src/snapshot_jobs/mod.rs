@@ -224,6 +224,7 @@ impl SnapshotJobs {
                 EventKind::SnapshotTaken
                 | EventKind::SnapshotDeleted
                 | EventKind::FlattenBegan
+                | EventKind::VolumeLimited
                 | EventKind::VolumeTrashed
                 | EventKind::Flattened => Some(id),
                 EventKind::VolumeCloned => Some(state.volumes().get(&id)?.history.origin?.volume),

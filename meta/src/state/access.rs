@@ -85,6 +85,7 @@ table! {
     CreateVolume:      All      No       No         Own         No     No   No   "create volumes";
     ResizeVolume:      All      No       No         Own         No     No   No   "resize volumes";
     UpdateVolume:      All      No       No         Own         No     No   No   "change volumes";
+    SetVolumeLimits:   All      No       No         No          No     No   No   "change the limits of volumes";
     TrashVolume:       All      No       No         Own         No     No   No   "delete volumes";
     RestoreVolume:     All      No       No         Own         No     No   No   "restore volumes";
     PurgeVolume:       All      No       No         Own         No     No   No   "purge the trash";
@@ -357,6 +358,7 @@ impl State {
             Command::RemoveDevice(_) => access.check(Rpc::RemoveDevice),
             Command::SetMaintenance(_) => access.check(Rpc::SetMaintenance),
             Command::SetProfile(_) => access.check(Rpc::SetProfile),
+            Command::SetVolumeLimits(_) => access.check(Rpc::SetVolumeLimits),
             Command::UpdateDevice(_) => access.check(Rpc::UpdateDevice),
             Command::UpdateNode(_) => access.check(Rpc::UpdateNode),
             Command::ChangeSettings(_) => access.check(Rpc::ChangeSettings),
@@ -384,6 +386,7 @@ impl State {
             | Command::ReplaceMember(_)
             | Command::NoteDevices(_)
             | Command::NoteHardware(_)
+            | Command::InheritLimits(_)
             | Command::NoteWaits(_)
             | Command::Expire(_)
             | Command::MoveMember(_)

@@ -25,6 +25,7 @@ pub use crate::state::principals::{
     AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
 };
 pub use crate::state::profiles::{SetProfile, UpdateDevice, UpdateNode};
+pub use crate::state::qos::{InheritLimits, SetVolumeLimits};
 pub use crate::state::recovery::{AdoptVolume, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal};
 pub use crate::state::settings::ChangeSettings;
 pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
@@ -577,7 +578,11 @@ commands! {
     UndoImport = 180,
     /// Creates, replaces or deletes a profile.
     SetProfile = 181,
-    /// Changes the weight or the medium of a device.
+    /// Replaces the own limits of a volume.
+    SetVolumeLimits = 216,
+    /// Brings changed default limits to a page of volumes.
+    InheritLimits = 217,
+    /// Changes the weight, the medium or the IOPS of a device.
     UpdateDevice = 182,
     /// Changes the labels of a node.
     UpdateNode = 183,

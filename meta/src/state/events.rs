@@ -97,6 +97,10 @@ numbered! {
         SettingChanged = 106,
         /// A profile was created, changed or deleted.
         ProfileChanged = 181,
+        /// An operator has changed the limits, the floor or the weight of a volume.
+        VolumeLimited = 216,
+        /// Volumes keep their old floor, because their devices have no room for a raised default.
+        FloorRefused = 217,
         /// A device has another weight or medium.
         DeviceSet = 182,
         /// A node has other labels.
@@ -202,6 +206,8 @@ impl EventKind {
             EventKind::MaintenanceEnded => "maintenance-ended",
             EventKind::SettingChanged => "setting-changed",
             EventKind::ProfileChanged => "profile-changed",
+            EventKind::VolumeLimited => "volume-limited",
+            EventKind::FloorRefused => "floor-refused",
             EventKind::DeviceSet => "device-set",
             EventKind::NodeSet => "node-set",
             EventKind::NodeAdded => "node-added",

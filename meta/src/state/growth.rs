@@ -101,7 +101,7 @@ impl State {
         // A device that keeps a newer replica may have data in a new group, so it is not in sync with the empty ones.
         let keeping = self.recovery.newer.get(&id).into_iter().flatten();
         let silent = Vec::from_iter(silent.iter().chain(keeping).copied());
-        let placed = Placer::new(self, volume, medium, &silent).place_from(&grown, volume.group_count())?;
+        let placed = Placer::new(self, Some(id), volume, medium, &silent).place_from(&grown, volume.group_count())?;
         Ok(Growth { size_bytes, placed })
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::LazyLock;
 
-use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
+use cairn_proto::ids::{DeviceId, GroupId, GroupIndex, VolumeId};
 use cairn_proto::layout::Layout;
 
 use crate::limits::SELF_CHECK_RECORDS_MAX;
@@ -40,6 +40,7 @@ struct Shape {
     layout: Layout,
     extent_bytes: u64,
     replicas: usize,
+    floor_iops: u64,
 }
 
 /// What the groups ask of one device.
@@ -49,8 +50,21 @@ pub(super) struct Duties {
     memberships: u64,
     /// The groups that name it.
     groups: Set<GroupId>,
+    /// The sum of the floors of these volumes.
+    pub(super) floor_iops: u64,
     /// Its replica sets, each sorted, and how many groups use each.
     pub(super) copysets: BTreeMap<Vec<DeviceId>, u32>,
+}
+
+impl Duties {
+    /// Whether a group of the volume names the device.
+    pub(super) fn has_volume(&self, volume: VolumeId) -> bool {
+        let first = GroupId {
+            volume,
+            index: GroupIndex(0),
+        };
+        self.groups.range(first..).next().is_some_and(|id| id.volume == volume)
+    }
 }
 
 static NO_DUTIES: LazyLock<Duties> = LazyLock::new(Duties::default);
@@ -99,7 +113,7 @@ impl State {
         removed
     }
 
-    /// Counts the groups of a volume anew. It must follow each change of the volume's size or number of replicas.
+    /// Counts the groups of a volume anew. It must follow each change of the volume's size, floor or number of replicas.
     pub(crate) fn reindex_volume(&mut self, volume: VolumeId) {
         for (id, group) in self.remove_groups(volume) {
             self.put_group(id, group);
@@ -211,6 +225,7 @@ impl Index {
             layout: volume.layout,
             extent_bytes: volume.extent_bytes(),
             replicas: volume.replicas.into(),
+            floor_iops: volume.qos.floor(),
         });
         let named = named(group);
         if named.len() != shape.replicas || named != group.in_sync {
@@ -222,6 +237,9 @@ impl Index {
         for device in &named {
             let duties = self.devices.get_or_insert_with(*device, Duties::default);
             duties.memberships += u64::from(group.has(device));
+            if shape.floor_iops > 0 && !duties.has_volume(id.volume) {
+                duties.floor_iops += shape.floor_iops;
+            }
             duties.groups.insert(id);
             *self.promises.get_or_insert_with(*device, || 0) +=
                 u128::from(shape.layout.bytes_of(id.index, shape.extent_bytes));
@@ -242,6 +260,9 @@ impl Index {
             duties.groups.remove(&id);
             *self.promises.get_mut(device).expect("the group was added") -=
                 u128::from(shape.layout.bytes_of(id.index, shape.extent_bytes));
+            if shape.floor_iops > 0 && !duties.has_volume(id.volume) {
+                duties.floor_iops -= shape.floor_iops;
+            }
             if named.len() == shape.replicas {
                 let count = duties.copysets.get_mut(&named).expect("the group was added");
                 *count -= 1;

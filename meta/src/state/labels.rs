@@ -184,10 +184,14 @@ impl State {
         ] {
             events.extend(differs.then(|| (EventKind::VolumeSet, format!("has {what} now"))));
         }
+        let has_other_floor = new.qos.floor() != old.qos.floor();
         let old_name = old.name.clone();
         self.names.remove(&old_name);
         self.names.insert(new.name.clone(), id);
         self.volumes.insert(id, new.clone());
+        if has_other_floor {
+            self.reindex_volume(id);
+        }
         for (kind, words) in events {
             let name = if kind == EventKind::VolumeRenamed {
                 &old_name

@@ -33,6 +33,7 @@ pub mod principals;
 pub mod profiles;
 #[cfg(test)]
 mod properties;
+pub mod qos;
 pub mod recovery;
 pub mod settings;
 pub mod snapshot;
@@ -188,6 +189,8 @@ impl State {
             Command::NoteWaits(command) => self.note_waits(command),
             Command::NoteHardware(command) => self.note_hardware(command),
             Command::SetProfile(command) => self.set_profile(time_ms, command),
+            Command::SetVolumeLimits(command) => self.set_volume_limits(time_ms, command),
+            Command::InheritLimits(command) => self.inherit_limits(time_ms, command),
             Command::UpdateDevice(command) => self.update_device(time_ms, command),
             Command::UpdateNode(command) => self.update_node(time_ms, command),
             Command::ChangeSettings(command) => self.change_settings(time_ms, command),

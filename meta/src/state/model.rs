@@ -20,6 +20,7 @@ use crate::state::lookup::Lookup;
 use crate::state::map::Map;
 use crate::state::nodes::DeviceLife;
 use crate::state::principals::Principal;
+use crate::state::qos::VolumeQos;
 use crate::state::recovery::Recovery;
 use crate::state::settings::Settings;
 use crate::state::space::UsageDays;
@@ -159,6 +160,8 @@ record! {
         pub allow_single_replica: bool,
         /// Whether writes wait for space instead of failing.
         pub waits_when_full: bool,
+        /// Its limits, floor and weight.
+        pub qos: VolumeQos,
         /// How block checksums are computed.
         pub checksum: ChecksumAlgorithm,
         /// How far apart its replicas stand at least.

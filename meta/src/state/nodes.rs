@@ -34,6 +34,8 @@ record! {
         pub medium: String,
         /// Of the block device or file.
         pub size_bytes: u64,
+        /// As measured when it was formatted; 0 if it was not.
+        pub iops: u32,
     }
 }
 
@@ -53,6 +55,8 @@ record! {
         pub medium: Option<Medium>,
         /// Likewise: see [`Device::weight`].
         pub weight: Option<u32>,
+        /// Likewise, or 0: see [`Device::iops`].
+        pub iops: u32,
     }
 }
 

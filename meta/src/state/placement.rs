@@ -62,6 +62,11 @@ impl Candidate<'_> {
 pub(super) struct Placer<'a> {
     pub(super) rule: Rule<'a>,
     state: &'a State,
+    /// `None` for a new volume.
+    id: Option<VolumeId>,
+    floor_iops: u64,
+    /// Of the devices without room for the floor, the one with the most, and how much that is.
+    short_of_floor: Option<(u64, DeviceId)>,
     replicas: u8,
     write_quorum: u8,
     silent: BTreeSet<&'a DeviceId>,
@@ -86,11 +91,20 @@ struct Burden {
 impl<'a> Placer<'a> {
     /// For a volume that is on this medium. Without one it takes the fastest that has a failure domain for each
     /// replica, even if that is full: a volume on hard disks must not be a surprise.
-    pub(super) fn new(state: &'a State, volume: &Volume, medium: Option<Medium>, silent: &'a [DeviceId]) -> Placer<'a> {
+    pub(super) fn new(
+        state: &'a State,
+        id: Option<VolumeId>,
+        volume: &Volume,
+        medium: Option<Medium>,
+        silent: &'a [DeviceId],
+    ) -> Placer<'a> {
         let on = |medium| {
             let mut placer = Placer {
                 rule: Rule::on(state, volume, medium),
                 state,
+                id,
+                floor_iops: volume.qos.floor(),
+                short_of_floor: None,
                 replicas: volume.replicas,
                 write_quorum: volume.write_quorum,
                 silent: silent.iter().collect(),
@@ -121,7 +135,7 @@ impl<'a> Placer<'a> {
     pub(super) fn place_from(mut self, volume: &Volume, first: u8) -> Result<Vec<Placed>, Refusal> {
         let sizes = (first..volume.group_count()).map(|index| volume.group_bytes(GroupIndex(index)));
         sizes
-            .map(|bytes| self.place(bytes).ok_or_else(|| self.not_enough()))
+            .map(|bytes| self.place(bytes).ok_or_else(|| self.not_enough(&volume.name)))
             .collect()
     }
 
@@ -151,6 +165,11 @@ impl<'a> Placer<'a> {
         self.domains.insert(site.domain(self.rule.spread));
         Obstacle::Full.when(device.fullness() >= Fullness::Closed)?;
         let promised_bytes = self.state.promised_bytes(id);
+        if !self.state.admits_floor(id, self.id, self.floor_iops) {
+            let left = device.floors_max().saturating_sub(duties.floor_iops);
+            self.short_of_floor = self.short_of_floor.max(Some((left, *id)));
+            return Err(Obstacle::Floors);
+        }
         Ok(Candidate {
             id: *id,
             site,
@@ -246,7 +265,7 @@ impl<'a> Placer<'a> {
         Some(burden)
     }
 
-    fn not_enough(&self) -> Refusal {
+    fn not_enough(&self, name: &str) -> Refusal {
         let Placer {
             rule,
             replicas,
@@ -262,6 +281,11 @@ impl<'a> Placer<'a> {
         let (all, present) = (domains(true), domains(false));
         let place = spread.as_str();
         if all < replicas.into() && self.domains.len() >= replicas.into() {
+            if let Some((_, device)) = &self.short_of_floor {
+                return self
+                    .state
+                    .floor_refusal(name, self.floor_iops, device, self.state.floors_on(device));
+            }
             let words = format!(
                 "a volume with {replicas} replicas needs {replicas} {rule}, and {all} have room ({obstacles}): add \
                  devices, or delete what is not needed"

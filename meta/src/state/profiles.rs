@@ -13,6 +13,7 @@ use std::fmt;
 
 use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
+use cairn_proto::qos::Qos;
 
 use super::codec::{numbered, record};
 use super::events::{Event, EventKind};
@@ -20,6 +21,7 @@ use super::labels::{Edits, check_labels, edited};
 use super::model::{Device, Spread, State, Volume};
 use super::placement::{Obstacles, Rule};
 use super::principals::check_name;
+use super::qos::check_qos;
 use super::volumes::check_copies;
 use super::{Outcome, Refusal};
 use crate::limits::{PROFILE_NAME_BYTES_MAX, PROFILES_MAX, WEIGHT_MAX};
@@ -77,6 +79,8 @@ record! {
         pub write_quorum: u8,
         /// How far apart the replicas stand at least.
         pub spread: Spread,
+        /// The default limits of its volumes.
+        pub qos: Qos,
     }
 }
 
@@ -99,6 +103,8 @@ record! {
         pub weight: Option<u32>,
         /// `Some(None)` returns to the medium that its node has detected.
         pub medium: Option<Option<Medium>>,
+        /// See [`Device::iops`]. 0 returns to the measured figure.
+        pub iops: Option<u32>,
     }
 }
 
@@ -194,6 +200,7 @@ impl State {
         check_name(name, "profile", PROFILE_NAME_BYTES_MAX)?;
         check_copies(profile.replicas, profile.write_quorum)?;
         check_labels(&profile.labels)?;
+        check_qos(profile.qos)?;
         let old = self.settings.profiles.get(name);
         if old == Some(profile) {
             return Ok(Outcome::Done);
@@ -208,7 +215,11 @@ impl State {
             .fold(profile.replicas, u8::max);
         self.check_fit(name, profile, profile.medium, replicas)?;
         let message = format!("profile `{name}` was {}", old.map_or("created", |_| "changed"));
-        self.settings.profiles.insert(name.clone(), profile.clone());
+        let insert = |state: &mut State| drop(state.settings.profiles.insert(name.clone(), profile.clone()));
+        match old.map(|it| it.qos).unwrap_or_default() == profile.qos {
+            true => insert(self),
+            false => self.change_defaults(|volume| volume.profile == *name, insert)?,
+        }
         self.note(Event::new(time_ms, EventKind::ProfileChanged, message));
         Ok(Outcome::Done)
     }
@@ -245,7 +256,8 @@ impl State {
             volume.spread = profile.spread;
         }
         volume.profile = name.to_string();
-        Ok(())
+        volume.qos.inherited = self.defaults_of(volume);
+        self.check_floor(id, volume.qos)
     }
 
     /// Checks that devices of one medium fit the profile in so many failure domains. They may be down or full now.
@@ -272,7 +284,9 @@ impl State {
 
     pub(super) fn update_device(&mut self, time_ms: u64, command: &UpdateDevice) -> Result<Outcome, Refusal> {
         let id = command.device;
-        let before = self.device(&id).map(|device| (device.weight(), device.medium()))?;
+        let before = self
+            .device(&id)
+            .map(|device| (device.weight(), device.medium(), device.iops()))?;
         if let Some(weight) = command.weight.filter(|weight| *weight > WEIGHT_MAX) {
             let words = format!("a device can't have the weight {weight}: give 0 to {WEIGHT_MAX}");
             return Err(Refusal::new(Code::InvalidArgument, words));
@@ -280,10 +294,11 @@ impl State {
         let device = self.devices.get_mut(&id).expect("it was just there");
         device.life.weight = command.weight.or(device.life.weight);
         device.life.medium = command.medium.unwrap_or(device.life.medium);
-        let (weight, medium) = (device.weight(), device.medium());
-        if (weight, medium) != before {
+        device.life.iops = command.iops.unwrap_or(device.life.iops);
+        let (weight, medium, iops) = (device.weight(), device.medium(), device.iops());
+        if (weight, medium, iops) != before {
             let (device, medium) = (self.device_message(&id), medium.map_or("unknown", Medium::as_str));
-            let message = format!("{device} has the weight {weight} and the medium {medium} now");
+            let message = format!("{device} has the weight {weight}, the medium {medium} and {iops} IOPS now");
             self.note_device(Event::new(time_ms, EventKind::DeviceSet, message), id);
         }
         Ok(Outcome::Done)

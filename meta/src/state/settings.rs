@@ -31,6 +31,8 @@ record! {
         pub balance_paused: bool,
         /// By name.
         pub profiles: BTreeMap<String, Profile>,
+        /// From this one on, volumes may have old default limits.
+        pub inherit_from: Option<cairn_proto::ids::VolumeId>,
         /// The schedules that stand on labels, by name.
         pub schedules: BTreeMap<String, LabelSchedule>,
     }
@@ -46,6 +48,7 @@ impl Default for Settings {
             refuse_overcommit: true,
             balance_paused: false,
             profiles: BTreeMap::new(),
+            inherit_from: None,
             schedules: BTreeMap::new(),
         }
     }

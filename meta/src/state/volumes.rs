@@ -138,6 +138,7 @@ impl State {
             write_quorum: command.write_quorum,
             allow_single_replica: command.allow_single_replica,
             waits_when_full: command.waits_when_full,
+            qos: Default::default(),
             checksum: ChecksumAlgorithm::Crc32,
             key,
             spread: command.spread,
@@ -159,7 +160,8 @@ impl State {
             replicas_equal: true,
             holder_revoked: false,
         };
-        let placer = Placer::new(self, &volume, None, &command.silent);
+        volume.qos.inherited = self.defaults_of(&volume);
+        let placer = Placer::new(self, None, &volume, None, &command.silent);
         let chosen = || Layout::choose(command.size_bytes, wanted_group_bytes(placer.capacities()));
         volume.layout = command.layout.unwrap_or_else(chosen);
         let (medium, placed) = (placer.rule.medium, placer.place_from(&volume, 0)?);

@@ -81,6 +81,8 @@ codes! {
     TooDeep = "too-deep" / FailedPrecondition,
     /// There is no such profile.
     ProfileNotFound = "profile-not-found" / NotFound,
+    /// A device can't keep the floor beside those that it has.
+    FloorTooHigh = "floor-too-high" / ResourceExhausted,
     /// A volume has the profile.
     ProfileInUse = "profile-in-use" / FailedPrecondition,
     /// More would be promised to volumes than the overcommit allows.

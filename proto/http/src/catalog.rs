@@ -150,6 +150,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
         counter("cairn_client_device_handshakes_total", "TLS handshakes with nodes."),
         counter("cairn_client_device_refused_total", "Connections to devices that were refused."),
         counter("cairn_client_device_wrong_key_total", "Connections on which another peer answered in the place of the device."),
+        counter("cairn_client_throttled_operations_total", "Operations that have waited for a limit of their volume."),
         counter("cairn_client_read_ahead_bytes_total", "Data that was read ahead of sequential reads."),
         counter("cairn_client_read_ahead_used_bytes_total", "The part of it that a guest has asked for afterwards."),
         counter("cairn_client_written_back_bytes_total", "Data that reads have written back, before the replicas were compared."),

@@ -2,6 +2,7 @@
 
 use super::api::ReadOutcome;
 use crate::ids::{Epoch, GroupIndex, Layer, TableRevision};
+use crate::qos::Rates;
 use crate::tasks::VolumeViews;
 use crate::units::ByteSize;
 
@@ -16,6 +17,8 @@ pub struct Lineage {
     pub flattens: bool,
     /// Whether the holder repeats writes that found no space. The coordinator ends them all the same.
     pub waits_when_full: bool,
+    /// The limits that the holder keeps, above the coordinator.
+    pub rates: Rates,
 }
 
 /// A change of the [`Lineage`] that the holder proposes. Proposing it twice is harmless.

@@ -5,6 +5,17 @@ use std::time::Duration;
 use cairn_proto::limits::{CHANNEL_WINDOW_BYTES, FRAME_CONTROL_BYTES_MAX, FRAME_DATA_BYTES_MAX, FRAME_HEADER_BYTES};
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 
+/// How long a device is measured when it is formatted. A small one is for trials, and takes its part of that.
+pub(super) const MEASURE_TIME: Duration = Duration::from_secs(3);
+/// From this size on (256 GiB) it takes the whole time.
+pub(super) const MEASURE_FULL_BLOCKS: u64 = 64 << 20;
+/// Writes that share a flush meanwhile.
+pub(super) const MEASURE_DEPTH: u64 = 32;
+/// Blocks that they go to. A thin device allocates space for each.
+pub(super) const MEASURE_PLACES: u64 = 1024;
+/// Above this, the device's thread is the bound rather than the disk.
+pub(super) const MEASURED_IOPS_MAX: u32 = 100_000;
+
 /// Entries of the submission queue; more wait in memory until the kernel has taken those.
 pub(super) const RING_ENTRIES: u32 = 256;
 /// Entries of the completion queue.

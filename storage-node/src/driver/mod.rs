@@ -13,6 +13,7 @@ mod format;
 mod limits;
 mod listeners;
 mod mailbox;
+mod measure;
 mod medium;
 mod meters;
 mod network;

@@ -12,6 +12,7 @@ use super::control::ControlQueue;
 use super::ring::{Completion, Ring};
 use super::room::promise_at_opening;
 use super::thread::DriverError;
+use crate::store::limits::DEVICE_BLOCKS_MAX;
 use crate::store::{FormatParams, Formatter, Identity, OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 
 /// How long the ring is waited for before the control thread is looked at again.
@@ -28,7 +29,15 @@ pub(super) fn format(
     geometry: DiskGeometry,
 ) -> Result<Identity, DriverError> {
     let mut formatter: Formatter = Store::format(params, geometry).map_err(DriverError::Store)?;
+    let mut is_measured = false;
     loop {
+        if formatter.is_marked() && !std::mem::replace(&mut is_measured, true) {
+            let used = DiskGeometry {
+                blocks: geometry.blocks.min(DEVICE_BLOCKS_MAX),
+                ..geometry
+            };
+            formatter.set_iops(super::measure::iops(ring, file, used)?);
+        }
         while let Some(op) = formatter.poll_op() {
             ring.disk(clock::now(), file, op);
         }

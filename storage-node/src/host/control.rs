@@ -1,11 +1,12 @@
 //! Hello, ping, and who holds a volume: what is answered without waiting behind data.
 
-use cairn_proto::ids::{ClientId, GroupId, Version};
+use cairn_proto::ids::{ClientId, GroupId, Version, VolumeId};
 use cairn_proto::message::{
     Confirm, Envelope, Failed, FailureKind, Hello, Holder, Join, Joined, Message, PeerLimits, Release, ReplicaRole,
     Seal,
 };
 use cairn_proto::planted::Planted;
+use cairn_proto::qos::Share;
 use cairn_proto::replica::{Refusal, SealStep};
 
 use super::access::Access;
@@ -122,6 +123,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if access == Access::Write && !matches!(step, SealStep::Fenced(_)) {
             self.give_up_fetches(volume, request.conn);
             self.give_up_waiting(request);
+            self.take_share(volume, capability.share);
         }
         match step {
             SealStep::Fenced(seen) => return self.answer(request, Message::Failed(Failed::fenced(seen))),
@@ -137,6 +139,16 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         self.seals.wait(*request);
         self.try_open(volume);
+    }
+
+    fn take_share(&mut self, volume: VolumeId, mut share: Share) {
+        if self.config.planted.is(Planted::FloorIgnored) {
+            share.floor_iops = 0;
+        }
+        if self.config.planted.is(Planted::WeightIgnored) {
+            share.weight = 0;
+        }
+        self.queues.set_share(self.now, volume, share);
     }
 
     /// What waits for the store under a lower generation than this holder's is refused: it was not accepted yet, so

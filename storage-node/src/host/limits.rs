@@ -134,6 +134,12 @@ pub const GUEST_SHARE: u64 = 16;
 pub const REPAIR_SHARE: u64 = 4;
 /// The same for scrub and compaction.
 pub const SCRUB_SHARE: u64 = 1;
+/// A volume can make up for so long a time in which it has got less than its floor.
+pub const FLOOR_CREDIT: Duration = Duration::from_millis(100);
+/// Turns are so many times shorter while a volume has a share. A guest's queue would not last through a long turn.
+pub const WEIGHT_SCALE: u64 = 100;
+/// The lowest depth while a guest misses its floor. It bounds only bytes: small writes still share their commits.
+pub const DEPTH_FOR_FLOORS: usize = 4;
 /// How long copies wait for the next requests of busy guests that were just answered.
 pub const GUEST_TURNAROUND: Duration = Duration::from_millis(2);
 /// How long a guest counts as present after its last request.

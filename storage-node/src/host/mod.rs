@@ -402,6 +402,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
     fn sweep(&mut self) {
         let (now, limits) = (self.now, self.config.limits);
         self.next_sweep = now + SWEEP_INTERVAL;
+        let holders = self.connections.values().flat_map(Connection::holds);
+        self.queues.sweep(holders.map(|holder| holder.volume));
         let late = |since: Time, timeout: Duration| now.saturating_since(since) >= timeout;
         let silent: Vec<_> = self
             .connections

@@ -57,6 +57,8 @@ pub enum Wish {
 pub struct ClientSetup {
     /// For the core.
     pub config: CoreConfig,
+    /// Whether it ignores the limits of its volumes.
+    pub ignores_limits: bool,
     /// Metadata servers.
     pub metas: u8,
     /// How often the process has been started.
@@ -79,6 +81,7 @@ struct Attaching {
 /// A client process.
 pub struct ClientActor {
     core: ClientCore,
+    ignores_limits: bool,
     client: ClientId,
     signer: Rc<Signer>,
     caller: Caller,
@@ -106,6 +109,7 @@ impl ClientActor {
     pub fn new(setup: &ClientSetup) -> ClientActor {
         ClientActor {
             core: ClientCore::new(setup.config),
+            ignores_limits: setup.ignores_limits,
             client: setup.config.client,
             signer: setup.signer.clone(),
             caller: Caller::new(setup.metas, u64::from(setup.run) << 32),
@@ -526,7 +530,7 @@ impl ClientActor {
                 ctx.out.push(Output::Attached(request.volume, generation));
                 let capability = self.signer.capability(request.id, &volume, ctx.me, of);
                 Ok(MetaReply::Attached {
-                    lineage: snapshots::lineage(&volume).into(),
+                    lineage: snapshots::lineage(&volume, self.ignores_limits).into(),
                     described: Described {
                         descriptor: self.signer.descriptor(request.id, &volume, of),
                         size: ByteSize(volume.size_bytes),
@@ -545,7 +549,7 @@ impl ClientActor {
             Some(Answer::Done { .. }) => Ok(MetaReply::Detached),
             Some(Answer::Sources { chain, end }) => Ok(self.sources(ctx, &chain, end)),
             Some(Answer::Volume(Some(placed))) => Ok(MetaReply::Refreshed {
-                lineage: snapshots::lineage(&placed.volume).into(),
+                lineage: snapshots::lineage(&placed.volume, self.ignores_limits).into(),
                 descriptor: Some(self.signer.descriptor(request.id, &placed.volume, of)),
                 capability: (placed.volume.holder.as_ref())
                     .filter(|holder| holder.client == self.client)

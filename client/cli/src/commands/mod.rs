@@ -10,6 +10,7 @@ pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod health;
 pub(crate) mod key;
+mod limit;
 pub(crate) mod meta;
 pub(crate) mod node;
 pub(crate) mod profile;

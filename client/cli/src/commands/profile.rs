@@ -5,6 +5,7 @@ use cairn_api::admin::*;
 use cairn_ops::Failure;
 use clap::{Args, Subcommand};
 
+use super::limit::{self, LimitArgs};
 use super::volume::DomainArg;
 use super::{call, label, labels};
 use crate::args::Global;
@@ -54,6 +55,8 @@ pub(crate) struct SetProfile {
     /// What the replicas of a block must not share; a host at first
     #[arg(long, value_enum)]
     failure_domain: Option<DomainArg>,
+    #[command(flatten)]
+    limits: LimitArgs,
 }
 
 pub(crate) fn run(global: &Global, command: &ProfileCommand) -> Result<(), Failure> {
@@ -85,6 +88,7 @@ fn set(global: &Global, args: &SetProfile, create: bool, remove_labels: &[String
         replicas: args.replicas,
         write_quorum: args.write_quorum,
         failure_domain: args.failure_domain.map(i32::from).unwrap_or_default(),
+        limits: args.limits.changes(),
     };
     let doing = format!("{} profile `{}`", if create { "create" } else { "change" }, args.name);
     let profile = call(global, &doing, async |meta| meta.set_profile(request).await)?;
@@ -112,6 +116,7 @@ fn table(profiles: &[Profile]) -> String {
         "WRITE QUORUM",
         "FAILURE DOMAIN",
         "VOLUMES",
+        "LIMITS",
     ];
     let mut table = Table::new(&headings).right(&[3, 4, 6]);
     for profile in profiles {
@@ -123,6 +128,7 @@ fn table(profiles: &[Profile]) -> String {
             profile.write_quorum.to_string(),
             format!("{:?}", profile.failure_domain()).to_lowercase(),
             profile.volumes.to_string(),
+            limit::text(profile.limits),
         ]);
     }
     table.render()

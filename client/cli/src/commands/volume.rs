@@ -16,6 +16,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 
 use super::balance::tell_coverage;
+use super::limit::{self, LimitVolume};
 use super::recover::{self, AdoptVolume};
 use super::transfer::{self, CopyVolume, ExportVolume, ImportVolume};
 use super::trash::{self, DeleteVolume};
@@ -47,6 +48,8 @@ Example:
     Rename(RenameVolume),
     /// Change the labels, description or settings of a volume
     Set(SetVolume),
+    /// Limit a volume's IOPS and bandwidth, or give it a floor or a weight
+    Limit(LimitVolume),
     /// Make a new volume with the content of another one
     Copy(CopyVolume),
     /// Make a new volume of a snapshot at once, without copying
@@ -358,6 +361,7 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
             VolumeCommand::Rename(args) => rename(global, ops, args).await,
             VolumeCommand::Set(args) if args.shared.is_some() => share(global, ops, args).await,
             VolumeCommand::Set(args) => set(global, meta, args).await,
+            VolumeCommand::Limit(args) => limit::run(global, meta, args).await,
             VolumeCommand::Clone(args) => clone(global, meta, args).await,
             VolumeCommand::Flatten(args) => flatten(global, ops, args).await,
             VolumeCommand::Rekey(args) => rekey(global, ops, args).await,
@@ -567,6 +571,9 @@ fn facts(volume: &Volume) -> Table {
             volume.replicas, volume.write_quorum
         ),
     ]);
+    if volume.limits.is_some() {
+        table.row(["limits", &limit::of_volume(volume)]);
+    }
     if volume.on_full() == OnFull::Wait {
         table.row(["on full", "writes wait for up to 10 min"]);
     }
@@ -796,7 +803,7 @@ mod tests {
 
     #[test]
     fn volumes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm coverage created_unix_ms description failure_domain first_groups flatten generation group_bytes group_count guest guest_turn health id importing key labels layer medium name on_full origin placement profile public purge_unix_ms replicas replicas_missing schedules shared size_before_import size_bytes tenant trashed_unix_ms used_bytes write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm coverage created_unix_ms description failure_domain first_groups flatten generation group_bytes group_count guest guest_turn health id importing key labels layer limits medium name on_full origin own_limits placement profile public purge_unix_ms replicas replicas_missing schedules shared size_before_import size_bytes tenant trashed_unix_ms used_bytes write_quorum");
     }
 
     #[test]

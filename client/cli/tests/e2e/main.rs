@@ -26,6 +26,7 @@ mod full_file_system;
 mod guest;
 mod guide;
 mod impostor;
+mod limits;
 mod members;
 mod memory;
 mod migrate;

@@ -2,6 +2,7 @@
 
 use cairn_api::{Code, MetaClient, admin, internal};
 use cairn_proto::ids::{ClientId, Generation};
+use cairn_proto::qos::Qos;
 use cairn_proto::tasks::TaskAnswer;
 use cairn_proto::units::ByteSize;
 use tokio::sync::{mpsc, oneshot};
@@ -93,5 +94,6 @@ pub(super) fn lineage(volume: &admin::Volume, views: Option<internal::VolumeView
         origin_size: volume.origin.as_ref().map(|origin| ByteSize(origin.size_bytes)),
         flattens: volume.flatten,
         waits_when_full: volume.on_full() == admin::OnFull::Wait,
+        rates: Qos::from(volume.limits.unwrap_or_default()).rates,
     })
 }

@@ -62,7 +62,7 @@ pub(crate) fn grant(
         generation: volume.generation,
         rights,
         chunks: u32::try_from(chunks).expect("the size of volumes is bounded"),
-        floor: 0,
+        share: volume.qos.effective().share,
         key,
         incarnation: world.state.incarnation(),
     }

@@ -347,7 +347,13 @@ fn offers<'a>(round: &Round<'a>, from: &DeviceId) -> Vec<(GroupId, Vacancy<'a>)>
     let movable =
         some_of(groups.into_iter(), BALANCE_REPLICAS_MAX, round.number).filter(|id| round.may_move(**id, from));
     // The point that is left covers the replica's index.
-    let vacancy = |id| round.vacancy(id, *from).no_closer_than(site).below(CLOSED_PERCENT - 1);
+    let vacancy = |id: GroupId| {
+        round
+            .vacancy(id, *from)
+            .keeping_floor(id.volume)
+            .no_closer_than(site)
+            .below(CLOSED_PERCENT - 1)
+    };
     movable.map(|id| (*id, vacancy(*id))).collect()
 }
 

@@ -127,7 +127,14 @@ impl Story {
 
     fn set(&mut self, number: u8, weight: u32, medium: Option<Medium>) {
         let (device, weight, medium) = (device(number), Some(weight), Some(medium));
-        self.fixture.apply(UpdateDevice { device, weight, medium }).unwrap();
+        self.fixture
+            .apply(UpdateDevice {
+                device,
+                weight,
+                medium,
+                iops: None,
+            })
+            .unwrap();
     }
 
     fn phase(&self) -> Phase {
@@ -258,6 +265,7 @@ fn a_volume_stays_on_its_medium_until_its_profile_names_another() {
             replicas: 3,
             write_quorum: 2,
             spread,
+            qos: Default::default(),
         }),
     };
     assert_eq!(

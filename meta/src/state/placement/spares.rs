@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_proto::ids::{DeviceId, GroupId};
+use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
 
 use super::{Obstacle, Obstacles, Rule, Site, devices_from_random, load};
 use crate::limits::{CLOSED_PERCENT, COPYSETS_PER_DEVICE, FULL_PERCENT, PLACEMENT_SAMPLE};
@@ -57,6 +57,8 @@ pub(crate) struct Vacancy<'a> {
     no_closer_than: Option<Site<'a>>,
     /// Whether a device counts that should get no replicas.
     overrules_operator: bool,
+    /// The spare must have room for the floor of this volume.
+    floor_of: Option<VolumeId>,
 }
 
 impl<'a> Spares<'a> {
@@ -121,6 +123,8 @@ impl<'a> Spares<'a> {
                 .no_closer_than
                 .is_some_and(|old| site.is_closer_than(&old, &vacancy.sites)),
         )?;
+        let admits = |volume| state.admits_floor(id, Some(volume), state.volumes[&volume].qos.floor());
+        Obstacle::Floors.when(!vacancy.floor_of.is_none_or(admits))?;
         // A node in maintenance may stop at any moment.
         Obstacle::Down.when((self.is_down)(id) || state.is_in_maintenance(id))?;
         let incoming = self.incoming.get(id).copied().unwrap_or_default();
@@ -278,6 +282,7 @@ impl<'a> Vacancy<'a> {
             level: FULL_PERCENT,
             no_closer_than: None,
             overrules_operator: false,
+            floor_of: None,
         }
     }
 
@@ -286,6 +291,12 @@ impl<'a> Vacancy<'a> {
     pub(crate) fn within(mut self, rest: &mut u64) -> Vacancy<'a> {
         self.share_bytes = self.bytes.min(*rest);
         *rest -= self.share_bytes;
+        self
+    }
+
+    /// The spare must have room for the floor of this volume. A repair does not ask for that.
+    pub(crate) fn keeping_floor(mut self, volume: VolumeId) -> Vacancy<'a> {
+        self.floor_of = Some(volume);
         self
     }
 

@@ -1,6 +1,7 @@
 //! Wire forms of what both planes name.
 
 mod guests;
+mod qos;
 mod tasks;
 
 use cairn_proto::codec::{DecodeError, Reader};

@@ -10,9 +10,11 @@ use cairn_proto::frame::Class;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
 
-use super::{Permit, QueueKey};
+use super::shares::Shares;
+use super::{Permit, QueueKey, Size};
 use crate::host::limits::{
-    BASELINE_KEPT, DEPTH_INTERVAL, DEPTH_STEP, GUEST_KEPT, Medium, SERVICE_SAMPLES_MAX, SERVICE_TIME_GOOD,
+    BASELINE_KEPT, DEPTH_BYTES_PER_REQUEST, DEPTH_FOR_FLOORS, DEPTH_INTERVAL, DEPTH_STEP, GUEST_KEPT, Medium,
+    SERVICE_SAMPLES_MAX, SERVICE_TIME_GOOD,
 };
 
 /// The depth, and the measurements that it follows.
@@ -38,6 +40,10 @@ struct Guest {
     /// The highest cost that it had waiting and in the store: in this interval, and in the one before.
     peaks: [u64; 2],
     last_request: Time,
+    /// The cost of its requests that have ended in this interval.
+    served: u64,
+    /// The sum of their service times.
+    waited_nanos: u64,
 }
 
 #[derive(Default)]
@@ -63,9 +69,11 @@ impl Depth {
         }
     }
 
-    /// The depth in requests; `None` while only the store's own bounds count.
-    pub(super) fn limit(&self) -> Option<usize> {
-        (self.depth < self.max).then_some(self.depth)
+    /// Whether a class may have another request in the store beside these.
+    pub(super) fn has_room(&self, limited: Size) -> bool {
+        self.depth >= self.max
+            || (limited.requests < self.depth.max(self.medium.depth_min())
+                && limited.bytes < self.depth as u64 * DEPTH_BYTES_PER_REQUEST)
     }
 
     pub(super) fn is_loud(&self, volume: VolumeId) -> bool {
@@ -93,6 +101,8 @@ impl Depth {
             .get_mut(&permit.key.0)
             .expect("a guest is kept while the store has a request of it");
         guest.in_store -= permit.size.cost;
+        guest.served += permit.size.cost;
+        guest.waited_nanos += now.as_nanos().saturating_sub(permit.since.as_nanos());
         let times = match guest.peak() >= self.medium.loud_cost() {
             true => &mut self.loud,
             false => &mut self.quiet,
@@ -101,7 +111,7 @@ impl Depth {
     }
 
     /// Sets the depth anew if an interval is over.
-    pub(super) fn advance(&mut self, now: Time) {
+    pub(super) fn advance(&mut self, now: Time, shares: &Shares) {
         if now < self.interval_end {
             return;
         }
@@ -111,7 +121,8 @@ impl Depth {
         let peaks = self.guests.values().map(Guest::peak);
         let loud = peaks.filter(|peak| *peak >= self.medium.loud_cost());
         let loud_count = loud.clone().count();
-        let is_crowded = std::mem::take(&mut self.has_copies) || loud_count > 0;
+        let has_copies = std::mem::take(&mut self.has_copies);
+        let is_crowded = has_copies || loud_count > 0;
         let helps_quiet = is_crowded && loud_count < self.guests.len();
         // Loud guests of a similar size share the device evenly at any depth.
         let helps_loud = loud.clone().min().map(|least| least * 2) < loud.max();
@@ -119,12 +130,16 @@ impl Depth {
         let min = self.medium.depth_min().min(self.max);
         let mut suffers = false;
         for times in &mut self.quiet {
-            suffers |= times.end_interval(now, self.depth == min || !is_crowded) && helps_quiet;
+            suffers |= times.end_interval(now, self.depth <= min || !is_crowded) && helps_quiet;
         }
         for times in &mut self.loud {
-            suffers |= times.end_interval(now, self.depth == min) && helps_loud;
+            suffers |= times.end_interval(now, self.depth <= min) && helps_loud;
         }
-        self.depth = if suffers {
+        self.depth = if self.misses_floor(shares, has_copies) {
+            (self.depth / 2).max(DEPTH_FOR_FLOORS).min(self.max)
+        } else if self.depth < min && is_crowded && !shares.is_empty() {
+            self.depth + 1
+        } else if suffers || self.has_unequal_shares(shares) {
             (self.depth * 3 / 4).max(min)
         } else if helps_quiet || helps_loud {
             (self.depth + DEPTH_STEP).min(self.max)
@@ -133,7 +148,36 @@ impl Depth {
         };
         for guest in self.guests.values_mut() {
             guest.peaks = [guest.in_store, guest.peaks[0]];
+            (guest.served, guest.waited_nanos) = (0, 0);
         }
+    }
+
+    fn loud_guests(&self) -> impl Iterator<Item = VolumeId> {
+        let loud = self
+            .guests
+            .iter()
+            .filter(|(_, guest)| guest.peak() >= self.medium.loud_cost());
+        loud.map(|(volume, _)| *volume)
+    }
+
+    /// Whether a guest has got less than its floor, and has waited half of the time in a store that others fill.
+    fn misses_floor(&self, shares: &Shares, has_copies: bool) -> bool {
+        let interval = DEPTH_INTERVAL.as_nanos() as u64;
+        self.guests.iter().any(|(volume, guest)| {
+            let floor = u64::from(shares.of(*volume).floor_iops) * self.medium.cost(1);
+            guest.served * (1_000_000_000 / interval) < floor
+                && guest.waited_nanos >= interval / 2
+                && (has_copies || self.loud_guests().any(|other| other != *volume))
+        })
+    }
+
+    /// Whether loud guests should get unequal parts. They do only if their requests wait for turns.
+    fn has_unequal_shares(&self, shares: &Shares) -> bool {
+        let mut all = self
+            .loud_guests()
+            .map(|volume| shares.of(volume))
+            .map(|it| (it.floor_iops, it.weight()));
+        all.next().is_some_and(|first| all.any(|other| other != first))
     }
 }
 

@@ -7,17 +7,20 @@ mod depth;
 mod listings;
 mod pace;
 mod queue;
+mod shares;
 #[cfg(test)]
 mod tests;
 
 use cairn_proto::frame::Class;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::FRAME_BLOCKS_MAX;
+use cairn_proto::qos::Share;
 use cairn_proto::time::Time;
 use depth::Depth;
 use listings::Listings;
 use pace::Pace;
-use queue::Turns;
+use queue::{Next, Turns};
+use shares::Shares;
 
 use super::limits::{DEPTH_BYTES_PER_REQUEST, GUEST_SHARE, HostLimits, Medium, REPAIR_SHARE, SCRUB_SHARE};
 
@@ -70,6 +73,7 @@ pub(super) struct Scheduler<T> {
     depth: Depth,
     pace: Pace,
     listings: Listings,
+    shares: Shares,
 }
 
 /// One class.
@@ -110,6 +114,21 @@ impl<T: Job> Scheduler<T> {
             depth: Depth::new(now, medium, limits.store_requests),
             pace: Pace::new(medium),
             listings: Listings::default(),
+            shares: Shares::default(),
+        }
+    }
+
+    /// Takes the floor and the weight of a volume from the capability of its holder.
+    pub(super) fn set_share(&mut self, now: Time, volume: VolumeId, share: Share) {
+        self.shares.set(now, volume, share);
+    }
+
+    /// Forgets the shares of all volumes but these.
+    pub(super) fn sweep(&mut self, attached: impl Iterator<Item = VolumeId>) {
+        if !self.shares.is_empty() {
+            let attached = std::collections::BTreeSet::from_iter(attached);
+            self.shares.retain(|volume| attached.contains(volume));
+            self.lanes[Class::Guest as usize].turns.forget_resting();
         }
     }
 
@@ -132,6 +151,9 @@ impl<T: Job> Scheduler<T> {
         };
         self.lanes[class as usize].turns.push(volume, size, item);
         self.waiting += 1;
+        if !self.shares.is_empty() && class == Class::Guest {
+            self.shares.note_waiting(volume);
+        }
     }
 
     /// Takes out all waiting requests that match, of the queues that match.
@@ -150,7 +172,12 @@ impl<T: Job> Scheduler<T> {
         if self.waiting == 0 || self.in_store.requests >= self.requests_max || self.in_store.bytes >= self.bytes_max {
             return None;
         }
-        self.depth.advance(now);
+        self.depth.advance(now, &self.shares);
+        if !self.shares.is_empty()
+            && let Some(reserved) = self.next_reserved(now, &blocked)
+        {
+            return Some(reserved);
+        }
         let [_, repair, scrub] = &self.lanes;
         if repair.turns.is_empty() && scrub.turns.is_empty() {
             return self.next_of(Class::Guest as usize, now, &blocked);
@@ -160,12 +187,27 @@ impl<T: Job> Scheduler<T> {
         order.into_iter().find_map(|at| self.next_of(at, now, &blocked))
     }
 
+    /// A request within its volume's floor. It takes no turn, and passes the depth.
+    fn next_reserved(&mut self, now: Time, blocked: &impl Fn(&T) -> bool) -> Option<(T, Permit)> {
+        let turns = &mut self.lanes[Class::Guest as usize].turns;
+        let volume = self
+            .shares
+            .due(now, |volume| turns.first(volume).map(|item| !blocked(item)))?;
+        let next = turns.next_of(volume)?;
+        self.shares.advance(now, volume, next.size.cost, self.medium);
+        let permit = Permit {
+            is_limited: false,
+            ..self.begin(now, Class::Guest, &next)
+        };
+        Some((next.item, permit))
+    }
+
     fn next_of(&mut self, at: usize, now: Time, blocked: &impl Fn(&T) -> bool) -> Option<(T, Permit)> {
         let lane = &mut self.lanes[at];
         if lane.turns.is_empty() {
             return None;
         }
-        let has_room = self.depth.limit().is_none_or(|depth| lane.limited.is_below(depth));
+        let has_room = self.depth.has_room(lane.limited);
         let is_open = match lane.class {
             Class::Guest => true,
             Class::Repair => has_room && self.pace.allows_repair(now, lane.limited),
@@ -177,32 +219,47 @@ impl<T: Job> Scheduler<T> {
         let class = lane.class;
         let is_list = |item: &T| class == Class::Repair && item.is_list();
         let pauses = |item: &T| is_list(item) && !self.listings.allow(now);
-        let next = lane
-            .turns
-            .next(|volume, item| (has_room || !self.depth.is_loud(volume)) && !pauses(item) && !blocked(item))?;
-        let is_list = is_list(&next.item);
+        let next = lane.turns.next(
+            has_room,
+            |volume, item| (has_room || !self.depth.is_loud(volume)) && !pauses(item) && !blocked(item),
+            // A low weight must not keep a volume degraded for longer.
+            |volume, cost| {
+                if class == Class::Guest {
+                    self.shares.charge(volume, cost)
+                } else {
+                    cost
+                }
+            },
+        )?;
+        self.clock = lane.finish.max(self.clock);
+        lane.finish = self.clock + next.size.cost * lane.stride;
+        let permit = self.begin(now, class, &next);
+        if permit.is_limited {
+            self.lanes[at].limited += next.size;
+        }
+        Some((next.item, permit))
+    }
+
+    /// Accounts for a request that the store gets.
+    #[inline]
+    fn begin(&mut self, now: Time, class: Class, next: &Next<T>) -> Permit {
+        let (key, size, is_write) = ((next.volume, class), next.size, next.item.is_write());
+        let is_list = class == Class::Repair && next.item.is_list();
         if is_list {
             self.listings.began(now);
         }
-        let (key, size) = ((next.volume, lane.class), next.size);
-        self.clock = lane.finish.max(self.clock);
-        lane.finish = self.clock + size.cost * lane.stride;
         self.waiting -= 1;
         self.in_store += size;
-        self.pace.began(lane.class, size.cost, next.item.is_write());
+        self.pace.began(class, size.cost, is_write);
         let is_limited = self.depth.began(now, key, size.cost, next.backlog);
-        if is_limited {
-            lane.limited += size;
-        }
-        let permit = Permit {
+        Permit {
             key,
             size,
             since: now,
-            is_write: next.item.is_write(),
+            is_write,
             is_list,
             is_limited,
-        };
-        Some((next.item, permit))
+        }
     }
 
     /// The store has answered a request.

@@ -87,6 +87,13 @@ impl Rig {
         self
     }
 
+    /// Gives the last sender a share.
+    fn share(&mut self, floor_iops: u32, weight: u16) -> &mut Rig {
+        let volume = VolumeId(self.senders.len() as u64 - 1);
+        self.scheduler.set_share(self.now, volume, Share { floor_iops, weight });
+        self
+    }
+
     fn add_copies(&mut self) -> &mut Rig {
         (0..100).fold(self, |rig, _| rig.add(Class::Repair, 256, 2))
     }
@@ -315,4 +322,55 @@ fn lists_leave_a_quiet_guest_most_of_its_rate_and_take_all_that_is_idle() {
     assert!(served(&mut rig, 1) > lists_alone / 6);
     rig.senders[0].stopped = true;
     assert!(served(rig.run(200), 1) > lists_alone * 9 / 10);
+}
+
+#[test]
+fn weights_share_the_cost_whatever_the_sizes_and_depths_are() {
+    for (weights, blocks, depth) in [
+        ([300, 100], 1, 128),
+        ([1000, 1], 1, 400),
+        ([2, 1], 16, 128),
+        ([1000, 100], 256, 1),
+        ([50, 0], 256, 8),
+    ] {
+        let mut rig = Rig::new();
+        rig.add(Class::Guest, 1, 128).share(0, weights[0]);
+        rig.add(Class::Guest, blocks, depth).share(0, weights[1]);
+        rig.add(Class::Guest, 1, 1).run(1500).run(2000);
+        let [first, second] = [0, 1]
+            .map(|at| rig.senders[at].served as f64 / f64::from(rig.scheduler.shares.of(VolumeId(at as u64)).weight()));
+        assert!(
+            (first / second - 1.0).abs() < 0.1,
+            "{weights:?}, {blocks} × {depth}: {first} and {second}"
+        );
+    }
+}
+
+#[test]
+fn a_floor_is_kept_and_neither_large_requests_nor_seals_stretch_it() {
+    for blocks in [1, 256] {
+        let mut rig = Rig::new();
+        rig.add(Class::Guest, 16, 128).share(0, 1000).add_copies();
+        rig.add(Class::Guest, blocks, 256).share(10_000, 1).run(2000);
+        let began = rig.now;
+        let served: u64 = (0..20)
+            .map(|_| rig.share(0, 0).share(10_000, 1).run(100).senders[101].served)
+            .sum();
+        let iops = (served / Medium::Flash.cost(1)) as f64 / (rig.now - began).as_secs_f64();
+        assert!((9900.0..10_500.0).contains(&iops), "{blocks}: {iops}");
+    }
+}
+
+#[test]
+fn the_depth_falls_for_a_guest_that_misses_its_floor_and_only_while_it_is_there() {
+    let mut rig = Rig::new();
+    rig.add(Class::Guest, 16, 128).add(Class::Guest, 1, 1);
+    let iops = |rig: &mut Rig| rig.run(2000).run(1000).senders[1].served / Medium::Flash.cost(1);
+    assert!(iops(&mut rig) < 600);
+    let kept = iops(rig.share(1000, 0));
+    assert!(kept >= 1000, "{kept}");
+    rig.senders[1].stopped = true;
+    assert!(!rig.run(4000).run(500).has_held);
+    rig.scheduler.sweep(std::iter::empty());
+    assert!(rig.scheduler.shares.is_empty());
 }

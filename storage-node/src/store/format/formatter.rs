@@ -55,6 +55,7 @@ impl Formatter {
                 },
                 checksum: params.checksum,
                 blocks: geometry.blocks.min(DEVICE_BLOCKS_MAX),
+                iops: 0,
             },
             volatile_cache: geometry.volatile_cache,
             io: Io::default(),
@@ -147,6 +148,16 @@ impl Formatter {
             Stage::Superblocks | Stage::Done => Stage::Done,
         };
         self.write_stage();
+    }
+
+    /// Whether the marks are durable. Until it takes the next operation, the caller may then write to the space.
+    pub fn is_marked(&self) -> bool {
+        self.stage != Stage::Mark
+    }
+
+    /// Sets [`Identity::iops`], at that moment.
+    pub fn set_iops(&mut self, iops: u32) {
+        self.identity.iops = iops;
     }
 
     /// The next operation for the device.

@@ -49,6 +49,8 @@ pub struct Identity {
     pub checksum: ChecksumAlgorithm,
     /// The blocks it uses, from its start.
     pub blocks: u64,
+    /// Random writes of a block that it took each second; 0 if it was not measured.
+    pub iops: u32,
 }
 
 /// The end of a device that its store does not use. Its `Display` says why, and what to do.
@@ -126,7 +128,7 @@ impl Superblock {
         out.put_u64(blocks);
         out.put_u64(self.sequence);
         out.put_u32(BLOCK_BYTES as u32);
-        out.put_u32(0);
+        out.put_u32(self.identity.iops);
         Superblock::copies(blocks).iter().for_each(|place| out.put_u64(place.0));
         CHECKPOINT_PLACES.iter().for_each(|place| out.put_u64(place.0));
         out.put_u64(SPACE_START);
@@ -168,6 +170,10 @@ impl Superblock {
         if !(DEVICE_BLOCKS_MIN..=DEVICE_BLOCKS_MAX).contains(&blocks) {
             return Err(DecodeError::Invalid("length").into());
         }
+        if reader.u32()? as usize != BLOCK_BYTES {
+            return Err(DecodeError::Invalid("block bytes").into());
+        }
+        let iops = reader.u32()?;
         check_places(&mut reader, blocks)?;
         if usize::from(copy) >= Superblock::copies(blocks).len() {
             return Err(DecodeError::Invalid("copy").into());
@@ -178,6 +184,7 @@ impl Superblock {
                 device,
                 checksum,
                 blocks,
+                iops,
             },
             copy,
             sequence,
@@ -190,10 +197,6 @@ impl Superblock {
 
 /// This format has everything in one place; a later one may not, so the places are written down and checked.
 fn check_places(reader: &mut Reader<'_>, blocks: u64) -> Result<(), DecodeError> {
-    if reader.u32()? as usize != BLOCK_BYTES {
-        return Err(DecodeError::Invalid("block bytes"));
-    }
-    reader.zeroes(4)?;
     for place in Superblock::copies(blocks).iter().chain(&CHECKPOINT_PLACES) {
         if reader.u64()? != place.0 {
             return Err(DecodeError::Invalid("place"));
@@ -434,6 +437,7 @@ mod tests {
     fn superblock(copy: u8) -> Superblock {
         Superblock {
             identity: Identity {
+                iops: 7000,
                 cluster: ClusterId([1; 16]),
                 device: DeviceId {
                     uuid: DeviceUuid([2; 16]),

@@ -63,12 +63,17 @@ impl ClientActor {
     }
 }
 
-pub(super) fn lineage(volume: &Volume) -> Lineage {
+pub(super) fn lineage(volume: &Volume, ignores_limits: bool) -> Lineage {
     Lineage {
         views: volume.views(),
         origin_size: volume.history.origin.map(|origin| ByteSize(origin.size_bytes)),
         flattens: volume.history.flatten,
         waits_when_full: volume.waits_when_full,
+        rates: if ignores_limits {
+            Default::default()
+        } else {
+            volume.qos.effective().rates
+        },
     }
 }
 

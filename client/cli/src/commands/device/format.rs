@@ -249,6 +249,7 @@ mod tests {
 
     fn device() -> Loss {
         Loss::Device(Identity {
+            iops: 0,
             cluster: ClusterId([1; 16]),
             device: DeviceId {
                 uuid: DeviceUuid([2; 16]),

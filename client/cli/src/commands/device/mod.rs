@@ -33,7 +33,7 @@ pub(crate) enum DeviceCommand {
         /// The start of its UUID, or the serial number of its disk
         device: String,
     },
-    /// Change the weight or the medium of a device. Replicas follow in the background
+    /// Change the weight, the medium or the IOPS of a device. Replicas follow in the background
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
     #[command(
         after_help = "Example:\n  cairn device set bd5cf62d --weight 50\n  cairn device set bd5cf62d --medium ssd"
@@ -47,6 +47,9 @@ pub(crate) enum DeviceCommand {
         /// What it really is, as for a virtual disk that claims to rotate; `auto` lets its node detect that
         #[arg(long, group = "change", value_parser = ["nvme", "ssd", "hdd", "file", "auto"])]
         medium: Option<String>,
+        /// What it can do, for the admission of floors; 0 returns to the measured figure
+        #[arg(long, group = "change", value_name = "N")]
+        iops: Option<u32>,
     },
     /// Say which disk a device is, and light its slot for 15 minutes
     #[command(after_help = "It ends with code 6 if the slot can't be lit.\n\nExample:\n  cairn device locate bd5cf62d")]
@@ -99,11 +102,17 @@ pub(crate) fn run(global: &Global, command: &DeviceCommand) -> Result<(), Failur
             output::show(global.json, &Json(&all), || table(&all.devices))
         }
         DeviceCommand::Show { device } => show(global, &named(device)?),
-        DeviceCommand::Set { device, weight, medium } => {
+        DeviceCommand::Set {
+            device,
+            weight,
+            medium,
+            iops,
+        } => {
             let request = UpdateDeviceRequest {
                 device: named(device)?.uuid,
                 weight: *weight,
                 medium: medium.clone(),
+                iops: *iops,
             };
             show(
                 global,
@@ -233,6 +242,14 @@ fn show(global: &Global, device: &Device) -> Result<(), Failure> {
     table.row(["serial", or_dash(&device.serial)]);
     table.row(["medium", or_dash(&device.medium)]);
     table.row(["weight", &device.weight.to_string()]);
+    let measured = device
+        .measured_iops
+        .map_or("not measured".into(), |iops| format!("measured: {iops}"));
+    table.row(["IOPS", &format!("{} ({measured})", device.iops)]);
+    table.row([
+        "floors",
+        &format!("{} of {} IOPS", device.floor_iops, device.floor_iops_max),
+    ]);
     table.row([
         "size",
         or_dash(&device.size_bytes.map(|size| ByteSize(size).to_string())),

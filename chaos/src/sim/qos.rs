@@ -1,0 +1,168 @@
+//! Seeds about limits, floors and weights (rules Q1 to Q3). In some, four guests saturate one device, and their
+//! answers are counted. In others, volumes have limits while the usual faults come.
+
+use std::time::Duration;
+
+use cairn_meta::state::command::{Selector, SetVolumeLimits};
+use cairn_proto::qos::{Qos, Rate, Rates, Share};
+use cairn_testkit::rng::Rng;
+
+use super::actors::{Input, operator};
+use super::guest::Plan;
+use super::options::{Options, VolumeOptions};
+use super::process::Process;
+use super::world::World;
+use crate::checker::history::Broken;
+
+/// The client that ignores its limits, and keeps the deepest queue.
+pub(super) const GREEDY: u8 = 2;
+/// The queue depths of the guests: one with a floor, one with a weight, the greedy one, and one with a limit.
+const DEPTHS: [usize; 4] = [64, 96, 160, 12];
+/// The depth of the device adapts meanwhile, and the burst ends.
+const WARM_UP: Duration = Duration::from_secs(4);
+const MEASURED: Duration = Duration::from_secs(4);
+
+/// What a seed does with limits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum QosLoad {
+    /// Guests saturate one device.
+    Saturated,
+    /// Volumes get limits, and the seed is as usual otherwise.
+    WithFaults,
+}
+
+impl Options {
+    /// What an ordinary seed does with limits. With `always` each does something.
+    pub(super) fn draws_qos(&self, always: bool) -> Option<QosLoad> {
+        match Rng::stream(self.seed, "with-qos").below(if always { 5 } else { 100 }) {
+            0 => Some(QosLoad::Saturated),
+            // These seeds bound the time of each operation.
+            1..5 if !self.lonely => Some(QosLoad::WithFaults),
+            _ => None,
+        }
+    }
+
+    /// A seed in which guests saturate one device.
+    pub fn saturated(seed: u64) -> Options {
+        let mut options = Options::at_size(seed);
+        (options.size, options.tiny_limits, options.qos) = (false, false, Some(QosLoad::Saturated));
+        (options.nodes, options.clients, options.ops_max, options.probe_permille) = (1, 4, u32::MAX, 0);
+        (options.disk.latency, options.disk.block_time) = (Duration::from_micros(100), Duration::from_millis(1));
+        options.disk.bytes = 96 << 20;
+        let volume = |depth| VolumeOptions {
+            bytes: 4 << 20,
+            regions: vec![(0, 1024)],
+            depth,
+            mix: [0, 1, 0, 0, 0, 0, 0],
+            blocks_max: 1,
+            think: Duration::ZERO,
+            copies: 1,
+            write_quorum: 1,
+            ..options.volumes[0].clone()
+        };
+        options.volumes = DEPTHS.map(volume).into();
+        options
+    }
+}
+
+/// A limit has a burst of twice its rate for a second.
+fn qos(iops: u64, floor_iops: u64, weight: u64) -> Qos {
+    let iops = Rate {
+        per_second: iops as u32,
+        burst: 2 * iops as u32,
+        burst_seconds: (iops > 0).into(),
+    };
+    Qos {
+        rates: Rates {
+            iops,
+            ..Rates::default()
+        },
+        share: Share {
+            floor_iops: floor_iops as u32,
+            weight: weight as u16,
+        },
+    }
+}
+
+impl World {
+    fn limit(&mut self, volume: usize, own: Qos) -> Result<(), Broken> {
+        *self.faulting.counts.entry("limited").or_default() += 1;
+        let command = SetVolumeLimits {
+            volume: Selector::Id(self.volumes[volume].created.id),
+            own,
+        };
+        self.deliver(
+            Process::Operator,
+            Input::Operator(operator::Wish::Try(Box::new(command.into()))),
+        )?;
+        self.collect_network();
+        Ok(())
+    }
+
+    pub(super) fn limit_at_random(&mut self) -> Result<(), Broken> {
+        let rng = &mut Rng::stream(self.options.seed, "qos");
+        (0..self.volumes.len()).try_for_each(|volume| {
+            self.limit(
+                volume,
+                qos(*rng.pick(&[10, 30, 200]), rng.below(10), rng.within(1, 1000)),
+            )
+        })
+    }
+
+    /// Takes the place of the load with faults. The limits come when the volumes are attached already.
+    pub(super) fn saturate(&mut self) -> Result<(), Broken> {
+        let rng = &mut Rng::stream(self.options.seed, "qos");
+        let (floor, limit) = (rng.within(150, 300), rng.within(15, 30));
+        let weights = [rng.within(5, 30), rng.within(200, 400), rng.within(50, 100)];
+        let all = [
+            qos(0, floor, weights[0]),
+            qos(0, 0, weights[1]),
+            qos(10, 0, weights[2]),
+            qos(limit, 0, 0),
+        ];
+        for (guest, own) in all.into_iter().enumerate() {
+            let session = self.open(guest as u8, guest)?;
+            self.finish(session)?;
+            self.submit(session, Plan::write(0, 1))?;
+            self.collect_network();
+            self.finish(session)?;
+            self.limit(guest, own)?;
+        }
+        self.pass(Duration::from_secs(15))?;
+        self.busy = true;
+        for guest in 0..4 {
+            self.wake_guest(Process::Client(guest), self.sessions[usize::from(guest)].handle);
+        }
+        let (first, rates) = (self.rates_during(WARM_UP)?, self.rates_during(MEASURED)?);
+        let [floor, limit] = [floor, limit].map(|it| it as f64);
+        let rest = rates[..3].iter().sum::<f64>() - floor;
+        let part = |guest: usize| rest * weights[guest] as f64 / weights.iter().sum::<u64>() as f64;
+        let is_near = |rate: f64, aim: f64| (rate / aim - 1.0).abs() <= 0.1;
+        let promises = [
+            ("a limit is kept", is_near(rates[3], limit)),
+            (
+                "a burst comes once",
+                is_near(first[3], limit + limit / WARM_UP.as_secs_f64()),
+            ),
+            ("a floor is kept", rates[0] >= floor * 0.98),
+            (
+                "weights share the rest",
+                [floor + part(0), part(1), part(2)]
+                    .iter()
+                    .zip(rates)
+                    .all(|(aim, rate)| is_near(rate, *aim)),
+            ),
+        ];
+        let figures = format!("floor {floor}, weights {weights:?}, limit {limit}: {first:?} IOPS, then {rates:?}");
+        let broken = promises.into_iter().find(|(_, is_kept)| !is_kept);
+        broken.map_or(Ok(()), |(promise, _)| Err(self.broken(promise, figures)))
+    }
+
+    fn rates_during(&mut self, span: Duration) -> Result<[f64; 4], Broken> {
+        let before: [u64; 4] = std::array::from_fn(|guest| self.sessions[guest].done);
+        self.pass(span)?;
+        Ok(std::array::from_fn(|guest| {
+            (self.sessions[guest].done - before[guest]) as f64 / span.as_secs_f64()
+        }))
+    }
+}

@@ -1,0 +1,116 @@
+//! `cairn volume limit`, and the same options for defaults.
+
+use cairn_api::admin::*;
+use cairn_api::{Json, MetaClient};
+use cairn_cli::config::Span;
+use cairn_ops::Failure;
+use cairn_proto::qos::Qos;
+use clap::Args;
+
+use crate::args::Global;
+use crate::output;
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+What you leave out stays as it is, and 0 removes a value. Without options it shows the limits.
+
+Example:
+  cairn volume limit vm1 --iops 3000 --burst 10000:30s --mib 250
+  cairn volume limit vm1 --floor-iops 500 --weight 200")]
+pub(crate) struct LimitVolume {
+    /// The volume's name
+    name: String,
+    #[command(flatten)]
+    limits: LimitArgs,
+    /// Remove all that was set for this volume. Its defaults count again
+    #[arg(long, conflicts_with = "LimitArgs")]
+    none: bool,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct LimitArgs {
+    /// At most so many operations a second for a volume. Each started 256 KiB count as one
+    #[arg(long, value_name = "N")]
+    iops: Option<u32>,
+    /// More operations a second for a while, as 10000:30s
+    #[arg(long, value_name = "N:TIME", value_parser = burst)]
+    burst: Option<Burst>,
+    /// At most so many MiB a second for a volume, reads and writes together
+    #[arg(long, value_name = "N")]
+    mib: Option<u32>,
+    /// More MiB a second for a while, as 500:30s
+    #[arg(long, value_name = "N:TIME", value_parser = burst)]
+    burst_mib: Option<Burst>,
+    /// Reserve so many operations of 4 KiB a second on each device of a volume
+    #[arg(long, value_name = "N")]
+    floor_iops: Option<u32>,
+    /// A volume's part of a busy device: 1 to 1000; 100 unless told otherwise
+    #[arg(long, value_name = "N")]
+    weight: Option<u32>,
+}
+
+impl LimitArgs {
+    /// `None` if no option is given.
+    pub(super) fn changes(&self) -> Option<Limits> {
+        let changes = Limits {
+            iops: self.iops,
+            iops_burst: self.burst,
+            mib_per_second: self.mib,
+            mib_burst: self.burst_mib,
+            floor_iops: self.floor_iops,
+            weight: self.weight,
+        };
+        (changes != Limits::default()).then_some(changes)
+    }
+}
+
+fn burst(text: &str) -> Result<Burst, &'static str> {
+    let parsed = || {
+        let (rate, time) = text.split_once(':')?;
+        let Span(time) = time.parse().ok().filter(|it: &Span| it.0.subsec_nanos() == 0)?;
+        Some(Burst {
+            rate: rate.parse().ok()?,
+            seconds: time.as_secs().try_into().ok()?,
+        })
+    };
+    parsed()
+        .or((text == "0").then(Burst::default))
+        .ok_or("write a rate and whole seconds, as 10000:30s, or 0 for no burst")
+}
+
+/// Limits for people.
+pub(super) fn text(limits: Option<Limits>) -> String {
+    Qos::from(limits.unwrap_or_default()).to_string()
+}
+
+/// The limits that count for a volume, and which of them are its own.
+pub(super) fn of_volume(volume: &Volume) -> String {
+    match volume.limits == volume.own_limits {
+        true => text(volume.limits),
+        false => format!(
+            "{}; without its defaults: {}",
+            text(volume.limits),
+            text(volume.own_limits)
+        ),
+    }
+}
+
+pub(super) async fn run(global: &Global, meta: &MetaClient, args: &LimitVolume) -> Result<(), Failure> {
+    let (volume, limits, clear) = (VolumeSelector::name(&args.name), args.limits.changes(), args.none);
+    let (verb, answer) = match limits.is_some() || clear {
+        true => (
+            "limit",
+            meta.set_volume_limits(SetVolumeLimitsRequest { volume, limits, clear })
+                .await,
+        ),
+        false => (
+            "look up",
+            meta.get_volume(GetVolumeRequest { volume, details: false }).await,
+        ),
+    };
+    let doing = format!("{verb} volume `{}`", args.name);
+    let volume = answer.map_err(|error| Failure::of_meta(&doing, &meta.endpoints(), &error))?;
+    output::show(global.json, &Json(&volume), || {
+        format!("limits of volume {}: {}\n", volume.name, of_volume(&volume))
+    })
+}

@@ -1,0 +1,215 @@
+//! The limits of a volume, as token buckets (rule Q1).
+//!
+//! An operation passes when all buckets are above zero, and is then subtracted whole. So a large one is never stuck.
+//! In any time `t`, at most a bucket's size, its rate times `t`, and one operation pass.
+
+use cairn_proto::planted::Planted;
+use cairn_proto::qos::{Rate, Rates};
+use cairn_proto::time::Time;
+
+use super::VolumeLayer;
+use super::limits::{BUCKET_TIME, BYTES_PER_IO, THROTTLE_TICK};
+
+const NANOS: i128 = 1_000_000_000;
+
+/// The buckets of a volume that has a limit.
+pub(super) struct Throttle {
+    rates: Rates,
+    /// For operations, and for bytes.
+    buckets: [Vec<Bucket>; 2],
+    filled_at: Time,
+    /// When the operation that was refused last may pass.
+    wake: Option<Time>,
+    /// Operations that had to wait, since they were last counted.
+    delayed: u64,
+    /// When an operation was refused last.
+    refused_at: Option<Time>,
+}
+
+/// Size and level are in billionths, so each nanosecond adds `per_second`.
+struct Bucket {
+    per_second: i128,
+    size: i128,
+    level: i128,
+}
+
+/// One bucket for the sustained rate, and one for that of the burst. They begin full.
+fn buckets(rate: Rate, unit: i128) -> Vec<Bucket> {
+    let saved = i128::from(rate.burst.saturating_sub(rate.per_second)) * i128::from(rate.burst_seconds);
+    let both = [(rate.per_second, saved), (rate.burst, 0)].into_iter();
+    let bucket = |(per_second, saved): (u32, i128)| {
+        let per_second = i128::from(per_second) * unit;
+        let size = ((saved * unit).max(1) * NANOS).max(per_second * BUCKET_TIME.as_nanos() as i128);
+        Bucket {
+            per_second,
+            size,
+            level: size,
+        }
+    };
+    both.filter(|(per_second, _)| *per_second > 0).map(bucket).collect()
+}
+
+impl Throttle {
+    fn new(now: Time, rates: Rates) -> Throttle {
+        let buckets = [buckets(rates.iops, 1), buckets(rates.mib, 1 << 20)];
+        Throttle {
+            rates,
+            buckets,
+            filled_at: now,
+            wake: None,
+            delayed: 0,
+            refused_at: None,
+        }
+    }
+
+    /// Whether an operation passes now. It came at `since`, and reads or writes so many bytes.
+    pub(super) fn pass(&mut self, now: Time, since: Time, bytes: u64) -> bool {
+        let passed = (now - std::mem::replace(&mut self.filled_at, now)).as_nanos() as i128;
+        let mut wait = 0;
+        for bucket in self.buckets.iter_mut().flatten() {
+            bucket.level = (bucket.level + passed * bucket.per_second).min(bucket.size);
+            if bucket.level <= 0 {
+                wait = (-bucket.level / bucket.per_second + 1).max(wait);
+            }
+        }
+        if wait > 0 {
+            let at = (now.as_nanos() + wait as u64).next_multiple_of(THROTTLE_TICK.as_nanos() as u64);
+            (self.wake, self.refused_at) = (Some(Time::from_nanos(at)), Some(now));
+            return false;
+        }
+        for (buckets, cost) in self
+            .buckets
+            .iter_mut()
+            .zip([bytes.div_ceil(BYTES_PER_IO).max(1), bytes])
+        {
+            buckets
+                .iter_mut()
+                .for_each(|bucket| bucket.level -= i128::from(cost) * NANOS);
+        }
+        self.delayed += u64::from(self.refused_at >= Some(since));
+        true
+    }
+}
+
+impl VolumeLayer {
+    /// Sets the limits. The same ones again give no new burst.
+    pub fn limit(&mut self, now: Time, rates: Rates) {
+        let is_known = self.throttle.as_ref().map_or_else(Rates::default, |it| it.rates) == rates;
+        if is_known || self.planted.is(Planted::LimitIgnored) {
+            return;
+        }
+        self.throttle = (rates != Rates::default()).then(|| Box::new(Throttle::new(now, rates)));
+        self.resume(now);
+    }
+
+    /// When [`resume`](Self::resume) must be called.
+    pub fn throttled_until(&self) -> Option<Time> {
+        self.throttle.as_ref()?.wake
+    }
+
+    /// Starts the operations that the limits allow by now.
+    pub fn resume(&mut self, now: Time) {
+        if let Some(throttle) = &mut self.throttle {
+            throttle.wake = None;
+        }
+        self.now = now;
+        self.admit();
+    }
+
+    /// How many operations a limit has delayed since the last call.
+    pub fn take_throttled(&mut self) -> u64 {
+        self.throttle.as_mut().map_or(0, |it| std::mem::take(&mut it.delayed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn rate(per_second: u32, burst: u32, burst_seconds: u32) -> Rate {
+        Rate {
+            per_second,
+            burst,
+            burst_seconds,
+        }
+    }
+
+    /// Waits until the operation passes.
+    fn send(throttle: &mut Throttle, now: &mut Time, bytes: u64) {
+        if !throttle.pass(*now, *now, bytes) {
+            *now = throttle.wake.unwrap();
+            assert!(throttle.pass(*now, *now, bytes), "it was woken too early");
+        }
+    }
+
+    #[track_caller]
+    fn assert_passes(throttle: &mut Throttle, seconds: std::ops::Range<u64>, bytes: u64, expected: u64) {
+        let [start, end] = [seconds.start, seconds.end].map(|it| Time::ZERO + Duration::from_secs(it));
+        let (mut now, mut count) = (start.max(throttle.filled_at), 0u64);
+        while now < end {
+            send(throttle, &mut now, bytes);
+            count += 1;
+        }
+        assert!(count.abs_diff(expected) <= 1 + expected / 50, "{count}, not {expected}");
+    }
+
+    #[test]
+    fn a_burst_comes_once_and_again_after_a_pause() {
+        let rates = Rates {
+            iops: rate(100, 400, 30),
+            ..Rates::default()
+        };
+        let throttle = &mut Throttle::new(Time::ZERO, rates);
+        assert_passes(throttle, 0..10, 4096, 4000);
+        assert_passes(throttle, 10..30, 4096, 8000);
+        assert_passes(throttle, 30..60, 4096, 3000);
+        assert_passes(throttle, 1000..1060, 4096, 15_000);
+    }
+
+    #[test]
+    fn the_tighter_limit_counts_and_large_operations_cost_more() {
+        for (iops, mib, bytes, expected) in [
+            (1000, 20, 4096, 30_000),
+            (1000, 20, 1 << 20, 600),
+            (1000, 0, 1 << 20, 7500),
+            (1, 1, 0, 31),
+            (0, 1, 32 << 20, 2),
+        ] {
+            let rates = Rates {
+                iops: rate(iops, 0, 0),
+                mib: rate(mib, 0, 0),
+            };
+            assert_passes(&mut Throttle::new(Time::ZERO, rates), 0..30, bytes, expected);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn no_window_has_more_than_the_bucket_the_rate_and_one_operation(
+            (iops, more, seconds, mib) in (1..200u32, 1..20u32, 1..3u32, 1..50u32),
+            operations in prop::collection::vec((prop_oneof![9 => Just(0), 1 => 0..5000u64], 0..2u64 << 20), 1..80),
+        ) {
+            let rates = Rates { iops: rate(iops, iops + more, seconds), mib: rate(mib, 0, 0) };
+            let (mut throttle, mut now, mut passed) = (Throttle::new(Time::ZERO, rates), Time::ZERO, Vec::new());
+            let [iops, burst, saved, mib] = [iops, iops + more, more * seconds, mib].map(f64::from);
+            for (pause_ms, bytes) in operations {
+                now += Duration::from_millis(pause_ms);
+                send(&mut throttle, &mut now, bytes);
+                let (mut ios, mut mibs) = (0.0, 0.0);
+                for &(at, bytes) in passed.iter().rev() {
+                    ios += u64::div_ceil(bytes, 256 << 10).max(1) as f64;
+                    mibs += bytes as f64 / 1_048_576.0;
+                    let window = now.saturating_since(at).as_secs_f64() + 1e-9;
+                    prop_assert!(ios <= saved.max(iops / 10.0) + iops * window);
+                    prop_assert!(ios <= (burst / 10.0).max(1.0) + burst * window);
+                    prop_assert!(mibs <= mib / 10.0 + mib * window);
+                }
+                passed.push((now, bytes));
+            }
+        }
+    }
+}

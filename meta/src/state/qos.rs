@@ -1,0 +1,362 @@
+//! Limits, floors and weights of volumes, and the admission of floors (rule Q4).
+//!
+//! Each volume keeps a copy of its defaults. So a change raises its revision, which tells its holder, and its
+//! descriptor brings the limits through a recovery. Changed defaults reach the volumes page by page.
+
+use cairn_api::Code;
+use cairn_proto::codec::{DecodeError, Reader};
+use cairn_proto::ids::{DeviceId, VolumeId};
+use cairn_proto::qos::{Qos, Rate, Rates, Share};
+
+use super::codec::{fields, record};
+use super::command::Selector;
+use super::events::{Event, EventKind};
+use super::model::{Device, State, Volume};
+use super::{Outcome, Refusal};
+use crate::limits::{ASSUMED_IOPS, FLOORS_PERCENT, INHERIT_PAGE};
+
+fields! {
+    Rate { per_second burst burst_seconds }
+    Rates { iops mib }
+    Share { floor_iops weight }
+    Qos { rates share }
+}
+
+record! {
+    /// Where the limits of a volume come from.
+    #[derive(Copy, Default)]
+    pub struct VolumeQos {
+        /// What an operator has set for this volume.
+        pub own: Qos,
+        /// Its defaults.
+        pub inherited: Qos,
+    }
+}
+
+record! {
+    /// Replaces the own limits of a volume.
+    pub struct SetVolumeLimits {
+        /// Which volume.
+        pub volume: Selector,
+        /// See [`VolumeQos::own`].
+        pub own: Qos,
+    }
+}
+
+record! {
+    /// Brings changed defaults to a page of volumes.
+    pub struct InheritLimits {
+        /// Where the page begins. The command does nothing if another page is next.
+        pub from: VolumeId,
+    }
+}
+
+impl VolumeQos {
+    /// What counts.
+    pub fn effective(self) -> Qos {
+        self.own.or(self.inherited)
+    }
+
+    pub(super) fn floor(self) -> u64 {
+        self.effective().share.floor_iops.into()
+    }
+}
+
+impl Device {
+    /// Small requests that it serves each second: as an operator has told, else as measured, else a guess.
+    pub fn iops(&self) -> u32 {
+        let known = [self.life.iops, self.life.hardware.iops]
+            .into_iter()
+            .find(|iops| *iops > 0);
+        known.unwrap_or(ASSUMED_IOPS)
+    }
+
+    /// The sum of floors that it admits.
+    pub fn floors_max(&self) -> u64 {
+        u64::from(self.iops()) * FLOORS_PERCENT / 100
+    }
+}
+
+pub(super) fn check_qos(qos: Qos) -> Result<(), Refusal> {
+    qos.check()
+        .map_err(|message| Refusal::new(Code::InvalidArgument, message))
+}
+
+impl State {
+    /// The sum of the floors of the volumes that name the device.
+    pub fn floors_on(&self, device: &DeviceId) -> u64 {
+        self.duties(device).floor_iops
+    }
+
+    /// Whether a device can keep the floor of a volume if it gets a replica. A new volume has no id.
+    pub(super) fn admits_floor(&self, device: &DeviceId, volume: Option<VolumeId>, floor: u64) -> bool {
+        floor == 0
+            || volume.is_some_and(|id| self.duties(device).has_volume(id))
+            || self.floors_on(device) + floor <= self.devices[device].floors_max()
+    }
+
+    /// The defaults of a volume as they are now.
+    pub(super) fn defaults_of(&self, volume: &Volume) -> Qos {
+        self.settings
+            .profiles
+            .get(&volume.profile)
+            .map(|it| it.qos)
+            .unwrap_or_default()
+    }
+
+    /// Checks that the devices of a volume can keep its new floor. A floor may always stay or fall.
+    pub(super) fn check_floor(&self, id: VolumeId, new: VolumeQos) -> Result<(), Refusal> {
+        let volume = &self.volumes[&id];
+        let (old, new) = (volume.qos.floor(), new.floor());
+        if new <= old {
+            return Ok(());
+        }
+        let left = |device: &DeviceId| (self.devices[device].floors_max() + old).saturating_sub(self.floors_on(device));
+        let devices = self.groups_of(id).flat_map(|(_, group)| group.named());
+        match devices
+            .min_by_key(|device| left(device))
+            .filter(|device| left(device) < new)
+        {
+            Some(device) => Err(self.floor_refusal(&volume.name, new, device, self.floors_on(device) - old)),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn floor_refusal(&self, name: &str, floor: u64, id: &DeviceId, taken: u64) -> Refusal {
+        let (device, max) = (self.device_message(id), self.devices[id].floors_max());
+        let message = format!(
+            "volume `{name}` can't have a floor of {floor} IOPS: {device} does {} IOPS, floors may take {max} of \
+             them, and other volumes have {taken}, the trash included. Ask for at most {}, lower other floors, or \
+             add devices",
+            self.devices[id].iops(),
+            max.saturating_sub(taken)
+        );
+        Refusal::new(Code::FloorTooHigh, message)
+    }
+
+    pub(super) fn set_volume_limits(&mut self, time_ms: u64, command: &SetVolumeLimits) -> Result<Outcome, Refusal> {
+        check_qos(command.own)?;
+        let (id, volume) = self.find_live(&command.volume)?;
+        let (name, new) = (
+            volume.name.clone(),
+            VolumeQos {
+                own: command.own,
+                ..volume.qos
+            },
+        );
+        if new != volume.qos {
+            self.check_floor(id, new)?;
+            self.put_qos(id, new, Volume::revise_at_once);
+            let message = format!("volume `{name}` has these limits now: {}", new.effective());
+            self.note(Event::new(time_ms, EventKind::VolumeLimited, message).of_volume(id, &name));
+        }
+        Ok(Outcome::Volume(id, self.volumes[&id].clone()))
+    }
+
+    fn put_qos(&mut self, id: VolumeId, new: VolumeQos, revise: fn(&mut Volume)) {
+        let volume = self.volumes.get_mut(&id).expect("the caller has found it");
+        revise(volume);
+        if std::mem::replace(&mut volume.qos, new).floor() != new.floor() {
+            self.reindex_volume(id);
+        }
+    }
+
+    /// Makes a change of defaults, and brings it to the first page of volumes. It is refused if one of these that it
+    /// `concerns` can't get its floor.
+    pub(super) fn change_defaults(
+        &mut self,
+        concerns: impl Fn(&Volume) -> bool,
+        change: impl FnOnce(&mut State),
+    ) -> Result<(), Refusal> {
+        let mut next = self.clone();
+        change(&mut next);
+        let mut refused = next.inherit_from(VolumeId(0)).into_iter();
+        if let Some((_, refusal)) = refused.find(|(id, _)| concerns(&self.volumes[id])) {
+            return Err(refusal);
+        }
+        *self = next;
+        Ok(())
+    }
+
+    /// What the leader must propose while some volumes may have old defaults.
+    pub(crate) fn due_inheritance(&self) -> Option<InheritLimits> {
+        self.settings.inherit_from.map(|from| InheritLimits { from })
+    }
+
+    pub(super) fn inherit_limits(&mut self, time_ms: u64, command: &InheritLimits) -> Result<Outcome, Refusal> {
+        if self.settings.inherit_from == Some(command.from) {
+            let refused = self.inherit_from(command.from);
+            if let Some((_, first)) = refused.first() {
+                let message = format!("volumes that keep their old floor: {}", refused.len());
+                self.note(Event::new(time_ms, EventKind::FloorRefused, message).because(first.message.clone()));
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Brings a page of volumes up to date. Returns those that keep their old floor.
+    fn inherit_from(&mut self, from: VolumeId) -> Vec<(VolumeId, Refusal)> {
+        let ids = Vec::from_iter(self.volumes.range(from..).map(|(id, _)| *id).take(INHERIT_PAGE + 1));
+        self.settings.inherit_from = ids.get(INHERIT_PAGE).copied();
+        let mut refused = Vec::new();
+        for id in ids.into_iter().take(INHERIT_PAGE) {
+            let volume = &self.volumes[&id];
+            let mut new = VolumeQos {
+                inherited: self.defaults_of(volume),
+                ..volume.qos
+            };
+            if let Err(refusal) = self.check_floor(id, new) {
+                new.inherited.share.floor_iops = volume.qos.inherited.share.floor_iops;
+                refused.push((id, refusal));
+            }
+            if new != volume.qos {
+                // At once, each volume without a holder would need a repair worker.
+                self.put_qos(id, new, Volume::revise);
+            }
+        }
+        refused
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::command::{CreateVolume, DeleteVolume, GrowVolume, SetProfile, UpdateDevice};
+    use crate::state::labels::tests::update;
+    use crate::state::model::Spread;
+    use crate::state::profiles::Profile;
+    use crate::state::tests::{Fixture, GIB, by_name, create, device};
+
+    fn share(floor_iops: u32, weight: u16) -> Qos {
+        Qos {
+            share: Share { floor_iops, weight },
+            ..Qos::default()
+        }
+    }
+
+    fn set(name: &str, own: Qos) -> SetVolumeLimits {
+        SetVolumeLimits {
+            volume: by_name(name),
+            own,
+        }
+    }
+
+    fn gold(qos: Qos) -> SetProfile {
+        let profile = Profile {
+            medium: None,
+            labels: Default::default(),
+            replicas: 3,
+            write_quorum: 2,
+            spread: Spread::Host,
+            qos,
+        };
+        SetProfile {
+            name: "gold".into(),
+            profile: Some(profile),
+        }
+    }
+
+    fn in_gold(name: &str) -> CreateVolume {
+        CreateVolume {
+            profile: "gold".into(),
+            ..create(name, GIB)
+        }
+    }
+
+    fn does(number: u8, iops: u32) -> UpdateDevice {
+        UpdateDevice {
+            device: device(number),
+            weight: None,
+            medium: None,
+            iops: Some(iops),
+        }
+    }
+
+    fn effective(fixture: &Fixture, id: usize) -> Qos {
+        fixture.0.volumes[&VolumeId(id as u64)].qos.effective()
+    }
+
+    #[test]
+    fn floors_count_once_on_each_device_and_are_refused_with_the_figures() {
+        let mut fixture = Fixture::new(3);
+        fixture.apply(does(2, 1000)).unwrap();
+        fixture.apply(create("a", 500 * GIB)).unwrap();
+        fixture.apply(create("b", GIB)).unwrap();
+        fixture.apply(set("a", share(400, 0))).unwrap();
+        fixture
+            .apply(GrowVolume {
+                volume: by_name("a"),
+                size_bytes: 5000 * GIB,
+                force: true,
+                silent: vec![],
+            })
+            .unwrap();
+        let message = fixture.apply(set("b", share(201, 0))).unwrap_err().message;
+        for figure in ["does 1000 IOPS", "take 600", "have 400", "at most 200"] {
+            assert!(message.contains(figure), "{message}");
+        }
+        fixture.apply(set("b", share(200, 0))).unwrap();
+        assert_eq!(fixture.refused(set("b", share(0, 1001))), Code::InvalidArgument);
+        fixture.apply(does(2, 10)).unwrap();
+        fixture.apply(set("b", share(150, 0))).unwrap();
+        fixture
+            .apply(DeleteVolume {
+                volume: by_name("a"),
+                force: true,
+            })
+            .unwrap();
+        assert_eq!(fixture.0.floors_on(&device(2)), 150);
+        assert_eq!(State::decode(&fixture.0.encode()), Ok(fixture.0));
+    }
+
+    #[test]
+    fn a_profile_gives_defaults_and_its_floor_decides_where_volumes_go() {
+        let mut fixture = Fixture::new(4);
+        fixture.apply(does(1, 1000)).unwrap();
+        fixture.apply(gold(share(2500, 50))).unwrap();
+        fixture.apply(in_gold("a")).unwrap();
+        fixture.apply(in_gold("b")).unwrap();
+        assert_eq!(fixture.0.floors_on(&device(1)), 0);
+        assert_eq!(fixture.refused(in_gold("c")), Code::FloorTooHigh);
+        fixture.apply(create("c", GIB)).unwrap();
+        assert_eq!(
+            fixture.refused(update("c", |it| it.profile = Some("gold".into()))),
+            Code::FloorTooHigh
+        );
+        assert_eq!(fixture.refused(gold(share(3001, 50))), Code::FloorTooHigh);
+        fixture.apply(set("a", share(0, 7))).unwrap();
+        let before = fixture.0.volumes[&VolumeId(2)].revision;
+        fixture.apply(gold(share(3000, 60))).unwrap();
+        assert_eq!(
+            [1, 2, 3].map(|id| effective(&fixture, id)),
+            [share(3000, 7), share(3000, 60), share(0, 0)]
+        );
+        assert!(fixture.0.volumes[&VolumeId(2)].revision > before);
+        fixture
+            .apply(update("a", |it| it.profile = Some(String::new())))
+            .unwrap();
+        assert_eq!(
+            (effective(&fixture, 1), fixture.0.floors_on(&device(2))),
+            (share(0, 7), 3000)
+        );
+    }
+
+    #[test]
+    fn defaults_reach_many_volumes_in_pages_and_never_overbook_a_device() {
+        let mut fixture = Fixture::new(3);
+        fixture.apply(gold(Qos::default())).unwrap();
+        fixture.apply(in_gold("a")).unwrap();
+        fixture.0.repeat_volumes(1201);
+        fixture.0.reindex();
+        fixture.apply(gold(share(5, 9))).unwrap();
+        assert_eq!(effective(&fixture, INHERIT_PAGE + 1), Qos::default());
+        while let Some(page) = fixture.0.due_inheritance() {
+            fixture.apply(page).unwrap();
+        }
+        assert_eq!(
+            [1200, 1201].map(|id| effective(&fixture, id)),
+            [share(5, 9), share(0, 9)]
+        );
+        assert_eq!(fixture.0.events[&fixture.0.last_event].kind, EventKind::FloorRefused);
+    }
+}

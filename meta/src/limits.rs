@@ -381,6 +381,22 @@ pub const PRINCIPAL_NAME_BYTES_MAX: usize = 64;
 pub const PRINCIPAL_LIST_MAX: usize = 16;
 /// Bytes of a tenant's name at the most.
 pub const TENANT_BYTES_MAX: usize = 64;
+/// Tenants of a cluster. Their list fits one answer.
+pub const TENANTS_MAX: usize = 10_000;
+/// Public snapshots of a cluster.
+pub const PUBLIC_SNAPSHOTS_MAX: usize = 65_536;
+/// Volumes of full tenants that one node hears of. With all public snapshots they fit one answer.
+pub const POLICY_FULL_MAX: usize = 262_144;
+/// Groups that the leader visits each second for the policies of the nodes.
+pub const POLICY_GROUPS_MAX: usize = 8192;
+/// How long a new leader waits for the usage of all devices, before it finds that a tenant has room again.
+pub const USAGE_WAIT_MS: u64 = 600_000;
+/// The longest lock of a snapshot. Nobody can take back a slip of the finger.
+pub const LOCK_MS_MAX: u64 = 3660 * 86_400_000;
+/// The locks of a volume take at most so many entries of its descriptor.
+pub const LOCK_SPANS_MAX: usize = 8;
+/// How often the leader advances the lock clock, while there is a lock.
+pub const LOCK_CLOCK_STEP_MS: u64 = 5000;
 /// Entries of the list of revoked keys that rotations leave free, so that a stolen key can still be revoked.
 pub const REVOCATIONS_RESERVED: usize = 1024;
 /// How long the old key of a rotation stays valid after the new one was used.

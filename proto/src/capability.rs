@@ -4,7 +4,7 @@
 //! |---:|---:|---|
 //! | 0 | 8 | volume |
 //! | 8 | 4 | generation; with right 4 the layer |
-//! | 12 | 2 | rights: 1 probe, 2 write, 4 read a snapshot |
+//! | 12 | 2 | rights: 1 probe, 2 write, 4 read a snapshot, 12 the same while it is public |
 //! | 14 | 2 | weight |
 //! | 16 | 4 | chunks |
 //! | 20 | 4 | floor |
@@ -44,6 +44,8 @@ pub struct Grant {
     pub generation: Generation,
     /// What the key's owner may do.
     pub rights: Rights,
+    /// The right to a snapshot holds only while that is public (rule N2).
+    pub while_public: bool,
     /// Chunks of the volume. A device refuses writes beyond them.
     pub chunks: u32,
     /// The volume's floor and weight on each device.
@@ -61,6 +63,7 @@ impl Grant {
             volume,
             generation,
             rights,
+            while_public: false,
             chunks: (VOLUME_BYTES_MAX / CHUNK_BYTES) as u32,
             share: Share::default(),
             key,
@@ -90,7 +93,7 @@ impl Grant {
         let (number, right) = match self.rights {
             Rights::Read => (self.generation.get(), 1),
             Rights::Write => (self.generation.get(), 2),
-            Rights::Snapshot(layer) => (layer.0, 4),
+            Rights::Snapshot(layer) => (layer.0, if self.while_public { 12 } else { 4 }),
         };
         out.put_u32(number);
         out.put_u16(right);
@@ -132,10 +135,11 @@ impl Capability {
     /// Reads its wire form, and does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Capability, DecodeError> {
         let (volume, number) = (VolumeId(reader.u64()?), reader.u32()?);
-        let (generation, rights) = match reader.u16()? {
+        let right = reader.u16()?;
+        let (generation, rights) = match right {
             1 => (number, Rights::Read),
             2 => (number, Rights::Write),
-            4 => (0, Rights::Snapshot(Layer(number))),
+            4 | 12 => (0, Rights::Snapshot(Layer(number))),
             _ => return Err(DecodeError::Invalid("rights")),
         };
         let weight = reader.u16()?;
@@ -143,6 +147,7 @@ impl Capability {
             volume,
             generation: Generation::new(generation).ok_or(DecodeError::Invalid("generation"))?,
             rights,
+            while_public: right == 12,
             chunks: reader.u32()?,
             share: Share {
                 floor_iops: reader.u32()?,
@@ -168,6 +173,7 @@ mod tests {
             volume: VolumeId(3),
             generation: Generation::new(7).unwrap(),
             rights: Rights::Write,
+            while_public: false,
             chunks: 4,
             share: Share {
                 floor_iops: 5,

@@ -1,5 +1,6 @@
 //! What a node tells meta: who it is, how its devices are, and what they hold.
 
+mod policy;
 mod recovery;
 mod usage;
 
@@ -58,6 +59,8 @@ pub(crate) struct Reporter {
     disks: Disks,
     usage: BTreeMap<DeviceId, usage::Reported>,
     heartbeats: Heartbeats,
+    /// The last one, with its digest.
+    policy: (u64, crate::host::Policy),
     /// Where what meta wants to be repaired is told.
     repair_tasks: watch::Sender<RepairTasks>,
     /// Whether the last call failed: said once.
@@ -87,6 +90,7 @@ impl Reporter {
             disks: Disks::default(),
             usage: BTreeMap::new(),
             heartbeats: Heartbeats::default(),
+            policy: Default::default(),
             silent: false,
             is_wrong_cluster: false,
             planted: config.limits.store.planted,
@@ -259,6 +263,7 @@ impl Reporter {
         self.set_interval(answer.heartbeat_interval_ms);
         self.tell_repair_tasks(node_id, &answer.repair_tasks);
         self.disks.light(&answer.locate);
+        self.follow_policy(node_id, answer.policy_digest, devices).await?;
         for wanted in &answer.scrub {
             let is_wanted = |device: &&Device| id_of(device).map(internal::DeviceId::from).as_ref() == Some(wanted);
             if let Some(Phase::Running(thread)) = devices.iter().find(is_wanted).map(|device| &device.phase) {

@@ -18,6 +18,7 @@ use crate::commands::schedule::ScheduleCommand;
 use crate::commands::setting::SettingCommand;
 use crate::commands::snapshot::{SNAPSHOT_HELP, SnapshotCommand};
 use crate::commands::status::Status;
+use crate::commands::tenant::TenantCommand;
 use crate::commands::trash::TrashCommand;
 use crate::commands::volume::VolumeCommand;
 use crate::dev::args::Dev;
@@ -32,7 +33,7 @@ Exit codes:
   0  done
   1  failed
   2  the command line or the configuration file is wrong
-  3  not found: no such volume, snapshot, profile, node or device
+  3  not found: no such volume, snapshot, profile, tenant, node or device
   4  exists already
   5  unreachable: no metadata server, or no majority of them, answered in time
   6  refused as things are now: in use, too few devices, not confirmed, a missing key
@@ -113,6 +114,9 @@ pub(crate) enum Command {
     /// Create, list, change and delete profiles, which say where volumes are kept
     #[command(subcommand)]
     Profile(ProfileCommand),
+    /// Create, list, change and delete tenants, which have their own names and quotas
+    #[command(subcommand)]
+    Tenant(TenantCommand),
     /// Create, list, rotate and revoke credentials
     #[command(subcommand)]
     Access(AccessCommand),

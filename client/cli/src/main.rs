@@ -78,6 +78,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Explain(command) => commands::explain::run(global, command),
         Command::Balance(command) => commands::balance::run(global, command),
         Command::Profile(command) => commands::profile::run(global, command),
+        Command::Tenant(command) => commands::tenant::run(global, command),
         Command::Setting(command) => commands::setting::run(global, command),
         Command::Access(command) => commands::access::run(global, command),
         Command::Status(args) => commands::status::run(global, args),

@@ -131,5 +131,9 @@ async fn answer(mut stream: UnixStream, sockets: &Address) -> io::Result<()> {
 /// run its VM without a name.
 pub(crate) fn is_socket_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.@:".contains(c);
+    let has_tenant = name
+        .split_once('/')
+        .is_some_and(|(tenant, _)| !tenant.contains([':', '@']));
+    let name = name.replacen('/', "", has_tenant.into());
     name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(is_plain) && !name.ends_with(':')
 }

@@ -63,8 +63,11 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<Copied, Failure> {
             .as_ref()
             .map_or(source.size_bytes, |snapshot| snapshot.size_bytes),
     );
+    let args = &CopyJob {
+        target: cairn_api::names::full_name(source.tenant(), &args.target),
+        ..args.clone()
+    };
     let request = admin::CreateVolumeRequest {
-        tenant: source.tenant().to_string(),
         write_quorum: source.write_quorum,
         allow_single_replica: source.allow_single_replica,
         on_full: source.on_full,

@@ -152,6 +152,7 @@ fn kind_of(code: Code) -> Kind {
         | Code::DeviceNotFound
         | Code::NodeNotFound
         | Code::ProfileNotFound
+        | Code::TenantNotFound
         | Code::PrincipalNotFound => Kind::NotFound,
         Code::NameTaken => Kind::Exists,
         Code::Unreachable | Code::Timeout | Code::NotLeader | Code::NotReady | Code::Busy => Kind::Unreachable,
@@ -159,6 +160,10 @@ fn kind_of(code: Code) -> Kind {
         | Code::Checked
         | Code::HasClones
         | Code::SnapshotInUse
+        | Code::SnapshotLocked
+        | Code::PrivateOrigin
+        | Code::TenantInUse
+        | Code::QuotaExceeded
         | Code::NoSpace
         | Code::FloorTooHigh
         | Code::ProfileInUse

@@ -35,6 +35,16 @@ pub fn name_taken(name: &str) -> Failure {
     Failure::new(Kind::Exists, words)
 }
 
+/// The name that meta gives a new volume: with this tenant, or else with the only tenant of the credential.
+pub fn new_name(meta: &MetaClient, tenant: Option<&str>, name: &str) -> String {
+    let key = meta.identity().key();
+    let only = match &key.claims.tenants[..] {
+        [only] => only.as_str(),
+        _ => "",
+    };
+    cairn_api::names::full_name(tenant.unwrap_or(only), name)
+}
+
 /// The value of a label.
 pub(crate) fn label_of<'a>(volume: &'a admin::Volume, key: &str) -> Option<&'a str> {
     volume.labels.get(key).map(String::as_str)

@@ -12,7 +12,7 @@ use tonic::Status;
 use crate::api::call::{Call, refuse};
 use crate::api::convert::{self, invalid, page};
 use crate::server::driver::World;
-use crate::state::access::Access;
+use crate::state::access::{Access, Rpc};
 use crate::state::command::{self, Command, Selector};
 use crate::state::principals::{Principal, Profile};
 use crate::state::{Outcome, Refusal};
@@ -161,11 +161,14 @@ async fn revoke_principal(call: Call, request: RevokePrincipalRequest) -> Result
 }
 
 async fn list_principals(call: Call, request: ListPrincipalsRequest) -> Result<ListPrincipalsResponse, Status> {
-    let read = call.read(move |world, _| {
+    let read = call.read(move |world, access| {
+        let reaches = |tenant: &str| access.reaches(Rpc::ListPrincipals, tenant, false);
+        let is_own = |tenants: &[String]| !tenants.is_empty() && tenants.iter().all(|tenant| reaches(tenant));
         let mut found = world
             .state
             .principals
-            .range((Bound::Excluded(request.after), Bound::Unbounded));
+            .range((Bound::Excluded(request.after), Bound::Unbounded))
+            .filter(|(_, it)| reaches("") || is_own(&it.profile.tenants));
         let principals = found.by_ref().take(page(request.limit));
         Ok(ListPrincipalsResponse {
             principals: principals

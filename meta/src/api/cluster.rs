@@ -53,7 +53,9 @@ fn events_for(world: &World<'_>, access: &Access, request: &ListEventsRequest) -
     let sees_cluster = access.check(Rpc::ListNodes).is_ok();
     let is_visible = |event: &events::Event| match event.volume {
         Some(id) => access.reaches(Rpc::ListEvents, &event.tenant, world.repairs(access, id)),
-        None => sees_cluster,
+        None if !event.tenant.is_empty() => access.reaches(Rpc::ListEvents, &event.tenant, false),
+        // The observer of a tenant sees nodes and devices, but no credentials and no settings.
+        None => sees_cluster && (access.tenants.is_empty() || event.node.is_some()),
     };
     let state = world.state;
     let mut found = state

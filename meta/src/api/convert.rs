@@ -210,7 +210,7 @@ pub(crate) fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
         tenant: present(&volume.tenant),
         labels: volume.notes.labels.clone(),
         description: volume.notes.description.clone(),
-        public: volume.public,
+        locked_until_unix_ms: volume.history.locked_until_ms(),
         schedules: volume
             .notes
             .schedules
@@ -313,6 +313,7 @@ pub(crate) fn to_schedule(name: &str, schedule: &labels::Schedule) -> admin::Sch
         name: name.to_string(),
         every_ms: schedule.every_ms,
         keep: schedule.keep,
+        lock_ms: schedule.lock_ms,
         ..Default::default()
     }
 }

@@ -35,6 +35,7 @@ mod remaining;
 mod snapshots;
 mod space;
 pub(crate) mod status;
+mod tenants;
 pub(crate) mod volumes;
 
 use cairn_api::admin::access_server::AccessServer;
@@ -42,6 +43,7 @@ use cairn_api::admin::cluster_server::ClusterServer;
 use cairn_api::admin::nodes_server::NodesServer;
 use cairn_api::admin::snapshots_server::SnapshotsServer;
 use cairn_api::admin::space_server::SpaceServer;
+use cairn_api::admin::tenants_server::TenantsServer;
 use cairn_api::admin::volumes_server::VolumesServer;
 use cairn_api::internal::clients_server::ClientsServer;
 use cairn_api::internal::members_server::MembersServer;
@@ -67,6 +69,7 @@ pub(crate) fn routes(calls: &Calls) -> Routes {
         SnapshotsServer: GetStatus, REQUEST_BYTES_MAX;
         NodesServer: GetStatus, REQUEST_BYTES_MAX;
         SpaceServer: GetStatus, REQUEST_BYTES_MAX;
+        TenantsServer: GetStatus, REQUEST_BYTES_MAX;
         AccessServer: GetStatus, REQUEST_BYTES_MAX;
         ClusterServer: GetStatus, REQUEST_BYTES_MAX;
         ClientsServer: GetStatus, REQUEST_BYTES_MAX;

@@ -27,6 +27,8 @@ service! {
         CreateSnapshots: create_snapshots(CreateSnapshotsRequest) -> CreateSnapshotsResponse;
         ListSnapshots: list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse;
         RollBack: roll_back(RollBackRequest) -> RollBackResponse;
+        LockSnapshot: lock_snapshot(LockSnapshotRequest) -> Snapshot;
+        PublishSnapshot: publish_snapshot(PublishSnapshotRequest) -> Snapshot;
         DeleteSnapshots: delete_snapshots(DeleteSnapshotsRequest) -> DeleteSnapshotsResponse;
     }
 }
@@ -41,7 +43,12 @@ impl<'a> World<'a> {
     ) -> Result<(VolumeId, &'a model::Volume), Refusal> {
         let volume = selector(snapshot.volume.clone())?;
         access.check_volume(self.state, rpc, &volume, |id| self.repairs(access, id))?;
-        self.state.find(&volume)
+        let (id, found) = self.state.find(&volume)?;
+        let is_public = || layer_of(found, snapshot).is_ok_and(|layer| self.state.is_public(id, layer));
+        match self.reaches(access, rpc, id) || is_public() {
+            true => Ok((id, found)),
+            false => Err(access.not_found(&volume)),
+        }
     }
 }
 
@@ -75,6 +82,8 @@ pub(crate) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Opti
         consistency_group_id: snapshot.is_of_several.then(|| uuid_text(snapshot.request.0)),
         schedule: present(&snapshot.schedule),
         expires_unix_ms: snapshot.expires_ms,
+        locked_until_unix_ms: snapshot.lock.map(|lock| lock.until_ms),
+        public: snapshot.public,
         labels: snapshot.labels.clone(),
         creator: present(&snapshot.creator),
         bookmark: snapshot.kind == Kind::Mark,
@@ -122,6 +131,7 @@ async fn create_snapshots(call: Call, request: CreateSnapshotsRequest) -> Result
             }),
             labels: request.labels,
             lifetime_ms: request.lifetime_ms,
+            lock_ms: None,
             schedule: String::new(),
         };
         Ok((names, details))
@@ -209,6 +219,39 @@ async fn roll_back(call: Call, request: RollBackRequest) -> Result<RollBackRespo
         Ok(answer)
     });
     done.await
+}
+
+async fn lock_snapshot(call: Call, request: LockSnapshotRequest) -> Result<Snapshot, Status> {
+    let length_ms = request.length_ms;
+    let lock = move |snapshot| command::LockSnapshot { snapshot, length_ms }.into();
+    change(call, Rpc::LockSnapshot, request.snapshot, lock).await
+}
+
+async fn publish_snapshot(call: Call, request: PublishSnapshotRequest) -> Result<Snapshot, Status> {
+    let public = request.public;
+    let publish = move |snapshot| command::PublishSnapshot { snapshot, public }.into();
+    change(call, Rpc::PublishSnapshot, request.snapshot, publish).await
+}
+
+/// Proposes a command about one snapshot, and returns the snapshot as it is then.
+async fn change(
+    call: Call,
+    rpc: Rpc,
+    wanted: Option<SnapshotSelector>,
+    make: impl FnOnce((VolumeId, Layer)) -> command::Command,
+) -> Result<Snapshot, Status> {
+    let wanted = wanted.unwrap_or_default();
+    let read = call.read(move |world, access| {
+        let (id, volume) = world.volume_of(access, rpc, &wanted)?;
+        Ok((id, layer_of(volume, &wanted)?))
+    });
+    let (id, layer) = read.await?;
+    let command = make((id, layer));
+    call.propose(
+        |_, _| Ok(command),
+        move |_, world| to_snapshot(world, id, layer).unwrap_or_default(),
+    )
+    .await
 }
 
 async fn delete_snapshots(call: Call, request: DeleteSnapshotsRequest) -> Result<DeleteSnapshotsResponse, Status> {
@@ -301,9 +344,14 @@ async fn list_snapshots(mut call: Call, mut request: ListSnapshotsRequest) -> Re
             None => world.listed(access, Rpc::ListSnapshots, listing, from, page(request.limit) + 2),
         };
         let volumes = ids.iter().map(|id| (id, &world.state.volumes()[id]));
-        let volumes = volumes
-            .filter(|(id, volume)| access.reaches_volume(Rpc::ListSnapshots, volume, world.repairs(access, **id)));
-        let keys = volumes.flat_map(|(id, volume)| volume.history.snapshots.keys().map(|layer| (*id, *layer)));
+        let keys = volumes.flat_map(|(id, volume)| {
+            let (is_own, all) = (
+                world.reaches(access, Rpc::ListSnapshots, *id),
+                volume.history.snapshots.iter(),
+            );
+            all.filter(move |(_, it)| is_own || it.public)
+                .map(|(layer, _)| (*id, *layer))
+        });
         let mut keys = keys.filter(|key| Some(*key) > after);
         let snapshots = keys
             .by_ref()

@@ -127,6 +127,7 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
         .extend(of_pools.into_iter().chain(space::misplaced(world, access)));
     answer.problems.extend(crate::api::volumes::problem(world, access));
     answer.problems.extend(crate::api::volumes::unfinished(world, access));
+    answer.problems.extend(super::tenants::problems(world, access));
     answer.groups = totals.groups;
     answer.groups_degraded = totals.degraded;
     answer.groups_unavailable = totals.below_quorum;
@@ -578,5 +579,6 @@ pub(crate) fn gauge(world: &World<'_>) {
         },
     );
     space::gauge(world);
+    super::tenants::gauge(world);
     set("cairn_meta_events", world.state.last_event());
 }

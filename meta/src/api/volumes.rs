@@ -94,12 +94,15 @@ fn creation(
         return Err(invalid("a group consists of chunks: give it a multiple of 64 MiB"));
     }
     world.check_ids_are_new()?;
+    let tenant = match (request.name.split_once('/'), &access.tenants[..]) {
+        _ if !request.tenant.is_empty() => request.tenant,
+        (Some((tenant, _)), _) => tenant.to_string(),
+        (None, [only]) => only.clone(),
+        (None, _) => String::new(),
+    };
     Ok(command::CreateVolume {
-        name: request.name,
-        tenant: match &access.tenants[..] {
-            [only] if request.tenant.is_empty() => only.clone(),
-            _ => request.tenant,
-        },
+        name: cairn_api::names::full_name(&tenant, &request.name),
+        tenant,
         size_bytes: request.size_bytes,
         layout: (request.group_bytes > 0).then(|| Layout::choose(request.size_bytes, request.group_bytes)),
         replicas: small(replicas, "number of replicas")?,
@@ -151,7 +154,8 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
         if new.profile.is_empty() && (new.replicas, new.write_quorum) == (0, 0) {
             (new.replicas, new.write_quorum) = (source.replicas.into(), source.write_quorum.into());
         }
-        if new.tenant.is_empty() && access.reaches(Rpc::CreateVolume, &source.tenant, false) {
+        if new.tenant.is_empty() && !new.name.contains('/') && access.reaches(Rpc::CreateVolume, &source.tenant, false)
+        {
             new.tenant.clone_from(&source.tenant);
         }
         let (has_spread, spread) = (
@@ -350,7 +354,6 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
         volume: call.about(request.volume)?,
         name: request.name,
         force: request.force,
-        public: request.public,
         waits_when_full: waits_when_full(request.on_full).map_err(refuse)?,
         profile: request.profile,
         description: request.description,
@@ -458,7 +461,12 @@ async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result
 }
 
 async fn list_schedules(call: Call, _: ListSchedulesRequest) -> Result<Schedules, Status> {
-    call.read(|world, _| Ok(label_schedules(world.state))).await
+    // The schedules of labels belong to no tenant.
+    let read = call.read(|world, access| match access.reaches(Rpc::ListSchedules, "", false) {
+        true => Ok(label_schedules(world.state)),
+        false => Ok(Schedules::default()),
+    });
+    read.await
 }
 
 fn label_schedules(state: &State) -> Schedules {
@@ -473,10 +481,21 @@ fn label_schedules(state: &State) -> Schedules {
 
 fn schedule(
     Schedule {
-        name, every_ms, keep, ..
+        name,
+        every_ms,
+        keep,
+        lock_ms,
+        ..
     }: Schedule,
 ) -> (String, labels::Schedule) {
-    (name, labels::Schedule { every_ms, keep })
+    (
+        name,
+        labels::Schedule {
+            every_ms,
+            keep,
+            lock_ms,
+        },
+    )
 }
 
 /// Runs the leader's retention work, and returns what it wants proposed.
@@ -499,6 +518,9 @@ pub(crate) fn retention(world: &mut World<'_>) -> Vec<command::Command> {
     metrics::counter!("cairn_meta_schedule_failures_total").increment(plan.failures.len() as u64);
     plan.failures.iter().for_each(|failure| tracing::warn!("{failure}"));
     plan.commands
+        .into_iter()
+        .chain(super::tenants::enforce(world))
+        .collect()
 }
 
 /// Tells of scheduled snapshots that fail, as far as the caller may look at their volumes.

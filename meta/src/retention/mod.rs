@@ -4,11 +4,12 @@
 //!
 //! 1. It deletes only volumes in the trash, expired snapshots, snapshots that a schedule has made, and what an
 //!    abandoned import has written.
-//! 2. It never deletes the newest snapshot of a schedule, or a snapshot that somebody reads.
+//! 2. It never deletes the newest snapshot of a schedule, a snapshot that somebody reads, or what a lock keeps.
 //! 3. Each command names one volume or snapshot, so a refusal holds up nothing else.
 //! 4. Nothing expires, and no schedule runs, unless a majority of the metadata servers' clocks agree.
 //! 5. Nothing goes before its time, unless the operator has allowed that and two nodes are full.
 
+mod policy;
 mod purge;
 mod schedule;
 #[cfg(test)]
@@ -21,10 +22,10 @@ use cairn_proto::ids::{DeviceId, Layer, VolumeId};
 use cairn_proto::time::Time;
 pub use usage::{Usage, ViewBytes};
 
-use crate::limits::{FIRST_REPORTS_MS, RETENTION_COMMANDS_MAX, ROOM_INTERVAL_MS};
+use crate::limits::{FIRST_REPORTS_MS, LOCK_CLOCK_STEP_MS, RETENTION_COMMANDS_MAX, ROOM_INTERVAL_MS};
 use crate::snapshot_jobs::SnapshotJobs;
 use crate::state::State;
-use crate::state::command::Command;
+use crate::state::command::{AdvanceLockClock, Command};
 use crate::state::watchlist::Sweep;
 
 /// What the leader knows at one moment.
@@ -58,6 +59,11 @@ pub struct Retention {
     scheduler: schedule::Scheduler,
     unfinished: Sweep<VolumeId>,
     ageing: Sweep<VolumeId>,
+    locked: Sweep<VolumeId>,
+    /// The lock clock has counted the time up to then.
+    counted: Time,
+    /// What the nodes must know of tenants.
+    pub(crate) policies: policy::Policies,
     /// The full device with which the next search for room begins.
     full_from: DeviceId,
     /// Until then readers may not have reported.
@@ -72,6 +78,7 @@ impl Retention {
         Retention {
             begins: now + Duration::from_millis(FIRST_REPORTS_MS),
             makes_room_from: now + Duration::from_millis(ROOM_INTERVAL_MS),
+            counted: now,
             ..Retention::default()
         }
     }
@@ -91,6 +98,8 @@ impl Retention {
         let imports = moment.abandoned_imports(self.unfinished.next_of(&watchlist.unfinished));
         let due = imports.chain(moment.outdated(self.ageing.next_of(&watchlist.ageing)));
         let mut commands = Vec::from_iter(due.take(RETENTION_COMMANDS_MAX));
+        commands.extend(self.count_time(moment));
+        commands.extend(moment.ended_locks(self.locked.next_of(&watchlist.locked)));
         if moment.now >= self.makes_room_from && moment.state.settings().purge_when_full {
             self.makes_room_from = moment.now + Duration::from_millis(ROOM_INTERVAL_MS);
             commands.extend(moment.make_room(&mut self.full_from));
@@ -99,5 +108,17 @@ impl Retention {
             commands,
             failures: self.scheduler.step(moment, snapshot_jobs),
         }
+    }
+
+    /// Advances the lock clock. A step that is lost only makes the locks longer.
+    fn count_time(&mut self, moment: &Moment<'_>) -> Option<Command> {
+        let passed_ms = moment.now.saturating_since(self.counted).as_millis() as u64;
+        let has_locks = !moment.state.watchlist().locked.is_empty();
+        if has_locks && passed_ms < LOCK_CLOCK_STEP_MS {
+            return None;
+        }
+        self.counted += Duration::from_millis(passed_ms);
+        let clock_ms = moment.state.lock_clock_ms + passed_ms;
+        has_locks.then(|| AdvanceLockClock { clock_ms }.into())
     }
 }

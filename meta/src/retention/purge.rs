@@ -7,7 +7,7 @@ use cairn_proto::ids::{DeviceId, Layer, VolumeId};
 
 use super::Moment;
 use crate::limits::{RETENTION_COMMANDS_MAX, ROOM_FREE_PERCENT, ROOM_REPLICAS_MAX};
-use crate::state::command::{Command, DeleteSnapshots, PurgeVolume, Selector, UndoImport};
+use crate::state::command::{Command, DeleteSnapshots, EndLocks, PurgeVolume, Selector, UndoImport};
 use crate::state::history::{Kind, Snapshot};
 use crate::state::model::{Device, DeviceState};
 
@@ -24,6 +24,19 @@ impl Moment<'_> {
         })
     }
 
+    /// Ends the locks that are over by both clocks.
+    pub(super) fn ended_locks(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
+        let ended = ids.into_iter().filter_map(|volume| {
+            let agreed_ms = self.unix_ms.filter(|_| !(self.is_in_doubt)(volume))?;
+            let snapshots = self.state.volumes().get(&volume)?.history.snapshots.values();
+            let is_due = snapshots
+                .filter_map(|it| it.lock)
+                .any(|it| it.is_over(agreed_ms, self.state.lock_clock_ms));
+            is_due.then(|| EndLocks { volume, agreed_ms }.into())
+        });
+        ended.take(RETENTION_COMMANDS_MAX)
+    }
+
     /// Deletes what has had its time. Snapshots in the trash stay, so that a restore brings all back.
     pub(super) fn outdated(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
         let sure = ids.into_iter().filter(|id| !(self.is_in_doubt)(*id));
@@ -31,9 +44,8 @@ impl Moment<'_> {
         volumes.flat_map(move |(id, volume)| {
             let is_over = |end: Option<u64>| end.zip(self.unix_ms).is_some_and(|(end, now)| end <= now);
             if let Some(stay) = volume.trash {
-                return Vec::from_iter(
-                    is_over(stay.until_ms).then(|| self.delete((*id, None), "its time in the trash was over")),
-                );
+                let is_due = is_over(stay.until_ms) && volume.history.locked_until_ms().is_none();
+                return Vec::from_iter(is_due.then(|| self.delete((*id, None), "its time in the trash was over")));
             }
             let expired = self.deletable(*id).filter(|(_, snapshot)| is_over(snapshot.expires_ms));
             let mut outdated = BTreeMap::from_iter(expired.map(|(layer, _)| (layer, "it has expired".to_string())));
@@ -46,6 +58,7 @@ impl Moment<'_> {
                         .map(|(layer, _)| (layer, cause())),
                 );
             }
+            outdated.retain(|layer, _| volume.history.snapshots[layer].lock.is_none());
             let unread = outdated.into_iter().filter(|(layer, _)| !(self.is_read)(*id, *layer));
             unread
                 .map(|(layer, cause)| self.delete((*id, Some(layer)), &cause))
@@ -110,8 +123,10 @@ impl Moment<'_> {
                     .is_some_and(|it| it.0 == *layer);
                 !snapshot.schedule.is_empty() && !is_newest && !snapshot.is_cloned() && !(self.is_read)(id, *layer)
             });
+            let spare = spare.filter(|(_, snapshot)| snapshot.lock.is_none());
             let mut spare = spare.map(|(layer, it)| (it.taken_ms, Some(layer), usage(Some(layer)).exclusive));
             let victim = match volume.trash {
+                Some(_) if volume.history.locked_until_ms().is_some() => None,
                 Some(stay) => stay.until_ms.map(|_| (stay.since_ms, None, usage(None).new)),
                 // The devices have not carried out the last deletion yet, which may be enough.
                 None if volume.history.is_untold() && !volume.is_held_for_guest() => None,

@@ -78,7 +78,7 @@ impl Scheduler {
 
 fn due(moment: &Moment<'_>, id: VolumeId, volume: &Volume) -> Option<Wish> {
     let now_ms = moment.unix_ms?;
-    let (schedule, _) = moment.state.schedules_of(volume).into_iter().find(|(name, schedule)| {
+    let (schedule, settings) = moment.state.schedules_of(volume).into_iter().find(|(name, schedule)| {
         let last = volume
             .history
             .snapshots
@@ -95,6 +95,7 @@ fn due(moment: &Moment<'_>, id: VolumeId, volume: &Volume) -> Option<Wish> {
     let details = Details {
         id: RequestId(((u128::from(now_ms) << 64) | u128::from(scattered(id))).to_be_bytes()),
         schedule: schedule.to_string(),
+        lock_ms: settings.lock_ms,
         ..Details::default()
     };
     Some(Wish::Snapshots {

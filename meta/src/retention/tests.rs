@@ -35,7 +35,15 @@ impl Leader {
         fixture.take(V, "mine");
         fixture
             .apply(update("v", |it| {
-                it.schedules = [("hourly".into(), Some(Schedule { every_ms: HOUR, keep }))].into()
+                it.schedules = [(
+                    "hourly".into(),
+                    Some(Schedule {
+                        every_ms: HOUR,
+                        keep,
+                        lock_ms: None,
+                    }),
+                )]
+                .into()
             }))
             .unwrap();
         let (retention, snapshot_jobs, usage, failures) = Default::default();
@@ -251,6 +259,38 @@ fn the_volume_that_grows_gives_first() {
     leader.report(V, 0..5, 25);
     leader.set_free(0);
     assert_eq!(leader.make_room(), ("mine 0200Z 0300Z".into(), vec![2, 3, 4]));
+}
+
+#[test]
+fn a_lock_outlasts_the_schedule_short_space_and_the_trash_and_then_ends() {
+    let mut leader = Leader::with_things_to_purge(true);
+    let locking = |hours| {
+        let schedule = Schedule {
+            every_ms: HOUR,
+            keep: 1,
+            lock_ms: Some(hours * HOUR),
+        };
+        update("v", |it| it.schedules = [("hourly".into(), Some(schedule))].into())
+    };
+    assert_eq!(leader.fixture.refused(locking(201)), Code::InvalidArgument);
+    leader.fixture.apply(locking(48)).unwrap();
+    leader.work(HOUR);
+    assert_eq!(leader.work(HOUR), "mine 0400Z 0500Z");
+    leader.report(V, 3..6, 20);
+    leader.set_free(0);
+    assert_eq!(leader.make_room().0, "mine 0400Z 0500Z");
+    leader.fixture.apply(trash("v", false)).unwrap();
+    assert_eq!(leader.pass(46 * HOUR), "mine 0400Z 0500Z");
+    leader.clocks_agree = false;
+    leader.pass(HOUR);
+    let (volume, name) = (Selector::Id(V), None);
+    leader
+        .fixture
+        .apply(crate::state::command::RestoreVolume { volume, name })
+        .unwrap();
+    assert_eq!(leader.pass(0), "mine 0400Z 0500Z");
+    leader.clocks_agree = true;
+    assert_eq!(leader.pass(0), "mine 0500Z");
 }
 
 #[test]

@@ -53,11 +53,13 @@ pub struct Usage {
     /// For each device, the bytes of replicas that it may hold after their groups have ceased to need them.
     leaving: BTreeMap<DeviceId, BTreeMap<GroupId, u64>>,
     sweep: Sweep<GroupId>,
+    pub(crate) tenants: super::policy::Meter,
 }
 
 impl Usage {
     /// Forgets some groups of deleted volumes. Each call goes on behind the last one.
     pub(crate) fn forget_deleted(&mut self, state: &State) {
+        self.tenants.forget_deleted(state);
         for id in self.sweep.next(|from| self.groups.range(from..).map(|(id, _)| *id)) {
             if !state.volumes().contains_key(&id.volume) {
                 self.groups.remove(&id);
@@ -80,6 +82,7 @@ impl Usage {
         if is_in_sync && views.len() <= state.volumes()[&id.volume].history.table.views().len() + 1 {
             let before = self.of_group(id).or(self.knows(device).then_some(0));
             self.groups.insert(id, views);
+            self.tenants.heard(state, id, self.of_group(id).unwrap_or(0));
             let grown = self
                 .of_group(id)
                 .zip(before)

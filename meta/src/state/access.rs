@@ -73,7 +73,9 @@ table! {
     ExplainHeal:       All      Own      No         No          No     No   No   "ask why replicas wait";
     GetBalance:        All      All      No         No          No     No   No   "look at balancing";
     ListProfiles:      All      All      No         All         No     No   No   "list profiles";
-    ListPrincipals:    All      All      No         No          No     No   No   "list credentials";
+    ListTenants:       All      Own      Own        Own         Own    No   No   "list tenants";
+    GetTenant:         All      Own      Own        Own         Own    No   No   "look at tenants";
+    ListPrincipals:    All      Own      No         No          No     No   No   "list credentials";
     GetGroups:         All      Own      Own        No          Own    Task No   "see where replicas are";
     Attach:            All      No       Own        No          No     Task No   "attach volumes";
     Detach:            All      No       Own        No          No     Task No   "detach volumes";
@@ -90,12 +92,14 @@ table! {
     RestoreVolume:     All      No       No         Own         No     No   No   "restore volumes";
     PurgeVolume:       All      No       No         Own         No     No   No   "purge the trash";
     ListTrash:         All      Own      No         Own         No     No   No   "list the trash";
-    ListSchedules:     All      All      No         All         All    No   No   "list schedules";
+    ListSchedules:     All      Own      No         Own         Own    No   No   "list schedules";
     ChangeSchedules:   All      No       No         No          No     No   No   "change the schedules of labels";
     RekeyVolume:       All      No       No         Own         No     No   No   "rekey volumes";
     DeleteVolume:      All      No       No         Own         No     No   No   "delete volumes";
     CreateSnapshots:   All      No       No         Own         Own    No   No   "take snapshots";
     DeleteSnapshots:   All      No       No         Own         Own    No   No   "delete snapshots";
+    LockSnapshot:      All      No       No         Own         Own    No   No   "lock snapshots";
+    PublishSnapshot:   All      No       No         Own         No     No   No   "publish snapshots";
     ListSnapshots:     All      Own      Own        Own         Own    Task No   "list snapshots";
     RollBack:          All      No       No         Own         No     No   No   "roll volumes back";
     CloneVolume:       All      No       No         Own         No     No   No   "clone snapshots";
@@ -115,6 +119,8 @@ table! {
     ChangeSettings:    All      No       No         No          No     No   No   "change settings";
     SetProfile:        All      No       No         No          No     No   No   "change profiles";
     DeleteProfile:     All      No       No         No          No     No   No   "delete profiles";
+    SetTenant:         All      No       No         No          No     No   No   "create or change tenants";
+    DeleteTenant:      All      No       No         No          No     No   No   "delete tenants";
     UpdateDevice:      All      No       No         No          No     No   No   "change devices";
     UpdateNode:        All      No       No         No          No     No   No   "change nodes";
     ScrubDevices:      All      No       No         No          No     No   No   "scrub devices";
@@ -132,6 +138,7 @@ table! {
     Heartbeat:         No       No       No         No          No     All  No   "send heartbeats";
     ReportInventory:   No       No       No         No          No     All  No   "report inventories";
     ReportUsage:       No       No       No         No          No     All  No   "report usage";
+    GetPolicy:         No       No       No         No          No     All  No   "ask what devices must refuse";
     ReportFound:       No       No       No         No          No     All  No   "report what devices hold";
     ReportHolding:     All      No       Own        No          No     Task No   "hold volumes";
     GetIncarnation:    All      All      All        All         All    All  All  "ask for the incarnation";
@@ -189,9 +196,10 @@ impl Access {
         })
     }
 
-    /// As [`reaches`](Self::reaches). All tenants may list, read and clone the snapshots of a public volume.
+    /// As [`reaches`](Self::reaches). All tenants get as far as a volume with a public snapshot, to list, read or
+    /// clone that. The call must still judge the snapshot.
     pub fn reaches_volume(&self, rpc: Rpc, volume: &Volume, repairs: bool) -> bool {
-        let is_open = volume.public && matches!(rpc, Rpc::ListSnapshots | Rpc::OpenSnapshot | Rpc::CloneVolume);
+        let is_open = matches!(rpc, Rpc::ListSnapshots | Rpc::OpenSnapshot | Rpc::CloneVolume) && volume.has_public();
         self.reaches(rpc, &volume.tenant, repairs) || (is_open && self.scopes(rpc).any(|scope| scope == Scope::Own))
     }
 
@@ -207,10 +215,21 @@ impl Access {
         repairs: impl Fn(VolumeId) -> bool,
     ) -> Result<(), Refusal> {
         self.check(rpc)?;
-        let (id, volume) = state.find(selector)?;
-        match self.reaches_volume(rpc, volume, repairs(id)) {
-            true => Ok(()),
-            false => Err(not_found(selector)),
+        match state.find(selector) {
+            Ok((id, volume)) if self.reaches_volume(rpc, volume, repairs(id)) => Ok(()),
+            Err(doubt) if doubt.code != Code::VolumeNotFound => Err(doubt),
+            _ => Err(self.not_found(selector)),
+        }
+    }
+
+    /// The refusal for a volume that is missing, or out of reach.
+    pub(crate) fn not_found(&self, selector: &Selector) -> Refusal {
+        match (selector, self.tenants.first()) {
+            (Selector::Name(name), Some(own)) if !name.contains('/') => Refusal::new(
+                Code::VolumeNotFound,
+                format!("there is no volume {selector}: name it with its tenant, as `{own}/{name}`"),
+            ),
+            _ => not_found(selector),
         }
     }
 
@@ -318,13 +337,22 @@ impl State {
         match command {
             Command::CreateVolume(create) => access.check_creation(create),
             Command::CloneVolume(clone) => {
-                by_id(Rpc::CloneVolume, clone.source.0).and(access.check_creation(&clone.volume))
+                let (id, layer) = clone.source;
+                // Who may create volumes for a tenant may clone its private snapshots.
+                let rpc = if self.is_public(id, layer) {
+                    Rpc::CloneVolume
+                } else {
+                    Rpc::CreateVolume
+                };
+                by_id(rpc, id).and(access.check_creation(&clone.volume))
             }
             Command::FlattenVolume(flatten) => on(Rpc::FlattenVolume, &flatten.volume, false),
             Command::CreateSnapshots(create) => create
                 .snapshots
                 .iter()
                 .try_for_each(|new| by_id(Rpc::CreateSnapshots, new.volume)),
+            Command::LockSnapshot(lock) => by_id(Rpc::LockSnapshot, lock.snapshot.0),
+            Command::PublishSnapshot(publish) => by_id(Rpc::PublishSnapshot, publish.snapshot.0),
             Command::DeleteSnapshots(delete) => access.check_deletion(self, delete),
             Command::RollBack(rollback) | Command::EvictGuests(EvictGuests { rollback }) => rollback
                 .targets
@@ -359,6 +387,8 @@ impl State {
             Command::SetMaintenance(_) => access.check(Rpc::SetMaintenance),
             Command::SetProfile(_) => access.check(Rpc::SetProfile),
             Command::SetVolumeLimits(_) => access.check(Rpc::SetVolumeLimits),
+            Command::SetTenant(_) => access.check(Rpc::SetTenant),
+            Command::DeleteTenant(_) => access.check(Rpc::DeleteTenant),
             Command::UpdateDevice(_) => access.check(Rpc::UpdateDevice),
             Command::UpdateNode(_) => access.check(Rpc::UpdateNode),
             Command::ChangeSettings(_) => access.check(Rpc::ChangeSettings),
@@ -389,6 +419,9 @@ impl State {
             | Command::InheritLimits(_)
             | Command::NoteWaits(_)
             | Command::Expire(_)
+            | Command::AdvanceLockClock(_)
+            | Command::EndLocks(_)
+            | Command::NoteTenantUsage(_)
             | Command::MoveMember(_)
             | Command::NumberLayers(_)
             | Command::UndoImport(_)

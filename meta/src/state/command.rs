@@ -8,7 +8,7 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::*;
 use cairn_proto::layout::Layout;
 
-pub use super::history::UndoImport;
+pub use super::history::{AdvanceLockClock, EndLocks, LockSnapshot, PublishSnapshot, UndoImport};
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
 use crate::state::codec::{Code, record};
@@ -28,6 +28,7 @@ pub use crate::state::profiles::{SetProfile, UpdateDevice, UpdateNode};
 pub use crate::state::qos::{InheritLimits, SetVolumeLimits};
 pub use crate::state::recovery::{AdoptVolume, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal};
 pub use crate::state::settings::ChangeSettings;
+pub use crate::state::tenants::{DeleteTenant, NoteTenantUsage, SetTenant};
 pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
 
 /// The format of every command so far.
@@ -562,6 +563,14 @@ commands! {
     CreateSnapshots = 142,
     /// Deletes snapshots and bookmarks.
     DeleteSnapshots = 143,
+    /// Locks a snapshot.
+    LockSnapshot = 225,
+    /// Advances the lock clock.
+    AdvanceLockClock = 226,
+    /// Removes locks that are over.
+    EndLocks = 227,
+    /// Makes a snapshot public or private.
+    PublishSnapshot = 228,
     /// Gives the layers of deleted lines to a view again.
     CloseSpans = 144,
     /// Takes disks from their guests, for a forced rollback.
@@ -582,6 +591,12 @@ commands! {
     SetVolumeLimits = 216,
     /// Brings changed default limits to a page of volumes.
     InheritLimits = 217,
+    /// Creates or changes a tenant.
+    SetTenant = 222,
+    /// Deletes a tenant.
+    DeleteTenant = 223,
+    /// Notes that a tenant is full, or has room again.
+    NoteTenantUsage = 224,
     /// Changes the weight, the medium or the IOPS of a device.
     UpdateDevice = 182,
     /// Changes the labels of a node.

@@ -101,6 +101,12 @@ numbered! {
         VolumeLimited = 216,
         /// Volumes keep their old floor, because their devices have no room for a raised default.
         FloorRefused = 217,
+        /// A tenant was created, changed or deleted.
+        TenantChanged = 222,
+        /// A tenant has reached its quota of used bytes.
+        TenantFull = 223,
+        /// A tenant is below its quota of used bytes again.
+        TenantHasRoom = 224,
         /// A device has another weight or medium.
         DeviceSet = 182,
         /// A node has other labels.
@@ -135,6 +141,10 @@ numbered! {
         FoundDiscarded = 64,
         /// A snapshot was taken.
         SnapshotTaken = 140,
+        /// A snapshot was locked, or its lock was made longer.
+        SnapshotLocked = 225,
+        /// A snapshot was made public or private.
+        SnapshotSet = 226,
         /// A snapshot or a bookmark was deleted, or a snapshot was hidden.
         SnapshotDeleted = 141,
         /// A volume was rolled back.
@@ -167,6 +177,8 @@ impl EventKind {
             EventKind::PrincipalRevoked => "credential-revoked",
             EventKind::DeviceAssigned => "device-assigned",
             EventKind::SnapshotTaken => "snapshot-taken",
+            EventKind::SnapshotLocked => "snapshot-locked",
+            EventKind::SnapshotSet => "snapshot-set",
             EventKind::SnapshotDeleted => "snapshot-deleted",
             EventKind::RolledBack => "rolled-back",
             EventKind::VolumeCloned => "volume-cloned",
@@ -208,6 +220,9 @@ impl EventKind {
             EventKind::ProfileChanged => "profile-changed",
             EventKind::VolumeLimited => "volume-limited",
             EventKind::FloorRefused => "floor-refused",
+            EventKind::TenantChanged => "tenant-changed",
+            EventKind::TenantFull => "tenant-full",
+            EventKind::TenantHasRoom => "tenant-has-room",
             EventKind::DeviceSet => "device-set",
             EventKind::NodeSet => "node-set",
             EventKind::NodeAdded => "node-added",

@@ -11,6 +11,7 @@ use crate::state::Refusal;
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Group, State, Volume};
 use crate::state::placement::{Placed, Placer};
+use crate::state::tenants::Tally;
 
 /// A larger size, with the devices of the groups that it adds.
 pub(super) struct Growth {
@@ -87,6 +88,14 @@ impl State {
     ) -> Result<Growth, Refusal> {
         super::volumes::check_size(size_bytes)?;
         let (volume, medium) = (&self.volumes[&id], self.medium_of(id));
+        let provisioned_bytes = size_bytes.saturating_sub(volume.extent_bytes()).into();
+        self.check_quotas(
+            &volume.tenant,
+            Tally {
+                provisioned_bytes,
+                ..Tally::default()
+            },
+        )?;
         if !force {
             self.check_overcommit(
                 medium,

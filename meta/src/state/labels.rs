@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use cairn_api::Code;
-use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
+use cairn_api::names::full_name;
 
 use super::codec::record;
 use super::command::Selector;
 use super::events::{Event, EventKind};
 use super::model::{State, Volume};
 use super::principals::check_name;
+use super::tenants::check_volume_name;
 use super::{Outcome, Refusal, is_name};
 use crate::limits::{
     DESCRIPTION_BYTES_MAX, LABEL_KEY_BYTES_MAX, LABEL_SCHEDULES_MAX, LABELS_MAX, SCHEDULE_EVERY_MS, SCHEDULE_KEEP_MAX,
@@ -40,6 +41,8 @@ record! {
         pub every_ms: u64,
         /// How many snapshots stay; at least one.
         pub keep: u32,
+        /// For how long each of them is locked.
+        pub lock_ms: Option<u64>,
     }
 }
 
@@ -64,8 +67,6 @@ record! {
         pub name: Option<String>,
         /// Renames it even while it is in use.
         pub force: bool,
-        /// See [`Volume::public`].
-        pub public: Option<bool>,
         /// See [`Volume::waits_when_full`].
         pub waits_when_full: Option<bool>,
         /// See [`Volume::profile`].
@@ -123,18 +124,12 @@ impl State {
     pub(super) fn update_volume(&mut self, time_ms: u64, command: &UpdateVolume) -> Result<Outcome, Refusal> {
         let (id, old) = self.find_live(&command.volume)?;
         let mut new = Volume {
-            name: command.name.as_ref().unwrap_or(&old.name).clone(),
-            public: command.public.unwrap_or(old.public),
+            name: full_name(&old.tenant, command.name.as_ref().unwrap_or(&old.name)),
             waits_when_full: command.waits_when_full.unwrap_or(old.waits_when_full),
             notes: old.notes.updated(command)?,
             ..old.clone()
         };
-        let kept = |volume| {
-            self.schedules_of(volume)
-                .values()
-                .map(|schedule| schedule.keep)
-                .sum::<u32>()
-        };
+        let kept = |volume| self.schedules_of(volume).values().map(Schedule::most).sum::<u32>();
         if kept(&new) > kept(old).max(SCHEDULE_KEEP_MAX) {
             let words =
                 format!("the schedules of a volume keep at most {SCHEDULE_KEEP_MAX} snapshots together: keep fewer");
@@ -160,15 +155,11 @@ impl State {
             events.push((EventKind::VolumeSet, words));
         }
         if new.name != old.name {
-            check_name(&new.name, "volume", VOLUME_NAME_BYTES_MAX)?;
+            check_volume_name(&new.name, &new.tenant)?;
             self.check_name_is_free(&new.name)?;
             new.named = (self.incarnation, self.last_event);
             old.check_may_rename(command.force)?;
             events.push((EventKind::VolumeRenamed, format!("was renamed to `{}`", new.name)));
-        }
-        if new.public != old.public {
-            let now = if new.public { "public" } else { "private" };
-            events.push((EventKind::VolumeSet, format!("is {now} now")));
         }
         if new.waits_when_full != old.waits_when_full {
             let now = if new.waits_when_full { "wait" } else { "error" };
@@ -261,8 +252,23 @@ impl Notes {
 }
 
 impl Schedule {
+    /// How many snapshots it has at the most: locked ones stay beyond `keep`.
+    fn most(&self) -> u32 {
+        let locked = self.lock_ms.unwrap_or(0).div_ceil(self.every_ms.max(1));
+        self.keep.max(locked.try_into().unwrap_or(u32::MAX))
+    }
+
     fn check(&self, name: &str) -> Result<(), Refusal> {
         check_name(name, "schedule", SCHEDULE_NAME_BYTES_MAX)?;
+        self.lock_ms.map_or(Ok(()), super::history::check_lock_length)?;
+        if self.most() > self.keep.max(SCHEDULE_KEEP_MAX) {
+            let words = format!(
+                "schedule `{name}` would have {} locked snapshots, and {SCHEDULE_KEEP_MAX} are allowed: take \
+                 them less often, or lock them for less time",
+                self.most()
+            );
+            return Err(Refusal::new(Code::InvalidArgument, words));
+        }
         if SCHEDULE_EVERY_MS.contains(&self.every_ms) && (1..=SCHEDULE_KEEP_MAX).contains(&self.keep) {
             return Ok(());
         }
@@ -329,7 +335,6 @@ pub(crate) mod tests {
             volume: by_name(name),
             name: None,
             force: false,
-            public: None,
             waits_when_full: None,
             description: None,
             labels: Edits::new(),
@@ -379,6 +384,7 @@ pub(crate) mod tests {
                 Some(Schedule {
                     every_ms: 60_000,
                     keep: 101,
+                    lock_ms: None,
                 }),
             )
         });
@@ -388,7 +394,15 @@ pub(crate) mod tests {
         );
         for (every_ms, keep) in [(0, 1), (60_000, 0)] {
             let set = update("v", |it| {
-                it.schedules = [("s".into(), Some(Schedule { every_ms, keep }))].into()
+                it.schedules = [(
+                    "s".into(),
+                    Some(Schedule {
+                        every_ms,
+                        keep,
+                        lock_ms: None,
+                    }),
+                )]
+                .into()
             });
             assert_eq!(fixture.refused(set), Code::InvalidArgument);
         }

@@ -13,6 +13,7 @@ use crate::state::model::{Device, Node, State, Volume};
 use crate::state::principals::Principal;
 use crate::state::profiles::Medium;
 use crate::state::recovery::Found;
+use crate::state::tenants::Tally;
 
 /// Derived, not encoded.
 #[derive(Clone, Default)]
@@ -32,6 +33,10 @@ pub(crate) struct Tables {
     pub(crate) watchlist: super::watchlist::Watchlist,
     /// Snapshots and bookmarks of all volumes.
     pub(crate) snapshots: usize,
+    /// The public ones among them, the trash included.
+    pub(crate) public_snapshots: usize,
+    /// What each tenant has, if it has a volume.
+    pub(crate) tallies: Map<String, Tally>,
 
     pub(crate) listings: Listings,
     /// By the principal of the holder.
@@ -159,7 +164,7 @@ impl<K: Ord + Clone> Listing<K> {
             let tenant = (!it.tenant.is_empty()).then(|| Audience::Tenant(it.tenant.clone()));
             Some((
                 key,
-                [Some(Audience::All), it.public.then_some(Audience::Public), tenant],
+                [Some(Audience::All), it.has_public().then_some(Audience::Public), tenant],
             ))
         };
         let (old, new) = (old.and_then(place), new.and_then(place));
@@ -242,6 +247,9 @@ impl State {
         follow(&mut seen.volumes, &self.volumes, |change| {
             let count = |volume: Option<&Volume>| volume.map_or(0, |it| it.history.snapshots.len());
             tables.snapshots = tables.snapshots + count(change.2) - count(change.1);
+            let public = |it: &Volume| it.history.snapshots.values().filter(|it| it.public).count();
+            tables.public_snapshots = tables.public_snapshots + change.2.map_or(0, public) - change.1.map_or(0, public);
+            Tally::follow(&mut tables.tallies, change.1, change.2);
 
             tables
                 .volumes_by_holder

@@ -39,6 +39,7 @@ pub mod settings;
 pub mod snapshot;
 pub mod space;
 pub mod stop;
+pub mod tenants;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod trash;
@@ -191,6 +192,9 @@ impl State {
             Command::SetProfile(command) => self.set_profile(time_ms, command),
             Command::SetVolumeLimits(command) => self.set_volume_limits(time_ms, command),
             Command::InheritLimits(command) => self.inherit_limits(time_ms, command),
+            Command::SetTenant(command) => self.set_tenant(time_ms, command),
+            Command::DeleteTenant(command) => self.delete_tenant(time_ms, command),
+            Command::NoteTenantUsage(command) => self.note_tenant_usage(time_ms, command),
             Command::UpdateDevice(command) => self.update_device(time_ms, command),
             Command::UpdateNode(command) => self.update_node(time_ms, command),
             Command::ChangeSettings(command) => self.change_settings(time_ms, command),
@@ -205,6 +209,10 @@ impl State {
             Command::EndAttempt(command) => self.end_attempt(command),
             Command::CreateSnapshots(command) => self.create_snapshots(time_ms, by, command),
             Command::DeleteSnapshots(command) => self.delete_snapshots(time_ms, command),
+            Command::LockSnapshot(command) => self.lock_snapshot(time_ms, command),
+            Command::AdvanceLockClock(command) => self.advance_lock_clock(command),
+            Command::EndLocks(command) => self.end_locks(command),
+            Command::PublishSnapshot(command) => self.publish_snapshot(time_ms, command),
             Command::CloseSpans(command) => self.close_spans(command),
             Command::EvictGuests(command) => self.evict_guests(time_ms, command),
             Command::RollBack(command) => self.roll_back(time_ms, by, command),

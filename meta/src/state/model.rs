@@ -136,14 +136,12 @@ record! {
 record! {
     /// A volume.
     pub struct Volume {
-        /// Unique among the volumes outside the trash.
+        /// Unique among the volumes outside the trash. With a tenant it is `TENANT/NAME`.
         pub name: String,
         /// When it got that name: the incarnation, and the last event then (rule M6).
         pub named: (ClusterIncarnation, u64),
         /// Fixed at creation; empty for none.
         pub tenant: String,
-        /// Whether all tenants may read and clone its snapshots.
-        pub public: bool,
         /// Labels, description and schedules.
         pub notes: Notes,
         /// `None` outside the trash.
@@ -345,6 +343,9 @@ pub struct State {
     pub(crate) nodes: Map<NodeId, Node>,
     pub(crate) settings: Settings,
     pub(crate) usage_days: UsageDays,
+    pub(crate) tenants: Map<String, super::tenants::Tenant>,
+    /// For how long the cluster has had both a leader and a locked snapshot.
+    pub(crate) lock_clock_ms: u64,
     pub(crate) members: BTreeMap<u64, Member>,
     /// The id of the newest event.
     pub(crate) last_event: u64,

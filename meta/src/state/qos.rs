@@ -95,13 +95,11 @@ impl State {
             || self.floors_on(device) + floor <= self.devices[device].floors_max()
     }
 
-    /// The defaults of a volume as they are now.
+    /// The defaults of a volume as they are now: those of its profile, then those of its tenant.
     pub(super) fn defaults_of(&self, volume: &Volume) -> Qos {
-        self.settings
-            .profiles
-            .get(&volume.profile)
-            .map(|it| it.qos)
-            .unwrap_or_default()
+        let of_profile = self.settings.profiles.get(&volume.profile).map(|it| it.qos);
+        let of_tenant = self.tenants.get(&volume.tenant).map(|it| it.qos);
+        of_profile.unwrap_or_default().or(of_tenant.unwrap_or_default())
     }
 
     /// Checks that the devices of a volume can keep its new floor. A floor may always stay or fall.

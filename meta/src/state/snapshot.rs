@@ -88,6 +88,8 @@ impl State {
         out.map(&self.nodes)?;
         out.record(&self.settings)?;
         out.record(&self.usage_days)?;
+        out.map(&self.tenants)?;
+        out.record(&self.lock_clock_ms)?;
         out.record(&self.members)?;
         out.record(&self.last_event)?;
         out.map(&self.events)?;
@@ -118,6 +120,8 @@ impl State {
             nodes: reader.map()?,
             settings: reader.record()?,
             usage_days: reader.record()?,
+            tenants: reader.map()?,
+            lock_clock_ms: reader.record()?,
             members: reader.record()?,
             last_event: reader.record()?,
             events: reader.map()?,

@@ -1,14 +1,14 @@
 //! The trash. A volume there has no name and no guest. It keeps its id and its replicas, and the cluster still heals it.
 
 use cairn_api::Code;
+use cairn_api::names::full_name;
 use cairn_proto::ids::VolumeId;
-use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 
 use super::codec::record;
 use super::command::{DeleteVolume, Selector};
 use super::events::{Event, EventKind};
 use super::model::{State, Volume};
-use super::principals::check_name;
+use super::tenants::check_volume_name;
 use super::{Outcome, Refusal};
 
 record! {
@@ -114,13 +114,13 @@ impl State {
 
     pub(super) fn restore_volume(&mut self, time_ms: u64, command: &RestoreVolume) -> Result<Outcome, Refusal> {
         let (id, volume) = self.find(&command.volume)?;
-        let name = command.name.as_ref().unwrap_or(&volume.name).clone();
+        let name = full_name(&volume.tenant, command.name.as_ref().unwrap_or(&volume.name));
         match volume.trash {
             None if name == volume.name => return Ok(Outcome::Volume(id, volume.clone())),
             None => return Err(not_in_trash(volume)),
             Some(_) => {}
         }
-        check_name(&name, "volume", VOLUME_NAME_BYTES_MAX)?;
+        check_volume_name(&name, &volume.tenant)?;
         self.check_name_is_free(&name)?;
         let named = (self.incarnation, self.last_event);
         let (_, volume) = self.find_mut(&command.volume)?;

@@ -78,6 +78,10 @@ impl State {
     }
 
     pub(super) fn rekey_volume(&mut self, time_ms: u64, command: &RekeyVolume) -> Result<Outcome, Refusal> {
+        // Meta can't check the new wrapping. It may be noise, or open only with the key of a blackmailer.
+        let (_, known) = self.find(&command.volume)?;
+        known
+            .check_unlocked("its key stays as it is until then. `cairn volume copy` makes a volume with another one")?;
         let RekeyVolume { volume, old, new } = command;
         new.check()?;
         if old.is_drawn() != new.is_drawn() {

@@ -4,18 +4,18 @@ use cairn_api::Code;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::ids::*;
 use cairn_proto::layout::Layout;
-use cairn_proto::limits::{REPLICAS_MAX, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
+use cairn_proto::limits::{REPLICAS_MAX, SECTOR_BYTES, VOLUME_BYTES_MAX};
 use cairn_proto::units::{ByteSize, nearest_sizes};
 
-use crate::limits::{TENANT_BYTES_MAX, TEXT_BYTES_MAX, VOLUMES_MAX};
+use crate::limits::{TEXT_BYTES_MAX, VOLUMES_MAX};
 use crate::state::command::{Attach, CreateVolume, DeleteVolume, Detach, GrowVolume, NoteProbe, Selector};
 use crate::state::events::{Event, EventKind};
 use crate::state::growth::wanted_group_bytes;
 use crate::state::guests::Guests;
 use crate::state::model::{Group, Holder, State, Volume, VolumeKey};
 use crate::state::placement::Placer;
-use crate::state::principals::check_name;
 use crate::state::recovery::holder_unknown;
+use crate::state::tenants::{Tally, check_volume_name};
 use crate::state::{Outcome, Refusal};
 
 pub(super) fn check_size(size_bytes: u64) -> Result<(), Refusal> {
@@ -106,14 +106,17 @@ impl State {
 
     pub(super) fn create_volume(&mut self, time_ms: u64, command: &CreateVolume) -> Result<Outcome, Refusal> {
         let name = &command.name;
-        check_name(name, "volume", VOLUME_NAME_BYTES_MAX)?;
-        if !command.tenant.is_empty() {
-            check_name(&command.tenant, "tenant", TENANT_BYTES_MAX)?;
-        }
+        check_volume_name(name, &command.tenant)?;
         check_size(command.size_bytes)?;
         check_copies(command.replicas, command.write_quorum)?;
         let key = command.kek.as_deref().map(VolumeKey::undrawn).transpose()?;
         self.check_name_is_free(name)?;
+        let more = Tally {
+            volumes: 1,
+            snapshots: 0,
+            provisioned_bytes: command.size_bytes.into(),
+        };
+        self.check_quotas(&command.tenant, more)?;
         if self.volumes.len() >= VOLUMES_MAX {
             return Err(Refusal::new(
                 Code::TooMany,
@@ -128,7 +131,6 @@ impl State {
         let mut volume = Volume {
             name: name.clone(),
             tenant: command.tenant.clone(),
-            public: false,
             notes: Default::default(),
             trash: None,
             size_bytes: command.size_bytes,
@@ -221,6 +223,7 @@ impl State {
 
     pub(super) fn delete_volume(&mut self, time_ms: u64, command: &DeleteVolume) -> Result<Outcome, Refusal> {
         let id = self.find(&command.volume)?.0;
+        self.volumes[&id].check_unlocked("its volume can be in the trash until then, and goes no further")?;
         self.check_may_delete(id, command.force)?;
         self.remove_groups(id);
         let volume = self.volumes.remove(&id).expect("it was just found");

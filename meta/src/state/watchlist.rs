@@ -24,6 +24,10 @@ pub(crate) struct Watchlist {
     pub(crate) unclaimed: Set<VolumeId>,
     /// They are in the trash, or have snapshots that go by themselves.
     pub(crate) ageing: Set<VolumeId>,
+    /// They have a locked snapshot.
+    pub(crate) locked: Set<VolumeId>,
+    /// They have a public snapshot.
+    pub(crate) public: Set<VolumeId>,
     /// They have schedules of their own.
     pub(crate) scheduled: Set<VolumeId>,
     /// The same, or they have labels.
@@ -62,6 +66,8 @@ impl Watchlist {
             let mut snapshots = it.history.snapshots.values();
             it.trash.is_some() || snapshots.any(|it| it.expires_ms.is_some() || !it.schedule.is_empty())
         });
+        follow(&mut self.locked, |it| it.history.locked_until_ms().is_some());
+        follow(&mut self.public, Volume::has_public);
         follow(&mut self.scheduled, |it| !it.notes.schedules.is_empty());
         follow(&mut self.schedulable, |it| {
             !it.notes.schedules.is_empty() || !it.notes.labels.is_empty()

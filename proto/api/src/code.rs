@@ -79,6 +79,16 @@ codes! {
     HasClones = "has-clones" / FailedPrecondition,
     /// The clone would have too many origins.
     TooDeep = "too-deep" / FailedPrecondition,
+    /// A lock keeps the snapshot, its volume and its key.
+    SnapshotLocked = "snapshot-locked" / FailedPrecondition,
+    /// The snapshot can't be public, because its volume is a clone of a private one.
+    PrivateOrigin = "private-origin" / FailedPrecondition,
+    /// There is no such tenant.
+    TenantNotFound = "tenant-not-found" / NotFound,
+    /// The tenant has a volume or a credential.
+    TenantInUse = "tenant-in-use" / FailedPrecondition,
+    /// The tenant would have more than its quota.
+    QuotaExceeded = "quota-exceeded" / ResourceExhausted,
     /// There is no such profile.
     ProfileNotFound = "profile-not-found" / NotFound,
     /// A device can't keep the floor beside those that it has.

@@ -15,6 +15,7 @@ mod convert;
 pub mod held;
 mod json;
 pub mod limits;
+pub mod names;
 mod problem;
 
 pub use client::{ClientError, MetaClient};

@@ -47,6 +47,7 @@ problems! {
     GuestWaits = "guest-waits",
     OriginUnreachable = "origin-unreachable",
     ScheduleFailing = "schedule-failing",
+    TenantFull = "tenant-full",
     VolumeUnfinished = "volume-unfinished",
     Recovering = "recovering",
     MetadataBehind = "metadata-behind",

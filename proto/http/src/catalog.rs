@@ -133,6 +133,9 @@ pub const ALL: &[(&str, &[Metric])] = &[
         gauge("cairn_meta_pool_promised_bytes", "What they hold if all volumes are filled, by `medium`."),
         gauge("cairn_meta_pool_writable_bytes", "What guests can still write with three replicas, by `medium`."),
         gauge("cairn_meta_pool_fullest_percent", "How full the fullest device of each `medium` is."),
+        gauge("cairn_meta_tenants", "Tenants."),
+        gauge("cairn_meta_tenants_full", "Tenants that have reached their quota of used bytes."),
+        gauge("cairn_meta_volumes_locked", "Volumes that have a locked snapshot."),
         gauge("cairn_meta_balance_remaining_bytes", "About how much balancing has yet to move, by `medium`."),
     ]),
     ("Exports, and the repair workers of storage nodes.", &[

@@ -32,6 +32,8 @@ pub(super) enum Control {
     Background(BackgroundConfig),
     /// Go on with this much memory.
     Memory(MemoryShare),
+    /// Go on with this policy.
+    Policy(crate::host::Policy),
     /// Say how the device is.
     Status(oneshot::Sender<HostStatus>),
     /// Say which groups it holds.

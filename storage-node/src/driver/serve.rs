@@ -235,6 +235,7 @@ impl Serving {
                 Control::Reached(peer, result) => self.reached(peer, result),
                 Control::Background(config) => self.host.handle(self.now, HostEvent::Background(config)),
                 Control::Memory(share) => self.host.set_memory(self.now, share),
+                Control::Policy(policy) => self.host.set_policy(policy),
                 Control::Scrub => self.host.handle(self.now, HostEvent::Scrub),
                 // Whoever asked may have given up meanwhile.
                 Control::Status(reply) => drop(reply.send(self.status())),

@@ -157,6 +157,11 @@ impl DeviceThread {
         self.control.push_always(Control::Background(config));
     }
 
+    /// Tells it what it must know of tenants. False when the thread is stuck.
+    pub fn set_policy(&self, policy: crate::host::Policy) -> bool {
+        self.control.push(Control::Policy(policy))
+    }
+
     /// Changes how much memory its store may take. False when the thread is stuck.
     pub fn set_memory(&self, share: MemoryShare) -> bool {
         self.control.push(Control::Memory(share))

@@ -61,6 +61,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 "this grant is for another client or another snapshot: open the snapshot anew",
             ));
         }
+        if shown.while_public && !self.policy.public.contains(&(shown.volume, layer)) {
+            return Err(unauthorized(
+                "this device does not know the snapshot as public: open it anew",
+            ));
+        }
         if connection.snapshots.get(&(shown.volume, layer)) == Some(shown) {
             return Ok(());
         }

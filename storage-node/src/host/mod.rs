@@ -10,6 +10,7 @@ mod damage;
 mod data;
 mod fetch;
 pub mod limits;
+mod policy;
 mod readers;
 mod recovery;
 mod reply;
@@ -39,6 +40,7 @@ use cairn_proto::views::TableStamp;
 use compact_read::FoundOnce;
 use fetch::Fetches;
 use limits::{SCRUB_STEP_BLOCKS, SWEEP_INTERVAL};
+pub use policy::Policy;
 use schedule::{Job, Permit, Scheduler};
 use seals::Seals;
 use session::Connection;
@@ -128,6 +130,7 @@ pub struct DeviceHost<S = Store> {
     working: Map<Ticket, Working>,
     background: Background,
     found_once: FoundOnce,
+    policy: Policy,
     /// The highest stable watermark that a holder has told, by group.
     stables: BTreeMap<GroupId, Version>,
     actions: VecDeque<HostAction>,
@@ -150,6 +153,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             queues: Scheduler::new(now, &config.limits),
             cards: recovery::Cards::new(&config, &store),
             found_once: FoundOnce::default(),
+            policy: Policy::default(),
             stables: store.stables().collect(),
             config,
             store,

@@ -1,6 +1,10 @@
 //! What the parts of the store share: the way to the device, the index, and the space.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use cairn_proto::disk::DiskError;
+use cairn_proto::ids::VolumeId;
 
 use crate::store::api::StoreError;
 use crate::store::format::superblock::Identity;
@@ -22,6 +26,8 @@ pub(crate) struct Context {
     pub(crate) io: Io,
     pub(crate) index: Index,
     pub(crate) space: SpaceMap,
+    /// For these volumes the device is full (rule N1).
+    pub(crate) full_volumes: Arc<BTreeSet<VolumeId>>,
 }
 
 impl Context {

@@ -441,6 +441,13 @@ impl Store {
         }
     }
 
+    /// An open store refuses new data of these volumes, as a full one does. Overwrites, discards and repairs go on.
+    pub fn set_full_volumes(&mut self, volumes: std::sync::Arc<std::collections::BTreeSet<VolumeId>>) {
+        if let Inner::Running(engine) = &mut self.inner {
+            engine.cx.full_volumes = volumes;
+        }
+    }
+
     /// Changes how much memory an open store may take. What is too much goes bit by bit, also while it is idle.
     pub fn set_memory(&mut self, now: Time, share: MemoryShare) {
         if let Inner::Running(engine) = &mut self.inner {

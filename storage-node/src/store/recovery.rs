@@ -452,6 +452,7 @@ impl Recovery {
         let engine = Engine::new(Found {
             cx: Context {
                 identity,
+                full_volumes: Default::default(),
                 limits: self.limits.clone(),
                 has_volatile_cache: self.geometry.volatile_cache,
                 io,

@@ -21,6 +21,7 @@ pub(crate) mod schedule;
 pub(crate) mod setting;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod tenant;
 mod transfer;
 pub(crate) mod trash;
 pub(crate) mod volume;

@@ -36,6 +36,9 @@ Example:
         /// How many of its snapshots stay; older ones are deleted
         #[arg(long, value_name = "N")]
         keep: u32,
+        /// Lock each snapshot for this time, as 30d. Nobody can delete it earlier
+        #[arg(long, value_name = "TIME")]
+        lock: Option<Span>,
     },
     /// List all schedules
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn schedule list")]
@@ -66,6 +69,7 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
             label,
             every,
             keep,
+            lock,
         } => {
             let set = [Schedule {
                 name: name.clone(),
@@ -73,6 +77,7 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
                 label: label.as_ref().map(|(key, value)| format!("{key}={value}")),
                 every_ms: every.as_ms(),
                 keep: *keep,
+                lock_ms: lock.as_ref().map(|it| it.as_ms()),
             }];
             change(global, volume.as_deref(), set.to_vec(), Vec::new())?;
             output::show(global.json, &Json(&set[0]), || table(&set))
@@ -128,7 +133,7 @@ fn table(schedules: &[Schedule]) -> String {
     if schedules.is_empty() {
         return "there is no schedule: `cairn schedule set` makes one\n".to_string();
     }
-    let mut table = Table::new(&["SCHEDULE", "VOLUME", "LABEL", "EVERY", "KEEP"]).right(&[3, 4]);
+    let mut table = Table::new(&["SCHEDULE", "VOLUME", "LABEL", "EVERY", "KEEP", "LOCK"]).right(&[3, 4, 5]);
     for it in schedules {
         let every = Span(Duration::from_millis(it.every_ms)).to_string();
         table.row([
@@ -137,6 +142,7 @@ fn table(schedules: &[Schedule]) -> String {
             or_dash(&it.label),
             &every,
             &it.keep.to_string(),
+            or_dash(&it.lock_ms.map(|ms| Span(Duration::from_millis(ms)).to_string())),
         ]);
     }
     table.render()

@@ -4,6 +4,7 @@ use cairn_api::{Json, MetaClient, admin};
 use cairn_cli::config::Span;
 use cairn_ops::settle::{Obstacle, look_up_settled};
 use cairn_ops::snapshots::{self, SnapshotName, all, exactly, explained, find};
+use cairn_ops::volumes::failed;
 use cairn_ops::{Failure, Ops};
 use cairn_proto::units::ByteSize;
 use clap::{Args, Subcommand};
@@ -54,6 +55,26 @@ Example:
     },
     /// Set a volume back to a snapshot; newer snapshots stay
     Rollback(RollBack),
+    /// Keep a snapshot from being deleted, by anybody. A lock can only be made longer
+    #[command(after_help = "Example:\n  cairn snapshot lock demo@monday --until 90d")]
+    Lock {
+        /// The snapshot
+        #[arg(value_name = "VOLUME@NAME")]
+        snapshot: SnapshotName,
+        /// The time from now at which the lock ends, as 12h or 90d
+        #[arg(long, value_name = "TIME")]
+        until: Span,
+    },
+    /// Make a snapshot public, or private again
+    #[command(after_help = "Example:\n  cairn snapshot set golden@v1 --public")]
+    Set {
+        /// The snapshot
+        #[arg(value_name = "VOLUME@NAME")]
+        snapshot: SnapshotName,
+        /// Let all tenants read and clone it. With `false` their reads end, and their clones stay
+        #[arg(long, required = true, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+        public: Option<bool>,
+    },
     /// Delete snapshots; the volume and its other snapshots stay as they are
     #[command(visible_alias = "rm")]
     Delete(DeleteSnapshots),
@@ -136,6 +157,26 @@ pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Fail
                 show(global, &snapshots, table(&snapshots))
             }
             SnapshotCommand::Rollback(args) => roll_back(global, ops, args).await,
+            SnapshotCommand::Lock { snapshot, until } => {
+                let request = admin::LockSnapshotRequest {
+                    snapshot: Some(snapshots::named(snapshot)),
+                    length_ms: until.as_ms(),
+                };
+                let answer = meta.lock_snapshot(request).await;
+                let locked = answer.map_err(|error| failed(meta, format!("lock {snapshot}"), &error))?;
+                let text = format!("{snapshot} is locked until {}\n", utc(locked.locked_until_unix_ms()));
+                show(global, &[locked], text)
+            }
+            SnapshotCommand::Set { snapshot, public } => {
+                let request = admin::PublishSnapshotRequest {
+                    snapshot: Some(snapshots::named(snapshot)),
+                    public: *public == Some(true),
+                };
+                let answer = meta.publish_snapshot(request).await;
+                let set = answer.map_err(|error| failed(meta, format!("change {snapshot}"), &error))?;
+                let text = format!("{snapshot} is {} now\n", if set.public { "public" } else { "private" });
+                show(global, &[set], text)
+            }
             SnapshotCommand::Delete(args) => delete(global, meta, args).await,
         }
     })
@@ -185,6 +226,13 @@ fn table(snapshots: &[admin::Snapshot]) -> String {
                 .as_ref()
                 .map_or(String::new(), |name| format!("schedule {name}")),
         };
+        let notes = [
+            snapshot.public.then(|| "public".to_string()),
+            snapshot
+                .locked_until_unix_ms
+                .map(|end| format!("locked until {}", utc(end))),
+            Some(note).filter(|note| !note.is_empty()),
+        ];
         table.row([
             name(snapshot),
             utc(snapshot.taken_unix_ms),
@@ -192,7 +240,7 @@ fn table(snapshots: &[admin::Snapshot]) -> String {
             size_if_known(snapshot.new_bytes),
             size_if_known(snapshot.exclusive_bytes),
             snapshot.clones.to_string(),
-            note,
+            Vec::from_iter(notes.into_iter().flatten()).join("; "),
         ]);
     }
     table.render() + "NEW and FREES follow changes after some seconds.\n"

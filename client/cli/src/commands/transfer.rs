@@ -153,7 +153,7 @@ pub(super) async fn copy(global: &Global, ops: &Ops, args: &CopyVolume) -> Resul
     let mut text = format!(
         "{done} volume {} to {} ({data}{})\n",
         args.source,
-        args.target,
+        volume.name,
         encryption(&volume)
     );
     if is_smaller {
@@ -182,7 +182,11 @@ pub(super) async fn import(global: &Global, ops: &Ops, args: &ImportVolume) -> R
                 tenant: args.tenant.clone().unwrap_or_default(),
                 failure_domain: args.failure_domain.into(),
                 kek: args.encrypt.kek(None),
-                ..create_request(name, ByteSize(0), args.replicas)
+                ..create_request(
+                    &cairn_ops::volumes::new_name(&ops.meta, args.tenant.as_deref(), name),
+                    ByteSize(0),
+                    args.replicas,
+                )
             },
             args.profile.as_deref(),
         )),

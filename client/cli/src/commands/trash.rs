@@ -82,7 +82,12 @@ pub(crate) fn run(global: &Global, command: &TrashCommand) -> Result<(), Failure
         match command {
             TrashCommand::List => show(global, &trash, table(&trash)),
             TrashCommand::Restore { which, name } => restore(global, meta, &choose(trash, which)?, name.clone()).await,
-            TrashCommand::Purge { all: true, yes, .. } => purge(global, meta, &trash, *yes).await,
+            TrashCommand::Purge { all: true, yes, .. } => {
+                // The refusal for a locked volume comes last, so that it holds up no other one.
+                let mut trash = trash;
+                trash.sort_by_key(|volume| volume.locked_until_unix_ms.is_none());
+                purge(global, meta, &trash, *yes).await
+            }
             TrashCommand::Purge { which, yes, .. } => purge(global, meta, &[choose(trash, which)?], *yes).await,
         }
     })
@@ -120,7 +125,11 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
         }
     });
     let volume = answer.await?;
-    let text = match volume.purge_unix_ms.filter(|_| !args.now) {
+    let text = match kept_until(&volume).filter(|_| !args.now) {
+        Some(until) if volume.locked_until_unix_ms.is_some() => format!(
+            "volume {name} has a locked snapshot, and is in the trash until {}\n",
+            utc(until)
+        ),
         Some(until) => format!(
             "volume {name} is in the trash until {}\n\
              `cairn trash restore {name}` brings it back. `cairn trash purge {name}` frees its space now.\n",
@@ -129,6 +138,11 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
         None => deleted(&volume),
     };
     output::show(global.json, &Json(&volume), || text)
+}
+
+/// When the leader purges a volume. A lock holds it back.
+fn kept_until(volume: &admin::Volume) -> Option<u64> {
+    Some(volume.purge_unix_ms?.max(volume.locked_until_unix_ms()))
 }
 
 fn deleted(volume: &admin::Volume) -> String {
@@ -171,7 +185,7 @@ fn table(trash: &[admin::Volume]) -> String {
             size_if_known(volume.used_bytes),
             volume.key.as_ref().map_or("-".into(), |key| key.kek.clone()),
             utc(volume.trashed_unix_ms()),
-            volume.purge_unix_ms.map_or("you purge it".into(), utc),
+            kept_until(volume).map_or("you purge it".into(), utc),
         ]);
     }
     table.render()

@@ -7,7 +7,7 @@ use cairn_api::admin::*;
 use cairn_api::{Code, Json, MetaClient};
 use cairn_ops::settle::{Obstacle, look_up_settled};
 use cairn_ops::snapshots::{self, SnapshotName};
-use cairn_ops::volumes::{DEFAULT_KEK, create_request, failed, look_up_same, update, with_profile};
+use cairn_ops::volumes::{DEFAULT_KEK, create_request, failed, look_up_same, new_name, update, with_profile};
 use cairn_ops::{Failure, Ops, clones};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::REPLICAS_MAX;
@@ -94,7 +94,7 @@ enum Order {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn volume create demo 10GiB\n  cairn volume create scratch 512M --replicas 1")]
 pub(crate) struct CreateVolume {
-    /// Its name: letters, digits, `-`, `_` and `.`, up to 128
+    /// Its name: letters, digits, `-`, `_` and `.`, up to 128. The volume of a tenant is TENANT/NAME
     pub(crate) name: String,
     /// Its size, as 512M, 10Gi or 1.5TiB (powers of 1024; a multiple of 512 bytes)
     pub(crate) size: ByteSize,
@@ -235,7 +235,6 @@ pub(crate) struct RenameVolume {
 #[command(after_help = "\
 Example:
   cairn volume set demo --label tier=gold --description 'root disk of web-1'
-  cairn volume set golden --public
   cairn volume set demo --shared=false")]
 pub(crate) struct SetVolume {
     /// The volume's name
@@ -255,15 +254,12 @@ pub(crate) struct SetVolume {
     /// Take it out of its profile. It keeps its medium and its failure domain
     #[arg(long, group = "change", conflicts_with_all = ["profile", "shared"])]
     pub(crate) no_profile: bool,
-    /// Let all tenants read and clone its snapshots
-    #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
-    pub(crate) public: Option<bool>,
     /// What becomes of a write when devices are full; a running guest follows within seconds
     #[arg(long, group = "change", value_enum, conflicts_with = "shared")]
     pub(crate) on_full: Option<OnFullArg>,
     /// Let all guests of one export write at once: only for cluster file systems. The volume must not be in use
     #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
-    #[arg(conflicts_with_all = ["labels", "remove_labels", "description", "public"])]
+    #[arg(conflicts_with_all = ["labels", "remove_labels", "description"])]
     pub(crate) shared: Option<bool>,
     /// With --shared: take the disk from a guest that did not disconnect cleanly
     #[arg(long, requires = "shared")]
@@ -393,7 +389,11 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
         shared: args.shared,
         group_bytes: args.group_size.unwrap_or_default().0,
         force: args.force,
-        ..create_request(&args.name, args.size, args.replicas)
+        ..create_request(
+            &new_name(meta, args.tenant.as_deref(), &args.name),
+            args.size,
+            args.replicas,
+        )
     };
     let request = with_profile(request, args.profile.as_deref());
     let (volume, is_new) = match meta.create_volume(request.clone()).await {
@@ -548,8 +548,8 @@ fn facts(volume: &Volume) -> Table {
     if volume.importing {
         table.row(["import", "under way, or being undone: guests wait"]);
     }
-    if volume.public {
-        table.row(["public", "all tenants may read and clone its snapshots"]);
+    if let Some(until) = volume.locked_until_unix_ms {
+        table.row(["locked", &format!("a snapshot is locked until {}", super::utc(until))]);
     }
     table.row(["size", &ByteSize(volume.size_bytes).to_string()]);
     if let Some(bytes) = volume.used_bytes {
@@ -679,7 +679,6 @@ async fn rename(
 async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(), Failure> {
     let request = UpdateVolumeRequest {
         volume: VolumeSelector::name(&args.name),
-        public: args.public,
         on_full: args.on_full.map_or(0, |it| it as i32),
         profile: args.profile.clone().or(args.no_profile.then(String::new)),
         description: args.description.clone(),
@@ -803,7 +802,7 @@ mod tests {
 
     #[test]
     fn volumes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm coverage created_unix_ms description failure_domain first_groups flatten generation group_bytes group_count guest guest_turn health id importing key labels layer limits medium name on_full origin own_limits placement profile public purge_unix_ms replicas replicas_missing schedules shared size_before_import size_bytes tenant trashed_unix_ms used_bytes write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm coverage created_unix_ms description failure_domain first_groups flatten generation group_bytes group_count guest guest_turn health id importing key labels layer limits locked_until_unix_ms medium name on_full origin own_limits placement profile purge_unix_ms replicas replicas_missing schedules shared size_before_import size_bytes tenant trashed_unix_ms used_bytes write_quorum");
     }
 
     #[test]

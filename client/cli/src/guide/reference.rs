@@ -266,7 +266,7 @@ against a real server.
 - *t*: only for the volumes of its tenants. *r*: only for volumes that it was asked to repair.
 - *meta* is a running metadata server. Role `guest` may call nothing.
 - Role `backup` deletes only the snapshots that its own credential has taken.
-- All tenants may list, read and clone the snapshots of a volume with `--public`.
+- All tenants may list, read and clone a snapshot with `--public`.
 - Whoever may read a clone may also read its origins.
 - A clone of another tenant keeps a snapshot from being deleted. A reader of another tenant does not.
 ";

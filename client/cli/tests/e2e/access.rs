@@ -171,6 +171,7 @@ fn a_cluster_is_founded_once_and_each_host_needs_one_file() {
     let knows_both = |file| Credential::load(dir.join(file)).unwrap().meta.len() == 2;
     assert!(wait_until(BOUND, || knows_both("one") && knows_both("two")));
 
+    soon("--credential two tenant create shop");
     soon("--credential two access create csi --role provisioner --tenant shop > csi");
     soon("--credential csi volume create vm1 64M --replicas 1");
     let events = ask(dir, "--credential one events --by csi").expect_success().out;

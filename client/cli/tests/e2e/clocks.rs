@@ -17,7 +17,7 @@ use crate::support::{cairn, start_with};
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
 /// The environment of a process whose wall clock is wrong by so much, such as `+2d`.
-fn wrong_by(offset: &str) -> Vec<(&'static str, String)> {
+pub(crate) fn wrong_by(offset: &str) -> Vec<(&'static str, String)> {
     let library = run(Command::new("faketime").args(["-f", "+0", "printenv", "LD_PRELOAD"])).expect_success();
     vec![
         ("LD_PRELOAD", library.out.trim().to_string()),

@@ -46,6 +46,7 @@ mod reload;
 mod shared_connection;
 mod stand_in;
 mod support;
+mod tenants;
 mod threads;
 mod vhost;
 mod waits;

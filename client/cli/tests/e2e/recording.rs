@@ -30,6 +30,7 @@ fn has(recording: &[u8], wanted: &[u8]) -> bool {
 fn work(cluster: &mut Cluster) {
     cluster.begin().unwrap();
     for line in [
+        format!("tenant create {TENANT}"),
         format!("volume create {VOLUME} 64M --tenant {TENANT}"),
         format!("access create auditor --role observer --tenant {TENANT}"),
     ] {
@@ -38,7 +39,10 @@ fn work(cluster: &mut Cluster) {
     }
     cluster.kill(&[Part::Node(3)]);
     cluster.start(Part::Export(1)).unwrap();
-    let mut guest = wait_for(BOUND, || Connection::open(&cluster.socket(1), VOLUME).ok()).unwrap();
+    let mut guest = wait_for(BOUND, || {
+        Connection::open(&cluster.socket(1), &format!("{TENANT}/{VOLUME}")).ok()
+    })
+    .unwrap();
     let blocks = CONTENT.repeat(WRITTEN_BYTES / CONTENT.len()).into_bytes();
     guest.write(0, &blocks);
     assert_eq!(guest.read(0, WRITTEN_BYTES as u32), blocks);

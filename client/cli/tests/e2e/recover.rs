@@ -42,7 +42,7 @@ fn wait_for(dev: &Dev, line: &str, is_there: impl Fn(&Value) -> bool) {
     assert!(wait_until(BOUND, says), "{:?}", attempt(dev, line));
 }
 
-fn wait_heard(dev: &Dev, nodes: usize) {
+pub(crate) fn wait_heard(dev: &Dev, nodes: usize) {
     wait_for(dev, "meta recover status", |said| {
         said["nodes_heard"].as_array().unwrap().len() == nodes
     });
@@ -57,7 +57,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// The only metadata server loses its directory, and starts on the one that `cairn meta recover` makes.
-fn recover(dev: &mut Dev, args: &str) {
+pub(crate) fn recover(dev: &mut Dev, args: &str) {
     let line = dev.kill("meta-1");
     fs::remove_dir_all(dev.path().join("meta-1")).unwrap();
     let mut command = Command::new(cairn());

@@ -59,7 +59,7 @@ fn wrong_volumes_are_refused_with_message() {
     let shrunk = cairn(&["volume", "resize", "demo", "32M"]);
     assert!(!shrunk.status.success() && shrunk.err.contains("smaller"), "{shrunk:?}");
     let long = "x".repeat(129);
-    for name in ["", "a/b", "a b", long.as_str()] {
+    for name in ["", "a/b/c", "a b", long.as_str()] {
         let ran = cairn(&["volume", "create", name, "64M"]);
         assert!(!ran.status.success() && !ran.err.is_empty(), "name `{name}`: {ran:?}");
     }

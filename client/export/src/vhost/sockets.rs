@@ -19,6 +19,8 @@ use crate::listen::Listener;
 use crate::shared::{Shared, split_name};
 
 const SUFFIX: &str = ".sock";
+/// Stands for the `/` of `TENANT/NAME` in the name of a file.
+const SLASH: &str = "+";
 
 /// All sockets of an export, as one frontend. Each is watched under its key.
 pub(crate) struct Sockets {
@@ -92,7 +94,7 @@ impl Sockets {
                 "this export does not serve `{name}`: add it to `volumes` under [export]"
             ));
         }
-        let path = self.dir.join(format!("{name}{SUFFIX}"));
+        let path = self.dir.join(name.replace('/', SLASH) + SUFFIX);
         if self.key_of(name).is_some() {
             if path.exists() {
                 return Ok(path);
@@ -179,7 +181,7 @@ fn left_names(dir: &Path) -> io::Result<Vec<String>> {
         let name = entry
             .file_name()
             .to_str()
-            .and_then(|name| name.strip_suffix(SUFFIX).map(str::to_string));
+            .and_then(|name| name.strip_suffix(SUFFIX).map(|name| name.replace(SLASH, "/")));
         names.extend(name.filter(|_| entry.file_type().is_ok_and(|kind| kind.is_socket())));
     }
     Ok(names)

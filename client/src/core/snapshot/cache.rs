@@ -72,6 +72,7 @@ mod tests {
         layer: Layer(0),
         cut: Version::ZERO,
         has_origin: false,
+        while_public: false,
     };
 
     fn blocks(start: u32, end: u32) -> BlockRange {

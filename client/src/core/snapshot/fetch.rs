@@ -32,6 +32,8 @@ pub(super) struct SourceKey {
     /// 2. Flatten fills it, and the origin ends. 3. The cached block reads as zeroes.
     /// An origin that is gone counts as ended: a recovery of the metadata may have forgotten only its end.
     pub(super) has_origin: bool,
+    /// A clone must not read with a capability that ends when its origin is made private.
+    pub(super) while_public: bool,
 }
 
 /// Never used twice.

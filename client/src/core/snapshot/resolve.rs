@@ -164,6 +164,7 @@ impl Resolver {
                 layer: source.layer,
                 cut: source.cut,
                 has_origin,
+                while_public: source.capability.while_public,
             };
             let told = std::mem::take(&mut source.encryption);
             let known = self.levels().iter().find(|level| level.source.volume == key.volume);

@@ -61,6 +61,7 @@ pub(crate) fn grant(
         volume: id,
         generation: volume.generation,
         rights,
+        while_public: false,
         chunks: u32::try_from(chunks).expect("the size of volumes is bounded"),
         share: volume.qos.effective().share,
         key,

@@ -34,6 +34,7 @@ service! {
         ReportInventory: report_inventory(ReportInventoryRequest) -> ReportInventoryResponse;
         ReportFound: report_found(ReportFoundRequest) -> ReportFoundResponse;
         ReportUsage: report_usage(ReportUsageRequest) -> ReportUsageResponse;
+        GetPolicy: get_policy(GetPolicyRequest) -> Policy;
     }
 }
 
@@ -238,6 +239,7 @@ pub(super) fn take_heartbeat(
         held_digest: world.soft.heal.heard_held(node, held, state, now),
         locate: world.soft.disks.lights_of(state, node, &request.lights, now),
         members: convert::addresses(world),
+        policy_digest: world.soft.retention.policies.of(node).map(|policy| policy.digest),
         relay: relay::relay_of(world, node).unwrap_or_default(),
         leader: leader.map(|member| member.address.clone()).unwrap_or_default(),
         feature_level: state.feature_level(),
@@ -276,6 +278,25 @@ pub(super) fn take_heartbeat(
             .extend(soft.heard_scrub(&id, device.scrub).then(|| id.into()));
     }
     Ok(answer)
+}
+
+async fn get_policy(call: Call, request: GetPolicyRequest) -> Result<Policy, Status> {
+    let answer = call.look(move |world, access| {
+        let node = NodeId(request.node_id);
+        check_node(world, access, node, run_id(&request.run_id)?)?;
+        let policy = world.soft.retention.policies.of(node);
+        let policy = policy.ok_or_else(|| Refusal::new(Code::Busy, "a new leader has no policy yet: try again"))?;
+        let key = |(id, layer): &(VolumeId, Layer)| cairn_api::admin::SnapshotKey {
+            volume_id: id.0,
+            layer: layer.0,
+        };
+        Ok(Policy {
+            digest: policy.digest,
+            full_volume_ids: policy.full.iter().map(|id| id.0).collect(),
+            public: policy.public.iter().map(key).collect(),
+        })
+    });
+    answer.await
 }
 
 async fn report_usage(call: Call, request: ReportUsageRequest) -> Result<ReportUsageResponse, Status> {

@@ -37,9 +37,11 @@ pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> R
                 .iter()
                 .map(|origin| (origin.volume, origin.layer)),
         );
+        let while_public = !world.reaches(access, Rpc::OpenSnapshot, id);
         let (sources, grants): (_, Vec<_>) = chain
             .into_iter()
             .map(|(id, layer)| source(world, id, layer, key))
+            .map(|(source, grant)| (source, Grant { while_public, ..grant }))
             .unzip();
         let answer = OpenSnapshotResponse {
             snapshot,
@@ -106,7 +108,7 @@ pub(crate) async fn report_reading(call: Call, request: ReportReadingRequest) ->
                 "a client may say at most {TEXT_BYTES_MAX} bytes of itself"
             )));
         }
-        // Other tenants must not keep the snapshots of a public volume from expiring.
+        // Other tenants must not keep a public snapshot from expiring.
         let is_own = |(id, layer): &(VolumeId, Layer)| {
             let volume = world
                 .state

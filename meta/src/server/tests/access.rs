@@ -10,7 +10,7 @@ use crate::state::access::Rpc;
 
 const GUIDE: &str = include_str!("../../../../client/guide/reference/roles.md");
 /// Volumes by name, with their tenants. Callers have the tenant `own` where their role may have one.
-const VOLUMES: [(&str, &str); 3] = [("own", "own"), ("foreign", "foreign"), ("none", "")];
+const VOLUMES: [(&str, &str); 3] = [("own/v", "own"), ("foreign/v", "foreign"), ("none", "")];
 
 /// A call of the `.proto` files.
 struct Method {
@@ -85,6 +85,14 @@ async fn furnish(admin: &MetaClient) {
     for number in 1..=3 {
         admin.register_node(registration(number)).await.unwrap();
     }
+    for name in ["own", "foreign"] {
+        let request = SetTenantRequest {
+            name: name.into(),
+            create: true,
+            ..Default::default()
+        };
+        admin.set_tenant(request).await.unwrap();
+    }
     for (name, tenant) in VOLUMES {
         let refused = admin.create_volume(of_tenant(name, tenant)).await.err();
         assert!(
@@ -106,7 +114,7 @@ async fn with_role(admin: &MetaClient, role: Role) -> MetaClient {
         public_key: key.public().0.to_vec(),
         roles: vec![role.to_string()],
         tenants: own_if(!matches!(role, Role::Operator | Role::Guest)),
-        volumes: own_if(role == Role::Guest),
+        volumes: Vec::from_iter((role == Role::Guest).then(|| "own/v".to_string())),
         ..Default::default()
     };
     let certificate = Certificate(admin.create_principal(request).await.unwrap().certificate);
@@ -148,7 +156,7 @@ async fn each_role_may_call_what_the_guide_says() {
                     code.filter(|code| matches!(code, Code::Denied | Code::VolumeNotFound | Code::Unauthenticated));
                 let expected = match documented(&method.name, role) {
                     "" => Some(Code::Denied),
-                    "t" if *volume != "own" => Some(Code::VolumeNotFound),
+                    "t" if *volume != "own/v" => Some(Code::VolumeNotFound),
                     "r" if method.has_volume => Some(Code::VolumeNotFound),
                     _ => None,
                 };
@@ -178,7 +186,7 @@ async fn a_tenant_neither_sees_nor_creates_the_volumes_of_others() {
         code(tenant.create_volume(of_tenant("x", "foreign")).await),
         Code::Denied
     );
-    assert_eq!(code(tenant.create_volume(create("foreign")).await), Code::NameTaken);
+    assert_eq!(code(tenant.create_volume(create("foreign/v")).await), Code::Denied);
     // A node comes back without its device, so the status has something to say about each volume.
     admin
         .register_node(RegisterNodeRequest {
@@ -199,11 +207,11 @@ async fn a_tenant_neither_sees_nor_creates_the_volumes_of_others() {
             );
         }
     }
-    let look = || tenant.get_volume(by_name("foreign").into());
+    let look = || tenant.get_volume(by_name("foreign/v").into());
     let hidden = look().await.unwrap_err();
     admin
         .delete_volume(DeleteVolumeRequest {
-            volume: by_name("foreign"),
+            volume: by_name("foreign/v"),
             force: false,
         })
         .await
@@ -217,7 +225,7 @@ async fn get_groups_gives_capabilities_only_to_hypervisors_and_leaves_a_trail() 
     let admin = cluster.client();
     furnish(&admin).await;
     let holder = with_role(&admin, Role::Hypervisor).await;
-    holder.attach(attach("own", 1, false)).await.unwrap();
+    holder.attach(attach("own/v", 1, false)).await.unwrap();
     let (observer, backup) = (
         with_role(&admin, Role::Observer).await,
         with_role(&admin, Role::Backup).await,
@@ -230,7 +238,7 @@ async fn get_groups_gives_capabilities_only_to_hypervisors_and_leaves_a_trail() 
         (&backup, 1, [false, false]),
     ] {
         let request = GetGroupsRequest {
-            volume: by_name("own"),
+            volume: by_name("own/v"),
             client_id: vec![id; 16],
             probe: true,
         };
@@ -386,7 +394,7 @@ fn deletion(volume: &str, name: &str, force: bool) -> DeleteSnapshotsRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_tenants_only_read_and_clone_the_snapshots_of_a_public_volume() {
+async fn other_tenants_only_read_and_clone_a_public_snapshot() {
     let cluster = Cluster::start(1).await;
     let admin = cluster.client();
     furnish(&admin).await;
@@ -394,14 +402,14 @@ async fn other_tenants_only_read_and_clone_the_snapshots_of_a_public_volume() {
         with_role(&admin, Role::Provisioner).await,
         with_role(&admin, Role::Backup).await,
     );
-    let golden = take(&admin, "foreign", "v1").await.unwrap();
-    assert_eq!(take(&admin, "foreign", "v1").await.unwrap(), golden);
+    let golden = take(&admin, "foreign/v", "v1").await.unwrap();
+    assert_eq!(take(&admin, "foreign/v", "v1").await.unwrap(), golden);
     let clone = CloneVolumeRequest {
-        source: Some(at("foreign", "v1")),
+        source: Some(at("foreign/v", "v1")),
         volume: Some(create("vm")),
     };
     let targets = vec![RollBackTarget {
-        snapshot: Some(at("foreign", "v1")),
+        snapshot: Some(at("foreign/v", "v1")),
         ..Default::default()
     }];
     let rollback = RollBackRequest {
@@ -412,28 +420,31 @@ async fn other_tenants_only_read_and_clone_the_snapshots_of_a_public_volume() {
     for public in [true, false] {
         furnish(&admin).await;
         admin
-            .update_volume(UpdateVolumeRequest {
-                volume: by_name("foreign"),
-                public: Some(public),
-                ..Default::default()
+            .publish_snapshot(PublishSnapshotRequest {
+                snapshot: Some(at("foreign/v", "v1")),
+                public,
             })
             .await
             .unwrap();
+        assert_eq!(
+            code(backup.open_snapshot(opening("foreign/v", "")).await),
+            Code::VolumeNotFound
+        );
         assert_eq!(tenant.clone_volume(clone.clone()).await.is_ok(), public);
-        assert_eq!(backup.open_snapshot(opening("foreign", "v1")).await.is_ok(), public);
+        assert_eq!(backup.open_snapshot(opening("foreign/v", "v1")).await.is_ok(), public);
         assert_eq!(
             tenant.all_snapshots(None).await.unwrap().snapshots.len(),
             usize::from(public)
         );
-        assert_eq!(code(take(&tenant, "foreign", "x").await), Code::VolumeNotFound);
+        assert_eq!(code(take(&tenant, "foreign/v", "x").await), Code::VolumeNotFound);
         assert_eq!(code(tenant.roll_back(rollback.clone()).await), Code::VolumeNotFound);
         assert_eq!(
-            code(tenant.delete_snapshots(deletion("foreign", "v1", true)).await),
+            code(tenant.delete_snapshots(deletion("foreign/v", "v1", true)).await),
             Code::VolumeNotFound
         );
     }
     // The clone still reads its origin.
-    let origins = backup.open_snapshot(opening("vm", "")).await.unwrap().sources;
+    let origins = backup.open_snapshot(opening("own/vm", "")).await.unwrap().sources;
     let granted = Capability::decode(&mut Reader::new(&origins[0].capability)).unwrap();
     assert_eq!(
         (granted.volume.0, granted.rights),
@@ -449,12 +460,12 @@ async fn other_tenants_only_read_and_clone_the_snapshots_of_a_public_volume() {
         1
     );
 
-    take(&tenant, "own", "theirs").await.unwrap();
+    take(&tenant, "own/v", "theirs").await.unwrap();
     let Snapshot {
         id, volume_id, layer, ..
-    } = take(&backup, "own", "mine").await.unwrap();
+    } = take(&backup, "own/v", "mine").await.unwrap();
     assert_eq!(
-        code(backup.delete_snapshots(deletion("own", "theirs", true)).await),
+        code(backup.delete_snapshots(deletion("own/v", "theirs", true)).await),
         Code::Denied
     );
     let reading = |open| {
@@ -466,16 +477,16 @@ async fn other_tenants_only_read_and_clone_the_snapshots_of_a_public_volume() {
     };
     reading(vec![SnapshotKey { volume_id, layer }]).await.unwrap();
     assert_eq!(
-        code(backup.delete_snapshots(deletion("own", "mine", false)).await),
+        code(backup.delete_snapshots(deletion("own/v", "mine", false)).await),
         Code::SnapshotInUse
     );
     reading(vec![]).await.unwrap();
-    backup.delete_snapshots(deletion("own", "mine", false)).await.unwrap();
+    backup.delete_snapshots(deletion("own/v", "mine", false)).await.unwrap();
     assert_eq!(
-        code(backup.open_snapshot(opening("own", "mine")).await),
+        code(backup.open_snapshot(opening("own/v", "mine")).await),
         Code::SnapshotNotFound
     );
-    assert_ne!(take(&backup, "own", "mine").await.unwrap().id, id);
+    assert_ne!(take(&backup, "own/v", "mine").await.unwrap().id, id);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -484,7 +495,7 @@ async fn only_the_holder_gets_a_task_and_only_its_answer_counts() {
     let admin = cluster.client();
     furnish(&admin).await;
     let holder = with_role(&admin, Role::Hypervisor).await;
-    holder.attach(attach("own", 1, false)).await.unwrap();
+    holder.attach(attach("own/v", 1, false)).await.unwrap();
     let [mut tasks, mut stolen] = [holder.clone(), admin.clone()].map(|client| {
         let (sender, tasks) = mpsc::channel(8);
         tokio::spawn(async move { client.watch_as(cairn_proto::ids::ClientId([1; 16]), sender).await });
@@ -515,7 +526,7 @@ async fn only_the_holder_gets_a_task_and_only_its_answer_counts() {
             .all(|task| task.views.table.is_first())
         {}
     });
-    let (taken, answered) = tokio::join!(take(&admin, "own", "s"), answering);
+    let (taken, answered) = tokio::join!(take(&admin, "own/v", "s"), answering);
     assert_eq!((taken.unwrap().cut, answered), (cut, Ok(())));
     assert!(stolen.try_recv().is_err());
 }
@@ -536,10 +547,10 @@ async fn pages_of_volumes_follow_the_prefix_the_tenant_and_the_trash() {
         admin.create_volume(of_tenant(name, tenant)).await.unwrap();
     }
     let tenant = with_role(&admin, Role::Provisioner).await;
-    let page = async |client: &MetaClient, after: &str| {
+    let page = async |client: &MetaClient, prefix: &str, after: &str| {
         let request = ListVolumesRequest {
             after: after.into(),
-            prefix: "b".into(),
+            prefix: prefix.into(),
             limit: 2,
             scheduled: false,
         };
@@ -549,10 +560,11 @@ async fn pages_of_volumes_follow_the_prefix_the_tenant_and_the_trash() {
             page.more,
         )
     };
-    assert_eq!(page(&admin, "").await, ("b b1".into(), true));
-    assert_eq!(page(&tenant, "").await, ("b b2".into(), true));
-    assert_eq!(page(&tenant, "b").await, ("b2 b3".into(), false));
-    for name in ["b1", "b2"] {
+    assert_eq!(page(&admin, "", "").await, ("b4 foreign/b1".into(), true));
+    assert_eq!(page(&tenant, "", "").await, ("own/a own/b".into(), true));
+    assert_eq!(page(&tenant, "own/b", "").await, ("own/b own/b2".into(), true));
+    assert_eq!(page(&tenant, "own/b", "own/b").await, ("own/b2 own/b3".into(), false));
+    for name in ["foreign/b1", "own/b2"] {
         admin
             .trash_volume(TrashVolumeRequest {
                 volume: by_name(name),
@@ -561,7 +573,7 @@ async fn pages_of_volumes_follow_the_prefix_the_tenant_and_the_trash() {
             .await
             .unwrap();
     }
-    assert_eq!(page(&tenant, "").await, ("b b3".into(), false));
+    assert_eq!(page(&tenant, "own/b", "").await, ("own/b own/b3".into(), false));
     assert_eq!(tenant.all_trash().await.unwrap().volumes.len(), 1);
     assert_eq!(admin.all_trash().await.unwrap().volumes.len(), 2);
 }

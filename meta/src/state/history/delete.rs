@@ -98,6 +98,7 @@ impl State {
             }
             Kind::Kept => {}
         }
+        snapshot.check_unlocked(&volume.name, "nobody can delete it earlier")?;
         if volume.history.import.is_some_and(|import| import.undo == Some(layer)) {
             volume.check_no_import(None)?;
         }
@@ -113,7 +114,7 @@ impl State {
             self.check_no_clones(volume, &snapshot, ", or say --when-unused")?;
         }
         volume.check_clones_known(&snapshot, command.force)?;
-        (snapshot.may_have_clones, snapshot.expires_ms) = (false, None);
+        (snapshot.may_have_clones, snapshot.public, snapshot.expires_ms) = (false, false, None);
         if snapshot.is_cloned() {
             volume.history.snapshots.insert(
                 layer,

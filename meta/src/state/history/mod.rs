@@ -11,6 +11,8 @@ mod changes;
 mod clones;
 mod delete;
 mod import;
+mod locks;
+mod public;
 mod rollback;
 mod take;
 #[cfg(test)]
@@ -27,6 +29,9 @@ pub use changes::Changes;
 pub use clones::{CloneVolume, EndOrigin, FlattenVolume};
 pub use delete::{CloseSpans, DeleteSnapshots};
 pub use import::{Import, ImportStep, UndoImport};
+pub(super) use locks::check_lock_length;
+pub use locks::{AdvanceLockClock, EndLocks, Lock, LockSnapshot, LockSpan};
+pub use public::PublishSnapshot;
 pub use rollback::{EvictGuests, LastRollback, RollBack, Target};
 pub use take::{Closed, CreateSnapshots, Details, EndAttempt, NewSnapshot, NumberLayers};
 
@@ -53,6 +58,8 @@ record! {
         pub told: bool,
         /// Its snapshots and bookmarks.
         pub snapshots: BTreeMap<Layer, Snapshot>,
+        /// Only in a descriptor, which has no room for `snapshots`: their locks.
+        pub described_locks: Vec<LockSpan>,
         /// What it was cloned from, until it is flattened.
         pub origin: Option<CloneOrigin>,
         /// Its holders shall copy the origin.
@@ -111,6 +118,10 @@ record! {
         pub taken_ms: u64,
         /// When the leader deletes it, as Unix time in milliseconds.
         pub expires_ms: Option<u64>,
+        /// While it has one, nobody deletes it.
+        pub lock: Option<Lock>,
+        /// Whether all tenants may read and clone it.
+        pub public: bool,
         /// The schedule that made it; empty for none.
         pub schedule: String,
         /// Notes for programs.
@@ -138,6 +149,8 @@ impl Snapshot {
             size_bytes,
             taken_ms,
             expires_ms: None,
+            lock: None,
+            public: false,
             schedule: String::new(),
             labels: BTreeMap::new(),
             creator: String::new(),

@@ -109,7 +109,8 @@ impl State {
             )?;
         }
         if command.keep_undone {
-            self.check_snapshot_count(command.targets.len())
+            self.check_snapshot_count(command.targets.iter().map(|target| target.volume))
+                .map_err(|it| Refusal::new(it.code, format!("{it}. With --no-undo a rollback takes no snapshot")))
         } else {
             Ok(())
         }

@@ -14,6 +14,7 @@ use crate::state::events::EventKind;
 use crate::state::labels::check_labels;
 use crate::state::model::{State, Volume};
 use crate::state::principals::check_name;
+use crate::state::tenants::Tally;
 use crate::state::volumes::check_size;
 use crate::state::{Outcome, Refusal};
 
@@ -47,6 +48,8 @@ record! {
         pub labels: BTreeMap<String, String>,
         /// After how many milliseconds the leader deletes them.
         pub lifetime_ms: Option<u64>,
+        /// For how many milliseconds they are locked.
+        pub lock_ms: Option<u64>,
         /// The schedule that asks; empty for none.
         pub schedule: String,
     }
@@ -165,10 +168,16 @@ impl State {
             // After a snapshot each overwrite takes new space, which a full device refuses.
             self.check_space(*id, SNAPSHOT_FREE_PERCENT_MIN)?;
         }
-        self.check_snapshot_count(names.len())
+        self.check_snapshot_count(names.iter().map(|(id, _)| *id))
     }
 
-    pub(super) fn check_snapshot_count(&self, more: usize) -> Result<(), Refusal> {
+    /// Checks that the tenants and the cluster may have one more snapshot of each of these volumes.
+    pub(super) fn check_snapshot_count(&self, ids: impl ExactSizeIterator<Item = VolumeId>) -> Result<(), Refusal> {
+        let (more, mut asked) = (ids.len(), BTreeMap::<&str, Tally>::new());
+        ids.for_each(|id| asked.entry(&self.volumes[&id].tenant).or_default().snapshots += 1);
+        asked
+            .into_iter()
+            .try_for_each(|(tenant, more)| self.check_quotas(tenant, more))?;
         let count = self.lookup().snapshots;
         if count + more <= SNAPSHOTS_MAX {
             return Ok(());
@@ -225,6 +234,7 @@ impl State {
                 request: details.id,
                 is_of_several: snapshots.len() > 1,
                 expires_ms: details.lifetime_ms.map(|ms| time_ms.saturating_add(ms)),
+                lock: details.lock_ms.map(|ms| self.new_lock(time_ms, ms)),
                 schedule: details.schedule.clone(),
                 labels: details.labels.clone(),
                 creator: by.to_string(),
@@ -232,6 +242,9 @@ impl State {
             };
             volume.history.snapshots.insert(volume.layer, snapshot);
             volume.set_table(volume.history.table.snapshot(number, cut)?);
+            if details.lock_ms.is_some() {
+                volume.revise_at_once();
+            }
             changed.push((new.volume, volume));
         }
         self.volumes.extend(changed);

@@ -4,13 +4,14 @@ use cairn_proto::codec::Reader;
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::ids::{ClusterId, ClusterIncarnation, ExportId, Generation, GuestName, Revision, VolumeId};
 use cairn_proto::keys::SecretKey;
-use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 
-use crate::limits::{PROFILE_NAME_BYTES_MAX, TENANT_BYTES_MAX};
+use crate::limits::PROFILE_NAME_BYTES_MAX;
 use crate::state::codec::{Code as _, record};
 use crate::state::guests::Guests;
+use crate::state::history::History;
 use crate::state::is_name;
 use crate::state::model::{State, Volume};
+use crate::state::tenants::check_volume_name;
 use crate::state::volumes::{check_copies, check_size};
 
 record! {
@@ -80,7 +81,10 @@ impl Volume {
             holder_revoked: false,
             unclaimed: false,
             guests: Guests::default(),
-            history: self.history.lasting(),
+            history: History {
+                described_locks: self.history.lock_spans(),
+                ..self.history.lasting()
+            },
             ..self.clone()
         };
         (lasting, self.guests.bare()).encode(&mut body);
@@ -97,8 +101,7 @@ impl Volume {
             ..volume
         };
         let is_sound = reader.finish().is_ok()
-            && is_name(&volume.name, VOLUME_NAME_BYTES_MAX)
-            && volume.tenant.len() <= TENANT_BYTES_MAX
+            && check_volume_name(&volume.name, &volume.tenant).is_ok()
             && (volume.profile.is_empty() || is_name(&volume.profile, PROFILE_NAME_BYTES_MAX))
             && volume.revision == descriptor.revision()
             && volume.key.as_ref().is_none_or(|key| key.check().is_ok())

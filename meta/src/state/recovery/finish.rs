@@ -125,6 +125,7 @@ impl State {
         self.check_not_recovering()?;
         let id = command.volume;
         self.check_is_no_origin(id)?;
+        self.check_found_unlocked(time_ms, id)?;
         let (name, what) = match (self.recovery.found.remove(&id), self.recovery.newer.remove(&id)) {
             (Some(found), _) => (found.record.map(|volume| volume.name), "all replicas"),
             (None, Some(_)) => (
@@ -287,11 +288,16 @@ impl State {
             },
             ..old
         };
+        let locks = std::mem::take(&mut volume.history.described_locks);
         self.restore_history(time_ms, id, &mut volume, found.history);
         if volume.trash.is_none() {
             self.names.insert(volume.name.clone(), id);
         }
+        if !volume.tenant.is_empty() {
+            self.tenants.get_or_insert_with(volume.tenant.clone(), Default::default);
+        }
         self.volumes.insert(id, volume);
+        self.restore_locks(time_ms, id, &locks);
         for (mut group, index) in groups.into_iter().zip((0..).map(GroupIndex)) {
             for device in group.named() {
                 self.devices.get_or_insert_with(*device, || {

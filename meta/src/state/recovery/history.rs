@@ -100,6 +100,8 @@ impl State {
             };
             let snapshot = volume.history.snapshots.entry(view.layer).or_insert(nameless);
             snapshot.clones.clear();
+            // It may have been made private after the backup.
+            snapshot.public = false;
             snapshot.may_have_clones = view.kept == Kept::WithClones || may_hide_clones;
         }
         if !table.is_first() {

@@ -13,7 +13,7 @@ use crate::limits::{EPOCH_MAX, PRINCIPALS_MAX, TEXT_BYTES_MAX, VOLUMES_MAX};
 use crate::state::codec::record;
 use crate::state::command::Selector;
 use crate::state::events::{Event, EventKind};
-use crate::state::model::{Holder, State};
+use crate::state::model::{Holder, State, Volume};
 use crate::state::principals::{Principal, Profile};
 use crate::state::{Outcome, Refusal};
 
@@ -193,6 +193,9 @@ impl State {
                 self.note_late_holder(holder, &report);
                 if let Some(shown) = &report.table {
                     self.note_late_table(time_ms, id, &shown.table);
+                }
+                if let Some(told) = report.descriptor.as_ref().and_then(Volume::described) {
+                    self.restore_locks(time_ms, id, &told.history.described_locks);
                 }
             }
             self.volumes[&id].holder.as_ref().is_some_and(is_same)

@@ -418,14 +418,59 @@ fn copies_are_not_equal_until_they_know_the_size() {
     assert!(!old.0.volumes[&V].replicas_equal);
 }
 
+/// Takes so many snapshots. Each one is locked for less time than the one before.
+fn lock_many(fixture: &mut Fixture, count: u64) {
+    for left in (1..=count).rev() {
+        let (snapshot, length_ms) = ((V, fixture.take(V, &format!("s{left}"))), left * 60_000);
+        fixture
+            .apply(crate::state::command::LockSnapshot { snapshot, length_ms })
+            .unwrap();
+    }
+}
+
+#[test]
+fn no_lock_gets_shorter_and_a_locked_volume_is_not_discarded() {
+    let mut old = cluster();
+    let backup = old.0.clone();
+    lock_many(&mut old, 20);
+    let free = old.take(V, "free");
+    let ends = |it: &Fixture| Vec::from_iter(it.history().snapshots.values().map(|it| Some(it.lock?.until_ms)));
+    for from in [&State::default(), &backup, &old.0] {
+        let mut new = recovered(from, 10);
+        new.hear(&[1], &[&told(&old, V)]);
+        new.apply(finish(&[2, 3, 4], &[])).unwrap();
+        assert_eq!(new.refused(DiscardFound { volume: V }), Code::SnapshotLocked);
+        new.apply(AdoptVolume {
+            volume: V,
+            lost: Vec::new(),
+            accept_loss: true,
+        })
+        .unwrap();
+        assert!(ends(&old).iter().zip(ends(&new)).all(|(old, new)| *old <= new));
+        assert_eq!((ends(&new).len(), new.history().snapshots[&free].lock), (21, None));
+        new.hear(&[2], &[&told(&old, V)]);
+        assert_eq!(new.refused(DiscardFound { volume: V }), Code::SnapshotLocked);
+    }
+}
+
 #[test]
 fn the_largest_record_comes_back_from_its_descriptor() {
     let mut old = cluster();
+    lock_many(&mut old, 2 * crate::limits::LOCK_SPANS_MAX as u64);
     let volume = old.0.volumes.get_mut(&V).unwrap();
-    (volume.name, volume.tenant) = (
-        "n".repeat(VOLUME_NAME_BYTES_MAX),
-        "t".repeat(crate::limits::TENANT_BYTES_MAX),
-    );
+    volume.tenant = "t".repeat(crate::limits::TENANT_BYTES_MAX);
+    volume.name = format!("{:n<VOLUME_NAME_BYTES_MAX$}", volume.tenant.clone() + "/");
+    volume.profile = "p".repeat(crate::limits::PROFILE_NAME_BYTES_MAX);
+    volume.trash = Some(crate::state::trash::Trashed {
+        since_ms: 0,
+        until_ms: Some(1),
+    });
+    volume.history.origin = Some(cairn_proto::tasks::CloneOrigin {
+        volume: VolumeId(9),
+        layer: Layer(0),
+        cut: Version::ZERO,
+        size_bytes: GIB,
+    });
     let lost = Vec::from_iter((1..=LOST_GUESTS_MAX as u8).map(|name| GuestName([name; 16])));
     volume.guests = crate::state::guests::Guests::of_names(false, Some(GuestName([255; 16])), &lost);
     volume.key = Some(VolumeKey {

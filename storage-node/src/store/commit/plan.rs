@@ -439,9 +439,13 @@ impl Planner<'_> {
             _ => unreachable!("only writes, copies and floors are judged here"),
         };
         let puts_back = matches!(request, StoreRequest::Write { puts_back: true, .. });
-        Ok(plan.map_or(Verdict::Answer(Ok(())), |plan| {
-            Verdict::Take(Plan { puts_back, ..plan })
-        }))
+        Ok(match plan.map(|plan| Plan { puts_back, ..plan }) {
+            None => Verdict::Answer(Ok(())),
+            Some(plan) if plan.is_new_data() && self.cx.full_volumes.contains(&at.group.volume) => {
+                Verdict::Answer(Err(StoreError::NoSpace))
+            }
+            Some(plan) => Verdict::Take(plan),
+        })
     }
 
     /// Loads what a request needs of the index.
@@ -549,7 +553,7 @@ impl Planner<'_> {
         );
         // These count as free, and can stay as they are while they are part of the headroom.
         let (recent, unpromised) = (self.cx.index.recent().blocks(), self.cx.space.allocator.beyond());
-        let headroom = match plan.blocks > plan.gives_back && !plan.is_of_replica && !plan.puts_back {
+        let headroom = match plan.is_new_data() {
             true => self.headroom(reserve).saturating_sub(recent + unpromised),
             false => 0,
         };
@@ -692,6 +696,11 @@ impl Plan {
             root_bytes: 0,
             is_new_subject: false,
         }
+    }
+
+    /// Whether it takes more space for a guest, and not to make members equal.
+    fn is_new_data(&self) -> bool {
+        self.blocks > self.gives_back && !self.is_of_replica && !self.puts_back
     }
 
     /// What it must leave of the reserve for overwrites. A hole that ends within a page that was all one hole makes an

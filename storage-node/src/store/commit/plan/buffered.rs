@@ -23,7 +23,10 @@ impl Planner<'_> {
         };
         let (blocks, limits) = (at.range.count(), &self.cx.limits);
         let beside = || building.ranges.blocks_in_chunk(&at);
-        if blocks > BUFFERED_BLOCKS_MAX || !self.cx.index.may_buffer(&at, *version, limits, beside) {
+        if blocks > BUFFERED_BLOCKS_MAX
+            || self.cx.full_volumes.contains(&at.group.volume)
+            || !self.cx.index.may_buffer(&at, *version, limits, beside)
+        {
             return None;
         }
         let plan = Plan {

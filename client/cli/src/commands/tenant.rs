@@ -1,0 +1,154 @@
+//! `cairn tenant`.
+
+use std::str::FromStr;
+
+use cairn_api::Json;
+use cairn_api::admin::*;
+use cairn_ops::Failure;
+use cairn_proto::units::ByteSize;
+use clap::{Args, Subcommand};
+
+use super::limit::{self, LimitArgs};
+use super::{call, size_if_known};
+use crate::args::Global;
+use crate::output::{self, Table};
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum TenantCommand {
+    /// Create a tenant. Its volumes are called TENANT/NAME
+    #[command(after_help = "Example:\n  cairn tenant create shop --volumes 100 --used 2TiB")]
+    Create(SetTenant),
+    /// List the tenants, with their use and their quotas
+    #[command(visible_alias = "ls", after_help = "Example:\n  cairn tenant list")]
+    List,
+    /// Show the use and the quotas of one tenant
+    #[command(after_help = "Example:\n  cairn tenant show shop")]
+    Show {
+        /// Its name
+        name: String,
+    },
+    /// Change the quotas or the default limits of a tenant. A lower quota deletes nothing
+    #[command(after_help = "Example:\n  cairn tenant set shop --used 4TiB --volumes none")]
+    Set(SetTenant),
+    /// Delete a tenant that has no volume and no credential
+    #[command(visible_alias = "rm", after_help = "Example:\n  cairn tenant delete shop")]
+    Delete {
+        /// Its name
+        name: String,
+    },
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct SetTenant {
+    /// Its name: letters, digits, `-`, `_` and `.`, up to 64
+    name: String,
+    /// The quota of volumes, the trash included; or `none`
+    #[arg(long, value_name = "N")]
+    volumes: Option<Quota<u64>>,
+    /// The quota of snapshots and bookmarks; or `none`
+    #[arg(long, value_name = "N")]
+    snapshots: Option<Quota<u64>>,
+    /// The quota for the sum of the sizes of its volumes; or `none`
+    #[arg(long, value_name = "SIZE")]
+    provisioned: Option<Quota<ByteSize>>,
+    /// The quota of data in one replica, with snapshots; or `none`. Beyond it guests feel a full device
+    #[arg(long, value_name = "SIZE")]
+    used: Option<Quota<ByteSize>>,
+    #[command(flatten)]
+    limits: LimitArgs,
+}
+
+/// A figure, or `none`.
+#[derive(Clone, Copy, Debug)]
+struct Quota<T>(Option<T>);
+
+impl<T: FromStr> FromStr for Quota<T> {
+    type Err = T::Err;
+
+    fn from_str(text: &str) -> Result<Quota<T>, T::Err> {
+        (text != "none").then(|| text.parse()).transpose().map(Quota)
+    }
+}
+
+pub(crate) fn run(global: &Global, command: &TenantCommand) -> Result<(), Failure> {
+    let tenant = match command {
+        TenantCommand::Create(args) => set(global, args, true)?,
+        TenantCommand::Set(args) => set(global, args, false)?,
+        TenantCommand::Show { name } => call(global, &format!("show tenant `{name}`"), async |meta| {
+            meta.get_tenant(GetTenantRequest { name: name.clone() }).await
+        })?,
+        TenantCommand::List => {
+            let all = call(global, "list the tenants", async |meta| {
+                meta.list_tenants(ListTenantsRequest {}).await
+            })?;
+            return output::show(global.json, &Json(&all), || table(&all.tenants));
+        }
+        TenantCommand::Delete { name } => {
+            let deleted = call(global, &format!("delete tenant `{name}`"), async |meta| {
+                meta.delete_tenant(DeleteTenantRequest { name: name.clone() }).await
+            })?;
+            return output::show(global.json, &Json(&deleted), || format!("deleted tenant {name}\n"));
+        }
+    };
+    output::show(global.json, &Json(&tenant), || {
+        let mut table = Table::pairs();
+        for (heading, cell) in HEADINGS.into_iter().zip(cells(&tenant)) {
+            table.row([heading.to_lowercase(), cell]);
+        }
+        table.render()
+    })
+}
+
+fn set(global: &Global, args: &SetTenant, create: bool) -> Result<Tenant, Failure> {
+    let mut remove_quotas = Vec::new();
+    let mut figure = |field: &str, quota: Option<Quota<u64>>| {
+        remove_quotas.extend(quota?.0.is_none().then(|| field.to_string()));
+        quota?.0
+    };
+    let bytes = |quota: Quota<ByteSize>| Quota(quota.0.map(|size| size.0));
+    let quotas = Quotas {
+        volumes: figure("volumes", args.volumes),
+        snapshots: figure("snapshots", args.snapshots),
+        provisioned_bytes: figure("provisioned_bytes", args.provisioned.map(bytes)),
+        used_bytes: figure("used_bytes", args.used.map(bytes)),
+    };
+    let request = SetTenantRequest {
+        name: args.name.clone(),
+        create,
+        set_quotas: Some(quotas),
+        limits: args.limits.changes(),
+        remove_quotas,
+    };
+    let doing = format!("{} tenant `{}`", if create { "create" } else { "change" }, args.name);
+    call(global, &doing, async |meta| meta.set_tenant(request).await)
+}
+
+const HEADINGS: [&str; 6] = ["NAME", "VOLUMES", "SNAPSHOTS", "PROVISIONED", "USED", "LIMITS"];
+
+fn cells(tenant: &Tenant) -> [String; HEADINGS.len()] {
+    fn of(has: impl ToString, quota: Option<impl std::fmt::Display>) -> String {
+        has.to_string() + &quota.map(|quota| format!(" of {quota}")).unwrap_or_default()
+    }
+    let quotas = tenant.quotas.unwrap_or_default();
+    [
+        tenant.name.clone(),
+        of(tenant.volumes, quotas.volumes),
+        of(tenant.snapshots, quotas.snapshots),
+        of(
+            ByteSize(tenant.provisioned_bytes),
+            quotas.provisioned_bytes.map(ByteSize),
+        ),
+        of(size_if_known(tenant.used_bytes), quotas.used_bytes.map(ByteSize))
+            + if tenant.full { " (full)" } else { "" },
+        limit::text(tenant.limits),
+    ]
+}
+
+fn table(tenants: &[Tenant]) -> String {
+    if tenants.is_empty() {
+        return "there is no tenant: `cairn tenant create NAME` makes one\n".to_string();
+    }
+    let mut table = Table::new(&HEADINGS);
+    tenants.iter().for_each(|tenant| table.row(cells(tenant)));
+    table.render()
+}

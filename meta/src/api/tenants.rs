@@ -1,0 +1,151 @@
+//! The service `Tenants`, and what `status` says about tenants.
+
+use std::time::Duration;
+
+use cairn_api::ProblemCode;
+use cairn_api::admin::*;
+use tonic::Status;
+
+use super::call::{Call, refuse};
+use super::convert::invalid;
+use crate::limits::{UNHEALTHY_MAX, USAGE_WAIT_MS};
+use crate::server::driver::World;
+use crate::state::access::{Access, Rpc};
+use crate::state::command::{self, Command};
+use crate::state::model::DeviceState;
+use crate::state::tenants::{self, NO_QUOTA, no_tenant};
+
+service! {
+    tenants_server::Tenants {
+        SetTenant: set_tenant(SetTenantRequest) -> Tenant;
+        GetTenant: get_tenant(GetTenantRequest) -> Tenant;
+        ListTenants: list_tenants(ListTenantsRequest) -> ListTenantsResponse;
+        DeleteTenant: delete_tenant(DeleteTenantRequest) -> DeleteTenantResponse;
+    }
+}
+
+/// Whether the devices have told this leader their usage. One that never does is not waited for.
+fn is_usage_known(world: &World<'_>) -> bool {
+    let (heal, devices) = (&world.soft.heal, world.state.devices().iter());
+    let mut working = devices.filter(|(_, it)| it.state == DeviceState::Active && !it.silent);
+    world.now.saturating_since(heal.leader_since) >= Duration::from_millis(USAGE_WAIT_MS)
+        || working.all(|(id, _)| heal.usage.knows(id))
+}
+
+fn to_tenant(world: &World<'_>, name: &str, is_usage_known: bool) -> Option<Tenant> {
+    let (tenant, has) = (world.state.tenants().get(name)?, world.state.tally(name));
+    let tenants::Quotas {
+        volumes,
+        snapshots,
+        provisioned_bytes,
+        used_bytes,
+    } = tenant.quotas;
+    Some(Tenant {
+        name: name.to_string(),
+        quotas: Some(Quotas {
+            volumes,
+            snapshots,
+            provisioned_bytes,
+            used_bytes,
+        }),
+        volumes: has.volumes,
+        snapshots: has.snapshots,
+        provisioned_bytes: has.provisioned_bytes.try_into().unwrap_or(u64::MAX),
+        used_bytes: (is_usage_known || has.volumes == 0).then(|| world.soft.heal.usage.tenants.used_bytes(name)),
+        full: tenant.is_full,
+        limits: Limits::of(tenant.qos),
+    })
+}
+
+async fn set_tenant(call: Call, request: SetTenantRequest) -> Result<Tenant, Status> {
+    let Quotas {
+        volumes,
+        snapshots,
+        provisioned_bytes,
+        used_bytes,
+    } = request.set_quotas.unwrap_or_default();
+    let mut quotas = tenants::Quotas {
+        volumes,
+        snapshots,
+        provisioned_bytes,
+        used_bytes,
+    };
+    for name in &request.remove_quotas {
+        let quota = match name.as_str() {
+            "volumes" => &mut quotas.volumes,
+            "snapshots" => &mut quotas.snapshots,
+            "provisioned_bytes" => &mut quotas.provisioned_bytes,
+            "used_bytes" => &mut quotas.used_bytes,
+            _ => return Err(refuse(invalid("name the quotas to remove by the fields of `Quotas`"))),
+        };
+        *quota = Some(NO_QUOTA);
+    }
+    let (name, create, limits) = (request.name.clone(), request.create, request.limits);
+    let set = move |world: &mut World<'_>, _: &Access| {
+        let old = world.state.tenants().get(&name).filter(|_| !create).map(|it| it.qos);
+        let qos = limits.map(|limits| limits.applied_to(old.unwrap_or_default()));
+        Ok(Command::from(command::SetTenant {
+            name,
+            create,
+            qos,
+            quotas,
+        }))
+    };
+    let shown =
+        move |_, world: &mut World<'_>| to_tenant(world, &request.name, is_usage_known(world)).unwrap_or_default();
+    call.propose(set, shown).await
+}
+
+async fn get_tenant(call: Call, GetTenantRequest { name }: GetTenantRequest) -> Result<Tenant, Status> {
+    let read = call.read(move |world, access| {
+        world.state.check_not_recovering()?;
+        let tenant = to_tenant(world, &name, is_usage_known(world));
+        tenant
+            .filter(|_| access.reaches(Rpc::GetTenant, &name, false))
+            .ok_or_else(|| no_tenant(&name))
+    });
+    read.await
+}
+
+async fn list_tenants(call: Call, _: ListTenantsRequest) -> Result<ListTenantsResponse, Status> {
+    let read = call.read(|world, access| {
+        world.state.check_not_recovering()?;
+        let (names, is_known) = (world.state.tenants().keys(), is_usage_known(world));
+        let own = names.filter(|name| access.reaches(Rpc::ListTenants, name, false));
+        Ok(ListTenantsResponse {
+            tenants: own.filter_map(|name| to_tenant(world, name, is_known)).collect(),
+        })
+    });
+    read.await
+}
+
+async fn delete_tenant(
+    call: Call,
+    DeleteTenantRequest { name }: DeleteTenantRequest,
+) -> Result<DeleteTenantResponse, Status> {
+    let delete = command::DeleteTenant { name: name.clone() };
+    call.propose(|_, _| Ok(delete.into()), |_, _| DeleteTenantResponse { name })
+        .await
+}
+
+/// Does the leader's periodic work for tenants, and returns what it wants proposed.
+pub(super) fn enforce(world: &mut World<'_>) -> Vec<Command> {
+    world.soft.retention.policies.step(world.state);
+    let is_complete = || !world.state.is_recovering() && is_usage_known(world);
+    world.soft.heal.usage.tenants.crossings(world.state, is_complete)
+}
+
+/// Tells of full tenants, as far as the caller may look at them.
+pub(super) fn problems(world: &World<'_>, access: &Access) -> Vec<Problem> {
+    let all = world.state.tenants().iter();
+    let full = all.filter(|(name, it)| it.is_full && access.reaches(Rpc::GetTenant, name, false));
+    let problems = full.map(|(name, it)| Problem::new(ProblemCode::TenantFull, it.full_message(name)));
+    problems.take(UNHEALTHY_MAX).collect()
+}
+
+pub(super) fn gauge(world: &World<'_>) {
+    let tenants = world.state.tenants();
+    metrics::gauge!("cairn_meta_tenants").set(tenants.len() as f64);
+    metrics::gauge!("cairn_meta_tenants_full").set(tenants.values().filter(|it| it.is_full).count() as f64);
+    metrics::gauge!("cairn_meta_volumes_locked").set(world.state.watchlist().locked.len() as f64);
+}

@@ -1,0 +1,203 @@
+//! How much data each tenant has, and what the nodes must know of tenants (rules N1 and N2). Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
+use cairn_proto::ids::{GroupId, GroupIndex, Layer, NodeId, VolumeId};
+
+use crate::limits::{POLICY_FULL_MAX, POLICY_GROUPS_MAX, RETENTION_COMMANDS_MAX};
+use crate::state::State;
+use crate::state::command::{Command, NoteTenantUsage};
+use crate::state::map::Map;
+use crate::state::model::Volume;
+
+/// The used bytes of each tenant. Its work follows the reports and the deletions, not the number of volumes.
+#[derive(Debug, Default)]
+pub(crate) struct Meter {
+    /// Each group in `groups` has its volume here.
+    seen: Map<VolumeId, Volume>,
+    groups: BTreeMap<GroupId, u64>,
+    tenants: BTreeMap<String, u128>,
+}
+
+impl Meter {
+    pub(crate) fn used_bytes(&self, tenant: &str) -> u64 {
+        self.tenants
+            .get(tenant)
+            .map_or(0, |sum| (*sum).try_into().unwrap_or(u64::MAX))
+    }
+
+    /// Notes the bytes of a group that exists. It believes no more than the group's views can hold.
+    pub(super) fn heard(&mut self, state: &State, id: GroupId, bytes: u64) {
+        let volume = &state.volumes()[&id.volume];
+        if volume.tenant.is_empty() {
+            return;
+        }
+        if !self.seen.contains_key(&id.volume) {
+            self.forget_deleted(state);
+        }
+        let views = volume.history.table.views().len() as u64;
+        let bytes = bytes.min(volume.group_bytes(id.index).saturating_mul(views));
+        let sum = self.tenants.entry(volume.tenant.clone()).or_default();
+        *sum = *sum + u128::from(bytes) - u128::from(self.groups.insert(id, bytes).unwrap_or(0));
+    }
+
+    pub(super) fn forget_deleted(&mut self, state: &State) {
+        let seen = std::mem::replace(&mut self.seen, state.volumes().clone());
+        if self.groups.is_empty() {
+            return;
+        }
+        for (id, old, new) in state.volumes().changes_since(&seen) {
+            let (Some(old), None) = (old, new) else { continue };
+            // The volume may have grown since it was seen.
+            let group = |index| GroupId {
+                volume: *id,
+                index: GroupIndex(index),
+            };
+            let groups = Vec::from_iter(self.groups.range(group(0)..=group(u8::MAX)).map(|(id, _)| *id));
+            let freed: u128 = groups
+                .iter()
+                .filter_map(|id| self.groups.remove(id))
+                .map(u128::from)
+                .sum();
+            let left = self.tenants.remove(&old.tenant).unwrap_or(0) - freed;
+            self.tenants.extend((left > 0).then(|| (old.tenant.clone(), left)));
+        }
+    }
+
+    /// Notes the tenants that have crossed their quota. Until `is_complete`, a low sum may only lack reports.
+    pub(crate) fn crossings(&self, state: &State, is_complete: impl FnOnce() -> bool) -> Vec<Command> {
+        let is_complete = std::cell::LazyCell::new(is_complete);
+        let crossed = state.tenants().iter().filter_map(|(name, tenant)| {
+            let used_bytes = self.used_bytes(name);
+            let is_full = tenant.quotas.is_filled_by(used_bytes);
+            (is_full != tenant.is_full && (is_full || *is_complete)).then(|| {
+                NoteTenantUsage {
+                    name: name.clone(),
+                    used_bytes,
+                }
+                .into()
+            })
+        });
+        crossed.take(RETENTION_COMMANDS_MAX).collect()
+    }
+}
+
+/// What one node must know of the volumes on its devices.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Policy {
+    /// Their tenants are full.
+    pub(crate) full: Vec<VolumeId>,
+    pub(crate) public: Vec<(VolumeId, Layer)>,
+    /// 0 if both are empty.
+    pub(crate) digest: u64,
+}
+
+/// Computes the policies of all nodes again and again, a bounded part at a time. So a heartbeat only looks one up.
+#[derive(Debug, Default)]
+pub(crate) struct Policies {
+    /// `None` until the first round has ended. Nodes keep what they have until then.
+    ready: Option<BTreeMap<NodeId, Policy>>,
+    next: BTreeMap<NodeId, Policy>,
+    /// The volumes that this round has still to visit.
+    left: Vec<VolumeId>,
+}
+
+impl Policies {
+    pub(crate) fn of(&self, node: NodeId) -> Option<&Policy> {
+        static EMPTY: Policy = Policy {
+            full: Vec::new(),
+            public: Vec::new(),
+            digest: 0,
+        };
+        Some(self.ready.as_ref()?.get(&node).unwrap_or(&EMPTY))
+    }
+
+    pub(crate) fn step(&mut self, state: &State) {
+        if state.is_recovering() {
+            return;
+        }
+        let is_full = |volume: &Volume| state.tenants().get(&volume.tenant).is_some_and(|it| it.is_full);
+        if self.left.is_empty() {
+            let full = state.tenants().iter().filter(|(_, tenant)| tenant.is_full);
+            self.left
+                .extend(full.flat_map(|(name, _)| state.volumes_of_tenant(name)));
+            self.left.extend(
+                state
+                    .watchlist()
+                    .public
+                    .iter()
+                    .filter(|id| !is_full(&state.volumes()[*id])),
+            );
+        }
+        let mut visited = 0;
+        while visited < POLICY_GROUPS_MAX
+            && let Some(id) = self.left.pop()
+        {
+            let Some(volume) = state.volumes().get(&id) else {
+                continue;
+            };
+            visited += usize::from(volume.group_count());
+            let devices = state.groups_of(id).flat_map(|(_, group)| group.named());
+            let (is_full, public) = (is_full(volume), Vec::from_iter(volume.public_layers()));
+            for node in BTreeSet::from_iter(devices.map(|device| state.devices()[device].node)) {
+                let (policy, mut hasher) = (self.next.entry(node).or_default(), DefaultHasher::new());
+                policy
+                    .full
+                    .extend((is_full && policy.full.len() < POLICY_FULL_MAX).then_some(id));
+                policy.public.extend(public.iter().map(|layer| (id, *layer)));
+                (policy.digest, id, is_full, &public).hash(&mut hasher);
+                policy.digest = hasher.finish();
+            }
+        }
+        if self.left.is_empty() {
+            self.ready = Some(std::mem::take(&mut self.next));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::command::{CreateVolume, SetTenant};
+    use crate::state::tenants::Quotas;
+    use crate::state::tests::{Fixture, GIB, create};
+
+    #[test]
+    fn a_tenant_is_full_at_once_and_has_room_only_when_all_have_reported() {
+        let (mut fixture, mut meter, mut policies) = (Fixture::new(3), Meter::default(), Policies::default());
+        for tenant in ["a", "a.b", "a0"].map(String::from) {
+            let quotas = Quotas {
+                used_bytes: Some(10),
+                ..Quotas::default()
+            };
+            fixture
+                .apply(SetTenant {
+                    name: tenant.clone(),
+                    create: true,
+                    qos: None,
+                    quotas,
+                })
+                .unwrap();
+            let volume = create(&format!("{tenant}/v"), GIB);
+            fixture.apply(CreateVolume { tenant, ..volume }).unwrap();
+        }
+        let (volume, index) = (VolumeId(1), GroupIndex(0));
+        assert!(policies.of(NodeId(1)).is_none());
+        for (bytes, is_complete, is_full) in [(9, true, false), (10, false, true), (0, false, true), (9, true, false)] {
+            meter.heard(&fixture.0, GroupId { volume, index }, bytes);
+            for command in meter.crossings(&fixture.0, || is_complete) {
+                fixture.apply(command).unwrap();
+            }
+            policies.step(&fixture.0);
+            let policy = policies.of(NodeId(1)).unwrap();
+            assert_eq!(
+                (&policy.full, policy.digest != 0),
+                (&Vec::from_iter(is_full.then_some(volume)), is_full)
+            );
+            assert_eq!(State::decode(&fixture.0.encode()).as_ref(), Ok(&fixture.0));
+        }
+        meter.heard(&fixture.0, GroupId { volume, index }, u64::MAX);
+        assert!(meter.used_bytes("a") <= GIB);
+    }
+}

@@ -1,0 +1,93 @@
+//! Public snapshots, which all tenants may list, read and clone.
+//!
+//! Whoever reads a clone gets all of its origins, also the blocks that the clone has overwritten. So a snapshot is open
+//! to others only while its origins are public too.
+
+use cairn_api::Code;
+use cairn_proto::ids::{Layer, VolumeId};
+
+use crate::limits::PUBLIC_SNAPSHOTS_MAX;
+use crate::state::codec::record;
+use crate::state::command::Selector;
+use crate::state::events::EventKind;
+use crate::state::model::{State, Volume};
+use crate::state::{Outcome, Refusal};
+
+record! {
+    /// Makes a snapshot public, or private again.
+    pub struct PublishSnapshot {
+        /// Which one.
+        pub snapshot: (VolumeId, Layer),
+        /// Whether it is public from now on.
+        pub public: bool,
+    }
+}
+
+impl Volume {
+    /// Its public snapshots. The trash has none.
+    pub(crate) fn public_layers(&self) -> impl Iterator<Item = Layer> {
+        let snapshots = self.history.snapshots.iter();
+        snapshots
+            .filter(|(_, it)| it.public && self.trash.is_none())
+            .map(|(layer, _)| *layer)
+    }
+
+    pub(crate) fn has_public(&self) -> bool {
+        self.public_layers().next().is_some()
+    }
+}
+
+impl State {
+    /// Whether other tenants may read and clone the snapshot.
+    pub(crate) fn is_public(&self, id: VolumeId, layer: Layer) -> bool {
+        let volume = self.volumes.get(&id);
+        volume.is_some_and(|it| it.public_layers().any(|public| public == layer) && self.is_origin_public(it))
+    }
+
+    fn is_origin_public(&self, volume: &Volume) -> bool {
+        volume
+            .history
+            .origin
+            .is_none_or(|origin| self.is_public(origin.volume, origin.layer))
+    }
+
+    pub(in crate::state) fn publish_snapshot(
+        &mut self,
+        time_ms: u64,
+        command: &PublishSnapshot,
+    ) -> Result<Outcome, Refusal> {
+        let PublishSnapshot {
+            snapshot: (id, layer),
+            public,
+        } = *command;
+        let (_, volume) = self.find_live(&Selector::Id(id))?;
+        let (mut snapshot, name) = (volume.snapshot(layer)?.clone(), &volume.name);
+        if public && !self.is_origin_public(volume) {
+            let words = format!(
+                "volume `{name}` is a clone of a private snapshot, which all could read then: run \
+                 `cairn volume flatten {name}` first"
+            );
+            return Err(Refusal::new(Code::PrivateOrigin, words));
+        }
+        if snapshot.public == public {
+            return Ok(Outcome::Done);
+        }
+        if public && self.lookup().public_snapshots >= PUBLIC_SNAPSHOTS_MAX {
+            let words = format!("a cluster has at most {PUBLIC_SNAPSHOTS_MAX} public snapshots: make some private");
+            return Err(Refusal::new(Code::TooMany, words));
+        }
+        snapshot.public = public;
+        let message = format!(
+            "snapshot `{name}@{}` is {} now",
+            snapshot.name,
+            if public { "public" } else { "private" }
+        );
+        self.find_mut(&Selector::Id(id))?
+            .1
+            .history
+            .snapshots
+            .insert(layer, snapshot);
+        self.note_of(id, time_ms, EventKind::SnapshotSet, message);
+        Ok(Outcome::Done)
+    }
+}

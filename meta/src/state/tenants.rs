@@ -1,0 +1,334 @@
+//! Tenants: their names and their quotas. Invariants:
+//!
+//! 1. A volume of tenant `alpha` is called `alpha/NAME`, and no other name has a `/`. So tenants never compete for a
+//!    name, and a name means the same volume for every caller.
+//! 2. The tenant of each volume exists.
+//! 3. No command raises a tenant's use above its quota. The use may be above a quota that was lowered.
+//!
+//! Used bytes are not in the state. The leader adds them up (`retention/policy.rs`), and notes who is full.
+
+use cairn_api::Code;
+use cairn_proto::ids::VolumeId;
+use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
+use cairn_proto::qos::Qos;
+use cairn_proto::units::ByteSize;
+
+use super::codec::record;
+use super::events::{Event, EventKind};
+use super::map::Map;
+use super::model::{State, Volume};
+use super::principals::check_name;
+use super::qos::check_qos;
+use super::{Outcome, Refusal};
+use crate::limits::{TENANT_BYTES_MAX, TENANTS_MAX};
+
+record! {
+    /// An owner of volumes.
+    #[derive(Default)]
+    pub struct Tenant {
+        /// What it may have.
+        pub quotas: Quotas,
+        /// The default limits of each of its volumes.
+        pub qos: Qos,
+        /// It has reached its quota of used bytes, so devices refuse its new data.
+        pub is_full: bool,
+    }
+}
+
+record! {
+    /// What a tenant may have, the trash included. `None` is no limit. Bytes count one replica.
+    #[derive(Copy, Default)]
+    pub struct Quotas {
+        /// Volumes.
+        pub volumes: Option<u64>,
+        /// Snapshots and bookmarks.
+        pub snapshots: Option<u64>,
+        /// The sum of the sizes of its volumes.
+        pub provisioned_bytes: Option<u64>,
+        /// The data of its volumes and snapshots.
+        pub used_bytes: Option<u64>,
+    }
+}
+
+record! {
+    /// Creates or changes a tenant. The same again is no error.
+    #[derive(Default)]
+    pub struct SetTenant {
+        /// Its name.
+        pub name: String,
+        /// Whether it is new.
+        pub create: bool,
+        /// Its default limits, if they change.
+        pub qos: Option<Qos>,
+        /// The quotas to change. [`NO_QUOTA`] removes one.
+        pub quotas: Quotas,
+    }
+}
+
+/// In [`SetTenant`] it stands for no limit.
+pub const NO_QUOTA: u64 = u64::MAX;
+
+record! {
+    /// Deletes a tenant that has no volume and no credential.
+    pub struct DeleteTenant {
+        /// Its name.
+        pub name: String,
+    }
+}
+
+record! {
+    /// The used bytes of a tenant have crossed its quota, in either direction.
+    pub struct NoteTenantUsage {
+        /// Its name.
+        pub name: String,
+        /// As the nodes have reported.
+        pub used_bytes: u64,
+    }
+}
+
+/// What a tenant has, or asks for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Tally {
+    pub(crate) volumes: u64,
+    pub(crate) snapshots: u64,
+    pub(crate) provisioned_bytes: u128,
+}
+
+impl Tally {
+    /// Follows the change of one volume. A rollback to a smaller size frees nothing: it can be undone.
+    pub(super) fn follow(tallies: &mut Map<String, Tally>, old: Option<&Volume>, new: Option<&Volume>) {
+        if let Some(new) = new.filter(|it| !it.tenant.is_empty()) {
+            let tally = tallies.get_or_insert_with(new.tenant.clone(), Tally::default);
+            tally.volumes += 1;
+            tally.snapshots += new.history.snapshots.len() as u64;
+            tally.provisioned_bytes += u128::from(new.extent_bytes());
+        }
+        if let Some(old) = old
+            && let Some(tally) = tallies.get_mut(&old.tenant)
+        {
+            tally.volumes -= 1;
+            tally.snapshots -= old.history.snapshots.len() as u64;
+            tally.provisioned_bytes -= u128::from(old.extent_bytes());
+            if tally.volumes == 0 {
+                tallies.remove(&old.tenant);
+            }
+        }
+    }
+}
+
+impl Quotas {
+    /// Whether a tenant with so much data is full.
+    pub(crate) fn is_filled_by(&self, used_bytes: u64) -> bool {
+        self.used_bytes.is_some_and(|quota| used_bytes >= quota)
+    }
+
+    fn changed(self, change: Quotas) -> Quotas {
+        let one = |new: Option<u64>, old| new.or(old).filter(|quota| *quota != NO_QUOTA);
+        Quotas {
+            volumes: one(change.volumes, self.volumes),
+            snapshots: one(change.snapshots, self.snapshots),
+            provisioned_bytes: one(change.provisioned_bytes, self.provisioned_bytes),
+            used_bytes: one(change.used_bytes, self.used_bytes),
+        }
+    }
+}
+
+impl std::fmt::Display for Quotas {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let [volumes, snapshots] =
+            [self.volumes, self.snapshots].map(|it| it.map_or("none".into(), |it| it.to_string()));
+        let [provisioned, used] =
+            [self.provisioned_bytes, self.used_bytes].map(|it| it.map_or("none".into(), |it| size(it.into())));
+        write!(
+            f,
+            "volumes {volumes}, snapshots {snapshots}, provisioned {provisioned}, used {used}"
+        )
+    }
+}
+
+impl State {
+    /// The tenants, by name.
+    pub fn tenants(&self) -> &Map<String, Tenant> {
+        &self.tenants
+    }
+
+    pub(crate) fn tenant(&self, name: &str) -> Result<&Tenant, Refusal> {
+        self.tenants.get(name).ok_or_else(|| no_tenant(name))
+    }
+
+    pub(crate) fn tally(&self, tenant: &str) -> Tally {
+        self.lookup().tallies.get(tenant).copied().unwrap_or_default()
+    }
+
+    /// The volumes of a tenant outside the trash.
+    pub(crate) fn volumes_of_tenant(&self, tenant: &str) -> impl Iterator<Item = VolumeId> {
+        // In ASCII, `0` follows `/`.
+        self.names
+            .range(format!("{tenant}/")..format!("{tenant}0"))
+            .map(|(_, id)| *id)
+    }
+
+    /// Checks that a tenant may have so much more. It visits no volume.
+    pub(super) fn check_quotas(&self, name: &str, more: Tally) -> Result<(), Refusal> {
+        if name.is_empty() {
+            return Ok(());
+        }
+        let (tenant, has) = (self.tenant(name)?, self.tally(name));
+        let check = |flag: &str, quota: Option<u64>, has: u128, more: u128, say: fn(u128) -> String| {
+            let Some(quota) = quota.map(u128::from).filter(|quota| more > 0 && has + more > *quota) else {
+                return Ok(());
+            };
+            let [quota, has, more] = [quota, has, more].map(say);
+            let words = format!(
+                "tenant `{name}` has a quota of {quota} {flag}, has {has}, and asks for {more} more: {}",
+                cure(name, flag)
+            );
+            Err(Refusal::new(Code::QuotaExceeded, words))
+        };
+        let (quotas, count) = (tenant.quotas, |count: u128| count.to_string());
+        check(
+            "volumes",
+            quotas.volumes,
+            has.volumes.into(),
+            more.volumes.into(),
+            count,
+        )?;
+        check(
+            "snapshots",
+            quotas.snapshots,
+            has.snapshots.into(),
+            more.snapshots.into(),
+            count,
+        )?;
+        check(
+            "provisioned",
+            quotas.provisioned_bytes,
+            has.provisioned_bytes,
+            more.provisioned_bytes,
+            size,
+        )?;
+        // Devices hear of a new volume only after a moment, in which it could take data.
+        if tenant.is_full && more.volumes > 0 {
+            return Err(Refusal::new(Code::QuotaExceeded, tenant.full_message(name)));
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_tenant(&mut self, time_ms: u64, command: &SetTenant) -> Result<Outcome, Refusal> {
+        let name = &command.name;
+        check_name(name, "tenant", TENANT_BYTES_MAX)?;
+        let old = self.tenants.get(name);
+        let mut new = if command.create {
+            Tenant::default()
+        } else {
+            self.tenant(name)?.clone()
+        };
+        new.quotas = new.quotas.changed(command.quotas);
+        new.qos = command.qos.unwrap_or(new.qos);
+        check_qos(new.qos)?;
+        new.is_full = old.is_some_and(|old| old.is_full) && new.quotas.used_bytes.is_some();
+        if old == Some(&new) {
+            return Ok(Outcome::Done);
+        }
+        if command.create && old.is_some() {
+            let words = format!("there is a tenant `{name}` already: change it with `cairn tenant set {name}`");
+            return Err(Refusal::new(Code::NameTaken, words));
+        }
+        if command.create && self.tenants.len() >= TENANTS_MAX {
+            let words = format!("the cluster has {TENANTS_MAX} tenants, and that is the limit: delete one");
+            return Err(Refusal::new(Code::TooMany, words));
+        }
+        let done = old.map_or("created", |_| "changed");
+        let words = format!("was {done} (quotas: {}; limits: {})", new.quotas, new.qos);
+        let has_other_limits = old.is_some_and(|old| old.qos != new.qos);
+        let insert = |state: &mut State| drop(state.tenants.insert(name.clone(), new));
+        match has_other_limits {
+            true => self.change_defaults(|volume| volume.tenant == *name, insert)?,
+            false => insert(self),
+        }
+        self.note_tenant(time_ms, EventKind::TenantChanged, name, &words);
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn delete_tenant(
+        &mut self,
+        time_ms: u64,
+        DeleteTenant { name }: &DeleteTenant,
+    ) -> Result<Outcome, Refusal> {
+        self.check_not_recovering()?;
+        self.tenant(name)?;
+        if let count @ 1.. = self.tally(name).volumes {
+            let words = format!("tenant `{name}` has volumes ({count}, the trash included): delete and purge them");
+            return Err(Refusal::new(Code::TenantInUse, words));
+        }
+        // It would reach the volumes of the next tenant of this name.
+        if let Some((user, _)) = self.principals.iter().find(|(_, it)| it.profile.tenants.contains(name)) {
+            let words = format!("the credential `{user}` names tenant `{name}`: revoke or replace it first");
+            return Err(Refusal::new(Code::TenantInUse, words));
+        }
+        self.tenants.remove(name);
+        self.note_tenant(time_ms, EventKind::TenantChanged, name, "was deleted");
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn note_tenant_usage(&mut self, time_ms: u64, command: &NoteTenantUsage) -> Result<Outcome, Refusal> {
+        let name = &command.name;
+        let tenant = self.tenants.get_mut(name).ok_or_else(|| no_tenant(name))?;
+        let is_full = tenant.quotas.is_filled_by(command.used_bytes);
+        if std::mem::replace(&mut tenant.is_full, is_full) != is_full {
+            let (kind, effect) = match is_full {
+                true => (EventKind::TenantFull, "devices refuse its new data"),
+                false => (EventKind::TenantHasRoom, "it can write new data again"),
+            };
+            let [used, quota] = [command.used_bytes, tenant.quotas.used_bytes.unwrap_or(0)].map(ByteSize);
+            self.note_tenant(time_ms, kind, name, &format!("uses {used} of {quota}: {effect}"));
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn note_tenant(&mut self, time_ms: u64, kind: EventKind, name: &str, words: &str) {
+        let mut event = Event::new(time_ms, kind, format!("tenant `{name}` {words}"));
+        event.tenant = name.to_string();
+        self.note(event);
+    }
+}
+
+impl Tenant {
+    /// What people hear while it is full.
+    pub(crate) fn full_message(&self, name: &str) -> String {
+        let quota = ByteSize(self.quotas.used_bytes.unwrap_or(0));
+        format!(
+            "tenant `{name}` has used all of its quota of {quota}, and can write no new data: {}",
+            cure(name, "used")
+        )
+    }
+}
+
+fn cure(tenant: &str, flag: &str) -> String {
+    format!("delete something and purge the trash, or ask an operator for `cairn tenant set {tenant} --{flag}`")
+}
+
+fn size(bytes: u128) -> String {
+    ByteSize(bytes.try_into().unwrap_or(u64::MAX)).to_string()
+}
+
+pub(crate) fn no_tenant(name: &str) -> Refusal {
+    let name = String::from_iter(name.escape_debug().take(TENANT_BYTES_MAX));
+    let words = format!("there is no tenant `{name}`: an operator makes one with `cairn tenant create {name}`");
+    Refusal::new(Code::TenantNotFound, words)
+}
+
+/// Checks the full name of a volume of this tenant, or of none.
+pub(super) fn check_volume_name(name: &str, tenant: &str) -> Result<(), Refusal> {
+    if tenant.is_empty() {
+        return check_name(name, "volume", VOLUME_NAME_BYTES_MAX);
+    }
+    check_name(tenant, "tenant", TENANT_BYTES_MAX)?;
+    match name.split_once('/') {
+        Some((own, rest)) if own == tenant => check_name(rest, "volume", VOLUME_NAME_BYTES_MAX - own.len() - 1),
+        _ => Err(Refusal::new(
+            Code::InvalidName,
+            format!("the volume belongs to tenant `{tenant}` for good: call it `{tenant}/NAME`"),
+        )),
+    }
+}

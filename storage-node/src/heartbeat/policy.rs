@@ -1,0 +1,41 @@
+//! Fetches what the devices must know of tenants (rules N1 and N2).
+
+use std::sync::Arc;
+
+use cairn_api::{ClientError, internal};
+use cairn_proto::ids::{Layer, VolumeId};
+
+use super::Reporter;
+use crate::host::Policy;
+use crate::process::device::{Device, Phase};
+
+impl Reporter {
+    /// `digest` is that of the leader's policy for this node, if the leader has one yet.
+    pub(super) async fn follow_policy(
+        &mut self,
+        node_id: u64,
+        digest: Option<u64>,
+        devices: &[Device],
+    ) -> Result<(), ClientError> {
+        if digest.is_some_and(|digest| digest != self.policy.0) {
+            let request = internal::GetPolicyRequest {
+                node_id,
+                run_id: self.run.to_vec(),
+            };
+            let answer = self.meta.get_policy(request).await?;
+            let public = answer.public.iter().map(|it| (VolumeId(it.volume_id), Layer(it.layer)));
+            let policy = Policy {
+                full: Arc::new(answer.full_volume_ids.into_iter().map(VolumeId).collect()),
+                public: Arc::new(public.collect()),
+            };
+            self.policy = (answer.digest, policy);
+        }
+        // Each time, because a thread may have been stuck, or have started anew.
+        for device in devices {
+            if let Phase::Running(thread) = &device.phase {
+                thread.set_policy(self.policy.1.clone());
+            }
+        }
+        Ok(())
+    }
+}

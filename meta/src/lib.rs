@@ -13,4 +13,5 @@ mod server;
 pub mod snapshot_jobs;
 pub mod state;
 
+pub use server::audit::AuditChain;
 pub use server::{Bootstrap, MetaError, run, run_on};

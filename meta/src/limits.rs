@@ -407,6 +407,22 @@ pub const ROTATION_SCAN_MS: u64 = 10_000;
 pub const PROBE_EVENT_INTERVAL_MS: u64 = 3_600_000;
 /// Pairs of reader and volume that the leader remembers for that.
 pub const PROBES_NOTED_MAX: usize = 65_536;
+/// How often the leader looks whether everybody knows a new root.
+pub const ROOT_SCAN_MS: u64 = 1000;
+/// How long a new leader lets processes connect before it ends a step to a new root.
+pub const ROOT_RETURN_MS: u64 = 5000;
+/// Those who hold up a new root that an answer names at the most.
+pub const ROOT_MISSING_MAX: usize = 100;
+/// Bytes after which the audit log begins a new file.
+pub const AUDIT_FILE_BYTES: u64 = 16 << 20;
+/// Full files of the audit log that always stay.
+pub const AUDIT_FILES_KEPT: usize = 64;
+/// How long further files stay, so that a flood pushes nothing out.
+pub const AUDIT_KEPT_S: u64 = 7 * 86_400;
+/// Commands a minute that a tenant's credential gets while there are such further files.
+pub const AUDIT_LINES_PER_MINUTE_MAX: u32 = 1000;
+/// Bytes of a line of the audit log at the most.
+pub const AUDIT_LINE_BYTES_MAX: u64 = 16 << 20;
 /// How often refusals of one caller for one reason are logged at the most.
 pub const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
 /// Pairs of caller and reason that are logged in that time. The metric counts all refusals.

@@ -67,6 +67,15 @@ impl IncarnationCard {
         roots.have_signed(&self.signed_bytes(cluster), &self.signature)
     }
 
+    /// Whether a process takes this card for the one that it knows: it is higher, or a new root has signed it anew.
+    pub fn replaces(&self, known: Option<&IncarnationCard>, roots: &Roots, cluster: ClusterId) -> bool {
+        let is_new = |card: &IncarnationCard| card.is_valid(&roots.newest().into(), cluster);
+        match known.filter(|known| known.incarnation >= self.incarnation) {
+            Some(known) => known.incarnation == self.incarnation && known != self && !is_new(known) && is_new(self),
+            None => self.is_valid(roots, cluster),
+        }
+    }
+
     /// Appends its wire form.
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.encode_claims(out);

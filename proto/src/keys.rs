@@ -85,6 +85,12 @@ impl fmt::Debug for SecretKey {
     }
 }
 
+/// The SHA-256 of some bytes.
+pub fn sha256(bytes: &[u8]) -> [u8; 32] {
+    let hash = digest::digest(&digest::SHA256, bytes);
+    hash.as_ref().try_into().expect("SHA-256 gives 32 bytes")
+}
+
 fn pair(seed: &[u8; 32]) -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a seed")
 }
@@ -110,8 +116,7 @@ impl PublicKey {
 
     /// The name of the key.
     pub fn fingerprint(&self) -> Fingerprint {
-        let hash = digest::digest(&digest::SHA256, &self.spki());
-        Fingerprint(hash.as_ref().try_into().expect("SHA-256 gives 32 bytes"))
+        Fingerprint(sha256(&self.spki()))
     }
 
     /// Whether this key signed the message.
@@ -121,11 +126,34 @@ impl PublicKey {
     }
 }
 
-/// The public keys of a cluster's root. The list has room for a second key, for a root that is being replaced.
+/// The public keys of a cluster's root. While it is replaced there are two, the old one first.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Roots(pub Vec<PublicKey>);
 
 impl Roots {
+    /// The root that stays.
+    ///
+    /// # Panics
+    /// The list is empty. That of a whole credential is not.
+    pub fn newest(&self) -> PublicKey {
+        *self.0.last().expect("a cluster has a root")
+    }
+
+    /// Reads keys of 32 bytes each. Others are left out.
+    pub fn from_bytes(keys: &[Vec<u8>]) -> Roots {
+        Roots(
+            keys.iter()
+                .filter_map(|key| key[..].try_into().ok())
+                .map(PublicKey)
+                .collect(),
+        )
+    }
+
+    /// The keys as a field of a message.
+    pub fn to_bytes(&self) -> Vec<Vec<u8>> {
+        self.0.iter().map(|key| key.0.to_vec()).collect()
+    }
+
     /// Whether one of the roots signed the message.
     pub fn have_signed(&self, message: &[u8], signature: &Signature) -> bool {
         self.0.iter().any(|root| root.has_signed(message, signature))

@@ -24,6 +24,7 @@ pub mod qos;
 pub mod quorum;
 pub mod replica;
 pub mod replication;
+pub mod revoked;
 pub mod table;
 pub mod tasks;
 pub mod time;

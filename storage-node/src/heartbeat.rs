@@ -61,6 +61,8 @@ pub(crate) struct Reporter {
     heartbeats: Heartbeats,
     /// The last one, with its digest.
     policy: (u64, crate::host::Policy),
+    /// The list of revoked keys as far as it was fetched, and its signed pages.
+    revoked: (internal::RevokedList, Vec<bytes::Bytes>),
     /// Where what meta wants to be repaired is told.
     repair_tasks: watch::Sender<RepairTasks>,
     /// Whether the last call failed: said once.
@@ -91,6 +93,7 @@ impl Reporter {
             usage: BTreeMap::new(),
             heartbeats: Heartbeats::default(),
             policy: Default::default(),
+            revoked: Default::default(),
             silent: false,
             is_wrong_cluster: false,
             planted: config.limits.store.planted,
@@ -255,11 +258,12 @@ impl Reporter {
             devices: reports,
             lights: self.disks.lights(),
             damaged: damaged(devices),
+            root_step: self.meta.identity().step_reached().0,
             ..internal::HeartbeatRequest::default()
         };
         let answer = self.heartbeats.send(&self.meta, request).await?;
         let incarnation = self.check_answer(&answer.incarnation, devices)?;
-        self.meta.set_endpoints(answer.members);
+        self.meta.set_endpoints(answer.members.clone());
         self.set_interval(answer.heartbeat_interval_ms);
         self.tell_repair_tasks(node_id, &answer.repair_tasks);
         self.disks.light(&answer.locate);
@@ -284,7 +288,7 @@ impl Reporter {
         for device in devices.iter() {
             self.report_usage(node_id, device, &answer.send_usage).await?;
         }
-        Ok(())
+        self.spread_revoked(&answer, devices, incarnation).await
     }
 
     fn tell_repair_tasks(&self, node_id: u64, tasks: &[internal::RepairTask]) {

@@ -6,6 +6,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::commands::access::AccessCommand;
 use crate::commands::attach::{Attach, Detach};
+use crate::commands::audit::AuditCommand;
 use crate::commands::balance::BalanceCommand;
 use crate::commands::device::DeviceCommand;
 use crate::commands::events::Events;
@@ -120,6 +121,9 @@ pub(crate) enum Command {
     /// Create, list, rotate and revoke credentials
     #[command(subcommand)]
     Access(AccessCommand),
+    /// Check the audit log of a metadata server
+    #[command(subcommand)]
+    Audit(AuditCommand),
     Status(Status),
     Events(Events),
     /// Ask what would happen, and why something does not

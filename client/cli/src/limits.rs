@@ -87,6 +87,8 @@ pub(crate) const PROGRESS_INTERVAL_LOG: Duration = Duration::from_secs(10);
 
 /// How often a process reads its credential file.
 pub(crate) const CREDENTIAL_INTERVAL: Duration = Duration::from_secs(5);
+/// How often `cairn access rotate-root --finish` asks who is missing.
+pub(crate) const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The shortest and the longest pause between two looks of `cairn dev` for volumes without a vhost-user socket.
 pub(crate) const SOCKETS_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));

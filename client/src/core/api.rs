@@ -154,6 +154,8 @@ pub enum Event {
     Meta(MetaAnswer),
     /// The client has this key from now on. The core must hear that before an answer of meta names the key.
     Rotated(Fingerprint),
+    /// Devices will soon refuse what this root has signed.
+    RootRetires(cairn_proto::keys::PublicKey),
     /// The cluster refuses the client's newest key, for this reason. All open volumes end with an error.
     Revoked(String),
     /// The cluster has this incarnation. The driver has verified the card. It comes before the answer of meta that

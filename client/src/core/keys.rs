@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use cairn_proto::capability::Capability;
 use cairn_proto::ids::{DeviceId, Generation};
-use cairn_proto::keys::Fingerprint;
+use cairn_proto::keys::{Fingerprint, PublicKey, Roots};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::replication::{self, OpToken, Operation};
 use cairn_proto::time::Time;
@@ -30,6 +30,8 @@ pub(super) struct Capabilities {
     size: ByteSize,
     /// Writes beyond the newest one or the descriptor. The permits of the volume's layer bound their number.
     waiting: Vec<(OpToken, Operation)>,
+    /// Whether the newest one is from the root that retires.
+    has_old_root: bool,
 }
 
 impl Capabilities {
@@ -39,6 +41,7 @@ impl Capabilities {
             described,
             size,
             waiting: Vec::new(),
+            has_old_root: false,
         }
     }
 
@@ -63,6 +66,8 @@ impl Capabilities {
 pub(super) struct Rotation {
     /// The newest key. `None` while the client has its first one.
     key: Option<Fingerprint>,
+    /// The root that retires, or has retired last.
+    old_root: Option<Roots>,
     /// Whether the cluster refuses the newest key for good.
     pub(super) is_revoked: bool,
     /// When to take the next step. `None` when everything uses the newest key.
@@ -125,6 +130,21 @@ impl ClientCore {
     pub(super) fn rotated(&mut self, key: Fingerprint) {
         (self.rotation.key, self.rotation.tick_at) = (Some(key), Some(self.now));
         self.rotation.is_revoked = false;
+        self.renew_capabilities();
+    }
+
+    /// Asks for all that this root has signed anew. Connections stay.
+    pub(super) fn root_retires(&mut self, root: PublicKey) {
+        self.rotation.old_root = Some(root.into());
+        self.renew_capabilities();
+    }
+
+    /// Whether an attachment still has a capability of the root that retires.
+    pub fn needs_old_root(&self) -> bool {
+        self.attachments().any(|it| it.capabilities.has_old_root)
+    }
+
+    fn renew_capabilities(&mut self) {
         for handle in self.volumes.keys().copied().collect::<Vec<_>>() {
             self.want_capability(handle);
             self.renew_sources(handle);
@@ -141,7 +161,7 @@ impl ClientCore {
         }
     }
 
-    /// Asks meta for a new capability if the volume's is too small, or names an old key. Returns whether it is so.
+    /// Asks meta for a new capability if the volume's is too small, or has an old key or root. Returns whether so.
     pub(super) fn want_capability(&mut self, handle: VolumeHandle) -> bool {
         let Some(volume) = self.volumes.get_mut(&handle) else {
             return false;
@@ -156,8 +176,16 @@ impl ClientCore {
         if has_old_key {
             self.rotation.tick_at.get_or_insert(self.now);
         }
-        let is_wanted =
-            has_old_key || u64::from(newest.chunks) < size.chunks() || attachment.capabilities.described < size;
+        let has_old_root = self
+            .rotation
+            .old_root
+            .as_ref()
+            .is_some_and(|old| newest.is_valid(old, self.config.cluster));
+        let is_wanted = has_old_key
+            || has_old_root
+            || u64::from(newest.chunks) < size.chunks()
+            || attachment.capabilities.described < size;
+        attachment.capabilities.has_old_root = has_old_root;
         attachment.refresh.is_wanted |= is_wanted;
         is_wanted
     }

@@ -135,6 +135,7 @@ impl ClientCore {
             }
             Event::Incarnation(card) => self.hear_of(card),
             Event::Rotated(key) => self.rotated(key),
+            Event::RootRetires(root) => self.root_retires(root),
             Event::Revoked(why) => self.revoked(&why),
             Event::Unlocked { volume: handle, key } => {
                 if let Some(volume) = self.volumes.get_mut(&handle) {

@@ -73,6 +73,10 @@ impl ClientCore {
     pub(super) fn hear_of(&mut self, card: IncarnationCard) {
         let incarnation = card.incarnation();
         if incarnation <= self.incarnation() {
+            // A new root signs the same incarnation anew.
+            if let Some(known) = self.card.as_mut().filter(|known| known.incarnation() == incarnation) {
+                *known = card;
+            }
             return;
         }
         self.card = Some(card);

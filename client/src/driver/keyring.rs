@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cairn_proto::ids::DeviceId;
 use cairn_proto::keys::{Fingerprint, RevokedKeys};
 use cairn_trust::tls::{Expect, client_config};
-use cairn_trust::{Identity, OwnKey, Peer};
+use cairn_trust::{Identity, OwnKey, Peer, RootProgress, RootStep};
 use cairn_wire::limits::RECORDS_PER_KEY;
 use cairn_wire::local::LOCAL_TLS_VARIABLE;
 use cairn_wire::tls::{Tls, Wire};
@@ -21,6 +21,10 @@ pub(super) struct Keyring {
     /// The newest is first. The core may use an older one during a rotation.
     own: VecDeque<Arc<OwnKey>>,
     revoked: Arc<RevokedKeys>,
+    /// The step to a new root that the core has begun, and the one that it has finished.
+    begun: RootStep,
+    finished: RootStep,
+    progress: RootProgress,
     /// Whether the newest key is revoked, or has expired.
     is_refused: bool,
     /// Whether devices on this machine are reached over TLS too.
@@ -33,6 +37,9 @@ impl Keyring {
     pub(super) fn new(identity: Identity) -> Keyring {
         Keyring {
             own: [identity.key()].into(),
+            begun: RootStep::default(),
+            finished: RootStep::default(),
+            progress: identity.progress(),
             identity,
             revoked: Arc::default(),
             is_refused: false,
@@ -59,11 +66,25 @@ impl Keyring {
 }
 
 impl Driver {
-    /// Acts on a new key of the process, and on newly revoked keys.
+    /// Acts on a new key or root of the process, and on newly revoked keys.
     pub(super) fn follow_identity(&mut self) {
         let keyring = &mut self.keyring;
         let (revoked, key) = (keyring.identity.revoked(), keyring.identity.key());
-        if key.fingerprint != keyring.own[0].fingerprint {
+        if std::mem::replace(&mut keyring.begun, key.step) != key.step {
+            keyring.finished = key.step.first();
+            keyring.progress.set(keyring.finished);
+            let mut roots = key.roots().0.iter().chain(&keyring.own[0].roots().0);
+            if let Some(old) = roots.find(|root| **root != key.issuer && key.issuer == key.roots().newest()) {
+                self.core.handle(self.now, Event::RootRetires(*old));
+            }
+        }
+        if keyring.finished != key.step && !self.core.needs_old_root() {
+            keyring.finished = key.step;
+            keyring.progress.set(key.step);
+        }
+        if key.fingerprint == keyring.own[0].fingerprint {
+            keyring.own[0] = key.clone();
+        } else {
             keyring.own.truncate(OWN_KEYS_MAX - 1);
             keyring.own.push_front(key.clone());
             self.core.handle(self.now, Event::Rotated(key.fingerprint));
@@ -71,6 +92,8 @@ impl Driver {
         let own = Peer {
             fingerprint: key.fingerprint,
             claims: key.claims.clone(),
+            // The root may change between two looks. That is no refusal.
+            issuer: keyring.identity.roots().newest(),
         };
         let refusal = keyring.identity.recheck(&own).err();
         let was_refused = std::mem::replace(&mut keyring.is_refused, refusal.is_some());

@@ -65,6 +65,8 @@ pub trait Core: Send + 'static {
     /// Whether the attachment of a volume has ended for good: everything ends with an error until the volume is opened
     /// anew.
     fn is_over(&self, volume: VolumeHandle) -> bool;
+    /// Whether an attachment still has a capability of the root that retires.
+    fn needs_old_root(&self) -> bool;
     /// The size of an open volume, in bytes.
     fn size(&self, volume: VolumeHandle) -> Option<u64>;
     /// How it stands with the devices, for metrics.
@@ -100,6 +102,10 @@ impl Core for ClientCore {
 
     fn is_over(&self, volume: VolumeHandle) -> bool {
         self.is_over(volume)
+    }
+
+    fn needs_old_root(&self) -> bool {
+        self.needs_old_root()
     }
 
     fn size(&self, volume: VolumeHandle) -> Option<u64> {

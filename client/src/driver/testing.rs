@@ -131,7 +131,7 @@ impl Core for TestCore {
                 shared.frames.push((conn, envelope));
                 told
             }
-            Event::Rotated(_) => "rotated".to_string(),
+            Event::Rotated(_) | Event::RootRetires(_) => "rotated".to_string(),
             Event::Incarnation(_) => "incarnation".to_string(),
             Event::Revoked(_) => "revoked".to_string(),
             Event::Unlocked { .. } => "unlocked".to_string(),
@@ -173,6 +173,10 @@ impl Core for TestCore {
 
     fn size(&self, _volume: VolumeHandle) -> Option<u64> {
         None
+    }
+
+    fn needs_old_root(&self) -> bool {
+        false
     }
 
     fn is_over(&self, volume: VolumeHandle) -> bool {

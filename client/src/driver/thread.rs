@@ -350,7 +350,7 @@ impl Driver {
             Action::Answer(answer) => drop(self.ask(Job::Answer(answer))),
             Action::Incarnation(card) => {
                 let identity = &self.keyring.identity;
-                if card.is_valid(identity.roots(), identity.cluster()) {
+                if card.is_valid(&identity.roots(), identity.cluster()) {
                     // When the channel is full, another device or meta shows the card again.
                     drop(self.ask(Job::Follow(card)));
                 }

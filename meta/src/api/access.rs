@@ -6,11 +6,12 @@ use cairn_api::admin::*;
 use cairn_api::{Code, admin};
 use cairn_proto::ids::DeviceUuid;
 use cairn_proto::keys::PublicKey;
-use cairn_trust::{Authority, Role, Roles};
+use cairn_trust::{Role, Roles};
 use tonic::Status;
 
-use crate::api::call::{Call, refuse};
+use crate::api::call::{Call, Calls, refuse};
 use crate::api::convert::{self, invalid, page};
+use crate::api::root::{finish_root_rotation, refresh_credential, rotate_root};
 use crate::server::driver::World;
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{self, Command, Selector};
@@ -25,11 +26,14 @@ service! {
         RevokePrincipal: revoke_principal(RevokePrincipalRequest) -> admin::Principal;
         ListPrincipals: list_principals(ListPrincipalsRequest) -> ListPrincipalsResponse;
         RefreshCredential: refresh_credential(RefreshCredentialRequest) -> RefreshCredentialResponse;
+        RotateRoot: rotate_root(RotateRootRequest) -> RootRotation;
+        FinishRootRotation: finish_root_rotation(FinishRootRotationRequest) -> RootRotation;
+        ConfirmPrincipal: confirm_principal(ConfirmPrincipalRequest) -> admin::Principal;
         AssignDevice: assign_device(AssignDeviceRequest) -> AssignDeviceResponse;
     }
 }
 
-fn public_key(bytes: &[u8]) -> Result<PublicKey, Status> {
+pub(super) fn public_key(bytes: &[u8]) -> Result<PublicKey, Status> {
     bytes
         .try_into()
         .map(PublicKey)
@@ -53,6 +57,7 @@ fn to_principal(name: &str, principal: &Principal) -> admin::Principal {
         new_key_used: principal.old_key.is_some() && principal.is_key_used,
         created_unix_ms: principal.created_ms,
         expires_unix_ms: principal.expires_ms,
+        unconfirmed: false,
     }
 }
 
@@ -69,13 +74,15 @@ async fn change(
 }
 
 /// The certificate is signed after the commit. So every certified key is in the state, and can be revoked.
-fn issued(authority: &Authority, name: &str, key: PublicKey, changed: (Principal, Vec<String>)) -> IssuedCredential {
+fn issued(calls: &Calls, name: &str, key: PublicKey, changed: (Principal, Vec<String>)) -> IssuedCredential {
     let (principal, members) = changed;
+    let (authority, roots, root_certificates) = calls.succession().signer.roots();
     IssuedCredential {
         certificate: authority
             .certify(key, &principal.claims(name), &principal.profile.hosts)
             .0,
-        root_certificate: authority.root_certificate().0,
+        root_certificates,
+        roots: roots.to_bytes(),
         principal: Some(to_principal(name, &principal)),
         members,
     }
@@ -90,7 +97,7 @@ fn silent(world: &World<'_>, name: &str, force: bool) -> Result<Vec<cairn_proto:
 }
 
 async fn create_principal(call: Call, request: CreatePrincipalRequest) -> Result<IssuedCredential, Status> {
-    let authority = call.calls.authority.clone();
+    let calls = call.calls.clone();
     let (name, key) = (request.name.clone(), public_key(&request.public_key)?);
     let changed = change(call, move |world, _| {
         let roles: Result<Vec<Role>, String> = request.roles.iter().map(|role| role.parse()).collect();
@@ -115,11 +122,11 @@ async fn create_principal(call: Call, request: CreatePrincipalRequest) -> Result
             force: request.force,
         }))
     });
-    Ok(issued(&authority, &name, key, changed.await?))
+    Ok(issued(&calls, &name, key, changed.await?))
 }
 
 async fn rotate_principal(call: Call, request: RotatePrincipalRequest) -> Result<IssuedCredential, Status> {
-    let authority = call.calls.authority.clone();
+    let calls = call.calls.clone();
     let key = public_key(&request.public_key)?;
     let rotate = command::RotatePrincipal {
         name: request.name.clone(),
@@ -134,7 +141,7 @@ async fn rotate_principal(call: Call, request: RotatePrincipalRequest) -> Result
         )),
         false => Ok(rotate.into()),
     });
-    Ok(issued(&authority, &request.name, key, changed.await?))
+    Ok(issued(&calls, &request.name, key, changed.await?))
 }
 
 async fn finish_rotation(call: Call, request: FinishRotationRequest) -> Result<admin::Principal, Status> {
@@ -164,6 +171,7 @@ async fn list_principals(call: Call, request: ListPrincipalsRequest) -> Result<L
     let read = call.read(move |world, access| {
         let reaches = |tenant: &str| access.reaches(Rpc::ListPrincipals, tenant, false);
         let is_own = |tenants: &[String]| !tenants.is_empty() && tenants.iter().all(|tenant| reaches(tenant));
+        world.check_leads()?;
         let mut found = world
             .state
             .principals
@@ -172,10 +180,16 @@ async fn list_principals(call: Call, request: ListPrincipalsRequest) -> Result<L
         let principals = found.by_ref().take(page(request.limit));
         Ok(ListPrincipalsResponse {
             principals: principals
-                .map(|(name, principal)| to_principal(name, principal))
+                .map(|(name, principal)| admin::Principal {
+                    unconfirmed: principal
+                        .keys()
+                        .any(|key| world.state.recovery().unconfirmed.contains_key(&key)),
+                    ..to_principal(name, principal)
+                })
                 .collect(),
             more: found.next().is_some(),
             revoked_keys: world.state.revoked.len() as u64,
+            root_rotation: access.tenants.is_empty().then(|| world.root_rotation(&[])).flatten(),
         })
     });
     read.await
@@ -207,9 +221,11 @@ async fn assign_device(call: Call, request: AssignDeviceRequest) -> Result<Assig
     call.propose(make, |_, _| assigned).await
 }
 
-async fn refresh_credential(call: Call, _: RefreshCredentialRequest) -> Result<RefreshCredentialResponse, Status> {
-    Ok(RefreshCredentialResponse {
-        members: call.look(|world, _| Ok(convert::addresses(world))).await?,
-        root_certificate: call.calls.authority.root_certificate().0,
-    })
+async fn confirm_principal(call: Call, request: ConfirmPrincipalRequest) -> Result<admin::Principal, Status> {
+    let name = request.name.clone();
+    let changed = change(call, |world, _| {
+        world.state.principal(&name)?;
+        Ok(command::ConfirmPrincipal { name }.into())
+    });
+    Ok(to_principal(&request.name, &changed.await?.0))
 }

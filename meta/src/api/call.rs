@@ -64,7 +64,6 @@ pub(crate) struct Calls {
     /// This server's number.
     pub(super) id: u64,
     identity: Identity,
-    pub(super) authority: Arc<Authority>,
     pub(super) backups: Arc<Backups>,
     pub(super) relay: Arc<Relay>,
     pub(super) dir: Arc<Path>,
@@ -72,20 +71,12 @@ pub(crate) struct Calls {
 }
 
 impl Calls {
-    pub(crate) fn new(
-        handle: Handle,
-        id: u64,
-        identity: Identity,
-        authority: Authority,
-        backups: Arc<Backups>,
-        dir: &Path,
-    ) -> Calls {
+    pub(crate) fn new(handle: Handle, id: u64, identity: Identity, backups: Arc<Backups>, dir: &Path) -> Calls {
         Calls {
             relay: Arc::new(Relay::new(identity.clone())),
             handle,
             id,
             identity,
-            authority: Arc::new(authority),
             backups,
             dir: dir.into(),
             refusals: Arc::default(),
@@ -95,6 +86,11 @@ impl Calls {
     /// This server.
     pub(crate) fn identity(&self) -> &Identity {
         &self.identity
+    }
+
+    /// The root that signs now.
+    pub(crate) fn authority(&self) -> Arc<Authority> {
+        self.succession().signer.authority()
     }
 
     pub(crate) fn succession(&self) -> &Succession {
@@ -129,7 +125,9 @@ impl Calls {
     /// Takes a request apart into its call and its message.
     pub(crate) fn begin<T>(&self, rpc: Rpc, request: Request<T>) -> Result<(Call, T), Status> {
         let visitor = visitor_of(&request);
-        let Peer { fingerprint, claims } = self.admit(&visitor, rpc)?;
+        let Peer {
+            fingerprint, claims, ..
+        } = self.admit(&visitor, rpc)?;
         self.succession().hear_of(card_in(request.metadata()));
         self.succession().check()?;
         let is_check = request.metadata().contains_key(CHECK_KEY);
@@ -242,6 +240,7 @@ impl Call {
             });
             return check.await;
         }
+        self.check_audit_share()?;
         self.readmit().await?;
         let result = self
             .calls
@@ -266,11 +265,28 @@ impl Call {
         &self,
         look: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Status> {
-        // A stream looks again and again, and its key may be revoked meanwhile.
-        self.calls.peer(&self.visitor)?;
+        self.check_peer()?;
         self.readmit().await?;
         let result = self.calls.handle.look(self.judged(look)).await;
         self.confirmed(result).await
+    }
+
+    /// A stream lasts, and its key may be revoked meanwhile, or its root replaced.
+    pub(crate) fn check_peer(&self) -> Result<(), Status> {
+        self.calls.peer(&self.visitor).map(drop)
+    }
+
+    /// Refuses a tenant's credential that floods the audit log.
+    pub(crate) fn check_audit_share(&self) -> Result<(), Status> {
+        match self.calls.peer(&self.visitor)?.claims.tenants.is_empty() {
+            true => Ok(()),
+            false => self
+                .calls
+                .handle
+                .audit_shares
+                .take(&self.caller.name, Instant::now())
+                .map_err(refuse),
+        }
     }
 
     /// During a recovery, lists a caller again that the state has forgotten (rule M9).
@@ -281,6 +297,7 @@ impl Call {
         let Peer {
             fingerprint: key,
             claims,
+            ..
         } = self.calls.peer(&self.visitor)?.clone();
         let (handle, name) = (&self.calls.handle, claims.name.clone());
         if !handle

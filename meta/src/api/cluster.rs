@@ -102,13 +102,13 @@ async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<S
 type Pieces = streams::Pieces<BackupPiece>;
 
 async fn backup(call: Call, _: BackupRequest) -> Result<Pieces, Status> {
+    let time_ms = unix_ms();
+    let copy = move |_, world: &mut World<'_>| Backup {
+        time_ms,
+        state: world.state.clone(),
+    };
     let backup = call
-        .read(|world, _| {
-            Ok(Backup {
-                time_ms: unix_ms(),
-                state: world.state.clone(),
-            })
-        })
+        .propose(move |_, _| Ok(command::NoteBackup { time_ms }.into()), copy)
         .await?;
     Ok(streams::send(move |out| backup.write(out), |data| BackupPiece { data }))
 }

@@ -32,6 +32,7 @@ mod nodes;
 mod pages;
 mod recovery;
 mod remaining;
+mod root;
 mod snapshots;
 mod space;
 pub(crate) mod status;

@@ -2,77 +2,283 @@
 //!
 //! The file is not synced. After a crash the server applies its log again, and writes the lines that are missing. Where
 //! it can't, because a snapshot has replaced the entries, a line marks the gap.
+//!
+//! Each line has the SHA-256 of the line before it, also across files. A line that a crash has torn is no JSON, and
+//! no part of that chain.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::collections::BTreeMap;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufRead as _, Read as _, Seek as _, SeekFrom, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use cairn_api::Code;
+use cairn_proto::keys::sha256;
+use rustix::fs::OFlags;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
+use super::driver::unix_ms;
+use super::lock;
+use crate::limits::{
+    AUDIT_FILE_BYTES, AUDIT_FILES_KEPT, AUDIT_KEPT_S, AUDIT_LINE_BYTES_MAX, AUDIT_LINES_PER_MINUTE_MAX,
+};
 use crate::raft::Applied;
+use crate::state::Refusal;
 
-/// Bytes at the end of the file in which its last line is searched.
-const TAIL_BYTES: u64 = 1 << 20;
+/// Bytes at the end of a file in which its last line is searched first.
+const TAIL_BYTES: u64 = 64 << 10;
 
 #[derive(Debug)]
 pub(crate) struct AuditLog {
     path: PathBuf,
+    /// Names the server's directory. A new one, as after a recovery, counts its entries anew.
+    directory: String,
+    shares: Arc<Shares>,
+    file_bytes: u64,
     /// The index of the last line. The first state has index 1.
     written: u64,
+    /// The hash of the last line.
+    head: Option<String>,
     /// Entries up to this index are missing, if it is above `written`.
     missed: u64,
-    /// Whether the file may end within a line.
+    /// Whether the file ends within a line.
     is_torn: bool,
 }
 
-/// The file is opened for each batch, so `logrotate` needs no signal.
+/// Slows those who fill the log faster than its old files may go.
+#[derive(Debug, Default)]
+pub(crate) struct Shares {
+    is_crowded: AtomicBool,
+    /// When this minute ends, and the commands of each principal in it.
+    minute: Mutex<(Option<Instant>, BTreeMap<String, u32>)>,
+}
+
+impl Shares {
+    pub(crate) fn take(&self, name: &str, now: Instant) -> Result<(), Refusal> {
+        if !self.is_crowded.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let mut minute = lock(&self.minute);
+        if minute.0.is_none_or(|end| end <= now) {
+            *minute = (Some(now + Duration::from_secs(60)), BTreeMap::new());
+        }
+        let count = minute.1.entry(name.to_string()).or_default();
+        *count += 1;
+        if *count <= AUDIT_LINES_PER_MINUTE_MAX {
+            return Ok(());
+        }
+        let words = format!("`{name}` has filled its share of the audit log: try again in a minute");
+        if *count == AUDIT_LINES_PER_MINUTE_MAX + 1 {
+            tracing::warn!("{words}");
+        }
+        Err(Refusal::new(Code::Busy, words))
+    }
+}
+
 fn open(path: &Path) -> io::Result<File> {
+    let no_link = OFlags::NOFOLLOW.bits().cast_signed();
     OpenOptions::new()
         .read(true)
         .append(true)
         .create(true)
         .mode(0o600)
+        .custom_flags(no_link)
         .open(path)
 }
 
+fn hash(line: &[u8]) -> String {
+    let digits = sha256(line).into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+}
+
+/// The full files `PATH.NUMBER`, the oldest first.
+fn full_files(path: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
+    let files = fs::read_dir(path.with_file_name("."))?
+        .flatten()
+        .map(|file| path.with_file_name(file.file_name()));
+    let own = files.filter(|file| file.file_stem() == path.file_name());
+    Ok(own
+        .filter_map(|file| Some((file.extension()?.to_str()?.parse().ok()?, file)))
+        .collect())
+}
+
+fn tail(mut file: &File, bytes: u64) -> io::Result<Vec<u8>> {
+    let mut tail = Vec::new();
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(bytes)))?;
+    file.take(bytes).read_to_end(&mut tail)?;
+    Ok(tail)
+}
+
+/// The last whole line of a file, and its hash.
+fn last_line(file: &File) -> io::Result<Option<(Value, String)>> {
+    let parse = |line: &[u8]| Some((serde_json::from_slice::<Value>(line).ok()?, hash(line)));
+    let within = |bytes| tail(file, bytes).map(|tail| tail.rsplit(|byte| *byte == b'\n').find_map(parse));
+    within(TAIL_BYTES)?.map_or_else(|| within(2 * AUDIT_LINE_BYTES_MAX), |found| Ok(Some(found)))
+}
+
 impl AuditLog {
-    pub(crate) fn open(path: &Path) -> io::Result<AuditLog> {
-        let (mut file, mut tail) = (open(path)?, Vec::new());
-        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
-        file.take(TAIL_BYTES).read_to_end(&mut tail)?;
-        let index = |line: &[u8]| serde_json::from_slice::<Value>(line).ok()?["index"].as_u64();
-        Ok(AuditLog {
+    pub(crate) fn open(path: &Path, directory: u64, shares: Arc<Shares>) -> io::Result<AuditLog> {
+        let mut log = AuditLog {
             path: path.to_path_buf(),
-            written: tail.rsplit(|byte| *byte == b'\n').find_map(index).unwrap_or(1),
+            directory: format!("{directory:016x}"),
+            shares,
+            file_bytes: AUDIT_FILE_BYTES,
+            written: 1,
+            head: None,
             missed: 0,
-            is_torn: tail.last().is_some_and(|byte| *byte != b'\n'),
-        })
+            is_torn: false,
+        };
+        log.find_end()?;
+        log.prune(unix_ms() / 1000).map(|()| log)
+    }
+
+    fn find_end(&mut self) -> io::Result<()> {
+        let file = open(&self.path)?;
+        self.is_torn = tail(&file, 1)?.last().is_some_and(|byte| *byte != b'\n');
+        let mut last = last_line(&file)?;
+        if last.is_none()
+            && let Some((_, full)) = full_files(&self.path)?.pop_last()
+        {
+            last = last_line(&File::open(full)?)?;
+        }
+        if let Some((line, head)) = last {
+            let index = line["index"].as_u64().filter(|_| line["directory"] == self.directory);
+            (self.written, self.head) = (index.unwrap_or(1), Some(head));
+        }
+        Ok(())
     }
 
     /// Appends what the file lacks. A full disk must not stop the server, so a failure only leaves a gap.
     pub(crate) fn append(&mut self, applied: Vec<Applied>) {
-        if applied.is_empty() {
+        let Some(&(Applied::Snapshot { index } | Applied::Command { index, .. })) = applied.last() else {
             return;
+        };
+        if let Err(error) = self.write(applied) {
+            metrics::counter!("cairn_meta_audit_failures_total").increment(1);
+            if self.missed <= self.written {
+                tracing::error!(path = %self.path.display(), %error, "can't write the audit log: it may get a gap");
+            }
+            self.missed = index;
         }
-        let (mut text, mut last) = (String::from(if self.is_torn { "\n" } else { "" }), self.written);
+    }
+
+    fn write(&mut self, applied: Vec<Applied>) -> io::Result<()> {
+        // The write that has failed may have left some of its lines.
+        if self.missed > self.written {
+            self.find_end()?;
+        }
+        let mut text = String::from(if self.is_torn { "\n" } else { "" });
+        let (mut last, mut head) = (self.written, self.head.clone());
         for applied in std::iter::once(Applied::Snapshot { index: self.missed }).chain(applied) {
-            let (index, line) = line(applied, last);
+            let (index, mut line) = line(applied, last);
             if index > last {
-                text += &format!("{line}\n");
-                last = index;
+                line["directory"] = json!(self.directory);
+                line["previous"] = json!(head);
+                let line = line.to_string();
+                (last, head) = (index, Some(hash(line.as_bytes())));
+                text.extend([line.as_str(), "\n"]);
             }
         }
-        match open(&self.path).and_then(|mut file| file.write_all(text.as_bytes())) {
-            Ok(()) => (self.written, self.is_torn) = (last, false),
-            Err(error) => {
-                metrics::counter!("cairn_meta_audit_failures_total").increment(1);
-                if self.missed <= self.written {
-                    tracing::error!(path = %self.path.display(), %error, "can't write the audit log: it gets a gap");
+        let mut file = open(&self.path)?;
+        file.write_all(text.as_bytes())?;
+        (self.written, self.head, self.is_torn) = (last, head, false);
+        if file.metadata()?.len() >= self.file_bytes {
+            self.rotate(&file)?;
+        }
+        Ok(())
+    }
+
+    fn rotate(&self, file: &File) -> io::Result<()> {
+        // Else a loss of power could keep the next file, and lose the line to which that points.
+        file.sync_data()?;
+        let number = full_files(&self.path)?
+            .pop_last()
+            .map_or(1, |(last, _)| last.saturating_add(1));
+        let mut name = self.path.clone().into_os_string();
+        name.push(format!(".{number:06}"));
+        fs::rename(&self.path, name)?;
+        open(&self.path)?;
+        self.prune(unix_ms() / 1000)
+    }
+
+    fn prune(&self, now_s: u64) -> io::Result<()> {
+        let mut files = full_files(&self.path)?;
+        while files.len() > AUDIT_FILES_KEPT
+            && let Some(oldest) = files.first_entry()
+            && now_s.saturating_sub(oldest.get().metadata()?.mtime().cast_unsigned()) >= AUDIT_KEPT_S
+        {
+            fs::remove_file(oldest.remove())?;
+        }
+        self.shares
+            .is_crowded
+            .store(files.len() > AUDIT_FILES_KEPT, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+/// An audit log whose chain of hashes is unbroken.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct AuditChain {
+    /// Its lines.
+    pub lines: u64,
+    /// Lines that stand for entries which the server has missed.
+    pub gaps: u64,
+    /// Lines that a crash or a full disk has torn. They are no part of the chain.
+    pub torn: u64,
+    /// Whether the very first line is still there.
+    pub is_from_start: bool,
+    /// The hash of the last line.
+    pub head: Option<String>,
+}
+
+impl AuditChain {
+    /// Checks the log at this path with its full files. `known` is the head of an earlier check.
+    ///
+    /// # Errors
+    /// A file can't be read, the chain is broken, or it lacks `known`; in words.
+    pub fn verify(path: &Path, mut known: Option<&str>) -> Result<AuditChain, String> {
+        let full = full_files(path).map_err(|error| format!("can't list the files of {}: {error}", path.display()))?;
+        let mut chain = AuditChain::default();
+        for path in full.into_values().chain([path.to_path_buf()]) {
+            chain
+                .follow(&path, &mut known)
+                .map_err(|error| format!("{}: {error}", path.display()))?;
+        }
+        known.map_or(Ok(chain), |head| {
+            Err(format!("no line has the hash {head}: the log was cut, or written anew"))
+        })
+    }
+
+    fn follow(&mut self, path: &Path, known: &mut Option<&str>) -> io::Result<()> {
+        let mut file = io::BufReader::new(File::open(path)?);
+        for number in 1u64.. {
+            let mut bytes = Vec::new();
+            if file.by_ref().take(AUDIT_LINE_BYTES_MAX).read_until(b'\n', &mut bytes)? == 0 {
+                break;
+            }
+            let bytes = bytes.strip_suffix(b"\n").unwrap_or(&bytes);
+            let Ok(line) = serde_json::from_slice::<Value>(bytes) else {
+                self.torn += 1;
+                continue;
+            };
+            match self.head.replace(hash(bytes)) {
+                None => self.is_from_start = line["previous"].is_null(),
+                Some(head) if line["previous"] == head => {}
+                Some(_) => {
+                    return Err(io::Error::other(format!(
+                        "the log was changed at or just before line {number}"
+                    )));
                 }
-                (self.missed, self.is_torn) = (last, true);
             }
+            known.take_if(|known| Some(*known) == self.head.as_deref());
+            self.lines += 1;
+            self.gaps += u64::from(line["gap_from"].is_u64());
         }
+        Ok(())
     }
 }
 
@@ -121,20 +327,62 @@ mod tests {
     }
 
     #[test]
+    fn a_flood_pushes_no_young_file_out_and_the_chain_runs_through_files_and_recoveries() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, shares, now) = (dir.path().join("audit.log"), Arc::<Shares>::default(), Instant::now());
+        let start = |directory| AuditLog {
+            file_bytes: 1,
+            ..AuditLog::open(&path, directory, shares.clone()).unwrap()
+        };
+        let floods = |name, at| {
+            (0..=AUDIT_LINES_PER_MINUTE_MAX)
+                .filter(|_| shares.take(name, at).is_err())
+                .count()
+        };
+        let count = AUDIT_FILES_KEPT as u64 + 2;
+        (0..count).for_each(|directory| start(directory).append(vec![command(2)]));
+        let chain = AuditChain::verify(&path, None).unwrap();
+        assert_eq!((chain.lines, chain.is_from_start), (count, true));
+        assert_eq!(
+            [
+                floods("a", now),
+                floods("b", now),
+                floods("a", now + Duration::from_secs(60))
+            ],
+            [1; 3]
+        );
+
+        start(0).prune(unix_ms() / 1000 + AUDIT_KEPT_S).unwrap();
+        let chain = AuditChain::verify(&path, chain.head.as_deref()).unwrap();
+        assert_eq!(
+            (chain.lines, chain.is_from_start, floods("a", now)),
+            (count - 2, false, 0)
+        );
+        fs::remove_file(dir.path().join("audit.log.000009")).unwrap();
+        assert!(
+            AuditChain::verify(&path, None)
+                .unwrap_err()
+                .contains("audit.log.000010")
+        );
+    }
+
+    #[test]
     fn each_entry_has_one_line_or_lies_in_a_marked_gap() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit");
-        AuditLog::open(&path)
+        AuditLog::open(&path, 1, Arc::default())
             .unwrap()
             .append(vec![Applied::Snapshot { index: 1 }, command(2)]);
         // A crash tears the next line.
         open(&path).unwrap().write_all(b"{\"index\":3").unwrap();
-        let mut log = AuditLog::open(&path).unwrap();
+        let mut log = AuditLog::open(&path, 1, Arc::default()).unwrap();
         log.append(vec![command(2), command(3), Applied::Snapshot { index: 9 }]);
         log.path = "/dev/full".into();
         log.append(vec![command(10)]);
         log.path.clone_from(&path);
         log.append(vec![command(11)]);
+        let chain = AuditChain::verify(&path, None).unwrap();
+        assert_eq!((chain.lines, chain.gaps, chain.torn), (5, 2, 1));
         let text = std::fs::read_to_string(path).unwrap();
         let lines = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         let found: Vec<_> = lines

@@ -25,6 +25,7 @@ use crate::state::command::{Command, CreatePrincipal, InitCluster, Logged};
 use crate::state::model::Member;
 use crate::state::principals::Profile;
 use crate::state::recovery::{ReadmitPrincipal, Restart};
+use crate::state::root::{RootChange, RotateRoot};
 use crate::state::{FEATURE_LEVEL, State};
 
 /// The file with the server's ids, beside the first snapshot. The first start makes the log, and removes this file.
@@ -104,20 +105,52 @@ impl Bootstrap {
     pub fn forget_principals(&mut self) {
         self.state.principals.clear();
         self.state.revoked.clear();
+        self.state.root.change = None;
         self.state.recovery.has_new_root = true;
     }
 
     /// Lists the owner of a credential in a recovered cluster, unless it is listed or revoked.
     ///
     /// # Errors
-    /// The credential is not whole.
+    /// The credential is not whole, or its cluster key was replaced.
     pub fn readmit(&mut self, credential: &Credential) -> Result<(), MetaError> {
         let owner = credential.owner().map_err(MetaError::Config)?;
         let mut command = ReadmitPrincipal::of(owner.fingerprint, owner.claims);
         if credential.cluster_key.is_some() {
+            self.take_roots(credential)?;
             command.profile.roles = command.profile.roles.with(Role::Meta);
         }
         self.apply(command.into())
+    }
+
+    /// The file with the cluster key may know more of the roots than the old state.
+    fn take_roots(&mut self, file: &Credential) -> Result<(), MetaError> {
+        let (root, new) = (&mut self.state.root, Authority::new(self.cluster, &self.key));
+        if root.former.contains(&new.root().public()) {
+            return Err(MetaError::Config(super::REPLACED_KEY.to_string()));
+        }
+        let old = file
+            .old_cluster_key
+            .as_ref()
+            .map(|key| Authority::new(self.cluster, key));
+        let old = old.filter(|old| !root.former.contains(&old.root().public()));
+        let unknown = Vec::from_iter(file.former_roots.iter().filter(|it| !root.former.contains(it)).copied());
+        root.former.extend(&unknown);
+        self.state
+            .recovery
+            .former_roots
+            .extend(unknown.into_iter().chain(old.as_ref().map(|it| it.root().public())));
+        // Step 2, because hosts may have forgotten the old root already.
+        root.change = old.map(|old| RootChange {
+            roots: RotateRoot {
+                old: old.root().public(),
+                new: new.root().public(),
+                certificates: vec![old.root_certificate().0, new.root_certificate().0],
+            },
+            revoked_before: Some(0),
+        });
+        self.state.refreshed.clear();
+        Ok(())
     }
 
     /// The state that [`store`](Self::store) writes.
@@ -166,6 +199,8 @@ impl Bootstrap {
             certificate: authority.certify(key.public(), &self.state.principals[name].claims(name), hosts),
             key,
             cluster_key: roles.contains(&Role::Meta).then(|| self.key.clone()),
+            old_cluster_key: None,
+            former_roots: Vec::new(),
         })
     }
 

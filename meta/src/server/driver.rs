@@ -105,6 +105,7 @@ pub(crate) enum Event {
         directory: u64,
         /// Its wall clock.
         unix_ms: u64,
+        root_step: cairn_trust::RootStep,
         bytes: Vec<u8>,
     },
     /// The message that has offered a snapshot, and what fetching it has brought.
@@ -136,6 +137,7 @@ pub(crate) struct Handle {
     events: SyncSender<Event>,
     pub(crate) rejections: Rejections,
     pub(crate) succession: Arc<Succession>,
+    pub(crate) audit_shares: Arc<super::audit::Shares>,
     /// Says true when the process is to stop: streams end then.
     stopping: Arc<watch::Sender<bool>>,
 }
@@ -148,6 +150,7 @@ pub(crate) fn channel(succession: Succession) -> (Handle, Receiver<Event>) {
             events,
             rejections: Rejections::default(),
             succession: Arc::new(succession),
+            audit_shares: Arc::default(),
             stopping: Arc::default(),
         },
         receiver,
@@ -401,8 +404,12 @@ impl Driver {
                 address,
                 directory,
                 unix_ms,
+                root_step,
                 bytes,
-            } => self.take_message(from, address, directory, unix_ms, &bytes),
+            } => {
+                self.soft.root_steps.members.insert(from, root_step);
+                self.take_message(from, address, directory, unix_ms, &bytes);
+            }
             Event::Fetched(offer, received) => return self.install(&offer, received).err().map(End::Failed),
             Event::Propose(by, make, then) => self.propose(by, make, then),
             Event::Read(query) => {
@@ -587,10 +594,10 @@ impl Driver {
     /// Tells the gate and the audit log what was applied, before any caller hears of it.
     fn publish(&mut self) {
         self.transport.succession().follow(self.node.state());
-        let news = self.node.state().revoked.get(self.revoked_told..).unwrap_or_default();
+        let (before, news) = self.node.state().revoked_after(self.revoked_told);
         if !news.is_empty() {
             self.myself.identity.revoke(news.iter().copied());
-            self.revoked_told += news.len();
+            self.revoked_told = before + news.len();
         }
         if let Some(audit) = &mut self.audit {
             audit.append(self.node.take_applied());
@@ -725,6 +732,13 @@ impl Driver {
 
     /// What the leader should put into the log by itself.
     fn due(&mut self) -> Option<Command> {
+        self.soft
+            .root_steps
+            .members
+            .insert(self.myself.id, self.transport.succession().signer.step());
+        if let Some(end) = self.world().due_root_step() {
+            return Some(end.into());
+        }
         let (clocks, state) = (self.world().clocks(), self.node.state());
         for id in state.members().keys() {
             let (address, directory) = if *id == self.myself.id {
@@ -767,6 +781,8 @@ impl Driver {
         self.proposal_seconds.publish();
         let status = self.node.status();
         metrics::gauge!("cairn_meta_leader").set(f64::from(u8::from(status.leader == self.myself.id)));
+        let root_change = self.node.state().root.change.as_ref();
+        metrics::gauge!("cairn_meta_root_step").set(root_change.map_or(0, |change| change.number()));
         metrics::gauge!("cairn_meta_term").set(status.term as f64);
         metrics::gauge!("cairn_meta_commit_index").set(status.commit as f64);
         metrics::gauge!("cairn_meta_applied_index").set(status.applied as f64);

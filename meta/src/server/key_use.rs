@@ -1,9 +1,9 @@
-//! What the leader has seen of keys: which new keys are in use, and who probes volumes.
+//! What the leader has seen of keys: which new keys are in use, and who reads volumes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_proto::ids::VolumeId;
+use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::time::Time;
 
@@ -21,7 +21,16 @@ pub(crate) struct KeyUse {
     finishing: BTreeMap<(String, Fingerprint), Time>,
     scanned: Time,
     /// When the last event was written about a reader of a volume.
-    probes: BTreeMap<(String, VolumeId), Time>,
+    probes: BTreeMap<(Fingerprint, Read), Time>,
+}
+
+/// What somebody reads without an attachment.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Read {
+    /// The volume, beside its holder.
+    Probe(VolumeId),
+    /// A snapshot, or without one the volume's origins.
+    Snapshot(VolumeId, Option<Layer>),
 }
 
 fn has_passed(ms: u64, since: Time, now: Time) -> bool {
@@ -94,18 +103,18 @@ impl KeyUse {
         )
     }
 
-    /// Whether a probe of this reader needs an event.
-    pub(crate) fn is_probe_news(&self, reader: &str, volume: VolumeId, now: Time) -> bool {
-        let noted = self.probes.get(&(reader.to_string(), volume));
+    /// Whether a read of this reader needs an event.
+    pub(crate) fn is_read_news(&self, reader: Fingerprint, read: Read, now: Time) -> bool {
+        let noted = self.probes.get(&(reader, read));
         noted.is_none_or(|at| has_passed(PROBE_EVENT_INTERVAL_MS, *at, now))
     }
 
-    /// The event of a probe was written.
-    pub(crate) fn noted_probe(&mut self, reader: String, volume: VolumeId, now: Time) {
+    /// The event of a read was written.
+    pub(crate) fn noted_read(&mut self, reader: Fingerprint, read: Read, now: Time) {
         if self.probes.len() >= PROBES_NOTED_MAX {
             self.probes.clear();
         }
-        self.probes.insert((reader, volume), now);
+        self.probes.insert((reader, read), now);
     }
 }
 

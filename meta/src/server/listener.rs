@@ -43,9 +43,6 @@ pub(crate) struct Visitor {
 
 /// Accepts connections for ever, and hands each one over after its handshake.
 pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sender<io::Result<Connection>>) {
-    let mut config = tls::server_config(&identity.key());
-    config.alpn_protocols = vec![ALPN.to_vec()];
-    let acceptor = TlsAcceptor::from(Arc::new(config));
     let places = Arc::<Mutex<Places>>::default();
     let mut handshakes = JoinSet::new();
     for number in 0.. {
@@ -55,6 +52,9 @@ pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sen
         };
         // An answer is two frames. The second must not wait 40 ms for the acknowledgement of the first.
         let _ = tcp.set_nodelay(true);
+        let mut config = tls::server_config(&identity.key());
+        config.alpn_protocols = vec![ALPN.to_vec()];
+        let acceptor = TlsAcceptor::from(Arc::new(config));
         let handshake = acceptor.accept(Socket::of_unauthenticated_peer(tcp, from, number, &places));
         let (identity, to) = (identity.clone(), to.clone());
         while handshakes.try_join_next().is_some() {}
@@ -140,7 +140,7 @@ impl Socket {
         }
     }
 
-    /// Lifts the bounds of an unauthenticated peer. The connection then lasts until its key is revoked.
+    /// Lifts the bounds of an unauthenticated peer. The connection then lasts while its key and its root count.
     fn admit(&mut self, peer: &Peer, identity: &Identity) -> io::Result<()> {
         let (key, mut places) = (peer.fingerprint, lock(&self.places));
         let count = places.known.get(&key).copied().unwrap_or(0);
@@ -152,9 +152,12 @@ impl Socket {
         places.release(std::mem::replace(&mut self.place, Place::Known(key)));
         places.known.insert(key, count + 1);
         places.known_count += 1;
-        let mut revoked = identity.watch_revoked();
+        let (mut revoked, mut own, issuer) = (identity.watch_revoked(), identity.watch_key(), peer.issuer);
         self.end = Some(Box::pin(async move {
-            drop(revoked.wait_for(|revoked| revoked.contains(&key)).await);
+            tokio::select! {
+                () = async { drop(revoked.wait_for(|revoked| revoked.contains(&key)).await) } => {}
+                () = async { drop(own.wait_for(|own| !own.roots().0.contains(&issuer)).await) } => {}
+            }
             tokio::time::sleep(REVOKED_GRACE).await;
         }));
         Ok(())

@@ -10,7 +10,9 @@ pub(crate) mod key_use;
 pub(crate) mod known;
 pub(crate) mod listener;
 pub(crate) mod readers;
+pub(crate) mod root_steps;
 pub(crate) mod search;
+pub(crate) mod signer;
 pub(crate) mod soft;
 pub(crate) mod stale_state;
 pub(crate) mod streams;
@@ -33,11 +35,12 @@ use cairn_api::client::Boxed;
 use cairn_api::internal::AddMemberRequest;
 use cairn_api::{Code, MetaClient};
 use cairn_http::{MetricsError, serve_metrics};
-use cairn_trust::{Authority, Role, random};
+use cairn_trust::{Credential, random};
 use driver::{Driver, End, Event, Handle, Myself};
+use signer::Signer;
 use succession::Succession;
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use transport::Transport;
 
@@ -56,6 +59,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(10));
 /// The pause between two attempts to be added to a cluster.
 const JOIN_PAUSE: Duration = Duration::from_millis(500);
+
+const REPLACED_KEY: &str = "this cluster key was replaced: use a file that `cairn access rotate-root` has written";
 
 /// Why a metadata server does not run, or no longer.
 #[derive(Debug, thiserror::Error)]
@@ -90,19 +95,20 @@ pub enum MetaError {
 }
 
 /// Runs a metadata server until `shutdown` completes. While nobody leads, it searches the other members at the
-/// addresses that `listed` was given.
+/// addresses that `listed` was given. `files` tells the credential file anew when it has another cluster key.
 ///
 /// # Errors
 /// It could not start, or had to stop: [`MetaError`] says why in words.
 pub async fn run(
     config: MetaConfig,
     listed: MetaClient,
+    files: watch::Receiver<Credential>,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), MetaError> {
     let listener = TcpListener::bind(config.listen)
         .await
         .map_err(|error| MetaError::Listen(config.listen, error))?;
-    boxed(listener, config, listed, Box::pin(shutdown)).await
+    boxed(listener, config, listed, files, Box::pin(shutdown)).await
 }
 
 /// As [`run`], on a socket that listens already, and with the addresses of the credential.
@@ -115,7 +121,8 @@ pub async fn run_on(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), MetaError> {
     let listed = MetaClient::of(&config.credential);
-    boxed(listener, config, listed, Box::pin(shutdown)).await
+    let (_, files) = watch::channel(config.credential.clone());
+    boxed(listener, config, listed, files, Box::pin(shutdown)).await
 }
 
 #[inline(never)]
@@ -123,26 +130,28 @@ fn boxed(
     listener: TcpListener,
     config: MetaConfig,
     listed: MetaClient,
+    files: watch::Receiver<Credential>,
     shutdown: Boxed<'_, ()>,
 ) -> Boxed<'_, Result<(), MetaError>> {
-    Box::pin(run_until(listener, config, listed, shutdown))
+    Box::pin(run_until(listener, config, listed, files, shutdown))
 }
 
 async fn run_until(
     listener: TcpListener,
     config: MetaConfig,
     listed: MetaClient,
+    files: watch::Receiver<Credential>,
     shutdown: Boxed<'_, ()>,
 ) -> Result<(), MetaError> {
     check(&config)?;
     let credential = &config.credential;
-    let (Some(authority), Some(own)) = (credential.authority(), credential.self_made(Role::Meta)) else {
+    let Some(signer) = Signer::new(files, listed.identity().clone()) else {
         return Err(MetaError::Config(format!(
             "the credential `{}` lacks the cluster key: on a metadata host, create one with --role meta",
             credential.name
         )));
     };
-    let identity = cairn_trust::Identity::new(&own);
+    let identity = signer.identity().clone();
     let _metrics = match config.metrics_listen.clone() {
         Some(port) => Some(serve_metrics(port, &identity).await.map_err(MetaError::Metrics)?),
         None => None,
@@ -160,11 +169,11 @@ async fn run_until(
     };
     tracing::info!(id, address = %myself.address, dir = %config.dir.display(), "metadata server starts");
     let join_at = config.join.clone().filter(|_| node.state().cluster().is_none());
+    let (handle, events) = driver::channel(Succession::open(&config.dir, signer, node.state())?);
     let audit = config.audit_log.as_ref().map(|path| {
-        AuditLog::open(path)
+        AuditLog::open(path, directory, handle.audit_shares.clone())
             .map_err(|error| MetaError::Config(format!("can't open the audit log {}: {error}", path.display())))
     });
-    let (handle, events) = driver::channel(Succession::open(&config.dir, authority.clone(), node.state())?);
     let transport = Transport::new(handle.clone(), myself.clone());
     let driver = Driver::new(
         myself.clone(),
@@ -187,7 +196,7 @@ async fn run_until(
         Some(others) => tasks.spawn(join(others, myself.clone(), handle.clone())),
         None => tasks.spawn(greet(credential.meta.clone(), myself.clone(), handle.clone())),
     };
-    let result = serve(listener, &myself, authority, backups, handle.clone(), end, shutdown).await;
+    let result = serve(listener, &myself, backups, handle.clone(), end, shutdown).await;
     drop(tasks);
     stop(handle, thread).await;
     result
@@ -283,6 +292,7 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
             "this credential is for cluster {told}, {dir} is of {own}: use another credential"
         )),
         (None, _) if config.join.is_none() => fail(empty),
+        _ if signer::in_force(&config.credential, &node.state().root).is_none() => fail(REPLACED_KEY.to_string()),
         _ => Ok((node, identity)),
     }
 }
@@ -329,20 +339,12 @@ pub(crate) fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, 
 async fn serve(
     listener: TcpListener,
     myself: &Myself,
-    authority: Authority,
     backups: Arc<Backups>,
     handle: Handle,
     end: oneshot::Receiver<End>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), MetaError> {
-    let calls = Calls::new(
-        handle.clone(),
-        myself.id,
-        myself.identity.clone(),
-        authority,
-        backups,
-        &myself.dir,
-    );
+    let calls = Calls::new(handle.clone(), myself.id, myself.identity.clone(), backups, &myself.dir);
     let (admitted, connections) = mpsc::channel(1);
     let (stop, stopped) = oneshot::channel::<()>();
     let server = tonic::transport::Server::builder()

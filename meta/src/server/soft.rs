@@ -109,6 +109,7 @@ pub(crate) struct Soft {
 
     pub(crate) retention: Retention,
     pub(crate) keys: KeyUse,
+    pub(crate) root_steps: super::root_steps::RootSteps,
     pub(crate) waits: Waits,
     pub(crate) listings: Listings,
     /// The silent devices as a creation has last found them, and when.
@@ -163,6 +164,7 @@ impl Soft {
         drop(std::thread::Builder::new().spawn(move || drop(old)));
         self.heal.reset(now);
         self.keys = KeyUse::default();
+        self.root_steps = Default::default();
         self.waits = Waits::default();
         self.devices.clear();
         self.evidence = Evidence::default();

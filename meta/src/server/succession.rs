@@ -8,12 +8,12 @@ use cairn_api::client::show_card;
 use cairn_api::{Code, MetaClient};
 use cairn_proto::ids::ClusterIncarnation;
 use cairn_proto::incarnation::IncarnationCard;
-use cairn_trust::Authority;
 use tonic::Status;
 
 use crate::api::call::refuse;
 use crate::log::{LogError, file};
 use crate::server::lock;
+use crate::server::signer::Signer;
 use crate::state::{Refusal, State};
 
 /// The file with the card of a later incarnation. A superseded server stays so after a restart.
@@ -24,7 +24,7 @@ const FORMAT: u16 = 1;
 /// Shared by the driver, the services and the transport.
 pub(crate) struct Succession {
     dir: PathBuf,
-    authority: Authority,
+    pub(crate) signer: Signer,
     cards: Mutex<Cards>,
     is_recovering: AtomicBool,
 }
@@ -43,11 +43,11 @@ impl Cards {
 }
 
 impl Succession {
-    pub(crate) fn open(dir: &Path, authority: Authority, state: &State) -> Result<Succession, LogError> {
+    pub(crate) fn open(dir: &Path, signer: Signer, state: &State) -> Result<Succession, LogError> {
         let later = file::read(dir, FILE, MAGIC, FORMAT)?.and_then(|bytes| IncarnationCard::from_bytes(&bytes));
         let succession = Succession {
             dir: dir.to_path_buf(),
-            authority,
+            signer,
             cards: Mutex::new(Cards { own: None, later }),
             is_recovering: AtomicBool::default(),
         };
@@ -56,19 +56,26 @@ impl Succession {
         Ok(succession)
     }
 
-    /// Keeps the own card up to date.
+    /// Keeps the root and the own card up to date.
     pub(crate) fn follow(&self, state: &State) {
         self.is_recovering.store(state.is_recovering(), Ordering::Relaxed);
         let Some(cluster) = state.cluster() else { return };
         let addresses = || state.members().values().map(|member| &member.address);
+        let has_other_root = self.signer.follow(&state.root);
         let mut cards = lock(&self.cards);
-        if cards
-            .own
-            .as_ref()
-            .is_none_or(|own| own.addresses().iter().ne(addresses()))
+        if has_other_root
+            || cards
+                .own
+                .as_ref()
+                .is_none_or(|own| own.addresses().iter().ne(addresses()))
         {
-            let (root, addresses) = (self.authority.root(), Vec::from_iter(addresses().cloned()));
-            cards.own = Some(IncarnationCard::sign(root, cluster, state.incarnation(), &addresses));
+            let (authority, addresses) = (self.signer.authority(), Vec::from_iter(addresses().cloned()));
+            cards.own = Some(IncarnationCard::sign(
+                authority.root(),
+                cluster,
+                state.incarnation(),
+                &addresses,
+            ));
             cards.later.take_if(|later| later.incarnation() <= state.incarnation());
         }
     }
@@ -80,7 +87,7 @@ impl Succession {
         let Some(card) = card.filter(|card| Some(card.incarnation()) > highest) else {
             return;
         };
-        if !card.is_valid(&self.authority.root().public().into(), self.authority.cluster()) {
+        if !card.is_valid(&self.signer.identity().roots(), self.signer.identity().cluster()) {
             return;
         }
         if cards.own.is_some()

@@ -17,6 +17,8 @@ use cairn_proto::ids::{ClusterId, DeviceUuid};
 use support::*;
 use tokio::task::JoinHandle;
 
+use cairn_trust::{Authority, Role};
+
 use super::*;
 
 const KEY: ClusterKey = ClusterKey([7; 32]);
@@ -698,7 +700,8 @@ async fn what_cannot_start_says_why() {
     let forever = std::future::pending::<()>;
     let second = config(dir.path(), 1, taken);
     let listed = MetaClient::of(&second.credential);
-    let error = words(run(second, listed, forever()).await);
+    let (_, files) = watch::channel(second.credential.clone());
+    let error = words(run(second, listed, files, forever()).await);
     assert!(
         error.contains("can't listen on") && error.contains("another address"),
         "{error}"

@@ -129,6 +129,9 @@ table! {
     RotatePrincipal:   All      No       No         No          No     No   No   "rotate credentials";
     FinishRotation:    All      No       No         No          No     No   No   "finish rotations";
     RevokePrincipal:   All      No       No         No          No     No   No   "revoke credentials";
+    ConfirmPrincipal:  All      No       No         No          No     No   No   "confirm credentials";
+    RotateRoot:        All      No       No         No          No     No   No   "replace the root";
+    FinishRootRotation: All     No       No         No          No     No   No   "finish replacing the root";
     RemoveMember:      All      No       No         No          No     No   All  "remove metadata servers";
     AddMember:         No       No       No         No          No     No   All  "add metadata servers";
     Deliver:           No       No       No         No          No     No   All  "send Raft messages";
@@ -140,6 +143,7 @@ table! {
     ReportUsage:       No       No       No         No          No     All  No   "report usage";
     GetPolicy:         No       No       No         No          No     All  No   "ask what devices must refuse";
     ReportFound:       No       No       No         No          No     All  No   "report what devices hold";
+    GetRevoked:        No       No       No         No          No     All  No   "fetch the signed list of revoked keys";
     ReportHolding:     All      No       Own        No          No     Task No   "hold volumes";
     GetIncarnation:    All      All      All        All         All    All  All  "ask for the incarnation";
     Backup:            All      No       No         No          No     No   No   "back up the metadata";
@@ -309,7 +313,7 @@ impl State {
             _ => Ok(Access {
                 name,
                 // Role `meta` stands for the cluster key in the file. The principal's own key has no such right.
-                roles: principal.profile.roles.without(Role::Meta),
+                roles: self.confirmed_roles(caller, principal.profile.roles.without(Role::Meta))?,
                 tenants: principal.profile.tenants.clone(),
             }),
         }
@@ -326,6 +330,14 @@ impl State {
         let as_holder = |rpc, volume, generation| {
             on(rpc, volume, true)?;
             self.check_holder(&access, rpc, volume, generation)
+        };
+        self.check_revocations_known(caller, command)?;
+        let with_key = |rpc: Rpc| match caller.own_roles {
+            Some(_) => access.check(rpc),
+            None => Err(access.denied(&format!(
+                "{} without the cluster key: run this on a metadata host",
+                rpc.line().1
+            ))),
         };
         let giving = |rpc, roles: Roles| {
             access.check(rpc)?;
@@ -402,7 +414,14 @@ impl State {
             }
             Command::FinishRotation(_) => access.check(Rpc::FinishRotation),
             Command::RevokePrincipal(_) => access.check(Rpc::RevokePrincipal),
-            Command::NoteFound(_) => access.check(Rpc::ReportFound),
+            Command::ConfirmPrincipal(_) => with_key(Rpc::ConfirmPrincipal),
+            Command::RotateRoot(_) => with_key(Rpc::RotateRoot),
+            Command::NoteRootStep(_) => access.check(Rpc::RefreshCredential),
+            Command::EndRootStep(_) => access.check(Rpc::FinishRootRotation),
+            // The read that has made the capabilities has judged the volume.
+            Command::NoteRead(_) => access.check(Rpc::OpenSnapshot),
+            Command::NoteBackup(_) => access.check(Rpc::Backup),
+            Command::NoteFound(_) | Command::RestoreRevoked(_) => access.check(Rpc::ReportFound),
             Command::NoteHolding(_) => access.check(Rpc::ReportHolding),
             // A metadata server proposes it in the name of the caller.
             Command::ReadmitPrincipal(_) => access.check(Rpc::Deliver),

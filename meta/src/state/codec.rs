@@ -5,12 +5,12 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
-use cairn_proto::keys::Fingerprint;
+use cairn_proto::keys::{Fingerprint, PublicKey};
 use cairn_proto::layout::Layout;
 use cairn_proto::replication::{GroupConfig, Origin};
 use cairn_proto::tasks::CloneOrigin;
 use cairn_proto::views::{StampedTable, ViewTable};
-use cairn_trust::Roles;
+use cairn_trust::{Roles, RootStep};
 
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::history::RequestId;
@@ -134,6 +134,7 @@ impl<T: Code + Ord> Code for std::collections::BTreeSet<T> {
     }
 }
 
+newtypes! { PublicKey RootStep }
 newtypes! { GuestName ExportId RingPosition GuestTurn ClaimNumber }
 
 impl Code for bool {

@@ -26,9 +26,14 @@ pub use crate::state::principals::{
 };
 pub use crate::state::profiles::{SetProfile, UpdateDevice, UpdateNode};
 pub use crate::state::qos::{InheritLimits, SetVolumeLimits};
-pub use crate::state::recovery::{AdoptVolume, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal};
+pub use crate::state::recovery::{
+    AdoptVolume, ConfirmPrincipal, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal,
+    RestoreRevoked,
+};
+pub use crate::state::root::{EndRootStep, NoteRootStep, RotateRoot};
 pub use crate::state::settings::ChangeSettings;
 pub use crate::state::tenants::{DeleteTenant, NoteTenantUsage, SetTenant};
+pub use crate::state::trail::{NoteBackup, NoteRead};
 pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
 
 /// The format of every command so far.
@@ -543,6 +548,20 @@ commands! {
     AssignDevice = 25,
     /// Notes who reads a volume beside its holder.
     NoteProbe = 26,
+    /// Notes who reads a snapshot.
+    NoteRead = 238,
+    /// Notes who gets a backup of the metadata.
+    NoteBackup = 239,
+    /// Begins to replace the root.
+    RotateRoot = 240,
+    /// Notes that a credential file has taken a step to the new root.
+    NoteRootStep = 241,
+    /// Ends a step to the new root.
+    EndRootStep = 242,
+    /// Revokes keys again after a recovery.
+    RestoreRevoked = 243,
+    /// Gives a principal its rights back after a recovery.
+    ConfirmPrincipal = 244,
     /// Tells a recovered cluster what a device holds.
     NoteFound = 60,
     /// Tells a recovered cluster who holds a volume.

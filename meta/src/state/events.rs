@@ -127,6 +127,14 @@ numbered! {
         DeviceAssigned = 35,
         /// Somebody reads a volume beside the client that has attached it.
         Probed = 36,
+        /// Somebody may read a snapshot, or the origins of a clone.
+        SnapshotRead = 238,
+        /// Somebody has got a backup of the metadata.
+        MetadataBackedUp = 239,
+        /// The replacement of the root has taken a step.
+        RootRotated = 240,
+        /// A credential has its rights again after a recovery.
+        PrincipalConfirmed = 241,
         /// A guest has waited for over 5 s.
         GuestWaits = 37,
         /// A recovery of the metadata has begun.
@@ -186,6 +194,10 @@ impl EventKind {
             EventKind::Flattened => "flattened",
             EventKind::GuestWaits => "guest-waits",
             EventKind::Probed => "probed",
+            EventKind::SnapshotRead => "snapshot-read",
+            EventKind::MetadataBackedUp => "metadata-backed-up",
+            EventKind::RootRotated => "root-rotated",
+            EventKind::PrincipalConfirmed => "credential-confirmed",
             EventKind::Attached => "attached",
             EventKind::TakenOver => "taken-over",
             EventKind::Detached => "detached",

@@ -35,6 +35,7 @@ pub mod profiles;
 mod properties;
 pub mod qos;
 pub mod recovery;
+pub mod root;
 pub mod settings;
 pub mod snapshot;
 pub mod space;
@@ -42,6 +43,7 @@ pub mod stop;
 pub mod tenants;
 #[cfg(test)]
 pub(crate) mod tests;
+mod trail;
 pub mod trash;
 mod volume_keys;
 mod volumes;
@@ -171,7 +173,9 @@ impl State {
             Command::ConfigureGroups(command) => self.configure_groups(time_ms, command),
             Command::NoteFound(command) => self.note_found(time_ms, command),
             Command::NoteHolding(command) => self.note_holding(time_ms, by, command),
-            Command::ReadmitPrincipal(command) => self.readmit_principal(time_ms, command),
+            Command::ReadmitPrincipal(command) => self.readmit_principal(time_ms, by, command),
+            Command::RestoreRevoked(command) => self.restore_revoked(time_ms, command),
+            Command::ConfirmPrincipal(command) => self.confirm_principal(time_ms, command),
             Command::FinishRecovery(command) => self.finish_recovery(time_ms, command),
             Command::AdoptVolume(command) => self.adopt_volume(time_ms, command),
             Command::DiscardFound(command) => self.discard_found(time_ms, command),
@@ -204,6 +208,11 @@ impl State {
             Command::FinishRotation(command) => self.finish_rotation(time_ms, command),
             Command::RevokePrincipal(command) => self.revoke_principal(time_ms, command),
             Command::AssignDevice(command) => self.assign_device(time_ms, command),
+            Command::RotateRoot(command) => self.rotate_root(time_ms, command),
+            Command::NoteRootStep(command) => self.note_root_step(command),
+            Command::EndRootStep(command) => self.end_root_step(time_ms, command),
+            Command::NoteRead(command) => self.note_read(time_ms, by, command),
+            Command::NoteBackup(command) => self.note_backup(by, command),
             Command::NoteProbe(command) => self.note_probe(time_ms, by, command),
             Command::NumberLayers(command) => self.number_layers(command),
             Command::EndAttempt(command) => self.end_attempt(command),

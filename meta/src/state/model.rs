@@ -335,8 +335,11 @@ pub struct State {
     /// Ids of the metadata servers that were removed.
     pub(crate) former_members: Vec<u64>,
     pub(crate) principals: Map<String, Principal>,
-    /// Revoked keys, the oldest first. The list only grows.
+    /// Revoked keys, the oldest first. Only a new root takes some away.
     pub(crate) revoked: Vec<Fingerprint>,
+    pub(crate) root: super::root::RootHistory,
+    /// The keys whose files have reached the present step to a new root.
+    pub(crate) refreshed: Map<Fingerprint, cairn_trust::RootStep>,
     pub(crate) volumes: Map<VolumeId, Volume>,
     pub(crate) groups: Groups,
     pub(crate) devices: Map<DeviceId, Device>,

@@ -196,6 +196,7 @@ impl State {
             expires_ms: command.lifetime_ms.map(|lifetime| time_ms.saturating_add(lifetime)),
         };
         self.principals.insert(name.clone(), principal.clone());
+        self.note_refreshed(*key);
         let message = format!("credential `{name}` ({key}) was created with role {}", profile.roles);
         self.note(Event::new(time_ms, EventKind::PrincipalCreated, message));
         Ok(Outcome::Principal(principal))
@@ -209,7 +210,13 @@ impl State {
         }
         check_profile(&known.profile, *lifetime_ms)?;
         self.check_new_key(*key)?;
-        self.check_room_to_revoke(REVOCATIONS_RESERVED)?;
+        // A new root gives these principals new keys, and only a new root empties a full list.
+        let is_meta = known.profile.roles.has(Role::Meta);
+        self.check_room_to_revoke(if is_meta {
+            usize::from(known.old_key.is_some())
+        } else {
+            REVOCATIONS_RESERVED
+        })?;
         // The key in use stays. 1. The file of a rotation is lost before it reaches its host. 2. The operator rotates
         // again. 3. If the oldest key went, the host would be shut out.
         let (kept, dropped) = match known.old_key {
@@ -228,6 +235,7 @@ impl State {
             expires_ms: lifetime_ms.map(|lifetime| time_ms.saturating_add(lifetime)),
         };
         self.principals.insert(name.clone(), principal.clone());
+        self.note_refreshed(*key);
         let message = format!("credential `{name}` has the new key {key}");
         self.note(Event::new(time_ms, EventKind::PrincipalRotated, message));
         Ok(Outcome::Principal(principal))
@@ -285,21 +293,23 @@ impl State {
         if !force {
             self.check_dispensable(name, silent)?;
         }
+        self.revoked.extend(principal.keys());
+        self.remove_principal(time_ms, name, principal.key);
+        Ok(principal)
+    }
+
+    /// Removes a principal whose keys are revoked.
+    pub(super) fn remove_principal(&mut self, time_ms: u64, name: &str, key: Fingerprint) {
         self.principals.remove(name);
         self.recovery.returned.remove(name);
-        self.revoked.extend(principal.keys());
         let volumes = Vec::from_iter(self.lookup().volumes_by_holder.of(name).copied());
         let held = volumes.len();
         for id in volumes {
             let volume = self.volumes.get_mut(&id).expect("it was just found");
             (volume.holder, volume.replicas_equal, volume.holder_revoked) = (None, false, true);
         }
-        let message = format!(
-            "credential `{name}` ({}) was revoked; volumes that it held: {held}",
-            principal.key
-        );
+        let message = format!("credential `{name}` ({key}) was revoked; volumes that it held: {held}");
         self.note(Event::new(time_ms, EventKind::PrincipalRevoked, message));
-        Ok(principal)
     }
 
     /// Refuses if a group could not acknowledge writes without the devices of this principal.
@@ -361,7 +371,7 @@ impl State {
         }
         let words = format!(
             "the list of revoked keys has {} of {REVOKED_KEYS_MAX} entries, and the last {REVOCATIONS_RESERVED} are \
-             kept for `cairn access revoke`: only a new root can empty the list",
+             kept for `cairn access revoke`: `cairn access rotate-root` empties the list",
             self.revoked.len()
         );
         Err(Refusal::new(Code::TooMany, words))

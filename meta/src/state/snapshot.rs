@@ -82,6 +82,8 @@ impl State {
         out.record(&self.former_members)?;
         out.map(&self.principals)?;
         out.record(&self.revoked)?;
+        out.record(&self.root)?;
+        out.map(&self.refreshed)?;
         out.map(&self.volumes)?;
         out.map(&self.groups)?;
         out.map(&self.devices)?;
@@ -114,6 +116,8 @@ impl State {
             former_members: reader.record()?,
             principals: reader.map()?,
             revoked: reader.record()?,
+            root: reader.record()?,
+            refreshed: reader.map()?,
             volumes: reader.map()?,
             groups: Groups::unindexed(reader.map()?),
             devices: reader.map()?,
@@ -142,6 +146,8 @@ impl Recovery {
         out.record(&self.has_begun)?;
         out.record(&self.is_on)?;
         out.record(&self.has_new_root)?;
+        out.record(&self.former_roots)?;
+        out.map(&self.unconfirmed)?;
         out.record(&self.source_ms)?;
         out.record(&self.generation_step)?;
         out.record(&self.unknown)?;
@@ -158,6 +164,8 @@ impl Recovery {
             has_begun: reader.record()?,
             is_on: reader.record()?,
             has_new_root: reader.record()?,
+            former_roots: reader.record()?,
+            unconfirmed: reader.map()?,
             source_ms: reader.record()?,
             generation_step: reader.record()?,
             unknown: reader.record()?,

@@ -50,6 +50,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
     ("Storage nodes. Series of a device have the label `device`.", &[
         gauge("cairn_node_capacity_bytes", "What the device can hold."),
         gauge("cairn_node_used_bytes", "What the device holds."),
+        gauge("cairn_node_revoked_keys", "Revoked keys that the device keeps for a recovery of the metadata."),
         gauge("cairn_node_device_failed", "1 while the device can't acknowledge writes."),
         gauge("cairn_node_volatile_write_cache", "1 if the device needs flushes. The label `by` says who has decided that."),
         gauge("cairn_node_wrong_cluster", "1 while the metadata servers belong to another cluster, or to an older incarnation."),
@@ -112,7 +113,8 @@ pub const ALL: &[(&str, &[Metric])] = &[
         counter("cairn_meta_auth_failures_total", "Calls that were refused for their credential or its roles, by reason."),
         counter("cairn_meta_request_errors_total", "Calls that ended with an error, by code."),
         counter("cairn_meta_audit_failures_total", "Lines that could not be written to the audit log."),
-        gauge("cairn_meta_backup_timestamp_seconds", "When the last backup of the metadata was written, as Unix time."),
+        gauge("cairn_meta_root_step", "The step of the root's replacement, 1 or 2; 0 if none is under way."),
+    gauge("cairn_meta_backup_timestamp_seconds", "When the last backup of the metadata was written, as Unix time."),
         counter("cairn_meta_schedule_failures_total", "Scheduled snapshots that failed."),
         gauge("cairn_meta_clock_problems", "Metadata servers whose clocks are wrong."),
         gauge("cairn_meta_events", "The id of the newest event."),

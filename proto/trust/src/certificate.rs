@@ -91,6 +91,8 @@ pub struct Peer {
     pub fingerprint: Fingerprint,
     /// What the root says about it.
     pub claims: Claims,
+    /// The root that says it.
+    pub issuer: PublicKey,
 }
 
 impl Peer {
@@ -109,10 +111,12 @@ impl Peer {
         if theirs != cluster {
             return Err(Distrust::ForeignCluster { ours: cluster, theirs });
         }
-        match PublicKey::from_spki(&parsed.subject_public_key_info()) {
-            Some(key) if roots.0.iter().any(|root| is_signed(&parsed, root)) => Ok(Peer {
+        let issuer = roots.0.iter().find(|root| is_signed(&parsed, root));
+        match PublicKey::from_spki(&parsed.subject_public_key_info()).zip(issuer) {
+            Some((key, &issuer)) => Ok(Peer {
                 fingerprint: key.fingerprint(),
                 claims,
+                issuer,
             }),
             _ => Err(Distrust::NotSigned),
         }
@@ -233,6 +237,8 @@ impl Authority {
             certificate: self.certify(key.public(), claims, hosts),
             key,
             cluster_key: None,
+            old_cluster_key: None,
+            former_roots: Vec::new(),
         }
     }
 
@@ -315,7 +321,14 @@ mod tests {
         let issued = authority.issue(&claims, &["10.0.0.1".into(), "host.example".into()]);
         let read = |der: &[u8]| Peer::of(der, issued.cluster, &issued.roots);
         let fingerprint = issued.key.public().fingerprint();
-        assert_eq!(read(&issued.certificate.0), Ok(Peer { fingerprint, claims }));
+        assert_eq!(
+            read(&issued.certificate.0),
+            Ok(Peer {
+                issuer: issued.roots.newest(),
+                fingerprint,
+                claims
+            })
+        );
         for at in 0..issued.certificate.0.len() {
             let mut changed = issued.certificate.0.clone();
             changed[at] ^= 1;

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use crate::certificate::pem;
 use crate::limits::{ROOTS_MAX, SECRET_FILE_BYTES_MAX};
 use crate::secret_file::{self, SecretError};
-use crate::{Authority, Certificate, Claims, Peer, Role, whole_file};
+use crate::{Authority, Certificate, Claims, Peer, Role, RootStep, whole_file};
 
 const KEY_PREFIX: &str = "ed25519:";
 /// The DER bytes before the seed in an Ed25519 private key (RFC 8410, section 7).
@@ -35,6 +35,10 @@ pub struct Credential {
     pub certificate: Certificate,
     /// Only with role `meta`.
     pub cluster_key: Option<ClusterKey>,
+    /// The key that `cluster_key` replaces, until that is finished.
+    pub old_cluster_key: Option<ClusterKey>,
+    /// Only with role `meta`: the roots that were replaced. A recovery finds their signatures on devices.
+    pub former_roots: Vec<PublicKey>,
 }
 
 impl Credential {
@@ -65,7 +69,11 @@ impl Credential {
         let root = |value: &DeValue<'_>| Some(PublicKey(*key_bytes(value, KEY_PREFIX)?));
         let roots = |value: &DeValue<'_>| list(value, root).filter(|roots| roots.len() <= ROOTS_MAX);
         let der = |value: &DeValue<'_>| BASE64_STANDARD.decode(value.as_str()?).ok();
-        let cluster_key = || field(&table, "cluster_key", |value| Some(ClusterKey(*key_bytes(value, "")?)));
+        let cluster_key = |name: &str| {
+            let read = || field(&table, name, |value| Some(ClusterKey(*key_bytes(value, "")?)));
+            table.contains_key(name).then(read).transpose()
+        };
+        let former_roots = || field(&table, "former_roots", |value| list(value, root));
         let credential = Credential {
             cluster: field(&table, "cluster", |value| value.as_str()?.parse().ok())?,
             meta: field(&table, "meta", |value| list(value, text))?,
@@ -73,7 +81,13 @@ impl Credential {
             name: field(&table, "name", text)?,
             key: SecretKey::from_seed(&*field(&table, "key", |value| key_bytes(value, KEY_PREFIX))?),
             certificate: Certificate(field(&table, "certificate", der)?),
-            cluster_key: table.contains_key("cluster_key").then(cluster_key).transpose()?,
+            cluster_key: cluster_key("cluster_key")?,
+            old_cluster_key: cluster_key("old_cluster_key")?,
+            former_roots: table
+                .contains_key("former_roots")
+                .then(former_roots)
+                .transpose()?
+                .unwrap_or_default(),
         };
         credential.owner()?;
         Ok(credential)
@@ -96,6 +110,35 @@ impl Credential {
         }
     }
 
+    /// How far it is with a replacement of the root.
+    pub fn step(&self) -> RootStep {
+        self.owner()
+            .map(|owner| RootStep::of(&self.roots, owner.issuer))
+            .unwrap_or_default()
+    }
+
+    /// The credential with the roots and the certificate that meta has told; `None` unless that is a step forward.
+    ///
+    /// A file with the cluster key only ever loses the old one: a new key comes by hand.
+    pub fn refreshed(&self, roots: &Roots, certificate: Option<&Certificate>) -> Option<Credential> {
+        let mut next = Credential {
+            roots: roots.clone(),
+            ..self.clone()
+        };
+        if let Some(certificate) = certificate.filter(|_| self.cluster_key.is_none()) {
+            next.certificate = certificate.clone();
+        }
+        let step = RootStep::of(roots, next.owner().ok()?.issuer);
+        let is_forward = match roots.0[..] {
+            [only] => only == self.roots.newest(),
+            [old, _] => self.roots.0.contains(&old) && self.cluster_key.is_none(),
+            _ => false,
+        };
+        next.former_roots
+            .extend(next.old_cluster_key.take().map(|old| old.root().public()));
+        (is_forward && !self.step().reaches(step)).then_some(next)
+    }
+
     /// The content of the file.
     pub fn text(&self) -> Zeroizing<String> {
         let root = |root: &PublicKey| format!("{KEY_PREFIX}{}", BASE64_STANDARD.encode(root.0));
@@ -116,6 +159,13 @@ impl Credential {
         line("certificate", "", &self.certificate.0);
         if let Some(key) = &self.cluster_key {
             line("cluster_key", "", &key.0);
+        }
+        if let Some(key) = &self.old_cluster_key {
+            line("old_cluster_key", "", &key.0);
+        }
+        if !self.former_roots.is_empty() {
+            let former = Vec::from_iter(self.former_roots.iter().map(root));
+            text.push_str(&format!("former_roots = {former:?}\n"));
         }
         text
     }

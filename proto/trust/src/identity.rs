@@ -1,21 +1,23 @@
 //! Who a running process is, and which keys it refuses.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use cairn_proto::ids::ClusterId;
-use cairn_proto::keys::{Fingerprint, REVOKED_KEYS_MAX, RevokedKeys, Roots};
+use cairn_proto::keys::{Fingerprint, PublicKey, RevokedKeys, Roots};
 use rustls::pki_types::{PrivatePkcs8KeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
 use tokio::sync::watch;
 
 use crate::certificate::day;
-use crate::{Claims, Credential, Peer};
+use crate::limits::REVOKED_KNOWN_MAX;
+use crate::root::Part;
+use crate::{Certificate, Claims, Credential, Peer, RootProgress, RootStep};
 
 /// The key of a process and the list of revoked keys. Clones share both, and all threads see each change.
 #[derive(Clone, Debug)]
 pub struct Identity {
     cluster: ClusterId,
-    roots: Roots,
+    parts: watch::Sender<Vec<Weak<Part>>>,
     key: watch::Sender<Arc<OwnKey>>,
     revoked: watch::Sender<Arc<RevokedKeys>>,
     revoked_known: watch::Sender<bool>,
@@ -28,17 +30,49 @@ pub struct OwnKey {
     pub fingerprint: Fingerprint,
     /// What the certificate says.
     pub claims: Claims,
+    /// The root that signed the certificate.
+    pub issuer: PublicKey,
+    /// How far roots and certificate are with a replacement of the root.
+    pub step: RootStep,
+    /// Without the cluster key.
+    credential: Credential,
     pub(crate) certified: Arc<CertifiedKey>,
 }
 
 impl OwnKey {
+    /// The roots that the process accepted when it took this key or certificate.
+    pub fn roots(&self) -> &Roots {
+        &self.credential.roots
+    }
+
+    /// The public part.
+    pub fn public(&self) -> PublicKey {
+        self.credential.key.public()
+    }
+
+    /// The certificate.
+    pub fn certificate(&self) -> &Certificate {
+        &self.credential.certificate
+    }
+
     fn of(credential: &Credential) -> Arc<OwnKey> {
-        let Peer { fingerprint, claims } = credential.owner().expect("the credential is whole");
+        let Peer {
+            fingerprint,
+            claims,
+            issuer,
+        } = credential.owner().expect("the credential is whole");
         let key = rustls::crypto::ring::sign::any_eddsa_type(&PrivatePkcs8KeyDer::from(&credential.pkcs8()[..]));
         let chain = vec![credential.certificate.0.clone().into()];
         Arc::new(OwnKey {
             fingerprint,
             claims,
+            issuer,
+            step: RootStep::of(&credential.roots, issuer),
+            credential: Credential {
+                cluster_key: None,
+                old_cluster_key: None,
+                ..credential.clone()
+            },
             certified: Arc::new(CertifiedKey::new(chain, key.expect("any seed is a key"))),
         })
     }
@@ -52,7 +86,7 @@ impl Identity {
     pub fn new(credential: &Credential) -> Identity {
         Identity {
             cluster: credential.cluster,
-            roots: credential.roots.clone(),
+            parts: watch::Sender::default(),
             key: watch::Sender::new(OwnKey::of(credential)),
             revoked: watch::Sender::default(),
             revoked_known: watch::Sender::default(),
@@ -64,9 +98,67 @@ impl Identity {
         self.cluster
     }
 
-    /// The cluster's root.
-    pub fn roots(&self) -> &Roots {
-        &self.roots
+    /// The roots that the process accepts now.
+    pub fn roots(&self) -> Roots {
+        self.key.borrow().roots().clone()
+    }
+
+    /// Takes the roots and the certificate that meta has told, if that is a step forward.
+    pub fn refresh(&self, roots: &Roots, certificate: Option<&Certificate>) {
+        self.key.send_if_modified(|key| {
+            let Some(next) = key.credential.refreshed(roots, certificate) else {
+                return false;
+            };
+            *key = OwnKey::of(&next);
+            true
+        });
+    }
+
+    /// Takes key and roots of a credential that a metadata server has made for itself.
+    ///
+    /// # Panics
+    /// As [`new`](Self::new).
+    pub fn replace(&self, credential: &Credential) {
+        self.key.send_replace(OwnKey::of(credential));
+    }
+
+    /// Makes each step of a new root wait for a part of this process, until the result is dropped.
+    pub fn progress(&self) -> RootProgress {
+        self.add_part(RootProgress::new(false))
+    }
+
+    /// As [`progress`](Self::progress), for the part that writes the credential file.
+    pub fn file_progress(&self) -> RootProgress {
+        self.add_part(RootProgress::new(true))
+    }
+
+    fn add_part(&self, progress: RootProgress) -> RootProgress {
+        self.parts.send_modify(|parts| {
+            parts.retain(|part| part.strong_count() > 0);
+            parts.push(Arc::downgrade(&progress.0));
+        });
+        progress
+    }
+
+    /// The step that all parts of the process have reached.
+    pub fn step_reached(&self) -> RootStep {
+        let (own, parts) = (self.key().step, self.parts.borrow());
+        let is_reached = |step: &RootStep| {
+            parts
+                .iter()
+                .filter_map(Weak::upgrade)
+                .all(|part| part.step().reaches(*step))
+        };
+        [own, own.first()].into_iter().find(is_reached).unwrap_or_default()
+    }
+
+    /// Whether [`step_reached`](Self::step_reached) also speaks for the credential file.
+    pub fn keeps_file(&self) -> bool {
+        self.parts
+            .borrow()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .any(|part| part.is_file)
     }
 
     /// The newest key of the process.
@@ -74,7 +166,7 @@ impl Identity {
         self.key.borrow().clone()
     }
 
-    /// Tells of each [rotation](Self::rotate).
+    /// Tells of each [rotation](Self::rotate), and of each step to a new root.
     pub fn watch_key(&self) -> watch::Receiver<Arc<OwnKey>> {
         self.key.subscribe()
     }
@@ -85,17 +177,22 @@ impl Identity {
     /// The credential is of another cluster, root or principal, or is revoked or expired. Nothing changes.
     pub fn rotate(&self, credential: &Credential) -> Result<bool, String> {
         let (old, new) = (self.key(), OwnKey::of(credential));
-        if credential.cluster != self.cluster || credential.roots != self.roots || new.claims.name != old.claims.name {
+        let differs = new.fingerprint != old.fingerprint;
+        let is_signed = !differs || old.roots().0.contains(&new.issuer);
+        if credential.cluster != self.cluster || !is_signed || new.claims.name != old.claims.name {
             return Err(format!(
                 "the new credential is `{}` of cluster {}, but this process is `{}` of cluster {}: restart it",
                 new.claims.name, credential.cluster, old.claims.name, self.cluster
             ));
         }
-        let differs = new.fingerprint != old.fingerprint;
         if differs {
             // An old file that comes back must not take the disks from running guests.
             self.recheck(&credential.owner()?).map_err(|why| why.to_string())?;
-            self.key.send_replace(new);
+            // Only meta says which roots count.
+            self.key.send_replace(OwnKey::of(&Credential {
+                roots: self.roots(),
+                ..credential.clone()
+            }));
         }
         Ok(differs)
     }
@@ -115,7 +212,7 @@ impl Identity {
         self.revoked.send_if_modified(|revoked| {
             let before = revoked.len();
             for key in keys {
-                if revoked.len() < REVOKED_KEYS_MAX && !revoked.contains(&key) {
+                if revoked.len() < REVOKED_KNOWN_MAX && !revoked.contains(&key) {
                     Arc::make_mut(revoked).insert(key);
                 }
             }
@@ -145,7 +242,7 @@ impl Identity {
     /// # Errors
     /// Why the peer is refused, in words that the peer may hear.
     pub fn check(&self, certificate: Option<&[u8]>) -> Result<Peer, Distrust> {
-        let peer = Peer::of(certificate.ok_or(Distrust::NoCertificate)?, self.cluster, &self.roots)?;
+        let peer = Peer::of(certificate.ok_or(Distrust::NoCertificate)?, self.cluster, &self.roots())?;
         self.recheck(&peer)?;
         Ok(peer)
     }
@@ -153,8 +250,11 @@ impl Identity {
     /// Judges a peer again that [`check`](Self::check) accepted earlier.
     ///
     /// # Errors
-    /// Its key was revoked, or its certificate has expired.
+    /// Its root was replaced, its key was revoked, or its certificate has expired.
     pub fn recheck(&self, peer: &Peer) -> Result<(), Distrust> {
+        if !self.key.borrow().roots().0.contains(&peer.issuer) {
+            return Err(Distrust::NotSigned);
+        }
         if self.revoked.borrow().contains(&peer.fingerprint) {
             return Err(Distrust::UnknownKey(peer.claims.name.clone(), peer.fingerprint));
         }

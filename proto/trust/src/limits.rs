@@ -8,6 +8,10 @@ pub const SECRET_FILE_BYTES_MAX: usize = 16 << 10;
 pub const CERTIFICATE_BYTES_MAX: usize = 5 << 10;
 /// Roots in a credential at the most: two while the root is replaced.
 pub const ROOTS_MAX: usize = 2;
+/// Replaced roots that a cluster remembers at the most. So often its root can be replaced.
+pub const FORMER_ROOTS_MAX: usize = 128;
+/// Revoked keys that a process remembers at the most. It keeps those of former roots until it ends.
+pub const REVOKED_KNOWN_MAX: usize = cairn_proto::keys::REVOKED_KEYS_MAX * (FORMER_ROOTS_MAX + 1);
 
 /// Bytes that an unauthenticated peer may send.
 pub const UNAUTHENTICATED_BYTES_MAX: usize = 8 << 10;

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use cairn_proto::card::DeviceCard;
 use cairn_proto::ids::Correlation;
-use cairn_proto::keys::RevokedKeys;
+use cairn_proto::keys::{RevokedKeys, Roots};
 use cairn_proto::message::{Envelope, Failed, FailureKind, Message};
 use cairn_proto::time::Time;
 use cairn_trust::limits::UNAUTHENTICATED_TIMEOUT;
 use cairn_trust::pending_connections::PendingConnections;
 use cairn_trust::tls::{Expect, client_config, server_config};
-use cairn_trust::{Identity, Peer, Role};
+use cairn_trust::{Identity, Peer, Role, RootProgress};
 use cairn_wire::local::check_owner;
 use cairn_wire::tls::{Tls, TlsError, Wire};
 
@@ -40,6 +40,7 @@ pub(super) enum Standing {
 /// The node's identity, and the handshakes of one thread.
 pub(super) struct Auth {
     identity: Identity,
+    progress: RootProgress,
     /// The list that the host has.
     revoked: Arc<RevokedKeys>,
     pub(super) pending_connections: PendingConnections<ConnId>,
@@ -50,11 +51,19 @@ pub(super) struct Auth {
 impl Auth {
     pub(super) fn new(identity: Identity) -> Auth {
         Auth {
+            progress: identity.progress(),
             identity,
             revoked: Arc::default(),
             pending_connections: PendingConnections::default(),
             waiting: VecDeque::new(),
         }
+    }
+
+    /// Tells the roots to the host. Only then may meta hear that this device knows them.
+    pub(super) fn tell_roots(&self, tell: impl FnOnce(Roots)) {
+        let key = self.identity.key();
+        tell(key.roots().clone());
+        self.progress.set(key.step);
     }
 
     /// The revoked keys, if the list has changed since the last call.

@@ -24,6 +24,10 @@ pub(super) enum Control {
     Incarnation(IncarnationCard),
     /// Say what a recovery with this incarnation needs.
     Found(ClusterIncarnation, oneshot::Sender<Option<Vec<FoundVolume>>>),
+    /// Keep these signed pages of revoked keys.
+    KeepRevoked(cairn_proto::revoked::RevokedPages),
+    /// Say which such pages it keeps.
+    Revoked(oneshot::Sender<Vec<bytes::Bytes>>),
     /// A connection to another device stands, or can't be made.
     Reached(PeerId, io::Result<TcpStream>),
     /// Verify all that the device holds.

@@ -236,10 +236,17 @@ impl Serving {
                 Control::Background(config) => self.host.handle(self.now, HostEvent::Background(config)),
                 Control::Memory(share) => self.host.set_memory(self.now, share),
                 Control::Policy(policy) => self.host.set_policy(policy),
+                Control::KeepRevoked(list) => {
+                    self.host.handle(self.now, HostEvent::KeepRevoked(list));
+                    let pages = self.host.revoked_pages();
+                    let keys: usize = pages.iter().map(|page| cairn_proto::revoked::key_count(page)).sum();
+                    self.meters.revoked_keys.set(keys as f64);
+                }
                 Control::Scrub => self.host.handle(self.now, HostEvent::Scrub),
                 // Whoever asked may have given up meanwhile.
                 Control::Status(reply) => drop(reply.send(self.status())),
                 Control::Inventory(reply) => drop(reply.send(self.host.inventory())),
+                Control::Revoked(reply) => drop(reply.send(self.host.revoked_pages())),
                 Control::Usage(reply) => drop(reply.send(self.host.usage())),
                 #[cfg(test)]
                 Control::Panic => panic!("a test wants it"),
@@ -274,6 +281,9 @@ impl Serving {
         }
         self.next_sweep = self.now + SWEEP_INTERVAL;
         self.try_disk();
+        self.network
+            .auth
+            .tell_roots(|roots| self.host.handle(self.now, HostEvent::Roots(roots)));
         self.network.sweep();
         self.sweep_channels();
         if let Some(revoked) = self.network.auth.newly_revoked() {
@@ -336,7 +346,7 @@ impl Serving {
             CloseReason::NoHello(_) => "no-hello",
             CloseReason::Idle(_) => "idle",
             CloseReason::Unexpected(_) => "unexpected",
-            CloseReason::Revoked(_) => "revoked",
+            CloseReason::Revoked(_) | CloseReason::RootReplaced => "revoked",
             CloseReason::Flood => "flood",
             CloseReason::TooMany(_) => "too-many",
             CloseReason::Displaced => "displaced",

@@ -135,6 +135,18 @@ impl DeviceThread {
         self.control.push(Control::Incarnation(card))
     }
 
+    /// Keep these signed pages of revoked keys. False when the thread is stuck.
+    pub fn keep_revoked(&self, list: cairn_proto::revoked::RevokedPages) -> bool {
+        self.control.push(Control::KeepRevoked(list))
+    }
+
+    /// See [`DeviceHost::revoked_pages`]. `None` when its thread has ended or is stuck.
+    pub async fn revoked_pages(&self) -> Option<Vec<bytes::Bytes>> {
+        let (reply, answer) = oneshot::channel();
+        self.control.push(Control::Revoked(reply)).then_some(())?;
+        answer.await.ok()
+    }
+
     /// See [`DeviceHost::found`]. Also `None` when its thread has ended or is stuck.
     pub async fn found(&self, incarnation: ClusterIncarnation) -> Option<Vec<FoundVolume>> {
         let (reply, answer) = oneshot::channel();
@@ -250,7 +262,7 @@ fn run(
     let identity = store.identity().expect("it is open");
     let recovered = store.recovered_seq();
     tracing::info!(device = %identity.device, commit = %recovered, "opened");
-    let mut host_config = HostConfig::new(identity.cluster, config.node.roots().clone(), identity.device);
+    let mut host_config = HostConfig::new(identity.cluster, config.node.roots(), identity.device);
     host_config.limits = config.host;
     host_config.limits.medium = super::medium::medium_of(&file);
     host_config.planted = planted;
@@ -259,6 +271,14 @@ fn run(
         ..config.background
     };
     let host = DeviceHost::new(started, host_config, store);
+    // The metadata servers may be away.
+    for page in host.revoked_pages() {
+        config.node.revoke(cairn_proto::revoked::keys_on(
+            &page,
+            &config.node.roots(),
+            identity.cluster,
+        ));
+    }
     let _ = opened.send(Opened { identity, recovered });
     Serving::new(
         ring,

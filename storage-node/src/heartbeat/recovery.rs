@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use cairn_api::{ClientError, Code, internal};
 use cairn_proto::found::FoundVolume;
-use cairn_proto::ids::ClusterIncarnation;
+use cairn_proto::ids::{ClusterIncarnation, Revision};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::limits::FOUND_PAGE_MAX;
 use cairn_proto::planted::Planted;
+use cairn_proto::revoked::{PAGE_KEYS_MAX, PAGES_PER_CALL_MAX, RevokedPages};
 use prost::Message as _;
 use tokio::time::timeout;
 
@@ -27,12 +28,58 @@ impl Reporter {
             self.meta.hear_of(card.clone());
         }
         let Some(card) = self.meta.incarnation() else { return };
-        for device in devices.iter().filter(|device| !follows(device, card.incarnation())) {
+        let (roots, cluster) = (self.meta.identity().roots(), self.meta.identity().cluster());
+        for device in devices
+            .iter()
+            .filter(|device| card.replaces(durable_card(device), &roots, cluster))
+        {
             if let Phase::Running(thread) = &device.phase {
                 // A thread that is stuck is told again with the next heartbeat.
                 thread.follow(card.clone());
             }
         }
+    }
+
+    /// Brings the signed list of revoked keys to the devices. A device first tells a recovery the list that it has.
+    pub(super) async fn spread_revoked(
+        &mut self,
+        answer: &internal::HeartbeatResponse,
+        devices: &[Device],
+        incarnation: ClusterIncarnation,
+    ) -> Result<(), ClientError> {
+        let (wanted, (known, pages)) = (answer.revoked.unwrap_or_default(), &mut self.revoked);
+        if known.edition != wanted.edition {
+            (*known, *pages) = (internal::RevokedList { keys: 0, ..wanted }, Vec::new());
+        }
+        if known.keys < wanted.keys {
+            let first_page = known.keys / PAGE_KEYS_MAX as u32;
+            let more = self
+                .meta
+                .get_revoked(internal::GetRevokedRequest { first_page })
+                .await?;
+            if let Some(list) = more.list.filter(|list| list.edition == known.edition) {
+                pages.truncate(first_page as usize);
+                pages.extend(more.pages.into_iter().map(bytes::Bytes::from));
+                *known = list;
+            }
+        }
+        for device in devices
+            .iter()
+            .filter(|_| known.revision > 0 && known.keys >= wanted.keys)
+        {
+            let has_told = super::id_of(device).is_some_and(|id| !answer.send_found.contains(&id.into()));
+            if let Phase::Running(thread) = &device.phase
+                && has_told
+            {
+                // A thread that is stuck is told again with the next heartbeat.
+                thread.keep_revoked(RevokedPages {
+                    incarnation,
+                    revision: Revision(known.revision),
+                    pages: pages.clone(),
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Takes the card of an answer. Fails if a recovery has replaced the servers: their answer must not be obeyed.
@@ -64,14 +111,25 @@ impl Reporter {
         let Ok(Some(found)) = timeout(INTERVAL, thread.found(incarnation)).await else {
             return Ok(());
         };
-        let mut pages = pages(&found).into_iter().peekable();
-        while let Some(volumes) = pages.next() {
+        let Ok(Some(revoked)) = timeout(INTERVAL, thread.revoked_pages()).await else {
+            return Ok(());
+        };
+        let revoked = Vec::from_iter(revoked.into_iter().map(Vec::from));
+        let mut parts = Vec::from_iter(
+            revoked
+                .chunks(PAGES_PER_CALL_MAX)
+                .map(|some| (some.to_vec(), Vec::new())),
+        );
+        parts.extend(pages(&found).into_iter().map(|volumes| (Vec::new(), volumes)));
+        let mut pages = parts.into_iter().peekable();
+        while let Some((revoked, volumes)) = pages.next() {
             let request = internal::ReportFoundRequest {
                 node_id,
                 run_id: self.run.to_vec(),
                 device: super::id_of(device).map(Into::into),
                 incarnation: incarnation.0,
                 volumes,
+                revoked,
                 last: pages.peek().is_none(),
             };
             self.meta.report_found(request).await?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cairn_proto::capability::{Capability, Rights};
 use cairn_proto::card::DeviceCard;
 use cairn_proto::ids::{Generation, Layer};
-use cairn_proto::keys::RevokedKeys;
+use cairn_proto::keys::{RevokedKeys, Roots};
 use cairn_proto::message::{Failed, FailureKind};
 use cairn_proto::planted::Planted;
 
@@ -111,6 +111,21 @@ impl<S: ReplicaStore> DeviceHost<S> {
             ));
         }
         Ok(())
+    }
+
+    /// Takes other roots. If one has gone, all connections end: each may rely on something that it has signed.
+    pub(super) fn take_roots(&mut self, roots: Roots) {
+        let before = std::mem::replace(&mut self.config.roots, roots);
+        if before.0.iter().all(|root| self.config.roots.0.contains(root)) {
+            return;
+        }
+        self.keys = Keys {
+            revoked: self.keys.revoked.clone(),
+            ..Keys::default()
+        };
+        for conn in self.connections.keys().copied().collect::<Vec<_>>() {
+            self.close(conn, CloseReason::RootReplaced);
+        }
     }
 
     /// Takes the list of revoked keys, and closes the connections that rely on one of them.

@@ -86,6 +86,10 @@ pub enum HostEvent {
     },
     /// The whole list of revoked keys, after it has changed.
     Revoked(Arc<RevokedKeys>),
+    /// The signed pages of that list. The device keeps them.
+    KeepRevoked(cairn_proto::revoked::RevokedPages),
+    /// The roots that count from now on.
+    Roots(Roots),
     /// A frame came in. Frames of one connection come in the order in which they were sent. Ignored after
     /// [`HostAction::Close`] or [`HostEvent::Disconnected`] of the connection.
     Frame {
@@ -221,6 +225,8 @@ pub enum CloseReason {
     Displaced,
     /// Its key, or the key of a capability that it has shown, is revoked.
     Revoked(Fingerprint),
+    /// It was made while a root counted that counts no more.
+    RootReplaced,
 }
 
 impl fmt::Display for CloseReason {
@@ -232,6 +238,7 @@ impl fmt::Display for CloseReason {
             CloseReason::Idle(time) => write!(f, "nothing came from it for {} ms", time.as_millis()),
             CloseReason::Unexpected(what) => write!(f, "it sent {what}, which a client never sends here"),
             CloseReason::Revoked(key) => write!(f, "the key {key} is revoked"),
+            CloseReason::RootReplaced => f.write_str("the root was replaced"),
             CloseReason::Flood => f.write_str("it has far more in flight than its hello was answered with"),
             CloseReason::TooMany(count) => write!(f, "{count} connections are open already"),
             CloseReason::Displaced => {

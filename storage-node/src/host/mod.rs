@@ -82,6 +82,8 @@ struct Queued {
 enum Task {
     Seal(Holder),
     Card,
+    /// Keeps a page of revoked keys.
+    Revoked,
     Describe,
     Views(TableStamp),
     Drop,
@@ -178,6 +180,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         match event {
             HostEvent::Connected { conn, remote } => self.connected(conn, remote),
             HostEvent::Revoked(keys) => self.revoke(keys),
+            HostEvent::KeepRevoked(list) => self.keep_revoked(&list),
+            HostEvent::Roots(roots) => self.take_roots(roots),
             HostEvent::Frame { conn, envelope } => self.frame(conn, envelope),
             HostEvent::BadFrame { conn, error } => self.close(conn, CloseReason::BadFrame(error)),
             HostEvent::Disconnected { conn } => self.forget(conn),
@@ -616,7 +620,13 @@ impl Task {
     fn changes_the_volume(self) -> bool {
         match self {
             Task::Describe | Task::Views(_) | Task::Join { .. } | Task::Write { .. } | Task::Copy => true,
-            Task::Card | Task::Seal(_) | Task::Drop | Task::Read { .. } | Task::Collect | Task::Chore(_) => false,
+            Task::Card
+            | Task::Revoked
+            | Task::Seal(_)
+            | Task::Drop
+            | Task::Read { .. }
+            | Task::Collect
+            | Task::Chore(_) => false,
         }
     }
 }

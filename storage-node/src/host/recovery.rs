@@ -13,12 +13,14 @@ use cairn_proto::limits::DESCRIPTOR_BYTES_MAX;
 use cairn_proto::message::{Describe, Empty, Envelope, Failed, FailureKind, Message};
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::GroupConfig;
+use cairn_proto::revoked;
 
 use super::access::{Access, unauthorized};
 use super::{CloseReason, ConnId, DeviceHost, HostAction, HostConfig, ReplicaStore, Request, Task};
 use crate::store::limits::NOTE_BYTES_MAX;
 use crate::store::{Note, StoreReply, StoreRequest, Subject, Ticket};
 
+const _: () = assert!(revoked::PAGE_BYTES_MAX <= NOTE_BYTES_MAX);
 const _: () = assert!(GroupConfig::BYTES_MAX <= NOTE_BYTES_MAX);
 const _: () = assert!(INCARNATION_CARD_BYTES_MAX <= NOTE_BYTES_MAX && DESCRIPTOR_BYTES_MAX <= NOTE_BYTES_MAX);
 
@@ -93,6 +95,40 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Some(volumes.into_values().collect())
     }
 
+    /// The signed pages of revoked keys that the device keeps (rule M9).
+    pub fn revoked_pages(&self) -> Vec<Bytes> {
+        (0..revoked::PAGES_MAX)
+            .filter_map(|page| Some(self.store.note(Subject::Revoked(page))?.bytes))
+            .collect()
+    }
+
+    /// Stores the first page that differs. Each heartbeat brings the pages again, so that also repeats what has failed.
+    pub(super) fn keep_revoked(&mut self, list: &revoked::RevokedPages) {
+        let (incarnation, revision) = (list.incarnation, list.revision);
+        let due = (0..revoked::PAGES_MAX).find_map(|page| {
+            // An empty note removes a page that a new root has made void.
+            let (subject, bytes) = (
+                Subject::Revoked(page),
+                list.pages.get(usize::from(page)).cloned().unwrap_or_default(),
+            );
+            let (note, held) = (
+                Note {
+                    incarnation,
+                    revision,
+                    bytes,
+                },
+                self.store.note(subject).unwrap_or_default(),
+            );
+            (note.bytes != held.bytes && !note.is_older_than(&held)).then_some((subject, note))
+        });
+        if let Some((subject, note)) = due
+            && incarnation == self.incarnation()
+            && !self.working.values().any(|it| matches!(it.task, Task::Revoked))
+        {
+            self.submit(None, Task::Revoked, None, StoreRequest::KeepNote { subject, note });
+        }
+    }
+
     fn found_volume(&self, volume: VolumeId) -> FoundVolume {
         let note = self.store.note(Subject::Volume(volume));
         FoundVolume {
@@ -114,6 +150,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             for conn in self.connections.keys().copied().collect::<Vec<_>>() {
                 self.tell_incarnation(conn);
             }
+        } else if card.replaces(self.cards.heard.as_ref(), &self.config.roots, self.config.cluster) {
+            self.cards.heard = Some(card);
         }
         self.store_card();
         true

@@ -22,6 +22,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         match working.task {
             Task::Seal(holder) => return self.seal_stored(holder, reply),
             Task::Card => return self.card_stored(&reply),
+            Task::Revoked => return,
             Task::Chore(chore) => {
                 self.background
                     .replied(self.now, chore, reply, self.store.data_blocks());

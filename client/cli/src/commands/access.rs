@@ -10,7 +10,7 @@ use cairn_cli::config::Span;
 use cairn_client::accounts::group_id;
 use cairn_ops::{Failure, Kind};
 use cairn_proto::ids::DeviceUuid;
-use cairn_proto::keys::SecretKey;
+use cairn_proto::keys::{Roots, SecretKey};
 use cairn_trust::{Certificate, Credential, Role, draw_key, whole_file};
 use clap::{Args, Subcommand};
 use rustix::fs::{Access, FileType, Mode};
@@ -18,7 +18,7 @@ use serde_json::json;
 
 use super::{block_on, since, utc};
 use crate::args::Global;
-use crate::context::{client_of, command_config, credential};
+use crate::context::{Found, client_of, command_config, credential};
 use crate::limits::META_DEADLINE;
 use crate::output::{self, Table};
 
@@ -33,6 +33,17 @@ pub(crate) enum AccessCommand {
     Rotate(RotateAccess),
     /// Shut the owner of a credential out, at once
     Revoke(RevokeAccess),
+    /// Replace the cluster key and the root, while the cluster runs
+    RotateRoot(super::root::RotateRoot),
+    /// Bring your own credential file up to date, while the root is replaced
+    #[command(after_help = "Example:\n  cairn access refresh")]
+    Refresh,
+    /// Give a credential its rights back, after a recovery of the metadata; needs the cluster key
+    #[command(after_help = "Example:\n  cairn access confirm anna")]
+    Confirm {
+        /// Which credential
+        name: String,
+    },
     /// Print the certificate of the cluster's root, for Prometheus and curl
     #[command(after_help = "Example:\n  cairn access ca > cairn-ca.pem")]
     Ca,
@@ -149,9 +160,12 @@ pub(crate) struct AssignDevice {
 }
 
 pub(crate) fn run(global: &Global, command: &AccessCommand) -> Result<(), Failure> {
-    let own = credential(global, &command_config(global)?)?.credential;
+    let Found {
+        path, credential: own, ..
+    } = credential(global, &command_config(global)?)?;
     let asker = Asker {
         meta: client_of(&own).with_deadline(META_DEADLINE),
+        path,
         own,
         json: global.json,
     };
@@ -162,13 +176,16 @@ pub(crate) fn run(global: &Global, command: &AccessCommand) -> Result<(), Failur
             AccessCommand::Rotate(args) if args.finish => asker.finish(args).await,
             AccessCommand::Rotate(args) => asker.rotate(args).await,
             AccessCommand::Revoke(args) => asker.revoke(args).await,
+            AccessCommand::RotateRoot(args) => asker.rotate_root(args).await,
+            AccessCommand::Refresh => asker.refresh().await,
+            AccessCommand::Confirm { name } => asker.confirm(name).await,
             AccessCommand::Ca => asker.ca().await,
             AccessCommand::AssignDevice(args) => asker.assign_device(args).await,
         }
     })
 }
 
-fn has(principal: &Principal, role: Role) -> bool {
+pub(super) fn has(principal: &Principal, role: Role) -> bool {
     principal.roles.iter().any(|own| own == role.as_str())
 }
 
@@ -182,6 +199,7 @@ fn row(principal: &Principal) -> [String; 6] {
     };
     let state = match principal.keys.len() {
         _ if principal.expires_unix_ms.is_some_and(|end| since(end) > 0) => "expired",
+        _ if principal.unconfirmed => "unconfirmed",
         1 => "valid",
         _ if principal.new_key_used => "rotating: the new key is in use",
         _ if has(principal, Role::Guest) => "rotating: until --finish",
@@ -199,14 +217,15 @@ fn row(principal: &Principal) -> [String; 6] {
     ]
 }
 
-struct Asker {
-    meta: MetaClient,
-    own: Credential,
-    json: bool,
+pub(super) struct Asker {
+    pub(super) meta: MetaClient,
+    pub(super) own: Credential,
+    pub(super) path: PathBuf,
+    pub(super) json: bool,
 }
 
 impl Asker {
-    fn failed(&self, doing: String) -> impl FnOnce(ClientError) -> Failure {
+    pub(super) fn failed(&self, doing: String) -> impl FnOnce(ClientError) -> Failure {
         move |error| Failure::of_meta(&doing, &self.meta.endpoints(), &error)
     }
 
@@ -275,18 +294,23 @@ impl Asker {
     ) -> Result<(), Failure> {
         let principal = &issued.principal.unwrap_or_default();
         let name = &principal.name;
+        let roots = Roots::from_bytes(&issued.roots);
+        let own = self.own.refreshed(&roots, None).unwrap_or_else(|| self.own.clone());
+        let is_meta = has(principal, Role::Meta);
         let new = Credential {
             cluster: self.own.cluster,
             meta: issued.members,
-            roots: self.own.roots.clone(),
+            roots,
             name: name.clone(),
             key,
             certificate: Certificate(issued.certificate),
-            cluster_key: self.own.cluster_key.clone().filter(|_| has(principal, Role::Meta)),
+            cluster_key: own.cluster_key.filter(|_| is_meta),
+            old_cluster_key: own.old_cluster_key.filter(|_| is_meta),
+            former_roots: if is_meta { own.former_roots } else { Vec::new() },
         };
         let (path, written) = match (&to.out, &to.pem) {
             (Some(path), _) => (path, new.save(path)),
-            (_, Some(dir)) => (dir, write_pem(dir, &new, &Certificate(issued.root_certificate), group)),
+            (_, Some(dir)) => (dir, write_pem(dir, &new, &pem_of(issued.root_certificates), group)),
             (None, None) => {
                 let text = new.text();
                 make_output_private();
@@ -344,7 +368,7 @@ impl Asker {
         let principal = answer.await?;
         if has(&principal, Role::Meta) {
             output::say(format_args!(
-                "cairn: the file of `{name}` also has the cluster key, which is NOT revoked: its owner keeps all rights"
+                "cairn: the file of `{name}` also has the cluster key, which is NOT revoked: run `cairn access rotate-root`"
             ));
         }
         output::show(self.json, &Json(&principal), || {
@@ -361,18 +385,32 @@ impl Asker {
         output::show(self.json, &Json(&all), || {
             let mut table = Table::new(&["NAME", "ROLES", "VOLUMES", "KEY", "EXPIRES", "STATE"]);
             all.principals.iter().for_each(|principal| table.row(row(principal)));
-            table.render()
+            let rotation = all
+                .root_rotation
+                .as_ref()
+                .map(|it| format!("\n{}\n", super::root::progress(it)));
+            table.render() + &rotation.unwrap_or_default()
+        })
+    }
+
+    async fn confirm(&self, name: &str) -> Result<(), Failure> {
+        let answer = self
+            .meta
+            .confirm_principal(admin::ConfirmPrincipalRequest { name: name.to_string() })
+            .await;
+        let principal = answer.map_err(self.failed(format!("confirm credential `{name}`")))?;
+        output::show(self.json, &Json(&principal), || {
+            format!("`{name}` ({}) has its rights again\n", principal.keys.join(", "))
         })
     }
 
     async fn ca(&self) -> Result<(), Failure> {
-        let answer = self.meta.refresh_credential(admin::RefreshCredentialRequest {}).await;
-        let pem = Certificate(
+        let answer = self.meta.refresh_credential(Default::default()).await;
+        let pem = pem_of(
             answer
                 .map_err(self.failed("get the root's certificate".to_string()))?
-                .root_certificate,
-        )
-        .pem();
+                .root_certificates,
+        );
         output::show(self.json, &json!({ "pem": pem }), || pem.clone())
     }
 
@@ -421,9 +459,13 @@ fn make_output_private() {
     }
 }
 
-fn write_pem(dir: &Path, credential: &Credential, root: &Certificate, group: Option<u32>) -> std::io::Result<()> {
+fn pem_of(certificates: Vec<Vec<u8>>) -> String {
+    certificates.into_iter().map(|der| Certificate(der).pem()).collect()
+}
+
+fn write_pem(dir: &Path, credential: &Credential, roots: &str, group: Option<u32>) -> std::io::Result<()> {
     let mode = if group.is_some() { 0o640 } else { 0o600 };
     whole_file::write_for(&dir.join("client-key.pem"), mode, (None, group), &credential.key_pem())?;
     whole_file::write(&dir.join("client-cert.pem"), 0o644, &credential.certificate.pem())?;
-    whole_file::write(&dir.join("ca-cert.pem"), 0o644, &root.pem())
+    whole_file::write(&dir.join("ca-cert.pem"), 0o644, roots)
 }

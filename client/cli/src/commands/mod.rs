@@ -3,6 +3,7 @@
 
 pub(crate) mod access;
 pub(crate) mod attach;
+pub(crate) mod audit;
 pub(crate) mod balance;
 pub(crate) mod completion;
 pub(crate) mod device;
@@ -17,6 +18,7 @@ pub(crate) mod profile;
 pub(crate) mod progress;
 mod qemu;
 pub(crate) mod recover;
+pub(crate) mod root;
 pub(crate) mod schedule;
 pub(crate) mod setting;
 pub(crate) mod snapshot;

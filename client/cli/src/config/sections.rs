@@ -38,7 +38,7 @@ pub struct MetaSection {
     /// How others reach it, `host:port`; where it listens unless told otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// The file that gets a line of JSON for each change of the metadata.
+    /// The file that gets a line of JSON for each change, read and backup; `audit.log` in `dir` by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub audit_log: Option<PathBuf>,
     /// A directory that gets a copy of each backup.

@@ -38,7 +38,7 @@ pub(crate) struct Meta {
     /// How others reach it, when that is not where it listens
     #[arg(long, value_name = "HOST:PORT", value_parser = host_port)]
     pub(crate) advertise: Option<String>,
-    /// Append a line of JSON to this file for each change of the metadata
+    /// Append a line of JSON to this file for each change, read and backup [default: DIR/audit.log]
     #[arg(long, value_name = "FILE")]
     pub(crate) audit_log: Option<PathBuf>,
     /// Copy the hourly backups of the metadata to this directory, which must exist; best on another host

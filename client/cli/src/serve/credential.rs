@@ -1,11 +1,12 @@
-//! The credential file of a running process: a new key is taken from it, and new addresses are written to it.
+//! The credential file of a running process: a new key is taken from it, new addresses and roots are written to it.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use cairn_api::MetaClient;
 use cairn_ops::{Failure, Kind};
-use cairn_trust::{Credential, Role};
+use cairn_trust::{Credential, Role, RootProgress};
+use tokio::sync::watch;
 
 use crate::context::Found;
 
@@ -38,16 +39,49 @@ pub(super) struct Follower {
     told: Vec<String>,
     /// What was logged last, so that it is not logged at each step.
     complaint: Option<String>,
+    progress: RootProgress,
+    files: watch::Sender<Credential>,
 }
 
 impl Follower {
     pub(super) fn new(found: Found, client: MetaClient) -> Follower {
+        let progress = client.identity().file_progress();
+        progress.set(found.credential.step());
         Follower {
+            progress,
+            files: watch::Sender::new(found.credential.clone()),
             told: client.endpoints(),
             found,
             client,
             complaint: None,
         }
+    }
+
+    /// Tells the file each time that it has other roots.
+    pub(super) fn files(&self) -> watch::Receiver<Credential> {
+        self.files.subscribe()
+    }
+
+    /// Who the process is.
+    pub(super) fn identity(&self) -> &cairn_trust::Identity {
+        self.client.identity()
+    }
+
+    /// Writes the roots and the certificate of the process to the file, if they are a step further.
+    fn follow_root(&self, file: &mut Credential) -> Result<(), String> {
+        let key = self.client.identity().key();
+        if file.roots != self.files.borrow().roots {
+            self.files.send_replace(file.clone());
+        }
+        if let Some(next) = file.refreshed(key.roots(), Some(key.certificate())) {
+            let path = self.found.path.display();
+            rewrite(&self.found.path, &next).map_err(|error| {
+                format!("can't update {path} ({error}): run `cairn access refresh --credential {path}`")
+            })?;
+            *file = next;
+        }
+        self.progress.set(file.step());
+        Ok(())
     }
 
     /// The file.
@@ -88,8 +122,12 @@ impl Follower {
         if !identity.key().claims.is_self_made() && identity.rotate(&file)? {
             tracing::info!(key = %identity.key().fingerprint, "using the new key of the credential");
         }
-        if !self.found.has_own_addresses || file.cluster != identity.cluster() {
+        if file.cluster != identity.cluster() {
             return Ok(());
+        }
+        let followed = self.follow_root(&mut file);
+        if !self.found.has_own_addresses {
+            return followed;
         }
         self.take_addresses(&file);
         let members = self.client.endpoints();
@@ -105,7 +143,7 @@ impl Follower {
             })?;
         }
         self.found.credential = file;
-        Ok(())
+        followed
     }
 }
 

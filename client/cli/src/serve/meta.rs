@@ -31,13 +31,14 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
         part: Box::new(move |config, settings| meta_config(own.clone(), args, config, settings).map(drop)),
     };
     super::run("meta", &settings, |shutdown| async move {
+        let files = reloader.credential.files();
         reloader.spawn();
         // Commands on this host use the same file, so it must list all servers.
         if has_own_addresses {
             let client = client.clone();
             tokio::spawn(async move { client.watch().await });
         }
-        cairn_meta::run(meta, client, super::shutdown_requested(shutdown))
+        cairn_meta::run(meta, client, files, super::shutdown_requested(shutdown))
             .await
             .map_err(failure)
     })
@@ -70,19 +71,24 @@ fn meta_config(
 ) -> Result<MetaConfig, Failure> {
     let section = config.meta.clone().unwrap_or_default();
     let listen = args.listen.or(section.listen);
+    let dir = required(
+        args.dir.clone().or(section.dir),
+        "the directory",
+        "--dir DIR",
+        "dir = \"DIR\"",
+    )?;
     Ok(MetaConfig {
         id: args.id.or(section.id),
-        dir: required(
-            args.dir.clone().or(section.dir),
-            "the directory",
-            "--dir DIR",
-            "dir = \"DIR\"",
-        )?,
+        dir: dir.clone(),
         listen: required(listen, "where to listen", "--listen ADDR", "listen = \"ADDR\"")?,
         advertise: args.advertise.clone().or(section.advertise).unwrap_or_default(),
         join: (args.join || section.join).then(|| credential.meta.clone()),
         credential,
-        audit_log: args.audit_log.clone().or(section.audit_log),
+        audit_log: args
+            .audit_log
+            .clone()
+            .or(section.audit_log)
+            .or_else(|| Some(dir.join("audit.log"))),
         backup_to: args.backup_to.clone().or(section.backup_to),
         metrics_listen: settings.http_port()?,
     })

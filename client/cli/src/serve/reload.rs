@@ -48,9 +48,13 @@ impl Reloader {
     /// Obeys SIGHUP and follows the credential file, until the runtime ends.
     pub(super) fn spawn(mut self) {
         let mut hangup = signal(SignalKind::hangup()).expect("the process listens for this signal already");
+        let mut key = self.credential.identity().watch_key();
         tokio::spawn(async move {
             loop {
-                let is_hangup = tokio::time::timeout(CREDENTIAL_INTERVAL, hangup.recv()).await.is_ok();
+                let is_hangup = tokio::select! {
+                    waited = tokio::time::timeout(CREDENTIAL_INTERVAL, hangup.recv()) => waited.is_ok(),
+                    _ = key.changed() => false,
+                };
                 // A disk that hangs must not hold up heartbeats.
                 let Ok(next) = tokio::task::spawn_blocking(move || self.step(is_hangup)).await else {
                     return;

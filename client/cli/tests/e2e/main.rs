@@ -9,6 +9,7 @@
 
 mod access;
 mod attacks;
+mod audit;
 mod backups;
 mod balance;
 mod cli;
@@ -43,6 +44,7 @@ mod recording;
 mod recover;
 mod refusals;
 mod reload;
+mod root;
 mod shared_connection;
 mod stand_in;
 mod support;

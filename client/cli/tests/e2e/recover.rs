@@ -5,39 +5,44 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use cairn_api::{MetaClient, internal};
+use cairn_meta::backup::Backup;
+use cairn_proto::found::FoundVolume;
+use cairn_proto::ids::{DeviceId, DeviceUuid, Incarnation, VolumeId};
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::{Ran, run};
 use cairn_testkit::wait::wait_until;
+use cairn_trust::Credential;
 use serde_json::{Value, json};
 
-use crate::support::cluster::held_on;
+use crate::support::cluster::{held_on, metric};
 use crate::support::{cairn, start_with};
 
 const BOUND: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
 
-fn options(args: &[&str]) -> DevOptions {
+pub(crate) fn options(args: &[&str]) -> DevOptions {
     DevOptions::new(cairn()).volumes(&["demo:64M"]).args(args)
 }
 
-fn attempt(dev: &Dev, line: &str) -> Ran {
+pub(crate) fn attempt(dev: &Dev, line: &str) -> Ran {
     run(dev.cairn(&["--json"]).args(line.split(' ')).current_dir(dev.path()))
 }
 
 #[track_caller]
-fn ask(dev: &Dev, line: &str) -> Value {
+pub(crate) fn ask(dev: &Dev, line: &str) -> Value {
     serde_json::from_str(&attempt(dev, line).expect_success().out).unwrap()
 }
 
 #[track_caller]
-fn refused(dev: &Dev, line: &str, words: &str) {
+pub(crate) fn refused(dev: &Dev, line: &str, words: &str) {
     let ran = attempt(dev, line);
     assert!(!ran.status.success() && ran.err.contains(words), "{ran:?}");
 }
 
 #[track_caller]
-fn wait_for(dev: &Dev, line: &str, is_there: impl Fn(&Value) -> bool) {
+pub(crate) fn wait_for(dev: &Dev, line: &str, is_there: impl Fn(&Value) -> bool) {
     let says = || serde_json::from_str(&attempt(dev, line).out).is_ok_and(|said| is_there(&said));
     assert!(wait_until(BOUND, says), "{:?}", attempt(dev, line));
 }
@@ -48,11 +53,11 @@ pub(crate) fn wait_heard(dev: &Dev, nodes: usize) {
     });
 }
 
-fn disk(dev: &Dev, volume: &str) -> Connection {
+pub(crate) fn disk(dev: &Dev, volume: &str) -> Connection {
     Connection::open(&dev.socket(), volume).unwrap()
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     run(Command::new("cp").arg("-a").args([from, to])).expect_success();
 }
 
@@ -347,4 +352,127 @@ fn the_volumes_outlive_the_cluster_key() {
     wait_heard(&dev, 3);
     ask(&dev, "meta recover finish");
     assert_eq!(disk(&dev, "demo").read(0, 4096), [4; 4096]);
+}
+
+pub(crate) fn wait_revoked_kept(dev: &Dev, keys: u8) {
+    for node in ["node-1", "node-2", "node-3"] {
+        assert!(
+            wait_until(BOUND, || metric(dev, node, "cairn_node_revoked_keys")
+                == f64::from(keys)),
+            "{node}"
+        );
+    }
+}
+
+/// A broken-into node invents a device, and signs with its own key: `demo` is another tenant's, and the export revoked.
+async fn report_forgeries(dev: &Dev, incarnation: u64) {
+    let [liar, export] = ["liar", "export.cairn"].map(|file| Credential::load(dev.path().join(file)).unwrap());
+    let (meta, state) = (
+        MetaClient::of(&liar),
+        Backup::load(&dev.path().join("safe")).unwrap().state,
+    );
+    let (id, device) = (
+        VolumeId(1),
+        DeviceId {
+            uuid: DeviceUuid([9; 16]),
+            incarnation: Incarnation(1),
+        },
+    );
+    let registered = meta.register_node(internal::RegisterNodeRequest {
+        name: "liar".into(),
+        run_id: vec![1; 16],
+        feature_level: 1,
+        location: Some(cairn_api::admin::Location {
+            host: "liar".into(),
+            ..Default::default()
+        }),
+        devices: vec![internal::RegisterDevice {
+            id: Some(device.into()),
+            addresses: vec!["127.0.0.1:1".into()],
+            capacity_bytes: 64 * MIB,
+            cluster_id: liar.cluster.0.to_vec(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    });
+    let mut volume = state.volumes()[&id].clone();
+    (volume.tenant, volume.name, volume.revision.0) = ("thief".into(), "thief/demo".into(), 500);
+    let found = FoundVolume {
+        volume: id,
+        sealed: volume.generation,
+        descriptor: Some(volume.descriptor(id, &liar.key, liar.cluster, state.incarnation())),
+        groups: Vec::new(),
+        table: None,
+    };
+    let report = internal::ReportFoundRequest {
+        node_id: registered.await.unwrap().node_id,
+        run_id: vec![1; 16],
+        device: Some(device.into()),
+        incarnation,
+        volumes: vec![(&found).into()],
+        revoked: vec![cairn_proto::revoked::sign(
+            &[export.key.public().fingerprint()],
+            &liar.key,
+            liar.cluster,
+        )],
+        last: true,
+    };
+    meta.report_found(report).await.unwrap();
+}
+
+#[test]
+fn a_recovery_keeps_revocations_and_takes_no_forgery() {
+    let mut dev = start_with(options(&["--metas", "1"]));
+    disk(&dev, "demo").write(0, &[5; 4096]);
+    for line in [
+        "access create liar --role node --out liar",
+        "access create early --role operator --out early",
+        "snapshot create demo@kept",
+        "meta backup safe",
+        "access create late --role hypervisor --out late",
+        "access create anna --role operator --out anna",
+        "access create bert --role operator --out bert",
+        "access revoke early --yes",
+        "access revoke late --yes",
+    ] {
+        ask(&dev, line);
+    }
+    let tenant = ask(&dev, "volume show demo")["tenant"].take();
+    wait_revoked_kept(&dev, 2);
+    // Only the devices remember.
+    let nodes = ["node-1", "node-2", "node-3"].map(|node| (node, dev.kill(node)));
+    recover(&mut dev, "--backup safe");
+    wait_heard(&dev, 0);
+    refused(
+        &dev,
+        "--credential early access create heir --role operator",
+        "being recovered",
+    );
+    nodes.iter().for_each(|(node, line)| dev.restart(node, line));
+    wait_heard(&dev, 3);
+    let incarnation = ask(&dev, "meta recover status")["incarnation"]
+        .to_string()
+        .trim_matches('"')
+        .parse()
+        .unwrap();
+    tokio::runtime::Runtime::new()
+        .unwrap()
+        .block_on(report_forgeries(&dev, incarnation));
+    for (name, words) in [
+        ("early", "knows no"),
+        ("late", "knows no"),
+        ("anna", "access confirm anna"),
+        ("bert", "access confirm bert"),
+    ] {
+        refused(&dev, &format!("--credential {name} volume list"), words);
+    }
+    ask(&dev, "access confirm anna");
+    ask(&dev, "--credential anna meta recover finish");
+    refused(&dev, "--credential anna access confirm bert", "without the cluster key");
+    refused(&dev, "--credential bert volume list", "access confirm bert");
+    assert_eq!(ask(&dev, "access list")["revoked_keys"], 2);
+    assert_eq!(ask(&dev, "volume show demo")["tenant"], tenant);
+    for name in ["demo", "demo@kept"] {
+        assert_eq!(disk(&dev, name).read(0, 4096), [5; 4096]);
+    }
 }

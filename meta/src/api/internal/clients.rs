@@ -11,7 +11,7 @@ use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::CHUNK_BYTES;
 use tonic::Status;
 
-use super::readers::{end_origin, open_snapshot, report_reading};
+use super::readers::{end_origin, note_read, open_snapshot, report_reading};
 use super::tasks::{Notices, answer_task, close_spans, end_attempt, watch};
 use crate::api::call::{Call, Calls, refuse};
 use crate::api::convert;
@@ -21,8 +21,9 @@ use crate::api::recovery::found_volume;
 use crate::api::volumes::{change_volume, with_usage};
 use crate::limits::{ATTACHMENT_REPORTS_MAX, CHANGES_MAX, TEXT_BYTES_MAX};
 use crate::server::driver::World;
+use crate::server::key_use::Read;
 use crate::state::access::Rpc;
-use crate::state::command::{self, Selector};
+use crate::state::command;
 use crate::state::recovery::{NoteHolding, holder_unknown};
 use crate::state::{Outcome, Refusal, model};
 
@@ -75,14 +76,15 @@ impl Calls {
         let mut bytes = Vec::new();
         if let Some(grant) = grant {
             grant
-                .sign(self.authority.root(), self.authority.cluster())
+                .sign(self.authority().root(), self.identity().cluster())
                 .encode(&mut bytes);
         }
         bytes
     }
 
     fn descriptor(&self, grant: Option<Grant>, volume: &model::Volume) -> Vec<u8> {
-        let (root, cluster) = (self.authority.root(), self.authority.cluster());
+        let authority = self.authority();
+        let (root, cluster) = (authority.root(), authority.cluster());
         grant
             .map(|grant| {
                 volume
@@ -100,26 +102,11 @@ impl Calls {
                 .filter_map(|key| Fingerprint::from_slice(key))
                 .collect();
             let id = device_id(device.id.as_ref()).expect("the id is from the state");
-            let (root, cluster) = (self.authority.root(), self.authority.cluster());
+            let authority = self.authority();
+            let (root, cluster) = (authority.root(), authority.cluster());
             DeviceCard::sign(root, cluster, id, &keys, &device.addresses[0]).encode(&mut device.card);
         }
     }
-}
-
-/// Writes the event of a probe, unless this reader has one in the last hour. The capability leaves only after that.
-async fn note_probe(call: &Call, id: VolumeId) -> Result<(), Status> {
-    let is_news = call.look(move |world, access| Ok(world.soft.keys.is_probe_news(&access.name, id, world.now)));
-    if is_news.await? {
-        let (note, reader) = (
-            command::NoteProbe {
-                volume: Selector::Id(id),
-            },
-            call.caller.name.clone(),
-        );
-        let noted = move |_, world: &mut World<'_>| world.soft.keys.noted_probe(reader, id, world.now);
-        call.propose(|_, _| Ok(note.into()), noted).await?;
-    }
-    Ok(())
 }
 
 async fn claim_volume(mut call: Call, mut request: ClaimVolumeRequest) -> Result<ClaimVolumeResponse, Status> {
@@ -152,7 +139,7 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
         },
         after: request.after.map(generation).transpose().map_err(refuse)?,
     };
-    let (key, cluster) = (call.caller.key, call.calls.authority.cluster());
+    let (key, cluster) = (call.caller.key, call.calls.identity().cluster());
     let answer = call.propose(
         move |world, _| {
             let (volume, known) = world.state.find(&attach.volume)?;
@@ -254,7 +241,7 @@ async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGrou
     answer.descriptor = call.calls.descriptor(write, &record);
     answer.incarnation = call.calls.succession().card_bytes();
     if let Some(probe) = &probe {
-        note_probe(&call, probe.volume).await?;
+        note_read(&call, Read::Probe(probe.volume)).await?;
     }
     (answer.capability, answer.read_capability) = (call.calls.capability(write), call.calls.capability(probe));
     call.calls.sign_cards(&mut answer.devices);
@@ -369,8 +356,8 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
     // Devices have checked the descriptors that they report. Nobody has checked this one.
     volume
         .descriptor
-        .take_if(|told| !told.is_valid(own.roots(), own.cluster()));
-    let is_proof = capability.is_valid(own.roots(), own.cluster())
+        .take_if(|told| !told.is_valid(&own.roots(), own.cluster()));
+    let is_proof = capability.is_valid(&own.roots(), own.cluster())
         && (capability.volume, capability.generation, capability.rights)
             == (volume.volume, volume.sealed, Rights::Write);
     let key = call.caller.key;

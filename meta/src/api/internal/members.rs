@@ -112,6 +112,7 @@ impl Members for Calls {
                 () = self.handle.stopping() => None,
             };
             let Some(piece) = piece else { break };
+            call.check_peer()?;
             self.check_piece(&piece, message.len())?;
             if !checked && !piece.cluster_id.is_empty() {
                 self.check_cluster(piece.cluster_id).await?;
@@ -126,6 +127,7 @@ impl Members for Calls {
                     address,
                     directory,
                     unix_ms: piece.unix_ms,
+                    root_step: cairn_trust::RootStep(piece.root_step),
                     bytes,
                 }) {
                     // Too much to do: the message is lost, and Raft sends again.

@@ -6,4 +6,5 @@ mod members;
 mod nodes;
 mod readers;
 pub(crate) mod relay;
+mod revoked;
 pub(crate) mod tasks;

@@ -12,6 +12,7 @@ use cairn_proto::limits::{BLOCK_BYTES, FOUND_PAGE_MAX};
 use tonic::Status;
 
 use super::relay;
+use super::revoked::{get_revoked, restore_revoked, revoked_list};
 use crate::api::call::{Call, refuse};
 use crate::api::convert::*;
 use crate::api::{convert, recovery};
@@ -33,6 +34,7 @@ service! {
         Heartbeat: heartbeat(HeartbeatRequest) -> HeartbeatResponse;
         ReportInventory: report_inventory(ReportInventoryRequest) -> ReportInventoryResponse;
         ReportFound: report_found(ReportFoundRequest) -> ReportFoundResponse;
+        GetRevoked: get_revoked(GetRevokedRequest) -> GetRevokedResponse;
         ReportUsage: report_usage(ReportUsageRequest) -> ReportUsageResponse;
         GetPolicy: get_policy(GetPolicyRequest) -> Policy;
     }
@@ -232,6 +234,11 @@ pub(super) fn take_heartbeat(
         volume_id: volume.0,
         generation_seen: generation.get(),
     };
+    world
+        .soft
+        .root_steps
+        .nodes
+        .insert(node, cairn_trust::RootStep(request.root_step));
     let leader = state.members().get(&world.status.id);
     let mut answer = HeartbeatResponse {
         incarnation,
@@ -242,6 +249,7 @@ pub(super) fn take_heartbeat(
         policy_digest: world.soft.retention.policies.of(node).map(|policy| policy.digest),
         relay: relay::relay_of(world, node).unwrap_or_default(),
         leader: leader.map(|member| member.address.clone()).unwrap_or_default(),
+        revoked: Some(revoked_list(state)),
         feature_level: state.feature_level(),
         repair_tasks: world.soft.heal.tasks_of(node).into_iter().map(task).collect(),
         ..HeartbeatResponse::default()
@@ -321,14 +329,17 @@ async fn report_found(call: Call, request: ReportFoundRequest) -> Result<ReportF
         volumes: volumes.collect::<Result<_, _>>().map_err(refuse)?,
         last: request.last,
     };
-    // A recovery believes the nodes, but only while it lasts, or if the root that has signed is lost.
-    let is_believed = call.look(|world, _| Ok(world.state.is_recovering() || world.state.recovery().has_new_root));
-    if !is_believed.await? {
+    restore_revoked(&call, &request.revoked).await?;
+    // A recovery takes a node's word only if the root that has signed is lost.
+    let former = call.look(|world, _| {
+        let recovery = world.state.recovery();
+        Ok((!recovery.has_new_root).then(|| recovery.former_roots.clone()))
+    });
+    if let Some(former) = former.await? {
         let own = call.calls.identity();
+        let roots = cairn_proto::keys::Roots([own.roots().0, former].concat());
         for volume in &mut found.volumes {
-            volume
-                .descriptor
-                .take_if(|told| !told.is_valid(own.roots(), own.cluster()));
+            volume.descriptor.take_if(|told| !told.is_valid(&roots, own.cluster()));
         }
     }
     let make = move |world: &mut World<'_>, access: &Access| {

@@ -14,6 +14,7 @@ use crate::api::snapshots::{check_count, layer_of, to_snapshot};
 use crate::api::volumes::change_volume;
 use crate::limits::{OPEN_SNAPSHOTS_MAX, TEXT_BYTES_MAX};
 use crate::server::driver::World;
+use crate::server::key_use::Read;
 use crate::state::access::Rpc;
 use crate::state::command::{self, Selector};
 use crate::state::model;
@@ -29,6 +30,9 @@ pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> R
             chain.push((id, layer));
         }
         let snapshot = chain.first().and_then(|(id, layer)| to_snapshot(world, *id, *layer));
+        let layer = chain.first().map(|(_, layer)| *layer);
+        // The event of its attachment accounts for a holder's origins.
+        let trail = (layer.is_some() || !world.holds(access, id)).then_some(Read::Snapshot(id, layer));
         // Whoever may read a clone may read its origins.
         chain.extend(
             world
@@ -51,14 +55,40 @@ pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> R
             incarnation: Vec::new(),
             volume: Some(for_readers(id, volume)),
         };
-        Ok((answer, grants))
+        Ok((answer, grants, trail))
     });
-    let (mut answer, grants) = read.await?;
+    let (mut answer, grants, trail) = read.await?;
+    if let Some(read) = trail.filter(|_| !grants.is_empty()) {
+        note_read(&call, read).await?;
+    }
     for (source, grant) in answer.sources.iter_mut().zip(grants) {
         source.capability = call.calls.capability(Some(grant));
     }
     answer.incarnation = call.calls.succession().card_bytes();
     Ok(answer)
+}
+
+/// Writes the event of a read, unless this key has the same one in the last hour. Capabilities leave only after that.
+pub(super) async fn note_read(call: &Call, read: Read) -> Result<(), Status> {
+    let key = call.caller.key;
+    if !call
+        .look(move |world, _| Ok(world.soft.keys.is_read_news(key, read, world.now)))
+        .await?
+    {
+        return Ok(());
+    }
+    let note: command::Command = match read {
+        Read::Probe(id) => command::NoteProbe {
+            volume: Selector::Id(id),
+        }
+        .into(),
+        Read::Snapshot(volume, layer) => command::NoteRead { volume, layer }.into(),
+    };
+    call.propose(
+        |_, _| Ok(note),
+        move |_, world| world.soft.keys.noted_read(key, read, world.now),
+    )
+    .await
 }
 
 fn source(world: &mut World<'_>, id: VolumeId, layer: Layer, key: Fingerprint) -> (SnapshotSource, Grant) {

@@ -36,6 +36,12 @@ impl Listeners {
         self.streams.insert((principal, client), stream);
     }
 
+    /// The processes that listen, with their principals.
+    pub(crate) fn clients(&self) -> impl Iterator<Item = (ClientId, String)> {
+        let open = self.streams.iter().filter(|(_, stream)| !stream.is_closed());
+        open.map(|((principal, client), _)| (*client, principal.clone()))
+    }
+
     pub(crate) fn tell(&self, principal: String, client: ClientId, task: Task) {
         if let Some(stream) = self.streams.get(&(principal, client)) {
             // The snapshot scheduler repeats a task that finds no room.
@@ -46,6 +52,7 @@ impl Listeners {
 
 /// Waits a while for a wish. Returns what the leader still waits for, or `None` when the wish is fulfilled.
 pub(crate) async fn pursue(call: &Call, wish: Wish) -> Result<Option<String>, Status> {
+    call.check_audit_share()?;
     let end = Instant::now() + Duration::from_millis(WISH_WAIT_MS);
     loop {
         let (id, wish, by) = (wish.id(), wish.clone(), call.caller.clone());
@@ -176,16 +183,18 @@ pub(crate) async fn watch(call: Call, request: WatchRequest) -> Result<Notices, 
 async fn notice(calls: &Calls, call: &Call, known: u32) -> Result<Notice, Status> {
     calls.succession().check()?;
     let incarnation = calls.succession().card_bytes();
+    let identity = calls.identity().clone();
     let look = call.look(move |world, _| {
         world.check_leads()?;
-        let all = &world.state.revoked;
-        let start = all.len().min(known as usize);
-        let end = all.len().min(start + PAGE_MAX);
+        let (before, rest) = world.state.revoked_after(known as usize);
+        let count = rest.len().min(PAGE_MAX);
         Ok(Notice {
             incarnation,
-            revoked: all[start..end].iter().map(|key| key.0.to_vec()).collect(),
-            revoked_count: end as u32,
-            more: end < all.len(),
+            revoked: rest[..count].iter().map(|key| key.0.to_vec()).collect(),
+            revoked_count: (before + count) as u32,
+            more: count < rest.len(),
+            root_step: identity.key().step.0,
+            root_term: world.state.root_step().map_or(0, |_| world.status.term),
             tasks: Vec::new(),
             members: convert::addresses(world),
         })

@@ -13,6 +13,7 @@ mod finish;
 mod found;
 mod history;
 mod late;
+mod principals;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -22,11 +23,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_api::Code;
 use cairn_proto::ids::*;
+use cairn_proto::keys::{Fingerprint, PublicKey};
 use cairn_proto::planted::Planted;
 pub use describe::BareGuests;
 pub use finish::{AdoptVolume, DiscardFound, FinishRecovery};
 pub use found::{Found, FoundGroup, Shown, Sight};
 pub use history::FoundHistory;
+pub use principals::{ConfirmPrincipal, RestoreRevoked};
 pub use report::{LastGrant, NoteFound, NoteHolding, ReadmitPrincipal};
 use unknown::UnknownIds;
 
@@ -52,6 +55,10 @@ pub struct Recovery {
     pub is_on: bool,
     /// Whether the cluster key was ever lost, so that old signatures prove nothing.
     pub has_new_root: bool,
+    /// Replaced roots that may have signed something which the old state did not know. Devices may show that.
+    pub former_roots: Vec<PublicKey>,
+    /// Keys that were listed again and wait for the owner of the cluster key, with their principals (M9).
+    pub unconfirmed: Map<Fingerprint, String>,
     /// See [`Restart::source_ms`].
     pub source_ms: u64,
     /// How far the next grant of each volume lies above its highest known generation (M4).

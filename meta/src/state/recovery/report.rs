@@ -228,6 +228,7 @@ impl State {
     pub(in crate::state) fn readmit_principal(
         &mut self,
         time_ms: u64,
+        by: &str,
         command: &ReadmitPrincipal,
     ) -> Result<Outcome, Refusal> {
         let ReadmitPrincipal { name, key, profile, .. } = command;
@@ -248,6 +249,10 @@ impl State {
         };
         self.principals.insert(name.clone(), principal);
         self.recovery.returned.insert(name.clone());
+        // Without a caller it is the command that begins the recovery, which has the cluster key.
+        if !by.is_empty() && super::principals::host_roles(profile.roles) != profile.roles {
+            self.recovery.unconfirmed.insert(*key, name.clone());
+        }
         let message = format!("credential `{name}` ({key}) is listed again");
         self.note(Event::new(time_ms, EventKind::PrincipalCreated, message).because("the metadata is being recovered"));
         Ok(Outcome::Done)

@@ -31,11 +31,11 @@ impl MetaClient {
     /// Takes a card from anybody. If it is valid and higher, its addresses are tried too from now on.
     pub fn hear_of(&self, card: IncarnationCard) {
         let mut state = lock(&self.shared.state);
-        let is_higher = state
-            .incarnation
-            .as_ref()
-            .is_none_or(|known| known.incarnation() < card.incarnation());
-        if is_higher && card.is_valid(self.identity().roots(), self.identity().cluster()) {
+        if card.replaces(
+            state.incarnation.as_ref(),
+            &self.identity().roots(),
+            self.identity().cluster(),
+        ) {
             state.incarnation = Some(card);
         }
     }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
-use cairn_trust::{Credential, Distrust, Identity, OwnKey, tls};
+use cairn_trust::{Credential, Distrust, Identity, OwnKey, RootStep, tls};
 pub use connector::{ALPN, Connector};
 pub use heartbeats::Heartbeats;
 pub use incarnation::{card_in, show_card};
@@ -88,7 +88,7 @@ struct State {
     /// silent servers would use up each call, and hide those behind them.
     untried: Option<String>,
     incarnation: Option<IncarnationCard>,
-    channels: BTreeMap<String, (Fingerprint, Channel)>,
+    channels: BTreeMap<String, ((Fingerprint, RootStep), Channel)>,
 }
 
 impl fmt::Debug for MetaClient {
@@ -389,7 +389,7 @@ impl MetaClient {
         if let Some((_, channel)) = state
             .channels
             .get(address)
-            .filter(|(shown, _)| *shown == key.fingerprint)
+            .filter(|(shown, _)| *shown == (key.fingerprint, key.step))
         {
             return Ok(channel.clone());
         }
@@ -404,7 +404,7 @@ impl MetaClient {
         }
         state
             .channels
-            .insert(address.to_string(), (key.fingerprint, channel.clone()));
+            .insert(address.to_string(), ((key.fingerprint, key.step), channel.clone()));
         Ok(channel)
     }
 }

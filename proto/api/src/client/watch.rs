@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use cairn_proto::ids::ClientId;
 use cairn_proto::incarnation::IncarnationCard;
-use cairn_proto::keys::Fingerprint;
+use cairn_proto::keys::{Fingerprint, Roots};
 use cairn_proto::tasks::Task;
+use cairn_trust::{Certificate, RootStep};
 use tokio::sync::mpsc;
 
 use super::{Boxed, ClientError, MetaClient, PAUSES, lock};
 use crate::Code;
+use crate::admin::RefreshCredentialRequest;
 use crate::internal::WatchRequest;
 use crate::internal::clients_client::ClientsClient;
 use crate::limits::WATCH_INTERVAL_MS;
@@ -29,6 +31,23 @@ impl MetaClient {
     #[inline(never)]
     pub fn watch_as(&self, client: ClientId, tasks: mpsc::Sender<Vec<Task>>) -> Boxed<'_, Infallible> {
         Box::pin(self.keep_listening(client.0.to_vec(), Some(tasks)))
+    }
+
+    /// Tells the leader how far this process is with a new root, and takes the next step. `client_id` may be empty.
+    pub async fn follow_root(&self, client_id: &[u8]) -> Result<(), ClientError> {
+        let identity = self.identity();
+        let request = RefreshCredentialRequest {
+            public_key: identity.key().public().0.to_vec(),
+            stored: identity.keeps_file(),
+            root_step: identity.step_reached().0,
+            client_id: client_id.to_vec(),
+        };
+        let answer = self.refresh_credential(request).await?;
+        identity.refresh(
+            &Roots::from_bytes(&answer.roots),
+            answer.certificate.map(Certificate).as_ref(),
+        );
+        Ok(())
     }
 
     async fn keep_listening(&self, client_id: Vec<u8>, tasks: Option<mpsc::Sender<Vec<Task>>>) -> Infallible {
@@ -65,9 +84,17 @@ impl MetaClient {
         let open = |channel, request| async move { ClientsClient::new(channel).watch(request).await };
         let mut stream = self.call(true, known.clone(), open).await?;
         let leader = lock(&self.shared.state).leader.clone().unwrap_or_default();
+        let mut told = None;
         loop {
             match tokio::time::timeout(SILENCE_MAX, stream.message()).await {
                 Ok(Ok(Some(notice))) => {
+                    // Roots come first: the list of revoked keys leaves out those of a former root.
+                    let is_behind = !self.identity().key().step.reaches(RootStep(notice.root_step));
+                    let news = Some((notice.root_step, notice.root_term, self.identity().step_reached()));
+                    if (is_behind || notice.root_term != 0) && told != news {
+                        self.follow_root(&known.client_id).await?;
+                        told = news;
+                    }
                     self.identity()
                         .revoke(notice.revoked.iter().filter_map(|key| Fingerprint::from_slice(key)));
                     if !notice.more {

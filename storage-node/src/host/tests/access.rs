@@ -139,6 +139,21 @@ fn a_revoked_key_loses_its_connections_and_its_capabilities() {
 }
 
 #[test]
+fn a_replaced_root_loses_its_connections_and_its_capabilities() {
+    let (mut world, new) = (World::new(), cairn_proto::keys::ClusterKey([9; 32]).root());
+    let holder = world.take(1);
+    world.event(HostEvent::Roots(cairn_proto::keys::Roots(vec![
+        KEY.root().public(),
+        new.public(),
+    ])));
+    assert!(!world.closed.contains_key(&holder));
+    world.event(HostEvent::Roots(new.public().into()));
+    assert_eq!(world.closed.get(&holder), Some(&CloseReason::RootReplaced));
+    let again = world.peer();
+    assert_eq!(kind(world.ask(again, seal(1))), REFUSED);
+}
+
+#[test]
 fn one_key_takes_neither_all_connections_nor_space_in_other_layers() {
     let mut world = World::new();
     let (bystander, _) = greet(&mut world, OTHER_KEY, true, true);

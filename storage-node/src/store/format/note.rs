@@ -15,6 +15,8 @@ pub enum Subject {
     Volume(VolumeId),
     /// A group's configuration. The note comes and goes with the replica.
     Group(GroupId),
+    /// A page of the list of revoked keys. The note stays for ever.
+    Revoked(u8),
 }
 
 /// Bytes, and how new they are. The default is no note.
@@ -34,6 +36,7 @@ impl Subject {
     pub(crate) fn encode(self, out: &mut impl Put) {
         let (kind, volume, index) = match self {
             Subject::Cluster => (0, 0, 0),
+            Subject::Revoked(page) => (3, 0, page),
             Subject::Volume(volume) => (1, volume.0, 0),
             Subject::Group(group) => (2, group.volume.0, group.index.0),
         };
@@ -44,6 +47,7 @@ impl Subject {
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Subject, DecodeError> {
         match (VolumeId(reader.u64()?), reader.array()?) {
             (VolumeId(0), [0, 0, 0, 0]) => Ok(Subject::Cluster),
+            (VolumeId(0), [page, 3, 0, 0]) => Ok(Subject::Revoked(page)),
             (volume, [0, 1, 0, 0]) => Ok(Subject::Volume(volume)),
             (volume, [index, 2, 0, 0]) => Ok(Subject::Group(GroupId {
                 volume,

@@ -150,7 +150,7 @@ impl Report {
         } else {
             self.risk()
         };
-        format!("{risk}Keys that were revoked after the old metadata work again: check `cairn access list`.\n{next}\n")
+        format!("{risk}People and tools that are listed again need `cairn access confirm NAME`.\n{next}\n")
     }
 }
 

@@ -1,0 +1,196 @@
+//! `cairn access rotate-root` and `cairn access refresh`. The new cluster key is generated here, and never travels.
+
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use cairn_api::{Json, admin};
+use cairn_ops::{Failure, Kind};
+use cairn_proto::keys::{ClusterKey, Roots};
+use cairn_trust::{Authority, Credential, Peer, Role, draw_key, random};
+use clap::Args;
+use serde_json::json;
+
+use super::access::{Asker, has};
+use crate::limits::ROOT_POLL_INTERVAL;
+use crate::output;
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Run it on a metadata host. Revoke a stolen host's credential first. Copy each new file by hand over the old file of its
+owner. Guests go on meanwhile. `cairn access list` names who is missing.
+
+Examples:
+  cairn access rotate-root --out new-root
+  cairn access rotate-root --finish")]
+pub(crate) struct RotateRoot {
+    /// Begin: make this directory, with a file for each credential that has role meta
+    #[arg(
+        long,
+        value_name = "DIR",
+        required_unless_present = "finish",
+        conflicts_with = "finish"
+    )]
+    pub(crate) out: Option<PathBuf>,
+    /// Wait until nobody needs the old root, then end it
+    #[arg(long)]
+    pub(crate) finish: bool,
+    /// Do not wait for this credential or node, which is then shut out until it gets a new file; may be repeated
+    #[arg(long, value_name = "NAME", conflicts_with = "out")]
+    pub(crate) without: Vec<String>,
+}
+
+/// How far the replacement is, in one line.
+pub(super) fn progress(rotation: &admin::RootRotation) -> String {
+    let next = match &rotation.missing[..] {
+        [] => "`cairn access rotate-root --finish`".to_string(),
+        missing => missing.join(", "),
+    };
+    format!(
+        "the root is being replaced: step {} of 3 waits for {next}",
+        rotation.step
+    )
+}
+
+impl Asker {
+    pub(super) async fn rotate_root(&self, args: &RotateRoot) -> Result<(), Failure> {
+        match &args.out {
+            Some(dir) => self.begin_root(dir).await,
+            None => self.finish_root(&args.without).await,
+        }
+    }
+
+    /// The files are written first: the cluster must not wait for a key that nobody has.
+    async fn begin_root(&self, dir: &Path) -> Result<(), Failure> {
+        let failed = || self.failed("replace the root".to_string());
+        let all = self.meta.all_principals().await.map_err(failed())?;
+        let owners = Vec::from_iter(all.principals.iter().filter(|it| has(it, Role::Meta)));
+        if all.root_rotation.is_some_and(|rotation| rotation.step == 2) {
+            return Err(Failure::new(Kind::Refused, "a new root signs already")
+                .hint("Run `cairn access rotate-root --finish` first."));
+        } else if owners.is_empty() {
+            return Err(Failure::new(Kind::Refused, "no credential has role meta")
+                .hint("Run `cairn access create NAME --role meta` first."));
+        }
+        self.meta.follow_root(&[]).await.map_err(failed())?;
+        let own = self
+            .own
+            .refreshed(&self.meta.identity().roots(), None)
+            .unwrap_or_else(|| self.own.clone());
+        let old = own.old_cluster_key.clone().or(own.cluster_key.clone()).ok_or_else(|| {
+            Failure::new(Kind::Denied, format!("`{}` lacks the cluster key", own.name))
+                .hint("Run this on a metadata host.")
+        })?;
+        DirBuilder::new()
+            .mode(0o700)
+            .create(dir)
+            .map_err(|error| Failure::unwritable(dir, &error).hint("Name a directory that does not exist yet."))?;
+        let new = ClusterKey(*random());
+        let authority = Authority::new(own.cluster, &new);
+        let roots = Roots(vec![old.root().public(), new.root().public()]);
+        let mut file = Credential {
+            roots,
+            cluster_key: Some(new),
+            old_cluster_key: Some(old),
+            ..own
+        };
+        let mut files = Vec::new();
+        for owner in owners {
+            (file.name, file.key) = (owner.name.clone(), draw_key());
+            let request = admin::RotatePrincipalRequest {
+                name: owner.name.clone(),
+                public_key: file.key.public().0.to_vec(),
+                lifetime_ms: None,
+            };
+            let issued = self.meta.rotate_principal(request).await.map_err(failed())?;
+            let peer = Peer::of(&issued.certificate, file.cluster, &file.roots)
+                .map_err(|why| Failure::failed(why.to_string()))?;
+            (file.meta, file.certificate) = (
+                issued.members,
+                authority.certify(file.key.public(), &peer.claims, &owner.hosts),
+            );
+            let path = dir.join(format!("{}.cairn", owner.name));
+            file.save(&path).map_err(|error| Failure::unwritable(&path, &error))?;
+            files.push(path.display().to_string());
+        }
+        let request = admin::RotateRootRequest {
+            public_key: authority.root().public().0.to_vec(),
+            certificate: authority.root_certificate().0,
+        };
+        self.meta.rotate_root(request).await.map_err(failed())?;
+        output::show(self.json, &json!({ "files": files }), || {
+            format!(
+                "wrote the new cluster key to {}\n\
+                 1. copy each file over the old file of its owner, and send SIGHUP to the metadata server there\n\
+                 2. cairn access rotate-root --finish\n",
+                files.join(", ")
+            )
+        })
+    }
+
+    async fn finish_root(&self, without: &[String]) -> Result<(), Failure> {
+        let (mut said, failed) = (String::new(), || self.failed("finish replacing the root".to_string()));
+        loop {
+            // The caller's own file is waited for too.
+            self.refresh_file().await?;
+            let request = admin::FinishRootRotationRequest {
+                without: without.to_vec(),
+            };
+            let rotation = self.meta.finish_root_rotation(request).await.map_err(failed())?;
+            if rotation.step == 0 {
+                self.refresh_file().await?;
+                return output::show(self.json, &Json(&rotation), || {
+                    "the cluster has one root; older cluster keys open nothing\n\
+                     keep a new copy of a metadata server's credential, and a new backup, outside the cluster\n"
+                        .to_string()
+                });
+            }
+            if said != progress(&rotation) {
+                said = progress(&rotation);
+                output::say(&said);
+            }
+            tokio::time::sleep(ROOT_POLL_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn refresh(&self) -> Result<(), Failure> {
+        let (path, changed) = (self.path.display().to_string(), self.refresh_file().await?);
+        output::show(self.json, &json!({ "file": path, "changed": changed }), || {
+            format!(
+                "{path} {}\n",
+                if changed {
+                    "was brought up to date"
+                } else {
+                    "is up to date"
+                }
+            )
+        })
+    }
+
+    /// Brings the caller's file to the cluster's step, and tells meta. Returns whether the file has changed.
+    async fn refresh_file(&self) -> Result<bool, Failure> {
+        let (identity, failed) = (self.meta.identity(), || {
+            self.failed("refresh the credential".to_string())
+        });
+        self.meta.follow_root(&[]).await.map_err(failed())?;
+        let (file, key) = (Credential::load(&self.path)?, identity.key());
+        if file
+            .authority()
+            .is_some_and(|own| own.root().public() != key.roots().newest())
+        {
+            let what = format!("{} has the old cluster key", self.path.display());
+            return Err(
+                Failure::new(Kind::Refused, what).hint("Copy the file of `cairn access rotate-root --out` there.")
+            );
+        }
+        let next = file.refreshed(key.roots(), Some(key.certificate()));
+        if let Some(next) = &next {
+            next.save(&self.path)
+                .map_err(|error| Failure::unwritable(&self.path, &error))?;
+        }
+        let stored = identity.file_progress();
+        stored.set(next.as_ref().unwrap_or(&file).step());
+        self.meta.follow_root(&[]).await.map_err(failed())?;
+        Ok(next.is_some())
+    }
+}

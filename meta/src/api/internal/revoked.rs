@@ -1,0 +1,67 @@
+//! The signed list of revoked keys, on its way to the devices and back (rule M9).
+
+use std::collections::BTreeSet;
+
+use cairn_api::internal::{GetRevokedRequest, GetRevokedResponse, RevokedList};
+use cairn_proto::checksum::mark;
+use cairn_proto::revoked::{self, PAGE_KEYS_MAX, PAGES_PER_CALL_MAX};
+use tonic::Status;
+
+use crate::api::call::{Call, refuse};
+use crate::api::convert::invalid;
+use crate::state::State;
+use crate::state::command::RestoreRevoked;
+
+pub(super) fn revoked_list(state: &State) -> RevokedList {
+    let step = state.root_step().unwrap_or_default();
+    RevokedList {
+        edition: mark([state.incarnation().0, state.root.former.len() as u64, step.0]),
+        keys: state.revoked.len() as u32,
+        revision: state.root.revoked_dropped + state.revoked.len() as u32,
+    }
+}
+
+pub(super) async fn get_revoked(call: Call, request: GetRevokedRequest) -> Result<GetRevokedResponse, Status> {
+    let read = call.read(move |world, _| {
+        let all = &world.state.revoked;
+        let start = all.len().min(request.first_page as usize * PAGE_KEYS_MAX);
+        let end = all.len().min(start + PAGES_PER_CALL_MAX * PAGE_KEYS_MAX);
+        Ok((
+            RevokedList {
+                keys: end as u32,
+                ..revoked_list(world.state)
+            },
+            all[start..end].to_vec(),
+        ))
+    });
+    let (list, keys) = read.await?;
+    let authority = call.calls.authority();
+    let pages = keys
+        .chunks(PAGE_KEYS_MAX)
+        .map(|keys| revoked::sign(keys, authority.root(), authority.cluster()));
+    Ok(GetRevokedResponse {
+        list: Some(list),
+        pages: pages.collect(),
+    })
+}
+
+/// Revokes the keys on those pages that the root has signed.
+pub(super) async fn restore_revoked(call: &Call, pages: &[Vec<u8>]) -> Result<(), Status> {
+    if pages.len() > PAGES_PER_CALL_MAX {
+        return Err(refuse(invalid(format!(
+            "a report has at most {PAGES_PER_CALL_MAX} pages of revoked keys"
+        ))));
+    }
+    let own = call.calls.identity();
+    let (roots, known) = (own.roots(), own.revoked());
+    let mut keys = BTreeSet::from_iter(
+        pages
+            .iter()
+            .flat_map(|page| revoked::keys_on(page, &roots, own.cluster())),
+    );
+    keys.retain(|key| !known.contains(key));
+    if keys.is_empty() {
+        return Ok(());
+    }
+    call.propose(|_, _| Ok(RestoreRevoked { keys }.into()), |_, _| ()).await
+}

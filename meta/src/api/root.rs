@@ -1,0 +1,106 @@
+//! The calls that replace the root. `state/root.rs` has the steps, and `server/root_steps.rs` who is waited for.
+
+use cairn_api::admin::*;
+use cairn_trust::limits::CERTIFICATE_BYTES_MAX;
+use cairn_trust::{Role, RootStep};
+use tonic::Status;
+
+use crate::api::access::public_key;
+use crate::api::call::{Call, refuse};
+use crate::api::convert::{self, invalid};
+use crate::limits::PAGE_MAX;
+use crate::state::command::{EndRootStep, NoteRootStep, RotateRoot};
+
+pub(super) async fn refresh_credential(
+    call: Call,
+    request: RefreshCredentialRequest,
+) -> Result<RefreshCredentialResponse, Status> {
+    let (key, step) = (call.caller.key, RootStep(request.root_step));
+    let public = public_key_of(&call, &request.public_key)?;
+    let (calls, name) = (call.calls.clone(), call.caller.name.clone());
+    let read = call.read(move |world, access| {
+        world.check_leads()?;
+        let state = world.state;
+        if state.root_step().is_some() && !request.client_id.is_empty() {
+            world.heard_client_step((convert::client_id(&request.client_id)?, access.name.clone()), step);
+        }
+        // Such a key lies beside the old cluster key, so the thief has it too.
+        let principal = state
+            .principals
+            .get(&access.name)
+            .filter(|it| !it.profile.roles.has(Role::Meta))
+            .cloned();
+        let is_news = request.stored
+            && principal.is_some()
+            && !state.refreshed.contains_key(&key)
+            && state.root_step().is_some_and(|wanted| step.reaches(wanted));
+        // The root of this very state: a key that is revoked before step 2 must get nothing from the new one.
+        Ok((principal, is_news, convert::addresses(world), calls.authority()))
+    });
+    let (principal, is_news, members, authority) = read.await?;
+    if is_news {
+        call.propose(move |_, _| Ok(NoteRootStep { key, step }.into()), |_, _| ())
+            .await?;
+    }
+    let (_, roots, root_certificates) = call.calls.succession().signer.roots();
+    let certificate = principal
+        .zip(public)
+        .map(|(it, key)| authority.certify(key, &it.claims(&name), &it.profile.hosts).0);
+    Ok(RefreshCredentialResponse {
+        root_certificates,
+        members,
+        roots: roots.to_bytes(),
+        certificate,
+    })
+}
+
+/// The key that the caller wants certified, if it is the one that it has proved.
+fn public_key_of(call: &Call, bytes: &[u8]) -> Result<Option<cairn_proto::keys::PublicKey>, Status> {
+    let key = (!bytes.is_empty()).then(|| public_key(bytes)).transpose()?;
+    Ok(key.filter(|key| key.fingerprint() == call.caller.key))
+}
+
+pub(super) async fn rotate_root(call: Call, request: RotateRootRequest) -> Result<RootRotation, Status> {
+    if request.certificate.len() > CERTIFICATE_BYTES_MAX {
+        return Err(refuse(invalid(format!(
+            "a certificate has at most {CERTIFICATE_BYTES_MAX} bytes"
+        ))));
+    }
+    let old = call.calls.authority();
+    let rotate = RotateRoot {
+        old: old.root().public(),
+        new: public_key(&request.public_key)?,
+        certificates: vec![old.root_certificate().0, request.certificate],
+    };
+    call.propose(
+        |_, _| Ok(rotate.into()),
+        |_, world| world.root_rotation(&[]).unwrap_or_default(),
+    )
+    .await
+}
+
+pub(super) async fn finish_root_rotation(
+    call: Call,
+    request: FinishRootRotationRequest,
+) -> Result<RootRotation, Status> {
+    if request.without.len() > PAGE_MAX {
+        return Err(refuse(invalid(format!("leave out at most {PAGE_MAX} names"))));
+    }
+    let without = request.without.clone();
+    let read = call.read(move |world, _| {
+        world.check_leads()?;
+        Ok((
+            world.root_rotation(&without).unwrap_or_default(),
+            world.state.root_step(),
+        ))
+    });
+    let (rotation, step) = read.await?;
+    let Some(step) = step.filter(|_| rotation.missing.is_empty()) else {
+        return Ok(rotation);
+    };
+    call.propose(
+        move |_, _| Ok(EndRootStep { step }.into()),
+        move |_, world| world.root_rotation(&request.without).unwrap_or_default(),
+    )
+    .await
+}

@@ -1,0 +1,100 @@
+//! Who holds up the replacement of the root. The state knows how far files are; processes tell each leader anew.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_api::admin::RootRotation;
+use cairn_proto::ids::{ClientId, NodeId};
+use cairn_proto::time::Time;
+use cairn_trust::RootStep;
+
+use super::driver::World;
+use crate::limits::{CONNECTIONS_MAX, ROOT_MISSING_MAX, ROOT_RETURN_MS, ROOT_SCAN_MS};
+use crate::state::command::EndRootStep;
+
+/// What processes have said of themselves.
+#[derive(Debug, Default)]
+pub(crate) struct RootSteps {
+    pub(crate) members: BTreeMap<u64, RootStep>,
+    pub(crate) nodes: BTreeMap<NodeId, RootStep>,
+    clients: BTreeMap<(ClientId, String), RootStep>,
+    /// With so many clients, those that have gone are forgotten.
+    prune_at: usize,
+    scanned: Time,
+}
+
+impl World<'_> {
+    pub(crate) fn heard_client_step(&mut self, client: (ClientId, String), step: RootStep) {
+        let (steps, listeners) = (&mut self.soft.root_steps, &self.soft.listeners);
+        if steps.clients.len() >= steps.prune_at {
+            let (open, holders) = (
+                std::collections::BTreeSet::from_iter(listeners.clients()),
+                &self.state.watchlist().clients,
+            );
+            steps
+                .clients
+                .retain(|client, _| open.contains(client) || holders.contains_key(client));
+            steps.prune_at = steps.clients.len() + CONNECTIONS_MAX;
+        }
+        steps.clients.insert(client, step);
+    }
+
+    /// The present step, and who has not taken it. Credentials and nodes named in `without` don't count.
+    pub(crate) fn root_rotation(&self, without: &[String]) -> Option<RootRotation> {
+        let (state, steps) = (self.state, &self.soft.root_steps);
+        let change = state.root.change.as_ref()?;
+        let (wanted, now_ms) = (change.step(), self.clocks().passed_ms());
+        let lags = |step: Option<&RootStep>| step.is_none_or(|step| !step.reaches(wanted));
+        let counts = |name: &String| {
+            let known = state.principals.get(name).filter(|_| !without.contains(name));
+            known.is_some_and(|it| it.expires_ms.is_none_or(|end_ms| now_ms < end_ms))
+        };
+        let is_new = self.now.saturating_since(self.soft.heal.leader_since) < Duration::from_millis(ROOT_RETURN_MS);
+        let members = state.members().keys().filter(|id| lags(steps.members.get(*id)));
+        let nodes = state.nodes().iter().filter(|(id, node)| {
+            lags(steps.nodes.get(*id)) && counts(&node.principal) && !without.contains(&node.name)
+        });
+        let files = state
+            .principals
+            .iter()
+            .filter(|(name, it)| !state.is_refreshed(it) && counts(name));
+        let clients = state
+            .watchlist()
+            .clients
+            .keys()
+            .cloned()
+            .chain(self.soft.listeners.clients());
+        let clients = clients.filter(|client| lags(steps.clients.get(client)) && counts(&client.1));
+        let missing = members
+            .map(|id| format!("metadata server {id}"))
+            .chain(nodes.map(|(_, node)| format!("node `{}`", node.name)))
+            .chain(files.map(|(name, _)| format!("the file of `{name}`")))
+            .chain(clients.map(|(_, name)| format!("a process of `{name}`")))
+            .chain(is_new.then(|| "processes that have not found the new leader".to_string()));
+        let mut missing = Vec::from_iter(missing.take(ROOT_MISSING_MAX));
+        missing.sort();
+        missing.dedup();
+        Some(RootRotation {
+            step: change.number(),
+            missing,
+        })
+    }
+
+    /// Step 1 ends by itself when nobody is missing. Step 2 waits for the operator.
+    pub(crate) fn due_root_step(&mut self) -> Option<EndRootStep> {
+        let change = self
+            .state
+            .root
+            .change
+            .as_ref()
+            .filter(|it| it.number() == 1 && !self.state.is_recovering())?;
+        if self.now.saturating_since(self.soft.root_steps.scanned) < Duration::from_millis(ROOT_SCAN_MS) {
+            return None;
+        }
+        self.soft.root_steps.scanned = self.now;
+        self.root_rotation(&[])?
+            .missing
+            .is_empty()
+            .then(|| EndRootStep { step: change.step() })
+    }
+}

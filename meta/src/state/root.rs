@@ -1,0 +1,221 @@
+//! The replacement of the root. `proto/trust/DESIGN.md`, "A new root", has the steps and their invariants.
+
+use cairn_api::Code;
+use cairn_proto::keys::{Fingerprint, PublicKey, Roots};
+use cairn_trust::limits::FORMER_ROOTS_MAX;
+use cairn_trust::{Role, RootStep};
+
+use crate::state::codec::record;
+use crate::state::events::{Event, EventKind};
+use crate::state::principals::Principal;
+use crate::state::{Outcome, Refusal, State};
+
+record! {
+    /// The cluster's roots, but for a single present one: the credential has that.
+    #[derive(Default)]
+    pub struct RootHistory {
+        /// The replacement that is under way.
+        pub change: Option<RootChange>,
+        /// The roots that were replaced, the oldest first.
+        pub former: Vec<PublicKey>,
+        /// How many keys have left the front of the list of revoked keys.
+        pub revoked_dropped: u32,
+    }
+}
+
+record! {
+    /// A replacement of the root.
+    pub struct RootChange {
+        /// How it began.
+        pub roots: RotateRoot,
+        /// From step 2 on: so many keys were revoked before the new root signed anything.
+        pub revoked_before: Option<u32>,
+    }
+}
+
+record! {
+    /// Begins step 1, or begins it again with another new root.
+    pub struct RotateRoot {
+        /// The root that goes.
+        pub old: PublicKey,
+        /// The root that comes.
+        pub new: PublicKey,
+        /// Their own certificates, in DER.
+        pub certificates: Vec<Vec<u8>>,
+    }
+}
+
+record! {
+    /// The file of a key has reached a step.
+    pub struct NoteRootStep {
+        /// The key.
+        pub key: Fingerprint,
+        /// The step.
+        pub step: RootStep,
+    }
+}
+
+record! {
+    /// Ends a step. The proposer has seen that nobody is missing.
+    pub struct EndRootStep {
+        /// If the cluster is at another step, nothing changes.
+        pub step: RootStep,
+    }
+}
+
+impl RootChange {
+    /// 1 or 2.
+    pub fn number(&self) -> u32 {
+        1 + u32::from(self.revoked_before.is_some())
+    }
+
+    /// Both roots.
+    pub fn both(&self) -> Roots {
+        Roots(vec![self.roots.old, self.roots.new])
+    }
+
+    /// The step that everybody has to reach.
+    pub fn step(&self) -> RootStep {
+        RootStep::of(
+            &self.both(),
+            self.revoked_before.map_or(self.roots.old, |_| self.roots.new),
+        )
+    }
+}
+
+impl State {
+    /// The step that everybody has to reach, while the root is replaced.
+    pub fn root_step(&self) -> Option<RootStep> {
+        self.root.change.as_ref().map(RootChange::step)
+    }
+
+    /// Whether the file that a principal uses has reached the present step. Files with the cluster key come by hand.
+    pub(crate) fn is_refreshed(&self, principal: &Principal) -> bool {
+        let mut in_use = principal.keys().take(if principal.is_key_used { 1 } else { 2 });
+        principal.profile.roles.has(Role::Meta) || in_use.all(|key| self.refreshed.contains_key(&key))
+    }
+
+    /// The file of this key has reached the present step, or is just being made.
+    pub(super) fn note_refreshed(&mut self, key: Fingerprint) {
+        if let Some(step) = self.root_step() {
+            self.refreshed.insert(key, step);
+        }
+    }
+
+    pub(super) fn note_root_step(&mut self, command: &NoteRootStep) -> Result<Outcome, Refusal> {
+        if self.root_step().is_some_and(|step| command.step.reaches(step)) {
+            self.note_refreshed(command.key);
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn rotate_root(&mut self, time_ms: u64, command: &RotateRoot) -> Result<Outcome, Refusal> {
+        self.check_not_recovering()?;
+        let refuse = |words: &str| Err(Refusal::new(Code::InvalidArgument, words));
+        let (RotateRoot { old, new, .. }, former) = (command, &self.root.former);
+        match &self.root.change {
+            Some(change) if change.roots.new == *new => return Ok(Outcome::Done),
+            Some(change) if change.number() == 2 => {
+                return refuse("a new root signs already: run `cairn access rotate-root --finish` first");
+            }
+            _ if old == new || former.contains(old) || former.contains(new) => {
+                return refuse("that root was used before: generate a new one");
+            }
+            _ if former.len() >= FORMER_ROOTS_MAX => {
+                return refuse("the root was replaced too often: move the volumes to a new cluster");
+            }
+            _ => {}
+        }
+        self.root.change = Some(RootChange {
+            roots: command.clone(),
+            revoked_before: None,
+        });
+        self.begin_step(
+            time_ms,
+            format!("step 1 of 3: everybody learns the new root {}", new.fingerprint()),
+        )
+    }
+
+    pub(super) fn end_root_step(&mut self, time_ms: u64, command: &EndRootStep) -> Result<Outcome, Refusal> {
+        // A recovery does not know everybody yet.
+        self.check_not_recovering()?;
+        let Some(change) = self.root.change.as_mut().filter(|change| change.step() == command.step) else {
+            return Ok(Outcome::Done);
+        };
+        let Some(void) = change.revoked_before else {
+            change.revoked_before = Some(self.revoked.len() as u32);
+            return self.begin_step(time_ms, "step 2 of 3: the new root signs".to_string());
+        };
+        let old = change.roots.old;
+        self.root.change = None;
+        self.root.former.push(old);
+        // These keys lay beside the old cluster key, and have no certificate of the new root.
+        for name in Vec::from_iter(self.watchlist().rotating.iter().cloned()) {
+            if let Some(principal) = self
+                .principals
+                .get_mut(&name)
+                .filter(|it| it.profile.roles.has(Role::Meta))
+            {
+                principal.old_key = None;
+            }
+        }
+        self.revoked.drain(..void as usize);
+        self.root.revoked_dropped += void;
+        self.begin_step(
+            time_ms,
+            format!("step 3 of 3: the old root {} counts no more", old.fingerprint()),
+        )
+    }
+
+    fn begin_step(&mut self, time_ms: u64, message: String) -> Result<Outcome, Refusal> {
+        self.refreshed.clear();
+        self.note(Event::new(time_ms, EventKind::RootRotated, message));
+        Ok(Outcome::Done)
+    }
+
+    /// The revoked keys after the first `known` that were ever revoked, and how many came before them.
+    pub(crate) fn revoked_after(&self, known: usize) -> (usize, &[Fingerprint]) {
+        let dropped = self.root.revoked_dropped as usize;
+        let start = known.saturating_sub(dropped).min(self.revoked.len());
+        (dropped + start, &self.revoked[start..])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_that_the_new_root_may_have_certified_stays_revoked() {
+        let (mut state, [early, late]) = (State::default(), [1, 2].map(|byte| Fingerprint([byte; 32])));
+        let rotate = |old, new| RotateRoot {
+            old: PublicKey([old; 32]),
+            new: PublicKey([new; 32]),
+            certificates: Vec::new(),
+        };
+        state.rotate_root(0, &rotate(1, 2)).unwrap();
+        state.revoked.push(early);
+        // The leader and an operator both end step 1.
+        let end = EndRootStep {
+            step: state.root_step().unwrap(),
+        };
+        for _ in 0..2 {
+            state.end_root_step(0, &end).unwrap();
+        }
+        state.revoked.push(late);
+        assert!(state.rotate_root(0, &rotate(2, 3)).is_err());
+        state
+            .end_root_step(
+                0,
+                &EndRootStep {
+                    step: state.root_step().unwrap(),
+                },
+            )
+            .unwrap();
+        assert_eq!(
+            [0, 1, 2].map(|known| state.revoked_after(known)),
+            [(1, &[late][..]), (1, &[late][..]), (2, &[][..])]
+        );
+        assert!(state.rotate_root(0, &rotate(2, 1)).is_err());
+    }
+}

@@ -1,0 +1,45 @@
+//! Commands that change nothing, and leave a trail: somebody has got data that no attachment accounts for.
+
+use cairn_proto::ids::{Layer, VolumeId};
+
+use crate::state::codec::record;
+use crate::state::command::Selector;
+use crate::state::events::{Event, EventKind};
+use crate::state::{Outcome, Refusal, State};
+
+record! {
+    /// Writes an event: the caller gets capabilities for a snapshot and its origins.
+    pub struct NoteRead {
+        /// Which volume.
+        pub volume: VolumeId,
+        /// Which snapshot; `None` for the origins alone.
+        pub layer: Option<Layer>,
+    }
+}
+
+record! {
+    /// Writes an event: the caller gets a backup of the metadata.
+    pub struct NoteBackup {
+        /// The time in the backup, as Unix time in milliseconds.
+        pub time_ms: u64,
+    }
+}
+
+impl State {
+    pub(super) fn note_read(&mut self, time_ms: u64, by: &str, command: &NoteRead) -> Result<Outcome, Refusal> {
+        let (id, volume) = self.find(&Selector::Id(command.volume))?;
+        let name = &volume.name;
+        let message = match command.layer {
+            Some(layer) => format!("`{by}` may read snapshot `{name}@{}`", volume.snapshot(layer)?.name),
+            None => format!("`{by}` may read the origins of volume `{name}`"),
+        };
+        self.note(Event::new(time_ms, EventKind::SnapshotRead, message).of_volume(id, name));
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn note_backup(&mut self, by: &str, command: &NoteBackup) -> Result<Outcome, Refusal> {
+        let message = format!("`{by}` gets a backup of the metadata");
+        self.note(Event::new(command.time_ms, EventKind::MetadataBackedUp, message));
+        Ok(Outcome::Done)
+    }
+}

@@ -25,7 +25,7 @@ const LARGER: u64 = 100;
 const COPIES: u64 = 3;
 /// Overwrites take new space before they give the old back: a device has twice the size of its volume.
 const TWICE: u64 = 2;
-/// So many of them are attached all the time: an export serves 256 connections.
+/// So many of them are attached all the time.
 const ATTACHED: usize = 200;
 /// How long an idle cluster is left alone before it is looked at.
 const SETTLE: Duration = Duration::from_secs(5);

@@ -203,6 +203,8 @@ pub const RELAY_NODES_MIN: usize = 32;
 pub const RELAY_INTERVAL_MS: u64 = 200;
 /// A batch is full with so many heartbeats, or bytes.
 pub const RELAY_BATCH_MAX: (usize, usize) = (1024, MEMBER_BYTES_MAX / 2);
+/// What one key may have of a batch.
+pub const RELAY_SHARE_MAX: (usize, usize) = (2 * NODES_PER_PRINCIPAL_MAX, RELAY_BATCH_MAX.1 / 16);
 /// Relayed heartbeats that the leader takes without a pause.
 pub const RELAY_TURN_MAX: usize = 128;
 /// Records of one kind that periodic work visits at a time. It goes on behind them the next time.
@@ -238,8 +240,14 @@ pub const PLACES_MAX: usize = 4 * META_MEMBERS_MAX;
 pub const READY_ENTRIES: u64 = 1024;
 /// How often changes of usage are written to the log at the most.
 pub const REPORT_INTERVAL_MS: u64 = 30_000;
-/// Events that are kept; the oldest go.
+/// The newest so many events are all kept.
 pub const EVENTS_KEPT: usize = 4096;
+/// Older events that each ring keeps.
+pub const RING_EVENTS_KEPT: usize = 1024;
+/// The newest so many events of one caller in a ring give way only to newer ones of that sort.
+pub const CALLER_EVENTS_KEPT: usize = 16;
+/// With more events than this, the rings are cut to their size.
+pub const EVENTS_STORED_MAX: usize = EVENTS_KEPT + 5 * RING_EVENTS_KEPT;
 /// How long a device may be down before its replicas are rebuilt elsewhere, unless told otherwise, and the shortest
 /// that can be told: below it a restart of a node would start replicas.
 pub const REBUILD_AFTER_MS: (u64, u64) = (600_000, 1000);
@@ -331,6 +339,8 @@ pub const LATE_EPOCHS_MAX: u64 = 1 << 20;
 pub const START_DOUBT_MS: u64 = 60_000;
 /// The highest epoch that a report may name, so that no later one overflows.
 pub const EPOCH_MAX: u64 = 1 << 62;
+/// Threads that describe a recovery at the same time.
+pub const OVERVIEWS_MAX: usize = 8;
 /// Missing devices that the status of a recovery lists at the most.
 pub const MISSING_LISTED_MAX: usize = 4096;
 /// Replicas of one group that a recovery remembers; the oldest go first.
@@ -347,8 +357,10 @@ pub const BACKUP_CHECK_S: u64 = 10;
 pub const BACKUPS_KEPT_S: (u64, u64) = (2 * 86_400, 30 * 86_400);
 /// Seconds without a backup that are a problem.
 pub const BACKUP_OLD_S: u64 = 26 * 3600;
-/// Requests to the driver thread that wait at the most.
-pub const EVENTS_MAX: usize = 1024;
+/// Requests of callers that need no consensus, and wait for the driver thread.
+pub const LOOKS_MAX: usize = 2048;
+/// Events that wait for that thread. Callers can't take the room of Raft's messages.
+pub const EVENTS_MAX: usize = 1024 + LOOKS_MAX + READS_MAX + PROPOSALS_MAX;
 /// For how long the driver takes waiting requests before Raft has its turn.
 pub const TURN_MS: u64 = 5;
 /// Messages to one member that wait at the most; more are dropped, and Raft sends again.
@@ -366,6 +378,13 @@ pub const RPC_WINDOW_BYTES: u32 = 64 << 10;
 pub const CONNECTIONS_MAX: usize = 65_536;
 /// How many of them one key may have.
 pub const CONNECTIONS_PER_KEY_MAX: usize = 256;
+/// Bytes that the open calls of one key hold, above which it gets no further one. A call counts for
+/// [`REQUEST_BYTES_MAX`] until it is answered. Above twice as many, large answers are dropped.
+pub const KEY_BYTES_MAX: usize = 32 << 20;
+/// What an answered call or a stream counts for, beside its unsent bytes.
+pub const CALL_BYTES: usize = 8 << 10;
+/// How long a request may take to arrive, from its headers on.
+pub const CALL_DEADLINE_MS: u64 = 10_000;
 /// How long a request may wait for its outcome.
 pub const REQUEST_TIMEOUT_MS: u64 = 4000;
 
@@ -472,6 +491,7 @@ pub const OPEN_SNAPSHOTS_MAX: usize = 4096;
 
 const _: () = assert!(RELEASE_GRACE_MS < WISH_WAIT_MS && WISH_WAIT_MS < REQUEST_TIMEOUT_MS);
 const _: () = assert!(NOTICE_TASKS_MAX * cairn_proto::views::ViewTable::BYTES_MAX < MESSAGE_BYTES_MAX / 2);
+const _: () = assert!(2 * RPCS_PER_CONNECTION_MAX as usize * REQUEST_BYTES_MAX < KEY_BYTES_MAX);
 const _: () = assert!(REPLICAS_MAX <= MEMBERS_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX as u64 <= UNCOMMITTED_BYTES_MAX);
 const _: () = assert!(

@@ -1,8 +1,11 @@
 //! Standard output: tables for people, JSON for programs. Standard error: what is said beside that.
+//!
+//! All of it is escaped here, because a tenant, a node or a file may have chosen a part of any text.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write as _};
 
+use cairn_api::FreeText;
 use cairn_ops::Failure;
 use serde::Serialize;
 
@@ -41,7 +44,8 @@ impl Table {
 
     /// Adds a row.
     pub(crate) fn row<I: IntoIterator<Item = S>, S: Into<String>>(&mut self, cells: I) {
-        self.rows.push(cells.into_iter().map(Into::into).collect());
+        self.rows
+            .push(cells.into_iter().map(|cell| FreeText(&cell.into()).escaped()).collect());
     }
 
     /// The text, each line ended.
@@ -76,7 +80,10 @@ impl Table {
 /// Writes to standard output at once. A reader that has gone away (`| head`) is no failure.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+    match out
+        .write_all(FreeText(text).escaped().as_bytes())
+        .and_then(|()| out.flush())
+    {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(Failure::failed(format!("can't write to standard output: {error}")))
         }
@@ -86,7 +93,7 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
 
 /// Writes a line to standard error. Whether anybody listens does not matter.
 pub(crate) fn say(line: impl Display) {
-    let _ = writeln!(io::stderr(), "{line}");
+    let _ = writeln!(io::stderr(), "{}", FreeText(&line.to_string()).escaped());
 }
 
 /// Writes it as JSON, in one document.
@@ -131,7 +138,7 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
         return Err(Failure::new(Kind::Refused, format!("not confirmed: {question}"))
             .hint("There is no terminal to ask on: say --yes if it is meant."));
     }
-    eprint!("{question} [y/N] ");
+    eprint!("{} [y/N] ", FreeText(question).escaped());
     let mut answer = String::new();
     io::stdin()
         .read_line(&mut answer)

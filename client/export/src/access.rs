@@ -15,7 +15,7 @@ pub struct Access {
     pub users: Option<BTreeMap<u32, Vec<String>>>,
     /// Whether TCP clients may do without TLS. Everybody who reaches the port can then open all volumes.
     pub plain_tcp: bool,
-    /// Whether the vhost-user clients of all users may share memory that can shrink. Such a client can kill the export.
+    /// Whether the vhost-user clients of all users may share any file as memory. A slow file stalls the export.
     pub vhost_unsealed: bool,
 }
 

@@ -13,12 +13,17 @@ pub const CONTROL_BYTES_MAX: u64 = 4096;
 /// How long both may take together.
 pub const CONTROL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// NBD connections at a time. Unauthenticated peers have places of their own.
-pub const GUESTS_MAX: usize = 256;
-/// NBD connections with one certificate, so that one guest can't take all places.
-pub const GUESTS_PER_KEY_MAX: usize = 64;
-/// NBD connections of one user of `[export.users]`. libvirt runs all its VMs as one user.
-pub const GUESTS_PER_USER_MAX: usize = 192;
+/// NBD connections at a time, unless told otherwise. One user gets half, and libvirt runs all its VMs as one user.
+/// Unauthenticated peers have places of their own.
+pub const NBD_CONNECTIONS_DEFAULT: usize = 4096;
+/// NBD connections with one certificate.
+pub const CONNECTIONS_PER_KEY_MAX: usize = 64;
+/// NBD connections of one client to one volume.
+pub const CONNECTIONS_PER_VOLUME_MAX: usize = 64;
+/// NBD connections of one process that have no volume yet.
+pub const HANDSHAKES_PER_PROCESS_MAX: usize = 256;
+/// Snapshots that one NBD client has open. Each takes one of a thread's places for volumes.
+pub const SNAPSHOTS_PER_CLIENT_MAX: usize = cairn_client::driver::limits::VOLUMES_MAX / 4;
 /// Bytes read at once during the handshake of an NBD connection.
 pub const HANDSHAKE_READ_BYTES: usize = 4096;
 /// Bytes of TLS records read at once after that handshake.
@@ -42,17 +47,21 @@ pub const KEEPALIVE_PROBES: u32 = 3;
 /// How long an NBD client waits for each answer of meta about dirty bitmaps. After that it gets none.
 pub const BITMAPS_DEADLINE: Duration = Duration::from_secs(3);
 
-/// vhost-user sockets of one export.
+/// vhost-user sockets of one export. Each has one connection at a time.
 pub const VHOST_SOCKETS_MAX: usize = 4096;
-/// vhost-user connections at a time.
-pub const VHOST_CONNECTIONS_MAX: usize = 256;
+/// Signals to guests whose completions are collected with one call.
+pub const SIGNALS_UNCOLLECTED_MAX: usize = 256;
 /// Requests taken from one disk's rings before the others have their turn.
 pub const RING_REQUESTS_PER_TURN: usize = 32;
 /// How long the source of a migration waits for meta to note its handover. After that only the target waits.
 pub const HANDOVER_DEADLINE: Duration = Duration::from_secs(5);
 /// How long memory stays mapped after a hypervisor has removed it.
 pub const REMOVED_MEMORY_KEPT: Duration = Duration::from_secs(10);
-/// Bytes of all hypervisors' memory that a process maps: half of its address space.
-pub const MAPPED_BYTES_MAX: u64 = 64 << 40;
+/// Bytes of all hypervisors' memory that a process maps: three quarters of its address space. Each user has a share.
+pub const MAPPED_BYTES_MAX: usize = 96 << 40;
+/// Bytes that one connection has mapped. While a hypervisor replaces its memory, the old and the new both count.
+pub const MAPPED_BYTES_PER_CONNECTION_MAX: usize = 8 << 40;
+/// What a mapping counts for at the least, because Linux allows a process 65,530 of them.
+pub const MAPPING_BYTES_MIN: usize = MAPPED_BYTES_MAX / (48 << 10);
 /// Mappings that wait for the thread that ends them.
 pub const UNMAP_QUEUE_MAX: usize = 1024;

@@ -36,6 +36,8 @@ pub struct ExportConfig {
     pub read_only: bool,
     /// How many threads serve the volumes, from 1 to [`THREADS_MAX`]. By default one for two cores, and at most four.
     pub threads: Option<usize>,
+    /// NBD connections at a time; 4,096 by default. One user gets at most half of what the others leave.
+    pub nbd_connections: Option<usize>,
     /// Memory of each thread for blocks that clones read from their origins; 256 MiB by default.
     pub snapshot_cache: Option<ByteSize>,
     /// Opens encrypted volumes.

@@ -1,6 +1,6 @@
 //! What the frontends of one export have in common, on all its threads. No I/O of a guest takes its lock.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use cairn_client::fencing::api::ClaimMode;
 use cairn_client::frontend::{Address, Context};
@@ -15,8 +15,6 @@ use crate::nbd::Admission;
 pub(crate) struct Shared {
     pub(crate) config: ExportConfig,
     admission: Mutex<Admission>,
-    /// Counts the vhost-user connections, for their bound: each holds a clone.
-    pub(crate) vhost_places: Arc<()>,
     /// The frontend that has the vhost-user sockets.
     pub(crate) vhost_sockets: OnceLock<Address>,
     pub(crate) nbd_connections: Gauge,
@@ -30,7 +28,7 @@ impl Shared {
         Shared {
             config,
             admission: Mutex::default(),
-            vhost_places: Arc::default(),
+
             vhost_sockets: OnceLock::new(),
             nbd_connections: gauge!("cairn_export_connections"),
             vhost_connections: gauge!("cairn_export_vhost_connections"),

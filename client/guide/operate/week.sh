@@ -8,7 +8,7 @@ CAIRN=$(realpath "$(command -v "${CAIRN:-cairn}")")
 NET=${NET:-127.23.$(($$ % 256))}
 cd "${1:?name an empty directory}"
 [ -z "$(ls -A)" ] || { echo "$PWD is not empty" >&2; exit 2; }
-export CAIRN_CREDENTIAL=$PWD/host-1.cairn
+export CAIRN_CREDENTIAL=$PWD/meta-1.cairn
 unset CAIRN_CONFIG
 
 # These functions stand in for systemd, for the operator's patience, and for a VM.
@@ -22,7 +22,7 @@ cairn() { echo "\$ cairn $*" >&2; "$CAIRN" "$@"; }
 
 # start KIND HOST ARGUMENTS…
 start() {
-  "$CAIRN" serve "$1" --credential "$PWD/host-$2.cairn" "${@:3}" >>"$1-$2.log" 2>&1 &
+  "$CAIRN" serve "$1" --credential "$PWD/$1-$2.cairn" "${@:3}" >>"$1-$2.log" 2>&1 &
   pids[$1-$2]=$!
 }
 start_node() { start node "$1" --name "host-$1" --listen "$NET.$1:7402" --device "disk-$1" --device-size 256MiB; }
@@ -74,13 +74,15 @@ guest() {
 uri() { echo "nbd+unix:///$1?socket=nbd.sock"; }
 
 day "Monday: create a cluster of three hosts"
-cairn meta init --dir meta-1 --advertise "$NET.1:7401" --name host-1 --role node,hypervisor
+cairn meta init --dir meta-1 --advertise "$NET.1:7401" --name meta-1
 start meta 1 --dir meta-1 --listen "$NET.1:7401"
+eventually cairn access create node-1 --role node --replace --out node-1.cairn
+cairn access create export-1 --role hypervisor --out export-1.cairn
 start_node 1
 start export 1 --nbd-unix nbd.sock
 eventually check 0 "1 of 1 device up"
 for n in 2 3; do
-  cairn access create host-$n --role meta,node --out host-$n.cairn
+  for role in meta node; do cairn access create $role-$n --role $role --out $role-$n.cairn; done
   start meta $n --join --id $n --dir meta-$n --listen "$NET.$n:7401"
   start_node $n
   eventually check 0 "$n of $n up.*$n of $n devices up"
@@ -93,7 +95,7 @@ guest_works
 
 day "Tuesday: grow to five nodes"
 for n in 4 5; do
-  cairn access create host-$n --role node --out host-$n.cairn
+  cairn access create node-$n --role node --out node-$n.cairn
   start_node $n
 done
 eventually check 0 "5 of 5 devices up"
@@ -128,7 +130,7 @@ day "Friday: give all metadata servers new addresses"
 stop TERM meta-1 meta-2 meta-3
 check 5 "no metadata server answers"
 guest_works
-sed -i "s/^meta = .*/meta = [\"$NET.11:7401\", \"$NET.12:7401\", \"$NET.13:7401\"]/" host-*.cairn
+sed -i "s/^meta = .*/meta = [\"$NET.11:7401\", \"$NET.12:7401\", \"$NET.13:7401\"]/" ./*.cairn
 for n in 1 2 3; do start meta $n --dir meta-$n --listen "$NET.1$n:7401"; done
 for name in node-{1,2,4,5} export-1; do kill -HUP "${pids[$name]}"; done
 eventually check 0 "4 of 4 devices up.*$NET.11:.*$NET.12:.*$NET.13:"

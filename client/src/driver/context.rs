@@ -14,7 +14,7 @@ use mio::unix::SourceFd;
 use tokio::sync::oneshot;
 
 use super::frontends::{Slot, file_token};
-use super::limits::{GUEST_BYTES_MAX, WARNING_PERIOD, WARNINGS_MAX};
+use super::limits::{GUEST_BYTES_KEPT, GUEST_BYTES_MAX, WARNING_PERIOD, WARNINGS_MAX};
 use super::mailbox::{Address, Command};
 use super::meta::Job;
 use super::meta::snapshots::{select_id, select_name};
@@ -234,7 +234,7 @@ impl Context<'_> {
     pub fn has_room(&mut self, is_idle: bool) -> bool {
         let (driver, key) = (&mut *self.driver, self.slot.id.key);
         // One request is always let in: what others hold may stay for as long as their volumes can't be served.
-        if driver.guest_bytes > GUEST_BYTES_MAX && !is_idle {
+        if driver.guest_bytes > GUEST_BYTES_MAX && !is_idle && self.slot.held >= GUEST_BYTES_KEPT {
             driver.starved.insert(key);
             return false;
         }

@@ -40,8 +40,10 @@ pub const LISTED_VOLUMES_MAX: usize = 16384;
 pub const START_DEADLINE: Duration = Duration::from_secs(1);
 /// How long an export with a TCP port waits at its start for the list of revoked keys.
 pub const REVOKED_KEYS_DEADLINE: Duration = Duration::from_secs(5);
-/// Bytes of payload that all guests of one thread hold before each is kept to one request at a time.
+/// Bytes of payload that all guests of one thread hold before each is kept to [`GUEST_BYTES_KEPT`].
 pub const GUEST_BYTES_MAX: u64 = 256 << 20;
+/// A guest that holds less gets another request, whatever the others hold.
+pub const GUEST_BYTES_KEPT: u64 = 1 << 20;
 /// Members of a group that meta is told of at the most.
 pub const REPORTED_MEMBERS_MAX: usize = 16;
 /// Volumes that are only repaired, at a time.

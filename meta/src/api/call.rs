@@ -9,6 +9,8 @@ use cairn_api::admin::VolumeSelector;
 use cairn_api::client::{card_in, code_of};
 use cairn_api::{CHECK_KEY, Code, REVOKED_KEY};
 use cairn_proto::ids::VolumeId;
+use cairn_proto::keys::Fingerprint;
+use cairn_trust::pool::Pool;
 use cairn_trust::{Authority, Distrust, Identity, Peer, Role, Roles};
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
@@ -17,7 +19,7 @@ use tonic::{Request, Status};
 
 use crate::api::convert;
 use crate::api::internal::relay::Relay;
-use crate::limits::{REFUSAL_LOG_INTERVAL_MS, REFUSED_CALLERS_MAX};
+use crate::limits::{OVERVIEWS_MAX, REFUSAL_LOG_INTERVAL_MS, REFUSED_CALLERS_MAX};
 use crate::server::backups::Backups;
 use crate::server::driver::{Failure, Handle, World};
 use crate::server::listener::Visitor;
@@ -66,6 +68,8 @@ pub(crate) struct Calls {
     identity: Identity,
     pub(super) backups: Arc<Backups>,
     pub(super) relay: Arc<Relay>,
+    /// The threads that describe a recovery.
+    pub(super) overviews: Arc<Pool<Fingerprint>>,
     pub(super) dir: Arc<Path>,
     refusals: Arc<Mutex<Refusals>>,
 }
@@ -78,6 +82,7 @@ impl Calls {
             id,
             identity,
             backups,
+            overviews: Arc::new(Pool::new(OVERVIEWS_MAX)),
             dir: dir.into(),
             refusals: Arc::default(),
         }
@@ -140,9 +145,13 @@ impl Calls {
             from: visitor.from.to_string(),
             own_roles: claims.is_self_made().then_some(claims.roles),
         };
+        let mut calls = self.clone();
+        // A relay speaks for thousands of nodes, so it does not queue as one caller.
+        let is_member = caller.own_roles.is_some_and(|roles| roles.has(Role::Meta));
+        calls.handle.caller = (!is_member).then_some(caller.key);
         Ok((
             Call {
-                calls: self.clone(),
+                calls,
                 visitor,
                 caller,
                 rpc,
@@ -168,12 +177,18 @@ impl Calls {
             })
     }
 
-    /// Counts a refusal of access, and logs it once a minute for each caller and reason.
+    /// Counts a refusal of access, and logs it.
     fn logged(&self, visitor: &Visitor, status: Status) -> Status {
         let Some(code @ (Code::Unauthenticated | Code::Denied | Code::ForeignCluster)) = code_of(&status) else {
             return status;
         };
         metrics::counter!("cairn_meta_auth_failures_total", "reason" => code.as_str()).increment(1);
+        self.log_refusal(visitor, code, status.message());
+        status
+    }
+
+    /// Logs once a minute for each caller and reason.
+    pub(super) fn log_refusal(&self, visitor: &Visitor, code: Code, message: &str) {
         let who = match &visitor.peer {
             Ok(peer) => peer.claims.name.clone(),
             Err(Distrust::UnknownKey(name, _) | Distrust::Expired(name, _)) => name.clone(),
@@ -183,17 +198,16 @@ impl Calls {
         let (key, mut refusals) = ((who, code), lock(&self.refusals));
         if let Some((_, count)) = refusals.get_mut(&key).filter(|(at, _)| is_recent(at)) {
             *count += 1;
-            return status;
+            return;
         }
         let count = 1 + refusals.remove(&key).map_or(0, |(_, count)| count);
         if refusals.len() >= REFUSED_CALLERS_MAX {
             refusals.retain(|_, (at, _)| is_recent(at));
         }
         if refusals.len() < REFUSED_CALLERS_MAX {
+            tracing::warn!(by = key.0, from = %visitor.from, reason = code.as_str(), count, "refused: {message}");
             refusals.insert(key, (Instant::now(), 0));
-            tracing::warn!(from = %visitor.from, reason = code.as_str(), count, "refused: {}", status.message());
         }
-        status
     }
 }
 

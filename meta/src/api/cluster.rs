@@ -73,7 +73,7 @@ fn events_for(world: &World<'_>, access: &Access, request: &ListEventsRequest) -
     ListEventsResponse {
         events,
         more,
-        first_id: state.events().next().map(|(id, _)| id),
+        first_id: state.events().next().map(|(id, _)| id.max(state.first_recent_event())),
         last_id: Some(state.last_event()).filter(|id| *id != 0),
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-use cairn_api::{Code, admin, internal};
+use cairn_api::{Code, FreeText, admin, internal};
 use cairn_proto::ids::*;
 use cairn_proto::limits::{BLOCK_BYTES, GROUPS_PER_VOLUME_MAX};
 
@@ -129,6 +129,7 @@ pub(crate) fn to_failure_domain(spread: Spread) -> admin::FailureDomain {
 
 pub(crate) fn domain(domain: Option<admin::Location>) -> model::FailureDomain {
     let admin::Location { room, rack, host } = domain.unwrap_or_default();
+    let [room, rack, host] = [room, rack, host].map(|text| FreeText(&text).to_line());
     model::FailureDomain { room, rack, host }
 }
 
@@ -139,7 +140,7 @@ pub(crate) fn device_report(report: &internal::DeviceHeartbeat) -> Result<Device
         used_bytes: report.used_bytes,
         commit_seq: CommitSeq(report.commit_seq),
         failed: report.failed,
-        trouble: report.trouble.chars().take(64).collect(),
+        trouble: FreeText(&String::from_iter(report.trouble.chars().take(64))).to_line(),
     })
 }
 

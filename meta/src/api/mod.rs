@@ -28,6 +28,7 @@ mod cluster;
 pub(crate) mod convert;
 mod explain;
 pub(crate) mod internal;
+pub(crate) mod metered;
 mod nodes;
 mod pages;
 mod recovery;
@@ -57,7 +58,7 @@ use crate::limits::{MEMBER_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::state::access::Rpc;
 
 /// All services. A caller must be allowed the call that a service names here, before its request is read.
-pub(crate) fn routes(calls: &Calls) -> Routes {
+fn routes(calls: &Calls) -> Routes {
     let mut routes = Routes::builder();
     macro_rules! add {
         ($($server:ident: $mildest:ident, $bytes_max:expr;)*) => {$(

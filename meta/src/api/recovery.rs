@@ -8,6 +8,7 @@ use cairn_api::{Code, ProblemCode, admin, internal};
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{DeviceId, DeviceUuid, VolumeId};
 use cairn_proto::keys::REVOKED_KEYS_MAX;
+use cairn_trust::pool::Charge;
 use tonic::Status;
 
 use crate::api::call::{Call, refuse};
@@ -24,7 +25,9 @@ pub(crate) fn found_volume(volume: &internal::FoundVolume) -> Result<FoundVolume
 }
 
 pub(crate) async fn get_recovery(call: Call, _: GetRecoveryRequest) -> Result<Recovery, Status> {
-    overview(call.read(|world, _| Ok(moment(world))).await?).await
+    let place = call.calls.overviews.share(call.caller.key).take(1);
+    let place = place.ok_or_else(|| refuse(Refusal::new(Code::Busy, "earlier calls are still at work: try again")))?;
+    overview(call.read(|world, _| Ok(moment(world))).await?, Some(place)).await
 }
 
 fn uuids(list: &[String]) -> Result<Vec<DeviceUuid>, Status> {
@@ -48,7 +51,7 @@ pub(crate) async fn finish_recovery(call: Call, request: FinishRecoveryRequest) 
             moment(world)
         },
     );
-    overview(finished.await?).await
+    overview(finished.await?, None).await
 }
 
 pub(crate) async fn adopt_volume(call: Call, request: AdoptVolumeRequest) -> Result<admin::Volume, Status> {
@@ -74,6 +77,7 @@ pub(crate) async fn discard_found(call: Call, request: DiscardFoundRequest) -> R
     overview(
         call.propose(|_, _| Ok(discard.into()), |_, world| moment(world))
             .await?,
+        None,
     )
     .await
 }
@@ -99,8 +103,13 @@ fn moment(world: &World<'_>) -> (State, bool) {
 }
 
 /// It visits all found volumes, so it runs beside the Raft thread.
-async fn overview((state, awaits_clients): (State, bool)) -> Result<Recovery, Status> {
-    let described = tokio::task::spawn_blocking(move || describe(&state, awaits_clients)).await;
+async fn overview((state, awaits_clients): (State, bool), place: Option<Charge>) -> Result<Recovery, Status> {
+    let described = tokio::task::spawn_blocking(move || {
+        // The thread works on when its caller gives up.
+        let _place = place;
+        describe(&state, awaits_clients)
+    })
+    .await;
     described.map_err(|error| refuse(Refusal::new(Code::Internal, error.to_string())))
 }
 

@@ -16,7 +16,11 @@ pub(crate) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: 
     bytes.put_u32(crc32fast::hash(&bytes));
     let (new, path) = (dir.join(format!("{name}.new")), dir.join(name));
     let write = || {
-        let mut file = File::create(&new)?;
+        let mut file = cairn_trust::whole_file::no_follow()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&new)?;
         file.write_all(&bytes)?;
         file.sync_all()?;
         std::fs::rename(&new, &path)?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_api::FreeText;
 use cairn_api::internal;
 use cairn_proto::ids::{DeviceId, NodeId};
 use cairn_proto::time::Time;
@@ -82,10 +83,10 @@ impl Disks {
     }
 }
 
-/// Bounds a text from a node, and drops the characters that could control an operator's terminal.
+/// Bounds a text from a node, and replaces the characters that could control an operator's terminal.
 fn printable(text: &str) -> String {
     let fitting = text
         .char_indices()
         .take_while(|(at, c)| at + c.len_utf8() <= TEXT_BYTES_MAX);
-    fitting.map(|(_, c)| c).filter(|c| !c.is_control()).collect()
+    FreeText(&String::from_iter(fitting.map(|(_, c)| c))).to_line()
 }

@@ -6,8 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use cairn_api::{CODE_KEY, Code, LEADER_KEY};
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::time::Time;
 use cairn_trust::Identity;
+use cairn_trust::pool::{Charge, Pool};
 use cairn_wire::histogram::Seconds;
 use tokio::sync::{oneshot, watch};
 use tonic::Status;
@@ -16,10 +18,12 @@ use super::audit::AuditLog;
 use super::soft::{SeenMember, Soft};
 use super::succession::Succession;
 use super::transport::Transport;
+use super::turns::Turns;
 use crate::api::status;
 use crate::heal;
 use crate::limits::{
-    CONDITION_INTERVAL_MS, EVENTS_MAX, HEAL_INTERVAL_MS, REQUEST_TIMEOUT_MS, SURVEY_INTERVAL_MS, TURN_MS,
+    CONDITION_INTERVAL_MS, EVENTS_MAX, HEAL_INTERVAL_MS, LOOKS_MAX, PROPOSALS_MAX, READS_MAX, REQUEST_TIMEOUT_MS,
+    SURVEY_INTERVAL_MS, TURN_MS,
 };
 use crate::log::sled::SledLogStore;
 use crate::log::snapshot_file::Received;
@@ -112,10 +116,12 @@ pub(crate) enum Event {
     Fetched(Vec<u8>, Result<Received, Status>),
     /// A command, made here of what is known here.
     Propose(Caller, Make, Then),
-    /// A linearizable read.
-    Read(Query),
+    /// A linearizable read, and whose it is.
+    Read(Option<Fingerprint>, Query),
     /// Whatever is known here now.
     Look(Look),
+    /// One of these three, which waits for its caller's turn.
+    Of(Fingerprint, Box<Event>),
     /// A member can't be reached.
     Unreachable(u64),
     /// A member answers at this address.
@@ -135,11 +141,25 @@ pub(crate) type Rejections = Arc<Mutex<BTreeMap<(u64, u64), Refusal>>>;
 #[derive(Clone)]
 pub(crate) struct Handle {
     events: SyncSender<Event>,
+    /// Whose shares and turns its requests use. `None` for the metadata servers' own work, which goes first.
+    pub(crate) caller: Option<Fingerprint>,
+    pools: Arc<Pools>,
     pub(crate) rejections: Rejections,
     pub(crate) succession: Arc<Succession>,
     pub(crate) audit_shares: Arc<super::audit::Shares>,
     /// Says true when the process is to stop: streams end then.
     stopping: Arc<watch::Sender<bool>>,
+}
+
+/// The requests that the driver has not answered. One counts on when its caller gives up, for it is still queued.
+struct Pools {
+    proposals: Pool<Fingerprint>,
+    reads: Pool<Fingerprint>,
+    looks: Pool<Fingerprint>,
+}
+
+fn overloaded() -> Refusal {
+    Refusal::new(Code::Busy, "the metadata server is overloaded: try again")
 }
 
 /// The channel to a driver that is still to be started.
@@ -148,6 +168,12 @@ pub(crate) fn channel(succession: Succession) -> (Handle, Receiver<Event>) {
     (
         Handle {
             events,
+            caller: None,
+            pools: Arc::new(Pools {
+                proposals: Pool::new(PROPOSALS_MAX),
+                reads: Pool::new(READS_MAX),
+                looks: Pool::new(LOOKS_MAX),
+            }),
             rejections: Rejections::default(),
             succession: Arc::new(succession),
             audit_shares: Arc::default(),
@@ -161,7 +187,7 @@ impl Handle {
     /// Hands over an event if there is room for it.
     pub(crate) fn offer(&self, event: Event) -> Result<(), Refusal> {
         self.events.try_send(event).map_err(|error| match error {
-            TrySendError::Full(_) => Refusal::new(Code::Busy, "the metadata server is overloaded: try again"),
+            TrySendError::Full(_) => overloaded(),
             TrySendError::Disconnected(_) => {
                 Refusal::new(Code::Internal, "this metadata server has stopped: see its log")
             }
@@ -201,7 +227,9 @@ impl Handle {
         then: impl FnOnce(Outcome, &mut World<'_>) -> T + Send + 'static,
     ) -> Result<T, Status> {
         let (sender, receiver) = oneshot::channel();
+        let place = self.place_in(&self.pools.proposals)?;
         let then: Then = Box::new(move |outcome, world| {
+            drop(place);
             // Whoever asked may have gone away.
             let _ = sender.send(outcome.map(|outcome| then(outcome, world)));
         });
@@ -214,11 +242,13 @@ impl Handle {
         query: impl FnOnce(&mut World<'_>) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Status> {
         let (sender, receiver) = oneshot::channel();
+        let place = self.place_in(&self.pools.reads)?;
         let query: Query = Box::new(move |world| {
+            drop(place);
             let result = world.and_then(|world| query(world).map_err(Failure::from));
             let _ = sender.send(result);
         });
-        self.ask(Event::Read(query), receiver).await
+        self.ask(Event::Read(self.caller, query), receiver).await
     }
 
     /// Looks at what this member knows.
@@ -227,14 +257,25 @@ impl Handle {
         look: impl FnOnce(&mut World<'_>) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Status> {
         let (sender, receiver) = oneshot::channel();
+        let place = self.place_in(&self.pools.looks)?;
         let look: Look = Box::new(move |world| {
+            drop(place);
             let result = look(world).map_err(|refusal| failure(refusal, world));
             let _ = sender.send(result);
         });
         self.ask(Event::Look(look), receiver).await
     }
 
+    fn place_in(&self, pool: &Pool<Fingerprint>) -> Result<Option<Charge>, Failure> {
+        let place = self.caller.map(|key| pool.share(key).take(1).ok_or_else(overloaded));
+        Ok(place.transpose()?)
+    }
+
     async fn ask<T>(&self, event: Event, receiver: oneshot::Receiver<Result<T, Failure>>) -> Result<T, Status> {
+        let event = match self.caller {
+            Some(key) => Event::Of(key, Box::new(event)),
+            None => event,
+        };
         self.offer(event).map_err(Failure::from)?;
         let timeout = Duration::from_millis(REQUEST_TIMEOUT_MS);
         let refusal = match tokio::time::timeout(timeout, receiver).await {
@@ -247,6 +288,14 @@ impl Handle {
         };
         Err(Failure::from(refusal).into())
     }
+}
+
+/// A read that may be done, for its caller's next turn. A later state is as good, but only a leader has soft state.
+fn deferred(query: Query, has_led: bool) -> Event {
+    Event::Look(Box::new(move |world| match world.check_leads() {
+        Err(refusal) if has_led => query(Err(failure(refusal, world))),
+        _ => query(Ok(world)),
+    }))
 }
 
 /// Adds who leads, where that helps.
@@ -293,7 +342,8 @@ pub(crate) struct Driver {
     origin: Instant,
     last_ticket: u64,
     proposals: BTreeMap<Ticket, (Instant, Then)>,
-    reads: BTreeMap<Ticket, Query>,
+    reads: BTreeMap<Ticket, (Option<Fingerprint>, Query)>,
+    turns: Turns<Fingerprint, Event>,
     housekept: Time,
     /// A proposal of the housekeeping is under way.
     housekeeping: Option<Ticket>,
@@ -338,6 +388,7 @@ impl Driver {
             last_ticket: 0,
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
+            turns: Turns::new(),
             housekept: Time::ZERO,
             housekeeping: None,
             healed: Time::ZERO,
@@ -365,6 +416,7 @@ impl Driver {
                 .node
                 .poll_timeout()
                 .map_or(HOUSEKEEPING_INTERVAL, |due| due.saturating_since(self.now()));
+            let timeout = if self.turns.len() > 0 { Duration::ZERO } else { timeout };
             let first = self.events.recv_timeout(timeout);
             let woken = Instant::now();
             match first {
@@ -378,7 +430,12 @@ impl Driver {
             }
             // What has come in meanwhile shares the flush. Requests get half of the time even on a slow disk.
             while woken.elapsed() < own_work.max(Duration::from_millis(TURN_MS)) {
-                let Ok(event) = self.events.try_recv() else { break };
+                let Ok(event) = self.events.try_recv() else {
+                    match self.serve_caller() {
+                        true => continue,
+                        false => break,
+                    }
+                };
                 if let Some(end) = self.handle(event) {
                     return end;
                 }
@@ -397,6 +454,18 @@ impl Driver {
         }
     }
 
+    /// Serves one request of the caller whose turn it is. Returns false if nobody waits.
+    fn serve_caller(&mut self) -> bool {
+        let Some((key, request)) = self.turns.pop() else {
+            return false;
+        };
+        let began = Instant::now();
+        let end = self.handle(request);
+        assert!(end.is_none(), "a request has ended the server: {end:?}");
+        self.turns.served(key, began.elapsed());
+        true
+    }
+
     fn handle(&mut self, event: Event) -> Option<End> {
         match event {
             Event::Message {
@@ -412,9 +481,10 @@ impl Driver {
             }
             Event::Fetched(offer, received) => return self.install(&offer, received).err().map(End::Failed),
             Event::Propose(by, make, then) => self.propose(by, make, then),
-            Event::Read(query) => {
+            Event::Of(key, request) => self.turns.push(key, *request),
+            Event::Read(caller, query) => {
                 let ticket = self.ticket();
-                self.reads.insert(ticket, query);
+                self.reads.insert(ticket, (caller, query));
                 self.node.read_index(ticket);
             }
             Event::Look(look) => look(&mut self.world()),
@@ -656,7 +726,10 @@ impl Driver {
             }
             return;
         }
-        if let Some(query) = self.reads.remove(&ticket) {
+        if let Some((caller, query)) = self.reads.remove(&ticket) {
+            if let (Some(key), Answer::Readable) = (caller, &answer) {
+                return self.turns.push(key, deferred(query, self.node.leads()));
+            }
             let mut world = self.world();
             match answer {
                 Answer::Readable => query(Ok(&mut world)),
@@ -789,7 +862,8 @@ impl Driver {
         metrics::gauge!("cairn_meta_log_entries").set(status.log.0 as f64);
         metrics::gauge!("cairn_meta_log_bytes").set(status.log.1 as f64);
         metrics::gauge!("cairn_meta_volumes").set(self.node.state().volumes().len() as f64);
-        metrics::gauge!("cairn_meta_requests_waiting").set((self.proposals.len() + self.reads.len()) as f64);
+        let waiting = self.proposals.len() + self.reads.len() + self.turns.len();
+        metrics::gauge!("cairn_meta_requests_waiting").set(waiting as f64);
     }
 }
 

@@ -270,7 +270,7 @@ mod tests {
         let (to, mut served) = mpsc::channel(1);
         tokio::spawn(run(listener, server.clone(), to));
         let mut idle = Vec::new();
-        for _ in 0..2 * UNAUTHENTICATED_PER_ADDRESS_MAX {
+        for _ in 0..=UNAUTHENTICATED_PER_ADDRESS_MAX {
             idle.push(TcpStream::connect(address).await.unwrap());
         }
         let displaced = tokio::time::timeout(UNAUTHENTICATED_TIMEOUT / 2, idle[0].read_u8()).await;

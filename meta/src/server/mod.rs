@@ -20,6 +20,7 @@ pub(crate) mod succession;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transport;
+mod turns;
 pub(crate) mod waits;
 
 use std::future::Future;
@@ -45,6 +46,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use transport::Transport;
 
 use crate::api::call::Calls;
+use crate::api::metered::Metered;
 use crate::config::MetaConfig;
 use crate::limits::{RPC_WINDOW_BYTES, RPCS_PER_CONNECTION_MAX};
 use crate::log::sled::{Identity, SledLogStore};
@@ -353,8 +355,7 @@ async fn serve(
         .initial_stream_window_size(RPC_WINDOW_BYTES)
         .http2_keepalive_interval(Some(KEEPALIVE.0))
         .http2_keepalive_timeout(Some(KEEPALIVE.1))
-        .add_routes(crate::api::routes(&calls))
-        .serve_with_incoming_shutdown(ReceiverStream::new(connections), async {
+        .serve_with_incoming_shutdown(Metered::new(&calls), ReceiverStream::new(connections), async {
             // Either way it is time to stop.
             let _ = stopped.await;
         });

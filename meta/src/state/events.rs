@@ -1,14 +1,17 @@
-//! What has happened, for people: a ring of events in the state, written by [`State::apply`] alone.
+//! What has happened, for people: events in the state, written by [`State::apply`] alone.
 //!
 //! One command writes one event for each thing that people would name, not one for each group: a node that dies with
-//! thousands of groups must not push everything else out of the ring.
+//! thousands of groups must not push everything else out.
+//!
+//! The newest events are all kept. Older ones stay in a *ring* for their kind, where each caller has a share.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use cairn_proto::ids::*;
 
-use crate::limits::{EVENTS_KEPT, TEXT_BYTES_MAX};
+use crate::limits::{CALLER_EVENTS_KEPT, EVENTS_KEPT, EVENTS_STORED_MAX, RING_EVENTS_KEPT, TEXT_BYTES_MAX};
 use crate::state::access::Caller;
 use crate::state::codec::{numbered, record};
 use crate::state::model::State;
@@ -166,7 +169,30 @@ numbered! {
     }
 }
 
+/// Older events give way only to those of the same ring.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Ring {
+    Credentials,
+    Deletions,
+    /// Who could read which data.
+    Access,
+    Other,
+}
+
 impl EventKind {
+    fn ring(self) -> Ring {
+        use EventKind::*;
+        match self {
+            PrincipalCreated | PrincipalRotated | RotationFinished | PrincipalRevoked => Ring::Credentials,
+            DeviceAssigned | MemberAdded | MemberRemoved | RecoveryBegan | RecoveryFinished => Ring::Credentials,
+            RootRotated | PrincipalConfirmed => Ring::Credentials,
+            VolumeTrashed | VolumeDeleted | SnapshotDeleted | RolledBack | FoundDiscarded => Ring::Deletions,
+            DeviceRemoved | NodeRemoved => Ring::Deletions,
+            Attached | TakenOver | Probed | VolumeCloned | SnapshotRead | MetadataBackedUp => Ring::Access,
+            _ => Ring::Other,
+        }
+    }
+
     /// The text that programs see.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -343,7 +369,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Writes an event down; the oldest one goes when there are too many.
+    /// Writes an event down. Older ones go when there are too many.
     pub(super) fn note(&mut self, mut event: Event) {
         event.message = bounded(event.message);
         event.cause = bounded(event.cause);
@@ -352,9 +378,35 @@ impl State {
         }
         self.last_event += 1;
         self.events.insert(self.last_event, event);
-        while self.events.len() > EVENTS_KEPT {
-            self.events.remove(&(self.last_event + 1 - self.events.len() as u64));
+        if self.events.len() > EVENTS_STORED_MAX {
+            self.cut_rings();
         }
+    }
+
+    /// Cuts each ring to its size. Those who have most events in it lose their oldest.
+    fn cut_rings(&mut self) {
+        let (mut counts, mut rings) = (BTreeMap::new(), BTreeMap::<Ring, Vec<_>>::new());
+        for (id, event) in self.events.range(..self.first_recent_event()).rev() {
+            // What the leader does for a tenant, as by a schedule, counts for that tenant.
+            let owner = event.by.as_ref().map(|by| &by.name).ok_or(&event.tenant);
+            let count = counts.entry((event.kind.ring(), owner)).or_insert(0);
+            *count += 1;
+            rings
+                .entry(event.kind.ring())
+                .or_default()
+                .push((CALLER_EVENTS_KEPT.max(*count), Reverse(*id)));
+        }
+        for mut ring in rings.into_values() {
+            ring.sort_unstable();
+            for (_, Reverse(id)) in ring.into_iter().skip(RING_EVENTS_KEPT) {
+                self.events.remove(&id);
+            }
+        }
+    }
+
+    /// From this id on no event is missing.
+    pub(crate) fn first_recent_event(&self) -> u64 {
+        self.last_event.saturating_sub(EVENTS_KEPT as u64) + 1
     }
 
     /// Writes down an event about a device, which [`Self::device_message`] names.
@@ -381,7 +433,7 @@ impl State {
         }
     }
 
-    /// The events that are kept, by id: the oldest first, without gaps.
+    /// The events that are kept, by id: the oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = (u64, &Event)> {
         self.events.iter().map(|(id, event)| (*id, event))
     }
@@ -429,14 +481,21 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_events_go_and_ids_have_no_gaps() {
-        let mut state = State::default();
-        let count = EVENTS_KEPT as u64 + 10;
-        for time_ms in 1..=count {
-            state.note(Event::new(time_ms, EventKind::Attached, "ä".repeat(TEXT_BYTES_MAX * 3)));
+    fn a_flood_pushes_out_only_its_own_older_events() {
+        let (mut state, count) = (State::default(), EVENTS_STORED_MAX as u64 + 1);
+        for id in 1..=count {
+            let kind = if id == 1 {
+                EventKind::VolumeDeleted
+            } else {
+                EventKind::VolumeSet
+            };
+            let mut event = Event::new(id, kind, "ä".repeat(TEXT_BYTES_MAX * 3));
+            event.tenant = if (2..=101).contains(&id) { "quiet" } else { "loud" }.to_string();
+            state.note(event);
         }
         let ids: Vec<u64> = state.events().map(|(id, _)| id).collect();
-        assert_eq!(ids, (11..=count).collect::<Vec<u64>>());
+        let loud = (EVENTS_KEPT + RING_EVENTS_KEPT - 100) as u64;
+        assert_eq!(ids, Vec::from_iter((1..=101).chain(count - loud + 1..=count)));
         assert_eq!((state.last_event(), state.events_after(count - 2).count()), (count, 2));
         assert!(
             state

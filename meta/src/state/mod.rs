@@ -295,8 +295,9 @@ impl State {
             return fail("a group has no volume".to_string());
         }
         let oldest = self.events.keys().next().copied();
-        if oldest.is_some_and(|id| id == 0 || id + self.events.len() as u64 != self.last_event + 1) {
-            return fail("the events have a gap".to_string());
+        let has_gap = oldest.is_some_and(|id| id == 0 || id + self.events.len() as u64 != self.last_event + 1);
+        if has_gap && self.events.range(self.first_recent_event()..).count() != crate::limits::EVENTS_KEPT {
+            return fail("the newest events have a gap".to_string());
         }
         for (id, group) in self.groups() {
             let quorum = usize::from(self.volumes[&id.volume].write_quorum);

@@ -17,6 +17,7 @@ mod json;
 pub mod limits;
 pub mod names;
 mod problem;
+mod text;
 
 pub use client::{ClientError, MetaClient};
 pub use code::*;
@@ -25,6 +26,7 @@ pub use generated::admin::v1 as admin;
 pub use generated::internal::v1 as internal;
 pub use json::{Json, descriptors};
 pub use problem::ProblemCode;
+pub use text::FreeText;
 
 #[allow(
     missing_docs,

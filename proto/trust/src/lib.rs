@@ -6,6 +6,7 @@ mod credential;
 mod identity;
 pub mod limits;
 pub mod pending_connections;
+pub mod pool;
 mod role;
 mod root;
 pub mod secret_file;

@@ -18,9 +18,9 @@ pub const UNAUTHENTICATED_BYTES_MAX: usize = 8 << 10;
 /// How long an unauthenticated peer may stay.
 pub const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Unauthenticated peers at one port at the most.
-pub const UNAUTHENTICATED_MAX: usize = 256;
+pub const UNAUTHENTICATED_MAX: usize = 512;
 /// Unauthenticated peers from one address at one port at the most.
-pub const UNAUTHENTICATED_PER_ADDRESS_MAX: usize = 16;
+pub const UNAUTHENTICATED_PER_ADDRESS_MAX: usize = 128;
 
 // The rest of a handshake must fit beside the certificate.
 const _: () = assert!(CERTIFICATE_BYTES_MAX + (3 << 10) <= UNAUTHENTICATED_BYTES_MAX);

@@ -9,15 +9,20 @@ use crate::limits::{UNAUTHENTICATED_MAX, UNAUTHENTICATED_PER_ADDRESS_MAX};
 /// out.
 #[derive(Debug)]
 pub struct PendingConnections<K> {
-    /// The peer that has been idle for longest is first.
-    unauthenticated_peers: VecDeque<(K, IpAddr)>,
+    /// In the order of their arrival. Sending does not change it: a flood could keep itself young.
+    peers: VecDeque<Pending<K>>,
+}
+
+#[derive(Debug)]
+struct Pending<K> {
+    key: K,
+    from: IpAddr,
+    has_spoken: bool,
 }
 
 impl<K> Default for PendingConnections<K> {
     fn default() -> PendingConnections<K> {
-        PendingConnections {
-            unauthenticated_peers: VecDeque::new(),
-        }
+        PendingConnections { peers: VecDeque::new() }
     }
 }
 
@@ -25,38 +30,35 @@ impl<K: PartialEq> PendingConnections<K> {
     /// Gives a place to a new connection. Returns the unauthenticated peer that lost its place: close its connection.
     #[must_use]
     pub fn enter(&mut self, key: K, from: IpAddr) -> Option<K> {
-        let is_neighbour = |unauthenticated_peer: &(K, IpAddr)| unauthenticated_peer.1 == from;
-        let neighbours = self
-            .unauthenticated_peers
-            .iter()
-            .filter(|unauthenticated_peer| is_neighbour(unauthenticated_peer))
-            .count();
-        let displaced = if neighbours >= UNAUTHENTICATED_PER_ADDRESS_MAX {
-            self.unauthenticated_peers.iter().position(is_neighbour)
-        } else {
-            (self.unauthenticated_peers.len() >= UNAUTHENTICATED_MAX).then_some(0)
+        let displaced = self.victim(from).and_then(|at| self.peers.remove(at));
+        let has_spoken = false;
+        self.peers.push_back(Pending { key, from, has_spoken });
+        displaced.map(|peer| peer.key)
+    }
+
+    /// The oldest peer that has sent nothing, or else the oldest. The newer half has a grace. *Why:* 1. A flood sends a
+    /// byte on each connection. 2. An honest newcomer is the only silent peer. 3. The next connection displaces it.
+    fn victim(&self, from: IpAddr) -> Option<usize> {
+        let all = 0..self.peers.len();
+        let neighbours = Vec::from_iter(all.clone().filter(|at| self.peers[*at].from == from));
+        let among = match neighbours.len() >= UNAUTHENTICATED_PER_ADDRESS_MAX {
+            true => neighbours,
+            false => (all.len() >= UNAUTHENTICATED_MAX).then(|| all.collect())?,
         };
-        self.unauthenticated_peers.push_back((key, from));
-        Some(self.unauthenticated_peers.remove(displaced?)?.0)
+        let silent = among[..among.len() / 2].iter().find(|at| !self.peers[**at].has_spoken);
+        silent.or(among.first()).copied()
     }
 
     /// The unauthenticated peer has sent something.
     pub fn heard(&mut self, key: &K) {
-        let unauthenticated_peer = self.take(key);
-        self.unauthenticated_peers.extend(unauthenticated_peer);
+        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.key == *key) {
+            peer.has_spoken = true;
+        }
     }
 
     /// The peer has proved who it is, or its connection has ended.
     pub fn leave(&mut self, key: &K) {
-        self.take(key);
-    }
-
-    fn take(&mut self, key: &K) -> Option<(K, IpAddr)> {
-        let at = self
-            .unauthenticated_peers
-            .iter()
-            .position(|unauthenticated_peer| unauthenticated_peer.0 == *key)?;
-        self.unauthenticated_peers.remove(at)
+        self.peers.retain(|peer| peer.key != *key);
     }
 }
 
@@ -64,17 +66,35 @@ impl<K: PartialEq> PendingConnections<K> {
 mod tests {
     use super::*;
 
+    const PLACES: usize = UNAUTHENTICATED_PER_ADDRESS_MAX;
+
+    fn address(n: usize) -> IpAddr {
+        IpAddr::from((n as u32).to_be_bytes())
+    }
+
     #[test]
-    fn a_flood_from_one_address_displaces_only_its_own_longest_silent() {
-        let address = |n: usize| IpAddr::from((n as u32).to_be_bytes());
-        let mut pending_connections = PendingConnections::default();
-        assert_eq!(pending_connections.enter(0, address(0)), None);
-        assert!((1..=16).all(|key| pending_connections.enter(key, address(1)).is_none()));
-        pending_connections.heard(&1);
-        assert_eq!(pending_connections.enter(17, address(1)), Some(2));
-        assert!((18..=UNAUTHENTICATED_MAX).all(|key| pending_connections.enter(key, address(key)).is_none()));
-        assert_eq!(pending_connections.enter(1000, address(1000)), Some(0));
-        pending_connections.leave(&1000);
-        assert_eq!(pending_connections.enter(1001, address(1001)), None);
+    fn a_silent_flood_displaces_no_handshake_and_no_other_address() {
+        let mut pending = PendingConnections::default();
+        assert_eq!(pending.enter(0, address(0)), None);
+        assert!((1..=PLACES).all(|key| pending.enter(key, address(1)).is_none()));
+        pending.heard(&1);
+        assert!((2..1000).all(|old| pending.enter(old + PLACES - 1, address(1)) == Some(old)));
+        assert!((PLACES + 1..UNAUTHENTICATED_MAX).all(|n| pending.enter(2000 + n, address(n)).is_none()));
+        assert_eq!(pending.enter(5000, address(5000)), Some(0));
+        pending.leave(&1);
+        assert_eq!(pending.enter(5001, address(1)), None);
+    }
+
+    #[test]
+    fn a_newcomer_has_a_grace_in_a_flood_that_speaks() {
+        let (mut pending, honest) = (PendingConnections::default(), 1000);
+        let displacer = (0..2000).find(|key| {
+            let displaced = pending.enter(*key, address(1));
+            if *key != honest {
+                pending.heard(key);
+            }
+            displaced == Some(honest)
+        });
+        assert_eq!(displacer, Some(honest + PLACES / 2 + 1));
     }
 }

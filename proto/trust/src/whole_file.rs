@@ -1,4 +1,4 @@
-//! Files that are replaced as a whole.
+//! Files that a service writes. Most are replaced as a whole.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
@@ -35,6 +35,13 @@ pub fn write_bytes(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
 /// The directory can't be written, or `fill` fails.
 pub fn write_with(path: &Path, mode: u32, fill: &dyn Fn(&File) -> io::Result<()>) -> io::Result<()> {
     replace(path, mode, (None, None), fill)
+}
+
+/// Options for a file that is written in place. They refuse a link, which could lead a service to any file.
+pub fn no_follow() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.custom_flags(rustix::fs::OFlags::NOFOLLOW.bits().cast_signed());
+    options
 }
 
 fn replace(

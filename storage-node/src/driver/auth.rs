@@ -134,6 +134,8 @@ impl Network {
         };
         let (key, is_node) = (peer.fingerprint, peer.claims.roles.has(Role::Node));
         tracing::debug!(device = %self.device, %conn, name = peer.claims.name, %key, "handshake done");
+        connection.address = format!("`{}` at {}", peer.claims.name, connection.address);
+        connection.inbox.share = Some(self.budget.share(Some(key)));
         let event = match std::mem::replace(&mut connection.standing, Standing::Known(Box::new(peer))) {
             Standing::Unauthenticated(address, _) => HostEvent::Connected {
                 conn,

@@ -1,69 +1,26 @@
 //! Memory for received data: block-aligned buffers that count against a budget until the last user of them is gone.
-//! Connections that have to wait for one get it in the order in which they came.
+//! Each key has a share. Keys take turns, and the connections of one key wait in the order in which they came.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_trust::pool::{Charge, Pool, Share};
 
 use crate::host::ConnId;
 
-/// A sum of [`Charge`]s, which any thread may drop.
-#[derive(Debug, Default)]
-pub(super) struct Account(Arc<AtomicUsize>);
-
-impl Account {
-    pub(super) fn used(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn charge(&self, amount: usize) -> Charge {
-        self.0.fetch_add(amount, Ordering::Relaxed);
-        Charge(self.0.clone(), amount)
-    }
-}
-
-/// Counts in its account until it is dropped.
-#[derive(Debug)]
-pub(super) struct Charge(Arc<AtomicUsize>, usize);
-
-impl Charge {
-    pub(super) fn amount(&self) -> usize {
-        self.1
-    }
-
-    /// The same bytes. The charge counts until their last share is gone.
-    pub(super) fn attach(self, bytes: Bytes) -> Bytes {
-        struct Charged {
-            bytes: Bytes,
-            _charge: Charge,
-        }
-        impl AsRef<[u8]> for Charged {
-            fn as_ref(&self) -> &[u8] {
-                &self.bytes
-            }
-        }
-        Bytes::from_owner(Charged { bytes, _charge: self })
-    }
-}
-
-impl Drop for Charge {
-    fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Ordering::Relaxed);
-    }
-}
+/// Who has a share: a key, or `None` for the Unix socket.
+pub(super) type Owner = Option<Fingerprint>;
 
 /// Bytes that may be held at the same time.
 #[derive(Debug)]
 pub(super) struct Budget {
-    account: Account,
-    limit: usize,
+    pool: Pool<Owner>,
     counts_complete_frames: bool,
-    /// Who waits for how many bytes, the longest first.
-    waiting: VecDeque<(ConnId, usize)>,
+    /// For each share, in the order of their turns: who waits for how many bytes. No queue is empty.
+    waiting: VecDeque<(Share, VecDeque<(ConnId, usize)>)>,
 }
 
 /// A buffer that counts against its budget.
@@ -85,8 +42,7 @@ impl std::fmt::Debug for BlockBufDebug {
 impl Budget {
     pub(super) fn new(limit: usize) -> Budget {
         Budget {
-            account: Account::default(),
-            limit,
+            pool: Pool::new(limit),
             counts_complete_frames: true,
             waiting: VecDeque::new(),
         }
@@ -102,49 +58,66 @@ impl Budget {
 
     /// Bytes held now.
     pub(super) fn used(&self) -> usize {
-        self.account.used()
+        self.pool.used()
     }
 
-    fn has_room(&self, bytes: usize) -> bool {
+    pub(super) fn share(&self, owner: Owner) -> Share {
+        self.pool.share(owner)
+    }
+
+    fn has_room(&self, share: &Share, bytes: usize) -> bool {
         // Only the driver's thread adds, others only take away: what is read here is an upper bound.
-        let used = self.used();
-        used == 0 || used + bytes <= self.limit
+        share.has_room(bytes) || self.used() == 0
     }
 
-    /// Who has waited longest, if there is room for it now.
+    /// The queue whose turn it is. Nobody passes a key that holds nothing: small frames would starve a large one.
+    fn turn(&self) -> Option<usize> {
+        let has_room = |(share, queue): &(Share, VecDeque<(ConnId, usize)>)| self.has_room(share, queue[0].1);
+        let at = self.waiting.iter().position(|it| has_room(it) || it.0.held() == 0)?;
+        has_room(&self.waiting[at]).then_some(at)
+    }
+
+    /// Whose turn it is, if there is room for it now.
     pub(super) fn first_with_room(&self) -> Option<ConnId> {
-        let (who, bytes) = self.waiting.front()?;
-        self.has_room(*bytes).then_some(*who)
+        self.turn().map(|at| self.waiting[at].1[0].0)
     }
 
     /// How many wait for a buffer.
     pub(super) fn waiting(&self) -> usize {
-        self.waiting.len()
+        self.waiting.iter().map(|(_, queue)| queue.len()).sum()
     }
 
     /// It does not wait any more.
     pub(super) fn leave(&mut self, who: ConnId) {
-        self.waiting.retain(|(other, _)| *other != who);
+        self.waiting.retain_mut(|(_, queue)| {
+            queue.retain(|(other, _)| *other != who);
+            !queue.is_empty()
+        });
     }
 
-    /// Room for so many bytes; `None` while too much is held, or another one waits for it already. Whoever gets none
-    /// waits from then on, and asks again when it is the first. There is always room when nothing is held.
-    pub(super) fn reserve(&mut self, who: ConnId, bytes: usize) -> Option<Charge> {
-        if self.has_room(bytes) && self.waiting.front().is_none_or(|(first, _)| *first == who) {
-            self.waiting.pop_front();
-            return Some(self.account.charge(bytes));
+    /// Room for so many bytes; `None` while too much is held, or it is another one's turn. Whoever gets none waits from
+    /// then on, and asks again when it is the first. There is always room when nothing is held.
+    pub(super) fn reserve(&mut self, who: ConnId, share: &Share, bytes: usize) -> Option<Charge> {
+        if self.waiting.is_empty() && self.has_room(share, bytes) {
+            return Some(share.charge(bytes));
         }
-        if self.waiting.iter().all(|(other, _)| *other != who) {
-            self.waiting.push_back((who, bytes));
+        match self.waiting.iter_mut().find(|(other, _)| other == share) {
+            Some((_, queue)) if queue.iter().any(|(other, _)| *other == who) => {}
+            Some((_, queue)) => queue.push_back((who, bytes)),
+            None => self.waiting.push_back((share.clone(), [(who, bytes)].into())),
         }
-        None
+        let at = self.turn().filter(|at| self.waiting[*at].1[0].0 == who)?;
+        let (owner, mut queue) = self.waiting.remove(at)?;
+        queue.pop_front();
+        self.waiting.extend((!queue.is_empty()).then_some((owner, queue)));
+        Some(share.charge(bytes))
     }
 
     /// The same, with a buffer of whole blocks to be filled.
-    pub(super) fn take(&mut self, who: ConnId, bytes: usize) -> Option<BudgetBuf> {
+    pub(super) fn take(&mut self, who: ConnId, share: &Share, bytes: usize) -> Option<BudgetBuf> {
         assert!(bytes.is_multiple_of(BLOCK_BYTES), "{bytes} bytes are not whole blocks");
         Some(BudgetBuf {
-            _charge: self.reserve(who, bytes)?,
+            _charge: self.reserve(who, share, bytes)?,
             buf: BlockBufDebug(BlockBuf::to_be_filled(bytes / BLOCK_BYTES)),
             counts_when_complete: self.counts_complete_frames,
         })
@@ -189,38 +162,60 @@ mod tests {
     fn what_is_held_counts_until_its_last_share_is_gone() {
         let mut budget = Budget::new(2 * BLOCK_BYTES);
         let who = ConnId(1);
-        let first = Bytes::from(budget.take(who, BLOCK_BYTES).unwrap());
+        let first = Bytes::from(budget.take(who, &budget.share(None), BLOCK_BYTES).unwrap());
         let second = first.slice(1..2);
-        assert!(budget.take(who, 2 * BLOCK_BYTES).is_none());
+        assert!(budget.take(who, &budget.share(None), 2 * BLOCK_BYTES).is_none());
         drop(first);
         assert_eq!(budget.used(), BLOCK_BYTES);
         drop(second);
         assert_eq!(budget.used(), 0);
-        assert!(budget.take(who, 5 * BLOCK_BYTES).is_some(), "one is always to be had");
+        assert!(
+            budget.take(who, &budget.share(None), 5 * BLOCK_BYTES).is_some(),
+            "one is always to be had"
+        );
+    }
+
+    #[test]
+    fn a_key_that_has_its_share_holds_up_nobody() {
+        let mut budget = Budget::new(8);
+        let [greedy, small, large] = [1, 2, 3].map(|n| budget.share(Some(Fingerprint([n; 32]))));
+        let held = Vec::from_iter((0..8).filter_map(|n| budget.reserve(ConnId(n), &greedy, 1)));
+        assert_eq!((held.len(), budget.waiting()), (4, 4));
+        let one = budget.reserve(ConnId(8), &small, 1).unwrap();
+        assert!(budget.reserve(ConnId(9), &large, 4).is_none());
+        assert!(
+            budget.reserve(ConnId(8), &small, 1).is_none(),
+            "the large frame is first"
+        );
+        drop(one);
+        assert_eq!(budget.first_with_room(), Some(ConnId(9)));
     }
 
     #[test]
     fn whoever_asks_first_gets_memory_first() {
-        let mut budget = Budget::new(2 * BLOCK_BYTES);
+        let mut budget = Budget::new(3 * BLOCK_BYTES);
         let [old, new, newest] = [1, 2, 3].map(ConnId);
-        let held = [(); 2].map(|()| budget.take(old, BLOCK_BYTES).unwrap());
-        assert!(budget.take(newest, 2 * BLOCK_BYTES).is_none());
-        assert!(budget.take(new, BLOCK_BYTES).is_none());
+        let held = [(); 2].map(|()| budget.take(old, &budget.share(None), BLOCK_BYTES).unwrap());
+        assert!(budget.take(newest, &budget.share(None), 2 * BLOCK_BYTES).is_none());
+        assert!(budget.take(new, &budget.share(None), BLOCK_BYTES).is_none());
         let [one, other] = held;
         drop(one);
-        assert!(budget.take(newest, 2 * BLOCK_BYTES).is_none(), "not enough yet");
         assert!(
-            budget.take(old, BLOCK_BYTES).is_none(),
+            budget.take(newest, &budget.share(None), 2 * BLOCK_BYTES).is_none(),
+            "not enough yet"
+        );
+        assert!(
+            budget.take(old, &budget.share(None), BLOCK_BYTES).is_none(),
             "what is there is for who waits"
         );
         drop(other);
         assert_eq!((budget.first_with_room(), budget.waiting()), (Some(newest), 3));
-        let held = budget.take(newest, 2 * BLOCK_BYTES).unwrap();
-        assert!(budget.take(newest, BLOCK_BYTES).is_none());
+        let held = budget.take(newest, &budget.share(None), 2 * BLOCK_BYTES).unwrap();
+        assert!(budget.take(newest, &budget.share(None), BLOCK_BYTES).is_none());
         drop(held);
         for who in [new, old, newest] {
             assert_eq!(budget.first_with_room(), Some(who));
-            assert!(budget.take(who, BLOCK_BYTES).is_some());
+            assert!(budget.take(who, &budget.share(None), BLOCK_BYTES).is_some());
         }
         assert_eq!(budget.waiting(), 0);
     }

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use cairn_proto::message::{Envelope, Message, Write, WriteData};
 use cairn_proto::time::Time;
+use cairn_trust::pool::{Charge, Share};
 
-use super::budget::Charge;
 use super::limits::CREDIT_BYTES_MIN;
 use super::mailbox::{ReturnPath, ToDevice, ToRelay};
 use super::serve::Serving;
@@ -17,6 +17,8 @@ pub(super) struct Channel {
     back: ReturnPath,
     /// Who it is, for logs.
     pub(super) address: String,
+    /// Its key's share of the budget.
+    share: Share,
     /// Frames that wait for the budget, or for the client to take its answers. The window bounds them.
     waiting: VecDeque<(Box<Envelope>, Charge)>,
     /// The cost of the frames that the host has got since the last credit.
@@ -33,12 +35,13 @@ impl Serving {
             match mail {
                 ToDevice::Accepted(_) | ToDevice::Opened(..) if self.end_by.is_some() => {}
                 ToDevice::Accepted(accepted) => self.network.admit(accepted),
-                ToDevice::Opened(back, remote, _charge) => {
+                ToDevice::Opened(back, remote, address, _charge) => {
                     let conn = back.id;
-                    let address = remote.map_or_else(|| "this machine".to_string(), |it| it.address.to_string());
+                    let share = self.network.budget.share(remote.map(|it| it.key));
                     let channel = Channel {
                         back,
                         address,
+                        share,
                         waiting: VecDeque::new(),
                         taken: 0,
                         unsent: 0,
@@ -80,10 +83,10 @@ impl Serving {
                 return self.network.budget.leave(conn);
             }
             if let Some(data) = data_of(&mut envelope.message) {
-                let Some(charge) = self.network.budget.reserve(conn, data.len()) else {
+                let Some(charge) = self.network.budget.reserve(conn, &channel.share, data.len()) else {
                     return;
                 };
-                *data = charge.attach(std::mem::take(data));
+                *data = Bytes::from_owner(charge.attach(std::mem::take(data)));
             }
             let (envelope, cost) = channel.waiting.pop_front().expect("it has a front");
             channel.taken += cost.amount();

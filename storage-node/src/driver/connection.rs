@@ -11,6 +11,7 @@ use cairn_proto::frame::{ChannelId, EncodedFrame, FrameError, FrameHeader};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::Envelope;
 use cairn_proto::time::Time;
+use cairn_trust::pool::Share;
 use cairn_wire::frames::{FrameReader, Next};
 use cairn_wire::limits::{RECEIVE_BYTES_MAX, RECORDS_PER_KEY};
 use cairn_wire::outbox::Outbox;
@@ -18,7 +19,7 @@ use cairn_wire::tls::{Records, Tls, TlsError, Wire};
 
 use super::auth::Standing;
 use super::budget::{Budget, BudgetBuf};
-use super::limits::{DriverLimits, SEND_PIECES_MAX, STAGE_BYTES_PEER, STAGE_BYTES_UNAUTHENTICATED};
+use super::limits::{DriverLimits, PROGRESS_BYTES_MIN, SEND_PIECES_MAX, STAGE_BYTES_PEER, STAGE_BYTES_UNAUTHENTICATED};
 use crate::host::{ConnId, PeerId};
 
 /// Type number of a hello, the only frame that an unauthenticated peer may send.
@@ -80,8 +81,12 @@ pub(super) struct Inbox {
     trust: Trust,
     /// When the first byte of the frame that is not complete yet came.
     since: Option<Time>,
-    /// When something came last, or memory was taken for what is to come.
+    /// When enough had come last, or memory was taken for what is to come.
     progress: Time,
+    /// Bytes that have come since enough had.
+    trickled: usize,
+    /// Its key's share of the budget. Without a key it gets that of the Unix socket.
+    pub(super) share: Option<Share>,
 }
 
 impl Inbox {
@@ -94,6 +99,8 @@ impl Inbox {
             trust: Trust::Unauthenticated,
             since: None,
             progress: Time::ZERO,
+            trickled: 0,
+            share: None,
         }
     }
 
@@ -119,7 +126,10 @@ impl Inbox {
 
     /// Takes the memory back, into which so many bytes were received.
     pub(super) fn received(&mut self, now: Time, target: Target, count: usize) {
-        (self.is_receiving, self.progress) = (false, now);
+        (self.is_receiving, self.trickled) = (false, self.trickled + count);
+        if self.trickled >= PROGRESS_BYTES_MIN {
+            (self.progress, self.trickled) = (now, 0);
+        }
         match target {
             Target::Frames(reader) => {
                 self.since = self.since.or(Some(now));
@@ -173,8 +183,8 @@ impl Inbox {
         if reader.is_empty() {
             self.since = None;
         }
-        let trust = self.trust;
-        let next = reader.next_frame(|header| admit(header, trust), |bytes| budget.take(conn, bytes));
+        let (trust, share) = (self.trust, self.share.get_or_insert_with(|| budget.share(None)));
+        let next = reader.next_frame(|header| admit(header, trust), |bytes| budget.take(conn, share, bytes));
         let had_begun = std::mem::replace(&mut self.has_begun, reader.has_begun());
         match next {
             Ok(Next::Frame(envelope)) => {
@@ -201,7 +211,7 @@ impl Inbox {
         self.reader.as_ref().expect("it has just parsed").last_frame()
     }
 
-    /// Whether nothing comes any more of a frame for which memory was taken.
+    /// Whether too little comes of a frame for which memory was taken.
     pub(super) fn is_stalled(&self, now: Time, limits: &DriverLimits) -> bool {
         self.has_begun && now.saturating_since(self.progress) >= limits.stall_timeout
     }
@@ -539,13 +549,13 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_is_stalled_when_it_has_memory_and_nothing_comes() {
+    fn a_frame_is_stalled_when_it_has_memory_and_little_comes() {
         let (mut inbox, limits) = (Inbox::new(), DriverLimits::default());
         inbox.trust(Trust::Holder);
         let mut budget = Budget::new(BLOCK_BYTES);
-        let held = budget.take(ConnId(2), BLOCK_BYTES);
-        let frame = bytes_of(write(1, 1).encode());
-        let (head, data) = frame.split_at(frame.len() - BLOCK_BYTES);
+        let held = budget.take(ConnId(2), &budget.share(None), BLOCK_BYTES);
+        let frame = bytes_of(write(1, 256).encode());
+        let (head, data) = frame.split_at(frame.len() - 256 * BLOCK_BYTES);
         receive(&mut inbox, Time::ZERO, head);
         assert!(matches!(inbox.parse(Time::ZERO, CONN, &mut budget), Parsed::NoMemory));
         let later = Time::ZERO + limits.stall_timeout * 3;
@@ -555,6 +565,11 @@ mod tests {
         assert!(!inbox.is_stalled(later, &limits), "it has just got it");
         assert!(inbox.is_stalled(later + limits.stall_timeout, &limits));
         receive(&mut inbox, later + limits.stall_timeout, &data[..1]);
+        assert!(
+            inbox.is_stalled(later + limits.stall_timeout, &limits),
+            "a byte is no progress"
+        );
+        receive(&mut inbox, later + limits.stall_timeout, &data[1..PROGRESS_BYTES_MIN]);
         assert!(!inbox.is_stalled(later + limits.stall_timeout, &limits));
     }
 
@@ -563,7 +578,7 @@ mod tests {
         let mut inbox = Inbox::new();
         inbox.trust(Trust::Holder);
         let mut budget = Budget::new(BLOCK_BYTES);
-        let held = budget.take(ConnId(2), BLOCK_BYTES);
+        let held = budget.take(ConnId(2), &budget.share(None), BLOCK_BYTES);
         receive(&mut inbox, Time::ZERO, &bytes_of(write(1, 1).encode()));
         assert!(matches!(inbox.parse(Time::ZERO, CONN, &mut budget), Parsed::NoMemory));
         assert!(!inbox.is_late(Time::MAX, &DriverLimits::default()));

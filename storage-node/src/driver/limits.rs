@@ -37,6 +37,8 @@ pub(super) const SEND_PIECES_MAX: usize = 256;
 /// Steps of TLS handshakes in one turn of the thread. A step takes a few tenths of a millisecond.
 pub(super) const HANDSHAKE_STEPS_MAX: usize = 4;
 
+/// Bytes of a frame that count as progress. With the stall timeout that is the lowest rate while others wait.
+pub(super) const PROGRESS_BYTES_MIN: usize = 256 << 10;
 /// Relays of a node. There are also no more than devices, or than half the cores.
 pub(super) const RELAYS_MAX: usize = 16;
 /// Channels that wait for a device's thread to hear of them.
@@ -72,9 +74,11 @@ pub(super) const CLAIM_PAUSE: Duration = Duration::from_millis(25);
 /// Bounds of one device's driver that depend on the machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DriverLimits {
-    /// Bytes of received data that are held at the same time, for all connections; more is not received.
+    /// Bytes of received data that are held at the same time, for all connections; more is not received. One key
+    /// gets half at the most.
     pub receive_bytes: usize,
-    /// Bytes of frames that wait for that memory, in the windows of all channels. A channel that sends more is closed.
+    /// Bytes of frames that wait for that memory, in the windows of all channels. A channel that passes its key's share is
+    /// closed.
     pub backlog_bytes: usize,
     /// Bytes that wait to be sent on one connection, above which its requests wait and nothing more is received from
     /// it.
@@ -90,8 +94,8 @@ pub struct DriverLimits {
     pub head_timeout: Duration,
     /// How long a whole frame may take.
     pub frame_timeout: Duration,
-    /// How long nothing may come of a frame that has begun, or go out to a peer that is behind with its answers, while
-    /// others wait for the memory that it holds.
+    /// How long a frame that has begun, or a peer that is behind with its answers, may make no progress while others
+    /// wait for the memory that it holds.
     pub stall_timeout: Duration,
     /// How long a peer may take nothing of what is to be sent to it.
     pub send_timeout: Duration,

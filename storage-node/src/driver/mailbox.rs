@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cairn_proto::frame::{ChannelId, EncodedFrame};
 use cairn_proto::message::Envelope;
+use cairn_trust::pool::Charge;
 
-use super::budget::Charge;
 use super::listeners::Accepted;
 use crate::host::{ConnId, Remote};
 
@@ -16,8 +16,8 @@ use crate::host::{ConnId, Remote};
 pub(super) enum ToDevice {
     /// A whole connection: the node has no other device.
     Accepted(Accepted),
-    /// A new channel. It counts among the device's new ones until the charge is dropped.
-    Opened(ReturnPath, Option<Remote>, Charge),
+    /// A new channel, and who has opened it. It counts among the device's new ones until the charge is dropped.
+    Opened(ReturnPath, Option<Remote>, String, Charge),
     /// A frame, and its cost in the device's backlog.
     Frame(ConnId, Box<Envelope>, Charge),
     /// The connection has taken so many bytes of answers. 0 says that it is behind, and its peer still reads.

@@ -11,11 +11,12 @@ use std::thread::JoinHandle;
 
 use cairn_proto::ids::DeviceUuid;
 use cairn_trust::Identity;
+use cairn_trust::pool::Pool;
 use rustix::event::{EventfdFlags, eventfd};
 
-use super::budget::Account;
+use super::budget::Owner;
 use super::control::ControlQueue;
-use super::limits::{ACCEPT_PAUSE, DriverLimits, RELAYS_MAX};
+use super::limits::{ACCEPT_PAUSE, DriverLimits, NEW_CHANNELS_MAX, RELAYS_MAX};
 use super::listeners::{Accepted, Listeners};
 use super::mailbox::{Mailbox, ToDevice, ToRelay};
 use super::relay::RelayThread;
@@ -25,9 +26,9 @@ pub(super) struct Entrance {
     pub(super) mailbox: Arc<Mailbox<ToDevice>>,
     control: Arc<ControlQueue>,
     /// The cost of the frames that it has not taken yet.
-    pub(super) backlog: Account,
+    pub(super) backlog: Pool<Owner>,
     /// Channels that it has not heard of yet.
-    pub(super) new_channels: Account,
+    pub(super) new_channels: Pool<Owner>,
 }
 
 /// The devices that a port leads to.
@@ -60,6 +61,7 @@ impl Devices {
 /// Where clients reach all devices of a node. Dropping it ends the relays, and waits for them.
 pub struct Port {
     address: SocketAddr,
+    backlog_bytes: usize,
     devices: Arc<Devices>,
     event: Arc<OwnedFd>,
     /// The thread begins to accept when this is dropped.
@@ -93,6 +95,7 @@ impl Port {
             })?;
         Ok(Port {
             address,
+            backlog_bytes: limits.backlog_bytes,
             devices,
             event,
             start: Some(start),
@@ -123,8 +126,8 @@ impl Port {
         let entrance = Entrance {
             mailbox,
             control,
-            backlog: Account::default(),
-            new_channels: Account::default(),
+            backlog: Pool::new(self.backlog_bytes),
+            new_channels: Pool::new(NEW_CHANNELS_MAX),
         };
         self.devices.served().insert(device, Arc::new(entrance));
     }

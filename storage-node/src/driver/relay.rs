@@ -18,6 +18,7 @@ use cairn_proto::time::Time;
 use cairn_trust::Identity;
 use cairn_trust::limits::UNAUTHENTICATED_TIMEOUT;
 use cairn_trust::pending_connections::PendingConnections;
+use cairn_trust::pool::Share;
 use cairn_wire::busy_poll::BusyPoll;
 use cairn_wire::clock;
 use rustix::event::{EventfdFlags, eventfd};
@@ -25,7 +26,7 @@ use rustix::event::{EventfdFlags, eventfd};
 use super::budget::Budget;
 use super::channels::data_of;
 use super::connection::Trust;
-use super::limits::{DriverLimits, NEW_CHANNELS_MAX, SWEEP_INTERVAL};
+use super::limits::{DriverLimits, SWEEP_INTERVAL};
 use super::mailbox::{Batch, Mailbox, Receiver, ReturnPath, ToDevice, ToRelay};
 use super::network::{Heard, Network, new_conn};
 use super::port::{Devices, Entrance};
@@ -81,6 +82,8 @@ struct Route {
     conn: ConnId,
     channel: ChannelId,
     device: Arc<Entrance>,
+    /// Its key's share of the device's backlog.
+    backlog: Share,
     is_sealed: bool,
     /// The cost of the frames for which the client has no credit yet.
     window_used: usize,
@@ -216,15 +219,15 @@ impl Relay {
             return self.refuse(conn, "bad-frame");
         }
         let (id, device) = (route.id, &route.device);
-        if device.backlog.used() + cost > self.network.limits.backlog_bytes {
-            tracing::warn!(%conn, address = self.network.address(conn), "closing a channel: its device is too far behind");
+        if !route.backlog.has_room(cost) {
+            tracing::warn!(%conn, address = self.network.address(conn), "closing a channel: too much of this key waits for its device");
             self.network.count_closed("backlog");
             return self.close_route(id);
         }
         route.window_used += cost;
         self.batch.push(
             &device.mailbox,
-            ToDevice::Frame(id, Box::new(envelope), device.backlog.charge(cost)),
+            ToDevice::Frame(id, Box::new(envelope), route.backlog.charge(cost)),
         );
     }
 
@@ -254,7 +257,9 @@ impl Relay {
             self.close(conn);
             return None;
         }
-        if client.channels.len() >= CHANNELS_MAX || device.new_channels.used() >= NEW_CHANNELS_MAX {
+        let owner = client.remote.map(|remote| remote.key);
+        let new_channels = device.new_channels.share(owner);
+        if client.channels.len() >= CHANNELS_MAX || !new_channels.has_room(1) {
             self.network.count_closed("too-many");
             self.end_channel(conn, channel);
             return None;
@@ -263,7 +268,8 @@ impl Relay {
         let opened = ToDevice::Opened(
             ReturnPath { id, channel, relay },
             client.remote,
-            device.new_channels.charge(1),
+            self.network.address(conn).to_string(),
+            new_channels.charge(1),
         );
         self.batch.push(&device.mailbox, opened);
         client.channels.insert(channel, id);
@@ -274,6 +280,7 @@ impl Relay {
                 id,
                 conn,
                 channel,
+                backlog: device.backlog.share(owner),
                 device,
                 is_sealed: false,
                 window_used: 0,
@@ -352,7 +359,7 @@ impl Relay {
     }
 
     fn refuse(&mut self, conn: ConnId, why: &'static str) {
-        tracing::debug!(%conn, address = self.network.address(conn), why, "closing the connection");
+        tracing::info!(%conn, address = self.network.address(conn), why, "closing the connection");
         self.network.count_closed(why);
         self.close(conn);
     }

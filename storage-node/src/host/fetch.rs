@@ -175,7 +175,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return self.fail(request, FailureKind::Invalid, "a device fetches nothing from itself");
         }
         let limits = self.config.limits;
-        if self.fetches.len >= limits.fetches {
+        let (own_fetches, own_peers) = self.fetches_of_key(request.conn);
+        if self.fetches.len + own_fetches >= limits.fetches {
             let words = format!("{} fetches wait here already: send the blocks", self.fetches.len);
             return self.fail(request, FailureKind::NotFetched, words);
         }
@@ -185,7 +186,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             holder,
         };
         let known = self.fetches.peers.iter().find(|(_, peer)| peer.key == key);
-        let Some(id) = known.map(|(id, _)| *id).or_else(|| self.reach(key, &fetch.from)) else {
+        let has_room = 2 * own_peers < limits.fetch_peers;
+        let Some(id) = known
+            .map(|(id, _)| *id)
+            .or_else(|| has_room.then(|| self.reach(key, &fetch.from))?)
+        else {
             let words = format!("{} connections to other devices are in use", self.fetches.peers.len());
             return self.fail(request, FailureKind::NotFetched, words);
         };
@@ -198,6 +203,20 @@ impl<S: ReplicaStore> DeviceHost<S> {
         peer.waiting.push_back(pending);
         self.fetches.len += 1;
         self.ask_peers();
+    }
+
+    /// How many fetches the key of a connection has, and on how many connections. It gets half of each at the most.
+    fn fetches_of_key(&self, conn: ConnId) -> (usize, usize) {
+        let key_of = |conn| Some(self.connections.get(&conn)?.remote?.key);
+        let Some(key) = key_of(conn) else { return (0, 0) };
+        let own = self.fetches.peers.values().filter(|peer| {
+            let sent = peer.sent.values().filter_map(|sent| sent.pending.as_ref());
+            let first = sent.chain(&peer.waiting).next();
+            first.is_some_and(|pending| key_of(pending.request.conn) == Some(key))
+        });
+        own.fold((0, 0), |(fetches, peers), peer| {
+            (fetches + peer.waiting.len() + peer.sent.len(), peers + 1)
+        })
     }
 
     /// Begins to connect. `None` if all connections that may be are in use.
@@ -303,7 +322,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// Asks for what there is room for.
     fn ask_peers(&mut self) {
         let limits = self.config.limits;
-        let ids: Vec<PeerId> = self.fetches.peers.keys().copied().collect();
+        let mut ids: Vec<PeerId> = self.fetches.peers.keys().copied().collect();
+        // Else the oldest connections would take all bytes, again and again.
+        ids.sort_by_key(|id| self.fetches.peers[id].sent.len());
         for id in ids {
             loop {
                 let fetches = &mut self.fetches;

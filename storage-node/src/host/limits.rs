@@ -88,6 +88,8 @@ pub const DAMAGED_VOLUMES_MAX: usize = cairn_api::limits::DAMAGED_VOLUMES_MAX;
 
 /// Connections of one key at the most.
 pub const CONNECTIONS_PER_KEY_MAX: usize = 256;
+/// Connections that a key keeps on a full device: more than an export needs.
+pub const CONNECTIONS_PER_KEY_KEPT: usize = 32;
 
 /// Verified capabilities that a host remembers, and as many device cards.
 pub const VERIFIED_MAX: usize = 64;

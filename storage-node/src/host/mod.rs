@@ -32,6 +32,7 @@ pub use background::{BackgroundConfig, ScrubStatus};
 use cairn_proto::collections::Map;
 use cairn_proto::frame::{Class, Flags};
 use cairn_proto::ids::{Correlation, Generation, GroupId, Layer, Version, VolumeId};
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::{CollectSnapshot, Empty, Envelope, Failed, FailureKind, Holder, Message, ReadSnapshot};
 use cairn_proto::replica::ReplicaRules;
 use cairn_proto::time::{Time, earliest};
@@ -330,8 +331,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     fn connected(&mut self, conn: ConnId, remote: Option<Remote>) {
-        self.limit_key(remote);
+        self.limit_key(remote.map(|remote| remote.key), limits::CONNECTIONS_PER_KEY_MAX);
         self.make_room(remote.map(|remote| remote.address));
+        if self.connections.len() >= self.config.limits.connections {
+            self.limit_key(self.greediest_key(), limits::CONNECTIONS_PER_KEY_KEPT + 1);
+        }
         let full = self.connections.len() >= self.config.limits.connections;
         if self.connections.is_empty() {
             self.next_sweep = self.now + SWEEP_INTERVAL;
@@ -345,19 +349,24 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
+    /// The key with the most connections.
+    fn greediest_key(&self) -> Option<Fingerprint> {
+        let mut counts = BTreeMap::<Fingerprint, usize>::new();
+        for remote in self.connections.values().filter_map(|it| it.remote) {
+            *counts.entry(remote.key).or_default() += 1;
+        }
+        counts.into_iter().max_by_key(|(_, count)| *count).map(|(key, _)| key)
+    }
+
     /// One key can't take all places. Its longest silent connection goes, which may be left from before a restart.
-    fn limit_key(&mut self, remote: Option<Remote>) {
-        let Some(Remote { key, .. }) = remote else { return };
+    fn limit_key(&mut self, key: Option<Fingerprint>, limit: usize) {
+        let Some(key) = key else { return };
         let own = self
             .connections
             .iter()
             .filter(|(_, it)| it.remote.is_some_and(|other| other.key == key));
         let own: Vec<(Time, ConnId)> = own.map(|(conn, it)| (it.heard, *conn)).collect();
-        if let Some((_, conn)) = own
-            .iter()
-            .min()
-            .filter(|_| own.len() >= limits::CONNECTIONS_PER_KEY_MAX)
-        {
+        if let Some((_, conn)) = own.iter().min().filter(|_| own.len() >= limit) {
             self.close(*conn, CloseReason::TooMany(own.len()));
         }
     }

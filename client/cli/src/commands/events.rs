@@ -13,8 +13,8 @@ use crate::output;
 /// Show what has happened in the cluster, and why.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The metadata servers keep the last 4096 events. Times are UTC, by the clock of the server that led. With --json and --follow
-each line is a document of its own.
+The metadata servers keep the last 4096 events, and some older ones of each caller. Times are UTC, by the clock of the
+server that led. With --json and --follow each line is a document of its own.
 
 Example:
   cairn events
@@ -88,7 +88,7 @@ async fn follow(global: &Global, meta: &MetaClient, args: &Events, mut last: u64
         is_cut_off = false;
         if answer.first_id() > last.saturating_add(1) {
             let missed = answer.first_id() - last - 1;
-            output::say(format_args!("cairn: {missed} events were missed"));
+            output::say(format_args!("cairn: up to {missed} events were missed"));
         }
         last = match answer.events.last() {
             Some(event) if answer.more => event.id,

@@ -47,7 +47,7 @@ pub(crate) struct InitMeta {
     /// The name of the credential [default: meta-N]
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// Roles beside meta, as node,hypervisor, so that this host needs only one file
+    /// Roles beside meta, for programs with the library. Nodes and exports need files of their own
     #[arg(long = "role", value_name = "ROLE", value_delimiter = ',')]
     pub(crate) roles: Vec<Role>,
     /// A DNS name or IP address under which NBD clients reach this host; may be repeated

@@ -99,7 +99,7 @@ pub struct ExportSection {
     /// The directory for `nbd.sock`, `control.sock` and the vhost-user sockets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dir: Option<PathBuf>,
-    /// Whether hypervisors of all users may share memory that is not sealed. Each of them can then kill the export.
+    /// Whether hypervisors of all users may share memory that is not sealed. Each of them can then stall the export.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub vhost_unsealed: bool,
     /// The Unix socket for NBD, if it is not in `dir`.
@@ -117,6 +117,9 @@ pub struct ExportSection {
     /// Whether TCP clients may do without TLS, and then open all volumes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub plain_tcp: bool,
+    /// NBD connections at a time; by default 4096. One user gets at most half of what the others leave.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nbd_connections: Option<usize>,
     /// Whether writes are refused.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,

@@ -58,6 +58,12 @@ macro_rules! say {
 }
 use say;
 
+/// Whether this is the operator's credential of a `cairn dev`. All its processes can read that file anyway.
+pub(crate) fn owns(credential: &std::path::Path) -> bool {
+    let path = std::path::absolute(credential).unwrap_or_default();
+    Layout::new(path.parent()).is_ok_and(|it| it.credential(credentials::OPERATOR) == path && it.lock().exists())
+}
+
 pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     refuse_canary()?;
     let layout = Layout::new(args.dir.as_deref())?;

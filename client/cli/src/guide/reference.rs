@@ -237,7 +237,7 @@ fn events() -> String {
         [format!("`{}`", kind.unwrap()), comment]
     };
     let rows = members(&source, "pub enum EventKind {").into_iter().map(row);
-    "# Events\n\n`cairn events` lists the last 4,096 events. Each is an [Event](api.md#event) of one of these kinds.\n"
+    "# Events\n\n`cairn events` lists what has happened. Each is an [Event](api.md#event) of one of these kinds.\n"
         .to_string()
         + &table(["kind", "meaning"], rows)
 }

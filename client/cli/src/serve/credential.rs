@@ -10,21 +10,24 @@ use tokio::sync::watch;
 
 use crate::context::Found;
 
-/// The client of a process that needs one of these roles.
+/// The client of a node or an export, which needs one of these roles. Both parse what others send, so neither may have
+/// the cluster key in its memory.
 pub(super) fn client(found: &Found, roles: &[Role], doing: &str) -> Result<MetaClient, Failure> {
     let client = MetaClient::of(&found.credential);
     let own = client.identity().key().claims.roles;
-    if roles.iter().any(|role| own.has(*role)) {
-        return Ok(client);
-    }
     let (name, path, role) = (&found.credential.name, found.path.display(), roles[0]);
-    Err(Failure::new(
-        Kind::Denied,
-        format!("`{name}` ({path}) does not have role {role} and may not {doing}"),
+    let flaw = if found.credential.cluster_key.is_some() && !crate::dev::owns(&found.path) {
+        "has the cluster key".to_string()
+    } else if roles.iter().any(|role| own.has(*role)) {
+        return Ok(client);
+    } else {
+        format!("does not have role {role}")
+    };
+    Err(
+        Failure::new(Kind::Denied, format!("`{name}` ({path}) {flaw} and may not {doing}")).hint(format!(
+            "Name another file with --credential. `cairn access create NAME --role {role}` makes one."
+        )),
     )
-    .hint(format!(
-        "Name another file with --credential. `cairn access create NAME --role {role}` makes one."
-    )))
 }
 
 /// Keeps a client and its credential file in step. It reads the file on SIGHUP and every few seconds.
@@ -92,10 +95,14 @@ impl Follower {
     /// Takes the addresses that flags, configuration and file give now.
     pub(super) fn reconfigure(&mut self, found: Found) {
         self.complaint = None;
-        if found.credential.cluster == self.client.identity().cluster() {
+        if found.credential.cluster == self.client.identity().cluster() && !self.gains_cluster_key(&found.credential) {
             self.take_addresses(&found.credential);
             self.found = found;
         }
+    }
+
+    fn gains_cluster_key(&self, file: &Credential) -> bool {
+        file.cluster_key.is_some() && self.found.credential.cluster_key.is_none()
     }
 
     /// Gives the client the addresses that the operator has changed.
@@ -118,6 +125,12 @@ impl Follower {
 
     fn read(&mut self) -> Result<(), String> {
         let mut file = Credential::load(&self.found.path).map_err(|error| error.to_string())?;
+        if self.gains_cluster_key(&file) {
+            return Err(format!(
+                "{} has the cluster key now: put a file without role meta there",
+                self.found.path.display()
+            ));
+        }
         let identity = self.client.identity();
         if !identity.key().claims.is_self_made() && identity.rotate(&file)? {
             tracing::info!(key = %identity.key().fingerprint, "using the new key of the credential");

@@ -133,6 +133,11 @@ fn access(args: &Export, section: &ExportSection) -> Result<Access, Failure> {
 fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<ExportConfig, Failure> {
     let section = config.export.clone().unwrap_or_default();
     let access = access(args, &section)?;
+    if section.nbd_connections == Some(0) {
+        return Err(
+            Failure::usage("`nbd_connections` under [export] is 0").hint("Write a larger number, or leave it out.")
+        );
+    }
     let dir = args.dir.clone().or(section.dir).map(std::path::absolute).transpose();
     let dir = dir.map_err(|error| Failure::usage(format!("the export's directory is no path: {error}")))?;
     let unix = args.nbd_unix.clone().or(section.nbd_unix);
@@ -161,6 +166,7 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         default_export,
         keys: config.keks(),
         threads: args.threads.map(usize::from).or(section.threads),
+        nbd_connections: section.nbd_connections,
         snapshot_cache: section.snapshot_cache,
         read_only: args.read_only || section.read_only,
         words: format!(

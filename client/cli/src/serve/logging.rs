@@ -1,13 +1,16 @@
 //! Where logs go.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
+use cairn_api::FreeText;
 use cairn_ops::Failure;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::MakeWriter as _;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Registry, reload};
@@ -40,14 +43,25 @@ pub(super) fn reopen() -> Result<(), Failure> {
 }
 
 fn open(path: &Path) -> Result<File, Failure> {
-    OpenOptions::new()
+    cairn_trust::whole_file::no_follow()
         .create(true)
         .append(true)
         .open(path)
         .map_err(|error| {
             Failure::failed(format!("can't write logs to {}: {error}", path.display()))
-                .hint("Does its directory exist, and may this user write there?")
+                .hint("Does its directory exist, and may this user write there? It must be no link.")
         })
+}
+
+/// What a peer has said must not steer a terminal, or pose as a line of the log.
+struct EscapedFields;
+
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut out: Writer<'w>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        out.write_str(&FreeText(&text).escaped().replace('\n', "\n  "))
+    }
 }
 
 /// Logs what the filter lets pass, to the end of a file or to standard error. Panics are logged too.
@@ -66,6 +80,7 @@ pub(crate) fn init(filter: &str, file: Option<&Path>) -> Result<(), Failure> {
         // What can't be written, as on a full disk, is lost. To say so on standard error would panic where that is what
         // fails, and the panic would be logged.
         .log_internal_errors(false)
+        .fmt_fields(EscapedFields)
         .with_ansi(file.is_none() && io::stderr().is_terminal())
         .with_writer(writer);
     let installed = tracing_subscriber::registry().with(filter).with(lines).try_init();

@@ -1,6 +1,7 @@
 //! The file that holds a running process's id.
 
 use std::fs;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use cairn_ops::{Failure, Kind};
@@ -25,10 +26,16 @@ impl PidFile {
                 .hint(format!("Stop it first: kill {other}")));
             }
         }
-        fs::write(path, format!("{own}\n")).map_err(|error| {
-            Failure::failed(format!("can't write the process id to {}: {error}", path.display()))
-                .hint("Does its directory exist, and may this user write there?")
-        })?;
+        let file = cairn_trust::whole_file::no_follow()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(path);
+        file.and_then(|mut file| file.write_all(format!("{own}\n").as_bytes()))
+            .map_err(|error| {
+                Failure::failed(format!("can't write the process id to {}: {error}", path.display()))
+                    .hint("Does its directory exist, and may this user write there? It must be no link.")
+            })?;
         Ok(PidFile {
             path: path.to_path_buf(),
         })

@@ -134,7 +134,7 @@ fn a_revoked_host_reads_no_more_of_a_snapshot_and_other_readers_go_on() {
 }
 
 #[test]
-fn a_cluster_is_founded_once_and_each_host_needs_one_file() {
+fn a_cluster_is_founded_once_and_each_service_needs_one_file() {
     let dir = cluster_dir();
     let dir = dir.path();
     let [first, second] = [(); 2].map(|()| cairn_testkit::addresses::unused());
@@ -163,13 +163,14 @@ fn a_cluster_is_founded_once_and_each_host_needs_one_file() {
     let _first = serve(&format!(
         "serve meta --dir m1 --listen {first} --credential one --audit-log audit-1"
     ));
-    soon("--credential one access create host-2 --role meta,node > two");
+    soon("--credential one access create host-2 --role meta > two");
+    soon("--credential one access create node-2 --role node > node");
     let _second = serve(&format!(
         "serve meta --join --id 2 --dir m2 --listen {second} --credential two --audit-log audit-2"
     ));
-    let _node = serve("serve node --device disk --device-size 256M --listen 127.0.0.1:0 --credential two");
+    let _node = serve("serve node --device disk --device-size 256M --listen 127.0.0.1:0 --credential node");
     let knows_both = |file| Credential::load(dir.join(file)).unwrap().meta.len() == 2;
-    assert!(wait_until(BOUND, || knows_both("one") && knows_both("two")));
+    assert!(wait_until(BOUND, || ["one", "two", "node"].into_iter().all(knows_both)));
 
     soon("--credential two tenant create shop");
     soon("--credential two access create csi --role provisioner --tenant shop > csi");

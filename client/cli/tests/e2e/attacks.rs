@@ -52,9 +52,9 @@ impl http_body::Body for Endless {
 }
 
 /// Sends endless messages of `bytes` on one connection, many at the same time, until it is dropped.
-async fn flood(mut channel: Channel, service: &str, bytes: u32, sent: Arc<AtomicU64>) {
+pub(crate) async fn flood(mut channel: Channel, service: &str, count: u32, bytes: u32, sent: Arc<AtomicU64>) {
     let mut calls = tokio::task::JoinSet::new();
-    for _ in 0..200 {
+    for _ in 0..count {
         let body = Endless {
             announced: Some(bytes),
             left: bytes as usize - 1,
@@ -101,7 +101,7 @@ fn endless_messages_take_little_memory_of_a_metadata_server() {
                 let channel = Endpoint::from_shared(format!("http://{address}"))
                     .unwrap()
                     .connect_with_connector_lazy(Connector::new(&identity, &identity.key()));
-                runtime.spawn(flood(channel, service, bytes, sent.clone()))
+                runtime.spawn(flood(channel, service, 200, bytes, sent.clone()))
             })
             .collect();
         // Until the server takes nothing more.

@@ -36,6 +36,7 @@ mod nbd_clients;
 mod nodes;
 mod on_full;
 mod one_guest;
+mod pools;
 mod ports;
 mod power;
 mod programs;

@@ -39,8 +39,9 @@ pub(super) struct Connection {
     readiness: Readiness,
     channel: Channel,
     caller: Caller,
-    /// The connection counts towards the export's bounds for as long as it holds this pass.
-    pass: Arc<Pass>,
+    pass: Pass,
+    /// Its key among the export's places, while it has a pass.
+    place: Option<usize>,
     /// Whether it is an unauthenticated peer whose refusal is counted already.
     was_refused: bool,
     stage: Stage,
@@ -133,7 +134,8 @@ impl Connection {
             readiness: Readiness::default(),
             channel: Channel::new(stream),
             caller,
-            pass: Arc::new(Pass::Nothing),
+            pass: Pass::Nothing,
+            place: None,
             was_refused: false,
             stage: Stage::Handshake(Box::new(Handshake::with_tls(caller.tls_mode(&export.config.access)))),
             outbox: Outbox::default(),
@@ -356,14 +358,15 @@ impl Connection {
 
     fn end(&mut self, cx: &mut Context<'_>, over: &Over) {
         let export = self.described.as_ref().map_or("", |description| &description.name);
-        let from = self.caller;
+        let from = self.who();
         match over {
             _ if self.was_refused => {}
             _ if self.is_unauthenticated() => self.note_refusal(cx, &format_args!("it showed no certificate: {over}")),
             Over::Closed(CloseReason::Finished) | Over::Shutdown => {
                 tracing::debug!(export, %from, "an NBD connection ended: {over}");
             }
-            _ => tracing::warn!(export, %from, "an NBD connection was closed: {over}"),
+            _ if cx.may_log() => tracing::warn!(export, %from, "an NBD connection was closed: {over}"),
+            _ => {}
         }
         if self.has_said_goodbye(cx.calls()) {
             cx.end_session(Departure::Goodbye);

@@ -6,6 +6,7 @@ pub mod protocol;
 
 mod channel;
 mod connection;
+mod places;
 mod port;
 
 pub(crate) use connection::Admission;

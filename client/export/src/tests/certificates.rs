@@ -9,7 +9,7 @@ use cairn_trust::tls::{Expect, client_config, server_name};
 use cairn_trust::{Authority, Claims, Identity, Role};
 
 use super::*;
-use crate::limits::{GUESTS_MAX, GUESTS_PER_KEY_MAX};
+use crate::limits::CONNECTIONS_PER_KEY_MAX;
 
 const LIST: &[u8] = b"IHAVEOPT\0\0\0\x03\0\0\0\0";
 
@@ -128,11 +128,13 @@ fn a_certificate_counts_once_the_revoked_keys_are_known_and_only_for_what_it_nam
 #[test]
 fn neither_unauthenticated_peers_nor_one_guest_take_all_places() {
     let (world, greedy) = (tls_world(), owner(Role::Guest, None));
-    let _held: Vec<Client> = (0..GUESTS_PER_KEY_MAX)
+    let _held: Vec<Client> = (0..CONNECTIONS_PER_KEY_MAX)
         .map(|_| open(&world, &greedy, "disk").unwrap())
         .collect();
     assert_refused(open(&world, &greedy, "disk"), "this certificate has 64 connections");
-    let idle: Vec<TcpStream> = (0..GUESTS_MAX).map(|_| greeted(&world)).collect();
+    let idle: Vec<TcpStream> = (0..2 * UNAUTHENTICATED_PER_ADDRESS_MAX)
+        .map(|_| greeted(&world))
+        .collect();
     let answers = |mut socket: &TcpStream| socket.write_all(LIST).is_ok() && socket.read_exact(&mut [0; 20]).is_ok();
     assert!(idle.iter().filter(|socket| answers(socket)).count() <= UNAUTHENTICATED_PER_ADDRESS_MAX);
     open(&world, &owner(Role::Guest, None), "disk")

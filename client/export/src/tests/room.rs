@@ -128,7 +128,7 @@ fn greedy_clients(world: &World) -> Vec<Client> {
 }
 
 #[test]
-fn with_too_much_held_each_client_goes_on_with_one_request_at_a_time() {
+fn with_too_much_held_each_client_goes_on_with_its_share() {
     let world = World::start();
     let mut begun = greedy_clients(&world);
     let mut other = world.client();
@@ -143,7 +143,7 @@ fn with_too_much_held_each_client_goes_on_with_one_request_at_a_time() {
         out
     };
     other.stream.write_all(&[read(2), read(3)].concat()).unwrap();
-    wait("the first read", || world.shared().held.len() == 1);
+    wait("both small reads", || world.shared().held.len() == 2);
     world.change(|shared| shared.hold = false);
     for cookie in [2, 3] {
         assert_eq!(other.reply(), (0, cookie));
@@ -162,7 +162,7 @@ fn what_a_client_held_that_has_gone_is_there_for_the_others_at_once() {
     let mut other = world.client();
     other.write_at(0, &[1; 4096]);
     world.change(|shared| shared.hold = true);
-    other.send(READ, 2, 0, 512, &[]);
+    other.send(READ, 2, 0, cairn_client::driver::limits::GUEST_BYTES_KEPT as u32, &[]);
     other.send(READ, 3, 0, 512, &[]);
     wait("the first read", || world.shared().held.len() == 1);
     // With the last of them there is room again.

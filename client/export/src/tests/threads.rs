@@ -1,7 +1,7 @@
 //! Connections that move to the thread of their volume. `disk` is opened first, so it gets the last thread.
 
 use super::*;
-use crate::limits::GUESTS_MAX;
+use crate::limits::CONNECTIONS_PER_VOLUME_MAX;
 
 fn told(core: &Mutex<Shared>) -> Vec<String> {
     core.lock().unwrap().told.clone()
@@ -72,9 +72,9 @@ fn connections_that_have_moved_keep_their_places_until_they_end() {
         let stream = Box::new(UnixStream::connect(world.socket()).unwrap());
         Client { stream }.go("disk")
     };
-    let mut all: Vec<Client> = (0..GUESTS_MAX).map(|_| world.client()).collect();
-    let refusal = try_one().err().expect("the export is full");
-    assert!(refusal.contains("connections already"), "{refusal}");
+    let mut all: Vec<Client> = (0..CONNECTIONS_PER_VOLUME_MAX).map(|_| world.client()).collect();
+    let refusal = try_one().err().expect("the share is used up");
+    assert!(refusal.contains("to this volume already"), "{refusal}");
     all.pop();
     wait("a place is free", || try_one().is_ok());
 }

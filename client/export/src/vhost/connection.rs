@@ -20,12 +20,13 @@ use cairn_proto::time::Time;
 
 use self::disk::{Disk, Session};
 use super::channel::{self, Channel};
-use super::mapping::{self, Mapping};
+use super::eventfd;
+use super::mapping::{self, Mapper, Mapping};
 use super::protocol::limits::RINGS_MAX;
 use super::protocol::{Action, Device, Header, Message, Token, Violation};
 use super::seat::{Seat, Sitting};
 use crate::access::Pass;
-use crate::limits::{REMOVED_MEMORY_KEPT, RING_REQUESTS_PER_TURN, VHOST_CONNECTIONS_MAX};
+use crate::limits::{REMOVED_MEMORY_KEPT, RING_REQUESTS_PER_TURN};
 use crate::shared::{Counted, Shared, split_name};
 
 /// The number under which the socket is watched. The eventfd that kicks a ring has the ring's number.
@@ -46,13 +47,11 @@ pub(super) struct Connection {
     _counted: Counted,
     readiness: Readiness,
     sitting: Sitting,
-    _place: Arc<()>,
     /// The name of its socket, with and without the ID.
     name: String,
     disk_name: String,
     channel: Channel,
-    /// Whether its memory needs no seal.
-    is_trusted: bool,
+    mapper: Mapper,
     guest: Guest,
     device: Device<Mapping>,
     files: BTreeMap<usize, RingFiles>,
@@ -75,6 +74,8 @@ pub(super) struct Connection {
 pub(super) enum Over {
     #[error("the hypervisor has closed it")]
     Closed,
+    #[error("a page of the guest's memory is missing: its file has shrunk, or the host has no free huge page")]
+    MemoryLost,
     #[error("this export is shutting down")]
     Shutdown,
     #[error("{0}")]
@@ -91,7 +92,8 @@ impl Frontend for Connection {
     }
 
     fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
-        if let Err(over) = self.act(cx, event) {
+        let acted = self.act(cx, event);
+        if let Some(over) = self.mapper.is_lost().then_some(Over::MemoryLost).or(acted.err()) {
             self.end(cx, &over);
             return Flow::Close;
         }
@@ -157,11 +159,6 @@ impl Connection {
         if !pass.opens(&disk_name, None) {
             return Err(pass.refusal(&disk_name));
         }
-        if Arc::strong_count(&export.vhost_places) > VHOST_CONNECTIONS_MAX {
-            return Err(format!(
-                "this export has {VHOST_CONNECTIONS_MAX} of them: start another export"
-            ));
-        }
         let process = cairn_wire::local::peer_process(&stream);
         let guest = cx.name_guest(id.as_deref(), process, format_args!("user {user}"));
         if guest.name == GuestName::NONE && !export.config.read_only {
@@ -174,11 +171,14 @@ impl Connection {
             _counted: Counted::new(&export.vhost_connections),
             readiness: Readiness::default(),
             sitting: sitting.map_err(|error| error.to_string())?,
-            _place: export.vhost_places.clone(),
+
             name: name.to_string(),
             channel: Channel::new(stream),
             // These two users can end the export anyway.
-            is_trusted: user == 0 || user == own_user || export.config.access.vhost_unsealed,
+            mapper: Mapper::new(
+                user,
+                user == 0 || user == own_user || export.config.access.vhost_unsealed,
+            ),
             guest,
             device: Device::new(export.is_read_only(&disk_name)),
             disk_name,
@@ -262,9 +262,9 @@ impl Connection {
     ) -> Result<(), Over> {
         let (mut files, mut mappings) = (files.into_iter(), Vec::new());
         for (window, file) in message.windows().into_iter().zip(&mut files) {
-            mappings.push(Mapping::new(file, window, self.is_trusted)?);
+            mappings.push(self.mapper.map(file, window)?);
         }
-        let mut eventfd = || files.next().map(mapping::check_eventfd).transpose();
+        let mut eventfd = || files.next().map(eventfd::check).transpose();
         match *message {
             Message::SetVringKick(ring) => {
                 let kick = eventfd()?.expect("the message has a file");
@@ -299,7 +299,7 @@ impl Connection {
                 },
                 Action::Started(rings) => self.begin_session(cx, rings),
                 Action::HandOver(rings) => self.hand_over(cx, rings),
-                Action::Interrupt(ring) => self.signal(ring, |files| &files.call),
+                Action::Interrupt(ring) => self.signal(ring, |files| &files.call)?,
                 Action::Broken(ring, why) => {
                     self.export.rings_broken.increment(1);
                     if cx.may_log() {
@@ -309,18 +309,16 @@ impl Connection {
                             "a ring stops until its guest resets it: {why}"
                         );
                     }
-                    self.signal(ring, |files| &files.error);
+                    self.signal(ring, |files| &files.error)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn signal(&self, ring: usize, file: impl Fn(&RingFiles) -> &Option<OwnedFd>) {
-        if let Some(file) = self.files.get(&ring).and_then(|files| file(files).as_ref()) {
-            // It fails only if earlier signals are unread.
-            let _ = rustix::io::write(file, &1u64.to_ne_bytes());
-        }
+    fn signal(&self, ring: usize, file: impl Fn(&RingFiles) -> &Option<OwnedFd>) -> io::Result<()> {
+        let file = self.files.get(&ring).and_then(|files| file(files).as_ref());
+        file.map_or(Ok(()), eventfd::signal)
     }
 
     fn take_ring_requests(&mut self, cx: &mut Context<'_>) {

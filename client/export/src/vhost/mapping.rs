@@ -1,27 +1,28 @@
-//! The files that a hypervisor sends: its memory, and its eventfds.
+//! The memory that a hypervisor shares.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, LazyLock};
 
+use cairn_trust::pool::{Charge, Pool, Share};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstatfs, ftruncate, memfd_create};
 use vm_memory::{FileOffset, MmapRegion, VolatileMemory as _};
 
-use crate::limits::{MAPPED_BYTES_MAX, UNMAP_QUEUE_MAX};
+use super::bus_error;
+use crate::limits::{MAPPED_BYTES_MAX, MAPPED_BYTES_PER_CONNECTION_MAX, MAPPING_BYTES_MIN, UNMAP_QUEUE_MAX};
 use crate::vhost::protocol::{Fault, Memory, Window};
 
 /// From `linux/magic.h`.
 const HUGETLBFS_MAGIC: u32 = 0x9584_58f6;
-const ANON_INODE_FS_MAGIC: u32 = 0x0904_1934;
 
-/// Bytes of all mappings.
-static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
+/// The address space for mappings, by user id.
+static MAPPED: LazyLock<Pool<u32>> = LazyLock::new(|| Pool::new(MAPPED_BYTES_MAX));
 
 /// Ends mappings. The last mapping of a dead VM frees all its memory, which takes seconds; other guests must not wait.
-static UNMAPPER: LazyLock<SyncSender<MmapRegion>> = LazyLock::new(|| {
+static UNMAPPER: LazyLock<SyncSender<(MmapRegion, Charge)>> = LazyLock::new(|| {
     let (sender, regions) = sync_channel(UNMAP_QUEUE_MAX);
     let thread = std::thread::Builder::new().name("cairn-unmap".to_string());
     // Without the thread each send fails, and the sender unmaps.
@@ -29,18 +30,50 @@ static UNMAPPER: LazyLock<SyncSender<MmapRegion>> = LazyLock::new(|| {
     sender
 });
 
+/// Makes the mappings of one connection.
+pub(super) struct Mapper {
+    /// Whether its memory needs no seal.
+    is_trusted: bool,
+    of_user: Share,
+    /// It only counts.
+    own: Share,
+    is_lost: Arc<AtomicBool>,
+}
+
 /// A window of a hypervisor's file.
 pub(super) struct Mapping {
     /// The file from its start, because the window need not begin at a page. `None` only during the drop.
-    region: Option<MmapRegion>,
+    region: Option<(MmapRegion, Charge)>,
+    _own: Charge,
     start: u64,
+    page_bytes: usize,
+    is_lost: Arc<AtomicBool>,
 }
 
-impl Mapping {
-    /// An access to a file that has shrunk kills the process. So the file must be sealed, unless `is_trusted`.
-    pub(super) fn new(file: OwnedFd, window: Window, is_trusted: bool) -> io::Result<Mapping> {
-        let is_sealed = fcntl_get_seals(&file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK));
-        if !is_sealed && !is_trusted && fstatfs(&file)?.f_type as u32 != HUGETLBFS_MAGIC {
+impl Mapper {
+    pub(super) fn new(user: u32, is_trusted: bool) -> Mapper {
+        Mapper {
+            is_trusted,
+            of_user: MAPPED.share(user),
+            own: Pool::new(usize::MAX).share(()),
+            is_lost: Arc::default(),
+        }
+    }
+
+    /// Whether an access has met a missing page. All mappings of the connection fail from then on.
+    pub(super) fn is_lost(&self) -> bool {
+        self.is_lost.load(Ordering::Relaxed)
+    }
+
+    /// A page of a file on a disk or a server may take for ever. Only files in memory have seals, or huge pages.
+    pub(super) fn map(&self, file: OwnedFd, window: Window) -> io::Result<Mapping> {
+        let (small_page_bytes, seals) = (bus_error::prepare()?, fcntl_get_seals(&file));
+        let system = seals.and_then(|_| fstatfs(&file)).ok();
+        let huge_page_bytes = system
+            .filter(|it| it.f_type as u32 == HUGETLBFS_MAGIC)
+            .map(|it| it.f_bsize as usize);
+        let is_sealed = seals.is_ok_and(|seals| seals.contains(SealFlags::SHRINK));
+        if !is_sealed && !self.is_trusted && huge_page_bytes.is_none() {
             return Err(io::Error::other(
                 "the guest's memory can shrink: use a sealed memfd, or set `vhost_unsealed = true` under [export]",
             ));
@@ -49,64 +82,74 @@ impl Mapping {
         if file.metadata()?.len() < end {
             return Err(io::Error::other("a region of memory is longer than its file"));
         }
-        if end > MAPPED_BYTES_MAX.saturating_sub(MAPPED_BYTES.load(Ordering::Relaxed)) {
-            return Err(io::Error::other(
-                "the guests of this export have too much memory: start another export",
-            ));
+        // The kernel refuses to unmap a part of a huge page, and the whole mapping would stay.
+        let bytes = (end as usize).next_multiple_of(huge_page_bytes.unwrap_or(1));
+        if self.own.held() + bytes > MAPPED_BYTES_PER_CONNECTION_MAX {
+            let most = MAPPED_BYTES_PER_CONNECTION_MAX >> 40;
+            return Err(io::Error::other(format!(
+                "the guest shares more than {most} TiB of memory: give it its disks over NBD"
+            )));
         }
-        let region = MmapRegion::from_file(FileOffset::new(file, 0), end as usize).map_err(io::Error::other)?;
-        MAPPED_BYTES.fetch_add(end, Ordering::Relaxed);
+        let Some(charge) = self.of_user.take(bytes.max(MAPPING_BYTES_MIN)) else {
+            return Err(io::Error::other(
+                "the guests of this user have too much memory: start another export",
+            ));
+        };
+        let region = MmapRegion::from_file(FileOffset::new(file, 0), bytes).map_err(io::Error::other)?;
         Ok(Mapping {
-            region: Some(region),
+            region: Some((region, charge)),
+            _own: self.own.charge(bytes),
             start: window.offset,
+            page_bytes: huge_page_bytes.unwrap_or(small_page_bytes),
+            is_lost: self.is_lost.clone(),
         })
     }
+}
 
-    fn at(&self, offset: u64) -> Result<(&MmapRegion, usize), Fault> {
-        let offset = self.start.checked_add(offset).ok_or(Fault)?;
-        Ok((self.region.as_ref().ok_or(Fault)?, offset as usize))
-    }
-
-    fn number(&self, offset: u64) -> Result<&AtomicU16, Fault> {
-        let (region, offset) = self.at(offset)?;
-        region.get_atomic_ref(offset).map_err(|_| Fault)
+impl Mapping {
+    /// The only way to the memory.
+    #[inline]
+    fn access<T, E>(&self, offset: u64, work: impl FnOnce(&MmapRegion, usize) -> Result<T, E>) -> Result<T, Fault> {
+        let at = self.start.checked_add(offset).ok_or(Fault)? as usize;
+        let (region, _) = self.region.as_ref().ok_or(Fault)?;
+        bus_error::guarded(region, self.page_bytes, &self.is_lost, || {
+            work(region, at).map_err(|_| Fault)
+        })
     }
 }
 
 impl Memory for Mapping {
     fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), Fault> {
-        let (region, offset) = self.at(offset)?;
-        region.get_slice(offset, into.len()).map_err(|_| Fault)?.copy_to(into);
-        Ok(())
+        self.access(offset, |region, at| {
+            region.get_slice(at, into.len()).map(|it| _ = it.copy_to(into))
+        })
     }
 
     fn write(&self, offset: u64, from: &[u8]) -> Result<(), Fault> {
-        let (region, offset) = self.at(offset)?;
-        region.get_slice(offset, from.len()).map_err(|_| Fault)?.copy_from(from);
-        Ok(())
+        self.access(offset, |region, at| {
+            region.get_slice(at, from.len()).map(|it| it.copy_from(from))
+        })
     }
 
     fn load(&self, offset: u64) -> Result<u16, Fault> {
-        Ok(u16::from_le(self.number(offset)?.load(Ordering::Acquire)))
+        let load = |number: &AtomicU16| u16::from_le(number.load(Ordering::Acquire));
+        self.access(offset, |region, at| region.get_atomic_ref(at).map(load))
     }
 
     fn store(&self, offset: u64, value: u16) -> Result<(), Fault> {
-        self.number(offset)?.store(value.to_le(), Ordering::Release);
-        Ok(())
+        let store = |number: &AtomicU16| number.store(value.to_le(), Ordering::Release);
+        self.access(offset, |region, at| region.get_atomic_ref(at).map(store))
     }
 
     fn set_bits(&self, offset: u64, bits: u8) -> Result<(), Fault> {
-        let (region, offset) = self.at(offset)?;
-        let byte: &AtomicU8 = region.get_atomic_ref(offset).map_err(|_| Fault)?;
-        byte.fetch_or(bits, Ordering::Release);
-        Ok(())
+        let set = |byte: &AtomicU8| _ = byte.fetch_or(bits, Ordering::Release);
+        self.access(offset, |region, at| region.get_atomic_ref(at).map(set))
     }
 }
 
 impl Drop for Mapping {
     fn drop(&mut self) {
         if let Some(region) = self.region.take() {
-            MAPPED_BYTES.fetch_sub(region.size() as u64, Ordering::Relaxed);
             let _ = UNMAPPER.try_send(region);
         }
     }
@@ -120,38 +163,46 @@ pub(super) fn new_file(bytes: u64) -> io::Result<OwnedFd> {
     Ok(file)
 }
 
-/// Refuses pipes and files, because a write to them can block the thread.
-pub(super) fn check_eventfd(file: OwnedFd) -> io::Result<OwnedFd> {
-    match fstatfs(&file)?.f_type as u32 {
-        ANON_INODE_FS_MAGIC => Ok(file),
-        _ => Err(io::Error::other("a ring's file is no eventfd")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn only_memory_that_cannot_end_the_process_is_mapped() {
+    fn no_memory_can_end_the_process() {
         let window = |offset, bytes| Window { offset, bytes };
         let unsealed = || {
             let file = memfd_create("test", MemfdFlags::CLOEXEC).unwrap();
             ftruncate(&file, 8192).unwrap();
             file
         };
-        let refusal = Mapping::new(unsealed(), window(0, 8192), false).err().unwrap();
+        let refusal = Mapper::new(0, false).map(unsealed(), window(0, 8192)).err().unwrap();
         assert!(refusal.to_string().contains("vhost_unsealed"), "{refusal}");
-        assert!(Mapping::new(unsealed(), window(0, 8192), true).is_ok());
-        assert!(Mapping::new(new_file(8192).unwrap(), window(1, 8192), false).is_err());
-        assert!(Mapping::new(new_file(65 << 40).unwrap(), window(0, 65 << 40), true).is_err());
+        assert!(Mapper::new(0, true).map(unsealed(), window(0, 8192)).is_ok());
+        assert!(
+            Mapper::new(0, false)
+                .map(new_file(8192).unwrap(), window(1, 8192))
+                .is_err()
+        );
+        assert!(
+            Mapper::new(0, true)
+                .map(new_file(65 << 40).unwrap(), window(0, 65 << 40))
+                .is_err()
+        );
 
-        let mapping = Mapping::new(new_file(8192).unwrap(), window(100, 8), false).unwrap();
+        let mapping = Mapper::new(0, false)
+            .map(new_file(8192).unwrap(), window(100, 8))
+            .unwrap();
         mapping.store(6, 0x0102).unwrap();
         mapping.set_bits(6, 4).unwrap();
         assert_eq!(mapping.load(6), Ok(0x0106));
         assert_eq!((mapping.load(5), mapping.load(8)), (Err(Fault), Err(Fault)));
         assert_eq!(mapping.write(7, &[1, 1]), Err(Fault));
-        assert!(check_eventfd(unsealed()).is_err());
+
+        let (mapper, file) = (Mapper::new(0, true), unsealed());
+        let mapping = mapper.map(file.try_clone().unwrap(), window(0, 8192)).unwrap();
+        ftruncate(&file, 4096).unwrap();
+        assert_eq!((mapping.load(0), mapper.is_lost()), (Ok(0), false));
+        assert_eq!(mapping.read(0, &mut [0; 8192]), Err(Fault));
+        assert_eq!((mapping.load(0), mapper.is_lost()), (Err(Fault), true));
     }
 }

@@ -5,8 +5,10 @@
 
 pub mod protocol;
 
+mod bus_error;
 mod channel;
 mod connection;
+mod eventfd;
 mod mapping;
 mod seat;
 mod sockets;

@@ -2,7 +2,7 @@
 
 use cairn_api::admin::Volume;
 use cairn_api::internal::*;
-use cairn_api::{Code, internal};
+use cairn_api::{Code, FreeText, internal};
 use cairn_proto::capability::{Capability, Grant, Rights};
 use cairn_proto::card::DeviceCard;
 use cairn_proto::codec::Reader;
@@ -128,13 +128,13 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
     let mut attach = command::Attach {
         volume: call.about(request.volume)?,
         client: client_id(&request.client_id).map_err(refuse)?,
-        address: request.address,
+        address: FreeText(&request.address).to_line(),
         force: request.force,
         repair_worker: request.repair_worker,
         displace: None,
         turn: request.guest_turn.map(GuestTurn),
         process: crate::state::model::Process {
-            name: request.process,
+            name: FreeText(&request.process).to_line(),
             is_command: request.command,
         },
         after: request.after.map(generation).transpose().map_err(refuse)?,
@@ -258,7 +258,7 @@ async fn configure_groups(mut call: Call, request: ConfigureGroupsRequest) -> Re
             epoch: Epoch(change.epoch),
             in_sync: device_ids(&change.in_sync)?,
             joining: device_ids(&change.joining)?,
-            cause: change.cause,
+            cause: FreeText(&change.cause).to_line(),
         })
     };
     if request.changes.len() > CHANGES_MAX {
@@ -372,7 +372,7 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
                 );
                 return Err(Refusal::new(Code::Denied, words));
             }
-            let (address, repair_worker) = (request.address, request.repair_worker);
+            let (address, repair_worker) = (FreeText(&request.address).to_line(), request.repair_worker);
             Ok(NoteHolding {
                 client: client_id(&request.client_id)?,
                 address,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use cairn_api::Code;
+use cairn_api::FreeText;
 use cairn_api::internal::*;
 use cairn_proto::ids::{
     ClusterIncarnation, CommitSeq, DeviceId, DeviceUuid, Epoch, Generation, GroupId, GroupIndex, Layer, NodeId,
@@ -127,7 +128,7 @@ async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<Regis
         name: request.name,
         run: run_id(&request.run_id).map_err(refuse)?,
         domain: domain(request.location),
-        version: request.version,
+        version: FreeText(&request.version).to_line(),
         feature_level: request.feature_level,
         devices: devices.map_err(refuse)?,
     };

@@ -1,5 +1,6 @@
 //! The calls of those who read snapshots: readers and clones.
 
+use cairn_api::FreeText;
 use cairn_api::admin;
 use cairn_api::internal::*;
 use cairn_proto::capability::{Grant, Rights};
@@ -154,7 +155,10 @@ pub(crate) async fn report_reading(call: Call, request: ReportReadingRequest) ->
             .filter(is_own)
             .collect();
         let who = (access.name.clone(), client_id(&request.client_id)?);
-        world.soft.readers.heard(who, request.address, open, world.now);
+        world
+            .soft
+            .readers
+            .heard(who, FreeText(&request.address).to_line(), open, world.now);
         Ok(ReportReadingResponse {})
     });
     heard.await

@@ -2,6 +2,7 @@
 //!
 //! A relay keeps nothing and decides nothing. Whatever fails here, the node sends the heartbeat to the leader itself.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use cairn_api::{Code, MetaClient};
 use cairn_proto::checksum::mark;
 use cairn_proto::codec::Reader;
 use cairn_proto::ids::NodeId;
+use cairn_proto::keys::Fingerprint;
 use cairn_trust::Identity;
 use prost::Message as _;
 use tokio::sync::oneshot;
@@ -19,7 +21,9 @@ use tonic::Status;
 use super::nodes::take_heartbeat;
 use crate::api::call::{Call, refuse};
 use crate::api::convert::{self, invalid};
-use crate::limits::{RELAY_ANSWER_MS, RELAY_BATCH_MAX, RELAY_INTERVAL_MS, RELAY_NODES_MIN, RELAY_TURN_MAX};
+use crate::limits::{
+    RELAY_ANSWER_MS, RELAY_BATCH_MAX, RELAY_INTERVAL_MS, RELAY_NODES_MIN, RELAY_SHARE_MAX, RELAY_TURN_MAX,
+};
 use crate::server::driver::{Handle, World};
 use crate::server::lock;
 use crate::state::Refusal;
@@ -37,6 +41,25 @@ struct Batch {
     request: RelayRequest,
     waiting: Vec<oneshot::Sender<HeartbeatResponse>>,
     bytes: usize,
+    /// Heartbeats and bytes of each key.
+    shares: BTreeMap<Fingerprint, (usize, usize)>,
+}
+
+impl Batch {
+    /// Counts a heartbeat, if both the batch and the key's share have room for it.
+    fn admit(&mut self, key: Fingerprint, bytes: usize) -> bool {
+        let own = self
+            .shares
+            .get(&key)
+            .map_or((1, bytes), |own| (own.0 + 1, own.1 + bytes));
+        let is_full = self.waiting.len() >= RELAY_BATCH_MAX.0 || self.bytes >= RELAY_BATCH_MAX.1;
+        if is_full || own.0 > RELAY_SHARE_MAX.0 || own.1 > RELAY_SHARE_MAX.1 {
+            return false;
+        }
+        self.bytes += bytes;
+        self.shares.insert(key, own);
+        true
+    }
 }
 
 impl Relay {
@@ -48,7 +71,9 @@ impl Relay {
     }
 
     /// Sends the batch that began at `begun`. Its nodes wait only so long, so an older one is dropped.
-    async fn send(self: Arc<Self>, handle: Handle, begun: Instant) -> Option<()> {
+    async fn send(self: Arc<Self>, mut handle: Handle, begun: Instant) -> Option<()> {
+        // The batch must not wait behind the other calls of its first node.
+        handle.caller = None;
         tokio::time::sleep(Duration::from_millis(RELAY_INTERVAL_MS)).await;
         let batch = std::mem::take(&mut *lock(&self.batch));
         self.leader
@@ -88,13 +113,12 @@ pub(super) async fn pass_on(call: Call, request: HeartbeatRequest) -> Result<Hea
     let (relay, (sender, answer)) = (&call.calls.relay, oneshot::channel());
     {
         let mut batch = lock(&relay.batch);
-        if batch.waiting.len() >= RELAY_BATCH_MAX.0 || batch.bytes >= RELAY_BATCH_MAX.1 {
+        if !batch.admit(call.caller.key, relayed.encoded_len()) {
             return Err(failed());
         }
         if batch.waiting.is_empty() {
             tokio::spawn(relay.clone().send(call.calls.handle.clone(), Instant::now()));
         }
-        batch.bytes += relayed.encoded_len();
         batch.request.heartbeats.push(relayed);
         batch.waiting.push(sender);
     }
@@ -141,4 +165,19 @@ pub(super) fn relay_of(world: &World<'_>, node: NodeId) -> Option<String> {
     let (id, member) = members.iter().nth(place as usize)?;
     let is_able = *id != world.status.id && world.soft.is_member_alive(*id, world.now);
     (is_able && world.state.nodes().len() >= RELAY_NODES_MIN).then(|| member.address.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_fills_only_its_own_share_of_a_batch() {
+        let mut batch = Batch::default();
+        let mut flood = |key, bytes| (0..5000).filter(|_| batch.admit(Fingerprint([key; 32]), bytes)).count();
+        assert_eq!(
+            [flood(1, 200 << 10), flood(2, 16 << 10), flood(3, 100)],
+            [0, 8, RELAY_SHARE_MAX.0]
+        );
+    }
 }

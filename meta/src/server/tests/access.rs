@@ -347,7 +347,7 @@ async fn a_unauthenticated_peer_who_does_not_check_the_server_is_refused_in_mess
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_callers_than_one_address_has_places_are_all_answered() {
     let cluster = Cluster::start(1).await;
-    let clients: Vec<_> = (0..2 * cairn_trust::limits::UNAUTHENTICATED_PER_ADDRESS_MAX)
+    let clients: Vec<_> = (0..16 + cairn_trust::limits::UNAUTHENTICATED_PER_ADDRESS_MAX)
         .map(|_| cluster.client())
         .collect();
     let calls: tokio::task::JoinSet<_> = clients

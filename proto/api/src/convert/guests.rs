@@ -23,7 +23,7 @@ impl admin::Guest {
             name: self.id.parse().ok()?,
             export: self.export_id.parse().ok()?,
             process: self.process,
-            words: self.description,
+            words: crate::FreeText(&self.description).to_line(),
         })
     }
 }

@@ -171,3 +171,14 @@ fn one_key_takes_neither_all_connections_nor_space_in_other_layers() {
         Some(FailureKind::OtherTable)
     );
 }
+
+#[test]
+fn a_few_keys_that_fill_a_device_make_room_for_another() {
+    let connections = 2 * crate::host::limits::CONNECTIONS_PER_KEY_KEPT;
+    let mut world = World::new();
+    world.host.config.limits.connections = connections;
+    let greedy = Vec::from_iter((0..connections).map(|_| greet(&mut world, CLIENT_KEY, false, true).0));
+    assert!(world.closed.is_empty());
+    greet(&mut world, OTHER_KEY, true, true);
+    assert_eq!(Vec::from_iter(world.closed.keys()), [&greedy[0]]);
+}

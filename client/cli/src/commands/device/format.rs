@@ -177,7 +177,7 @@ fn ask(question: &str) -> Option<String> {
     if !io::stdin().is_terminal() {
         return None;
     }
-    eprint!("{question}");
+    eprint!("{}", cairn_api::FreeText(question).escaped());
     let mut answer = String::new();
     // What can't be read is no consent.
     io::stdin().read_line(&mut answer).ok()?;

@@ -367,7 +367,7 @@ fn a_process_that_lacks_something_says_what() {
         assert_eq!(output.status.code(), Some(2), "{args:?}: {}", stderr(&output));
         stderr(&output)
     };
-    super::write_credential(&dir.path().join("c"));
+    super::write_credential(&dir.path().join("c"), cairn_trust::Role::Meta);
     assert!(refused(&["serve", "meta", "--credential", "c"]).contains("--dir DIR"));
     assert!(refused(&["serve", "export", "--credential", "c"]).contains("--nbd-unix PATH"));
     let text = refused(&[
@@ -382,6 +382,7 @@ fn a_process_that_lacks_something_says_what() {
     ]);
     assert!(text.contains("cairn meta init") && text.contains("--join"), "{text}");
     assert!(!dir.path().join("d").exists());
+    super::write_credential(&dir.path().join("c"), cairn_trust::Role::Hypervisor);
     let text = refused(&[
         "serve",
         "export",

@@ -14,7 +14,7 @@ use super::stderr;
 fn command(dir: &Path, args: &[&str]) -> Command {
     let mut command = super::program();
     if args.contains(&"--meta") {
-        super::write_credential(&dir.join("c"));
+        super::write_credential(&dir.join("c"), cairn_trust::Role::Hypervisor);
         command.env("CAIRN_CREDENTIAL", "c");
     }
     command.env("HOME", dir).args(args).current_dir(dir);
@@ -131,7 +131,7 @@ fn the_configuration_of_a_dev_cluster_is_found_in_the_working_directory() {
     let dir = tempfile::tempdir().unwrap();
     let address = unused().to_string();
     fs::create_dir(dir.path().join("cairn-data")).unwrap();
-    super::write_credential(&dir.path().join("cairn-data/c"));
+    super::write_credential(&dir.path().join("cairn-data/c"), cairn_trust::Role::Meta);
     let text = format!("version = 1\n[cluster]\ncredential = 'c'\nmeta = ['{address}']\n");
     fs::write(dir.path().join("cairn-data/cairn.toml"), text).unwrap();
     let output = cairn(dir.path(), &["status"]);

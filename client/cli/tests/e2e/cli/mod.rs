@@ -25,12 +25,7 @@ fn stderr(output: &Output) -> String {
 }
 
 /// Writes the credential of a cluster that runs nowhere.
-fn write_credential(path: &std::path::Path) {
-    use cairn_trust::Role::{Hypervisor, Meta};
+fn write_credential(path: &std::path::Path, role: cairn_trust::Role) {
     let mut bootstrap = cairn_meta::Bootstrap::new(1, "127.0.0.1:1").unwrap();
-    bootstrap
-        .principal("host", &[Meta, Hypervisor], &[])
-        .unwrap()
-        .save(path)
-        .unwrap();
+    bootstrap.principal("host", &[role], &[]).unwrap().save(path).unwrap();
 }

@@ -4,7 +4,6 @@
 //! no place from other connections.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Weak};
 use std::{fmt, io};
 
 use cairn_client::driver::socket::{ReadOutcome, Stream};
@@ -17,9 +16,8 @@ use cairn_wire::tls::Tls;
 
 use super::{Connection, Over};
 use crate::access::{Access, Pass};
-use crate::limits::{
-    GUESTS_MAX, GUESTS_PER_KEY_MAX, GUESTS_PER_USER_MAX, HANDSHAKE_IDLE, HANDSHAKE_READ_BYTES, TLS_STEPS_MAX,
-};
+use crate::limits::{HANDSHAKE_IDLE, HANDSHAKE_READ_BYTES, NBD_CONNECTIONS_DEFAULT, TLS_STEPS_MAX};
+use crate::nbd::places::{Client, Places};
 use crate::nbd::protocol::TlsMode;
 
 /// The other end of a connection, as the kernel tells it.
@@ -69,8 +67,8 @@ impl fmt::Display for Caller {
 pub(crate) struct Admission {
     /// The unauthenticated peers. All of them are on the first thread.
     pending: PendingConnections<Address>,
-    /// The passes that were given out. Their connections may have moved to other threads.
-    admitted: Vec<Weak<Pass>>,
+    /// The other connections. They may have moved to other threads.
+    pub(super) places: Places,
     /// Steps of TLS handshakes in the turn of the loop that began then.
     tls_steps: (u32, Time),
     /// When the log may say again that clients wait for meta.
@@ -81,34 +79,6 @@ pub(crate) struct Admission {
 pub(super) struct Displaced;
 
 impl Admission {
-    fn admit(&mut self, pass: Pass) -> Result<Arc<Pass>, String> {
-        self.check_room(&pass)?;
-        let pass = Arc::new(pass);
-        self.admitted.push(Arc::downgrade(&pass));
-        Ok(pass)
-    }
-
-    fn check_room(&mut self, pass: &Pass) -> Result<(), String> {
-        self.admitted.retain(|pass| pass.strong_count() > 0);
-        let passes = || self.admitted.iter().filter_map(Weak::upgrade);
-        if passes().count() >= GUESTS_MAX {
-            return Err(format!(
-                "this export has {GUESTS_MAX} connections already: close some, or start another export"
-            ));
-        }
-        if matches!(pass, Pass::User(..)) && passes().filter(|other| **other == *pass).count() >= GUESTS_PER_USER_MAX {
-            return Err(format!(
-                "this user has {GUESTS_PER_USER_MAX} connections already: close some"
-            ));
-        }
-        if pass.peer().is_some() && passes().filter(|other| **other == *pass).count() >= GUESTS_PER_KEY_MAX {
-            return Err(format!(
-                "this certificate has {GUESTS_PER_KEY_MAX} connections already: close some"
-            ));
-        }
-        Ok(())
-    }
-
     /// Counts a step of a TLS handshake. Returns false if it must wait for the next turn.
     fn take_tls_step(&mut self, now: Time) -> bool {
         let (count, turn) = self.tls_steps;
@@ -117,9 +87,44 @@ impl Admission {
     }
 }
 
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.release_place();
+    }
+}
+
 impl Connection {
+    /// For logs.
+    pub(super) fn who(&self) -> String {
+        match self.pass.peer() {
+            Some(peer) => format!("`{}` at {}", peer.claims.name, self.caller),
+            None => self.caller.to_string(),
+        }
+    }
+
+    fn take_place(&mut self, pass: &Pass) -> Result<(), String> {
+        let (client, process) = match (pass.peer(), self.caller) {
+            (Some(peer), _) => (Client::Certificate(peer.fingerprint), None),
+            (None, Caller::User(id)) => (Client::User(id), cairn_wire::local::peer_process(&self.channel.stream)),
+            (None, Caller::Tcp(address)) => (Client::Address(address.ip()), None),
+        };
+        let total = self.export.config.nbd_connections.unwrap_or(NBD_CONNECTIONS_DEFAULT);
+        let place = self.export.admission().places.take(total, client, process);
+        self.place = Some(place.map_err(|why| match pass.peer() {
+            Some(peer) => format!("`{}`: {why}", peer.claims.name),
+            None => why,
+        })?);
+        Ok(())
+    }
+
+    fn release_place(&mut self) {
+        if let Some(place) = self.place.take() {
+            self.export.admission().places.release(place);
+        }
+    }
+
     pub(super) fn is_unauthenticated(&self) -> bool {
-        matches!(*self.pass, Pass::Nothing)
+        matches!(self.pass, Pass::Nothing)
     }
 
     /// Gives a new connection what it may have without a certificate.
@@ -136,7 +141,8 @@ impl Connection {
     }
 
     fn enter_pending(&mut self, cx: &Context<'_>) {
-        self.pass = Arc::new(Pass::Nothing);
+        self.pass = Pass::Nothing;
+        self.release_place();
         self.deadline = cx.now() + UNAUTHENTICATED_TIMEOUT;
         let displaced = self
             .export
@@ -154,7 +160,7 @@ impl Connection {
 
     /// Lets a peer in, or has all its options refused with a message.
     fn admit(&mut self, cx: &mut Context<'_>, pass: Result<Pass, String>) {
-        match pass.and_then(|pass| self.export.admission().admit(pass)) {
+        match pass.and_then(|pass| self.take_place(&pass).map(|()| pass)) {
             Ok(pass) => {
                 self.leave_pending(cx);
                 (self.pass, self.deadline) = (pass, cx.now() + HANDSHAKE_IDLE);
@@ -193,7 +199,9 @@ impl Connection {
             if self.channel.received_bytes() > UNAUTHENTICATED_BYTES_MAX as u64 {
                 return Err(Over::Unauthenticated("it sent too much"));
             }
-            self.export.admission().pending.heard(&cx.address());
+            if self.channel.received_bytes() > 0 {
+                self.export.admission().pending.heard(&cx.address());
+            }
         } else if outcome.count() > 0 {
             self.deadline = cx.now() + HANDSHAKE_IDLE;
         }
@@ -203,7 +211,7 @@ impl Connection {
 
     pub(super) fn note_refusal(&self, cx: &mut Context<'_>, message: &dyn fmt::Display) {
         if self.export.count_refusal(cx) {
-            tracing::warn!(from = %self.caller, "an NBD client is refused: {message}");
+            tracing::warn!(from = %self.who(), "an NBD client is refused: {message}");
         }
     }
 }

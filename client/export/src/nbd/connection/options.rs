@@ -103,8 +103,15 @@ impl Connection {
         let read_only = self.export.is_read_only(&self.name);
         let info = match answer {
             Ok(volume) => {
+                let place = self.place.expect("only a connection with a pass hears of a volume");
+                let chosen = self
+                    .export
+                    .admission()
+                    .places
+                    .choose(place, disk_id(&volume), read_only);
                 let size = self.described.insert(volume).size.0;
-                Ok(ExportInfo { size, read_only })
+                let chosen = chosen.inspect_err(|why| self.note_refusal(cx, &format_args!("`{}`: {why}", self.name)));
+                chosen.map(|()| ExportInfo { size, read_only }).map_err(Refusal::Denied)
             }
             Err(OpenError::Unreachable(why)) if !self.readiness.closed => return self.wait_for_meta(cx, &why),
             Err(OpenError::NotFound(_)) if !self.pass.opens(&self.name, None) => {

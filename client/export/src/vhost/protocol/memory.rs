@@ -10,7 +10,8 @@ const LOG_PAGE_BYTES: u64 = 4096;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fault;
 
-/// One mapping of shared memory. Offsets count from its start. A method that returns a [`Fault`] has done nothing.
+/// One mapping of shared memory. Offsets count from its start. A method that returns a [`Fault`] has done nothing,
+/// unless the memory is lost for good.
 #[allow(clippy::missing_errors_doc, reason = "all methods fail in the same way")]
 pub trait Memory {
     /// Copies bytes out.

@@ -1,0 +1,117 @@
+//! The places of an export's NBD connections, and who may have how many.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use cairn_client::frontend::DiskId;
+use cairn_proto::keys::Fingerprint;
+use slab::Slab;
+
+use crate::limits::{
+    CONNECTIONS_PER_KEY_MAX, CONNECTIONS_PER_VOLUME_MAX, HANDSHAKES_PER_PROCESS_MAX, SNAPSHOTS_PER_CLIENT_MAX,
+};
+
+/// Who has a share.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Client {
+    User(u32),
+    Certificate(Fingerprint),
+    /// With `plain_tcp`.
+    Address(IpAddr),
+}
+
+#[derive(Clone, Copy)]
+struct Place {
+    client: Client,
+    process: Option<u32>,
+    /// The disk that was last described to it.
+    disk: Option<DiskId>,
+}
+
+/// Each error is the message for the client.
+#[derive(Default)]
+pub(super) struct Places(Slab<Place>);
+
+impl Places {
+    fn of(&self, client: Client) -> impl Iterator<Item = &Place> {
+        self.0
+            .iter()
+            .map(|(_, place)| place)
+            .filter(move |place| place.client == client)
+    }
+
+    /// Gives out one of `total` places. As in a [`cairn_trust::pool`], a client must hold fewer than are free.
+    pub(super) fn take(&mut self, total: usize, client: Client, process: Option<u32>) -> Result<usize, String> {
+        let (all, own) = (self.0.len(), self.of(client).count());
+        if all + own >= total {
+            return Err(format!(
+                "this client has {own} of the export's {all} connections already: close some, or raise \
+                 `nbd_connections` under [export]"
+            ));
+        }
+        if matches!(client, Client::Certificate(_)) && own >= CONNECTIONS_PER_KEY_MAX {
+            return Err(format!("this certificate has {own} connections already: close some"));
+        }
+        let handshakes = self
+            .of(client)
+            .filter(|it| it.process == process && it.disk.is_none())
+            .count();
+        if process.is_some() && handshakes >= HANDSHAKES_PER_PROCESS_MAX {
+            return Err(format!(
+                "this process has {HANDSHAKES_PER_PROCESS_MAX} connections without a volume already: close some"
+            ));
+        }
+        let disk = None;
+        Ok(self.0.insert(Place { client, process, disk }))
+    }
+
+    /// Counts a place for a disk. Many VMs of one user may read the same image, so there each process has a share.
+    pub(super) fn choose(&mut self, key: usize, disk: DiskId, is_read_only: bool) -> Result<(), String> {
+        // It does not count against itself. After a refusal the client can't go on with its former disk either.
+        self.0[key].disk = None;
+        let Place { client, process, .. } = self.0[key];
+        let is_rival = |it: &&Place| it.disk == Some(disk) && (!is_read_only || it.process == process);
+        if self.of(client).filter(is_rival).count() >= CONNECTIONS_PER_VOLUME_MAX {
+            return Err(format!(
+                "this client has {CONNECTIONS_PER_VOLUME_MAX} connections to this volume already: close some"
+            ));
+        }
+        let disks = self.of(client).filter_map(|it| it.disk).chain([disk]);
+        if BTreeSet::from_iter(disks.filter(|disk| disk.1.is_some())).len() > SNAPSHOTS_PER_CLIENT_MAX {
+            return Err(format!(
+                "this client has {SNAPSHOTS_PER_CLIENT_MAX} snapshots open already: close some"
+            ));
+        }
+        self.0[key].disk = Some(disk);
+        Ok(())
+    }
+
+    pub(super) fn release(&mut self, key: usize) {
+        self.0.remove(key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::{Layer, VolumeId};
+
+    use super::*;
+    use crate::limits::NBD_CONNECTIONS_DEFAULT;
+
+    #[test]
+    fn one_user_runs_a_thousand_vms_and_leaves_room_for_others() {
+        let mut places = Places::default();
+        let mut open = |user, process, volume: u32, layer: Option<u32>| {
+            let key = places.take(NBD_CONNECTIONS_DEFAULT, Client::User(user), Some(process))?;
+            places.choose(key, (VolumeId(volume.into()), layer.map(Layer)), layer.is_some())
+        };
+        for vm in 1..=1024 {
+            open(1, vm, vm, None).unwrap();
+            open(1, vm, 0, Some(1)).unwrap();
+        }
+        assert!(open(1, 0, 0, None).unwrap_err().contains("`nbd_connections`"));
+        let snapshots = (0..).take_while(|layer| open(2, 0, 0, Some(*layer)).is_ok());
+        assert_eq!(snapshots.count(), SNAPSHOTS_PER_CLIENT_MAX);
+        open(2, 0, 1, None).unwrap();
+    }
+}

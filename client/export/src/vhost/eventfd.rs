@@ -1,0 +1,136 @@
+//! Signals a hypervisor's eventfd, and never waits.
+//!
+//! A `write` waits while the counter is full. `O_NONBLOCK` does not help: the hypervisor shares that flag, and can clear
+//! it. But the kernel never waits when it signals the end of an asynchronous I/O. So this reads nothing from `/dev/null`
+//! with `io_submit`, which ends within the call.
+#![allow(unsafe_code)]
+
+use std::fs::File;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::sync::LazyLock;
+use std::{io, ptr};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::fstatfs;
+
+use crate::limits::SIGNALS_UNCOLLECTED_MAX;
+
+/// From `linux/magic.h`.
+const ANON_INODE_FS_MAGIC: u32 = 0x0904_1934;
+/// From `linux/aio_abi.h`.
+const IOCB_FLAG_RESFD: u32 = 1;
+
+/// `struct iocb` of that file. Opcode 0 is a read.
+#[repr(C)]
+#[derive(Default)]
+struct Iocb {
+    data_key_and_flags: [u64; 2],
+    opcode_and_priority: u32,
+    file: i32,
+    buffer_bytes_offset_and_reserved: [u64; 4],
+    flags: u32,
+    eventfd: i32,
+}
+
+/// A context for asynchronous I/O, for the life of the process.
+struct Aio {
+    context: libc::c_ulong,
+    null: File,
+}
+
+static AIO: LazyLock<io::Result<Aio>> = LazyLock::new(|| {
+    Aio::new().inspect_err(|error| {
+        tracing::warn!(%error, "a hostile hypervisor can stall this export: allow it `io_setup`, or raise fs.aio-max-nr");
+    })
+});
+
+impl Aio {
+    fn new() -> io::Result<Aio> {
+        let (mut context, null) = (0, File::open("/dev/null")?);
+        // SAFETY: The kernel writes one `aio_context_t`.
+        match unsafe { libc::syscall(libc::SYS_io_setup, SIGNALS_UNCOLLECTED_MAX, &raw mut context) } {
+            0 => Ok(Aio { context, null }),
+            _ => Err(io::Error::last_os_error()),
+        }
+    }
+
+    fn signal(&self, eventfd: &OwnedFd) -> io::Result<()> {
+        let mut read = Iocb {
+            file: self.null.as_raw_fd(),
+            flags: IOCB_FLAG_RESFD,
+            eventfd: eventfd.as_raw_fd(),
+            ..Iocb::default()
+        };
+        let list = [&raw mut read];
+        // SAFETY: The list has one valid request without a buffer. The kernel uses it only during the call.
+        while unsafe { libc::syscall(libc::SYS_io_submit, self.context, 1usize, list.as_ptr()) } != 1 {
+            match io::Error::last_os_error() {
+                error if error.kind() == io::ErrorKind::WouldBlock => self.collect(),
+                error => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes room in the context.
+    #[cold]
+    fn collect(&self) {
+        let mut events = [[0u64; 4]; SIGNALS_UNCOLLECTED_MAX];
+        let (count, no_timeout) = (events.len(), ptr::null::<libc::timespec>());
+        // SAFETY: There is room for so many `io_event`s. With a minimum of none the call does not wait.
+        unsafe {
+            libc::syscall(
+                libc::SYS_io_getevents,
+                self.context,
+                0usize,
+                count,
+                events.as_mut_ptr(),
+                no_timeout,
+            )
+        };
+    }
+}
+
+/// Refuses what is no eventfd, or takes no signal.
+pub(super) fn check(file: OwnedFd) -> io::Result<OwnedFd> {
+    if fstatfs(&file)?.f_type as u32 != ANON_INODE_FS_MAGIC {
+        return Err(io::Error::other("a ring's file is no eventfd"));
+    }
+    check_room(&file).map(|()| file)
+}
+
+fn check_room(eventfd: &OwnedFd) -> io::Result<()> {
+    let mut watched = [PollFd::new(eventfd, PollFlags::OUT)];
+    rustix::io::retry_on_intr(|| poll(&mut watched, Some(&Timespec::default())))?;
+    match watched[0].revents().contains(PollFlags::OUT) {
+        true => Ok(()),
+        false => Err(io::Error::other("the counter of a ring's eventfd is full")),
+    }
+}
+
+/// Adds one to the counter, unless that is full.
+pub(super) fn signal(eventfd: &OwnedFd) -> io::Result<()> {
+    if let Ok(aio) = &*AIO {
+        return aio.signal(eventfd);
+    }
+    check_room(eventfd)?;
+    Ok(rustix::io::write(eventfd, &1u64.to_ne_bytes()).map(drop)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::event::{EventfdFlags, eventfd};
+
+    use super::*;
+
+    #[test]
+    fn each_signal_arrives_and_a_full_counter_is_refused() {
+        let (file, mut count) = (check(eventfd(0, EventfdFlags::CLOEXEC).unwrap()).unwrap(), [0; 8]);
+        (0..10_000).for_each(|_| signal(&file).unwrap());
+        rustix::io::read(&file, &mut count).unwrap();
+        assert_eq!(u64::from_ne_bytes(count), 10_000);
+        rustix::io::write(&file, &(u64::MAX - 1).to_ne_bytes()).unwrap();
+        assert!(check(file).is_err());
+        assert!(check(File::open("/dev/null").unwrap().into()).is_err());
+    }
+}

@@ -1,0 +1,127 @@
+//! Bounds the memory that the calls of one key hold, on all its connections: from the headers of a request until the
+//! last byte of its answer has left.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cairn_api::Code;
+use cairn_proto::keys::Fingerprint;
+use cairn_trust::pool::{Charge, Pool, Share};
+use http_body::Frame;
+use tokio::time::Sleep;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::codegen::{BoxFuture, Service};
+use tonic::service::Routes;
+
+use super::call::{Calls, refuse};
+use crate::limits::{CALL_BYTES, CALL_DEADLINE_MS, KEY_BYTES_MAX, REQUEST_BYTES_MAX};
+use crate::server::listener::Visitor;
+use crate::state::Refusal;
+
+/// All services, behind that bound.
+#[derive(Clone)]
+pub(crate) struct Metered {
+    routes: Routes,
+    calls: Arc<Calls>,
+    /// It only counts. A bound for all keys together would have to grow with the cluster.
+    memory: Arc<Pool<Fingerprint>>,
+}
+
+impl Metered {
+    pub(crate) fn new(calls: &Calls) -> Metered {
+        Metered {
+            routes: super::routes(calls).prepare(),
+            calls: Arc::new(calls.clone()),
+            memory: Arc::new(Pool::new(usize::MAX)),
+        }
+    }
+}
+
+impl Service<Request<Body>> for Metered {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Response<Body>, Infallible>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Service::<Request<Body>>::poll_ready(&mut self.routes, cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let visitor = request.extensions().get::<Arc<Visitor>>().cloned();
+        let visitor = visitor.expect("every connection comes through the listener");
+        // The listener bounds unauthenticated peers. Owners of the cluster key need no bound, and Raft's calls last.
+        let Some(peer) = visitor.peer.as_ref().ok().filter(|peer| !peer.claims.is_self_made()) else {
+            return Box::pin(self.routes.call(request));
+        };
+        let (share, calls) = (self.memory.share(peer.fingerprint), self.calls.clone());
+        let fail = move |code, message: &str| {
+            let status = refuse(Refusal::new(code, message));
+            calls.log_refusal(&visitor, code, message);
+            status
+        };
+        if share.held() + REQUEST_BYTES_MAX > KEY_BYTES_MAX {
+            let message = "this credential has too many open calls: wait for their answers, then try again";
+            return Box::pin(std::future::ready(Ok(fail(Code::Busy, message).into_http())));
+        }
+        let deadline = Box::pin(tokio::time::sleep(Duration::from_millis(CALL_DEADLINE_MS)));
+        let late = move || fail(Code::Timeout, "the request was not complete in time: try again");
+        let request = request.map(|body| Body::new(Arriving { body, deadline, late }));
+        let (charge, answer) = (share.charge(REQUEST_BYTES_MAX), self.routes.call(request));
+        Box::pin(async move { Ok(answer.await?.map(|body| Body::new(Answer { body, share, charge }))) })
+    }
+}
+
+/// A request that fails unless it is complete in time.
+struct Arriving<F> {
+    body: Body,
+    deadline: Pin<Box<Sleep>>,
+    late: F,
+}
+
+impl<F: Fn() -> Status + Unpin> http_body::Body for Arriving<F> {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        match self.deadline.as_mut().poll(cx) {
+            Poll::Ready(()) => Poll::Ready(Some(Err((self.late)()))),
+            Poll::Pending => Pin::new(&mut self.body).poll_frame(cx),
+        }
+    }
+}
+
+/// An answer or a stream, whose bytes count until the connection has sent them.
+struct Answer {
+    body: Body,
+    share: Share,
+    charge: Charge,
+}
+
+impl http_body::Body for Answer {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose()? else {
+            return Poll::Ready(None);
+        };
+        self.charge = self.share.charge(CALL_BYTES);
+        let bytes = frame.data_ref().map_or(0, Bytes::len);
+        // Admission has reserved enough for a small answer.
+        if bytes > REQUEST_BYTES_MAX && self.share.held() > 2 * KEY_BYTES_MAX {
+            return Poll::Ready(Some(Err(Status::unavailable("the caller does not read its answers"))));
+        }
+        let charged = |data| Bytes::from_owner(self.share.charge(bytes).attach(data));
+        Poll::Ready(Some(Ok(frame.map_data(charged))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}

@@ -1,0 +1,75 @@
+//! Callers take turns at the driver's thread, by the time that their requests have taken (start-time fair queueing).
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// Requests of type `T` that wait, by caller.
+pub(crate) struct Turns<K, T> {
+    /// A queue stays until its next turn, also if it is empty. Else one slow request at a time would cost nothing.
+    queues: BTreeMap<K, VecDeque<T>>,
+    /// The callers by the virtual time of their next turn, and then by arrival.
+    order: BTreeMap<(Duration, u64), K>,
+    clock: Duration,
+    arrivals: u64,
+    len: usize,
+}
+
+impl<K: Ord + Copy, T> Turns<K, T> {
+    pub(crate) fn new() -> Turns<K, T> {
+        Turns {
+            queues: BTreeMap::new(),
+            order: BTreeMap::new(),
+            clock: Duration::ZERO,
+            arrivals: 0,
+            len: 0,
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(crate) fn push(&mut self, caller: K, request: T) {
+        if !self.queues.contains_key(&caller) {
+            self.served(caller, Duration::ZERO);
+        }
+        self.queues.entry(caller).or_default().push_back(request);
+        self.len += 1;
+    }
+
+    /// The next request. Its caller has no further turn until [`served`](Self::served).
+    pub(crate) fn pop(&mut self) -> Option<(K, T)> {
+        loop {
+            let ((start, _), caller) = self.order.pop_first()?;
+            if let Some(request) = self.queues.get_mut(&caller).and_then(VecDeque::pop_front) {
+                (self.clock, self.len) = (start, self.len - 1);
+                return Some((caller, request));
+            }
+            self.queues.remove(&caller);
+        }
+    }
+
+    /// The caller's request has taken so long.
+    pub(crate) fn served(&mut self, caller: K, took: Duration) {
+        self.arrivals += 1;
+        self.order.insert((self.clock + took, self.arrivals), caller);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn callers_get_equal_time_whoever_came_first() {
+        let (mut turns, mut order) = (Turns::new(), String::new());
+        (0..4).for_each(|_| turns.push('S', 3));
+        (0..6).for_each(|_| turns.push('q', 1));
+        while let Some((caller, ms)) = turns.pop() {
+            order.push(caller);
+            turns.served(caller, Duration::from_millis(ms));
+        }
+        assert_eq!(order, "SqqqSqqqSS");
+        assert_eq!((turns.len(), turns.queues.len()), (0, 0));
+    }
+}

@@ -114,6 +114,8 @@ fn an_attachment_does_not_queue_behind_a_flood_of_calls() {
     line.args.extend(["--audit-log".into(), audit_log.clone().into()]);
     dev.restart("meta-1", &line);
     crate::support::cluster::wait_healthy(&dev);
+    // A new leader grants a volume only when it has heard the devices.
+    runtime.block_on(export.attach(attachment("evil"))).unwrap();
     let after = runtime
         .block_on(export.list_events(Default::default()))
         .unwrap()

@@ -368,7 +368,7 @@ impl Asker {
         let principal = answer.await?;
         if has(&principal, Role::Meta) {
             output::say(format_args!(
-                "cairn: the file of `{name}` also has the cluster key, which is NOT revoked: run `cairn access rotate-root`"
+                "cairn: the file of `{name}` has the cluster key, which is NOT revoked: run `cairn access rotate-root`"
             ));
         }
         output::show(self.json, &Json(&principal), || {

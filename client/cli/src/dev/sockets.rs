@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use cairn_api::MetaClient;
 use cairn_export::{AttachError, attach, detach};
+use cairn_trust::{Credential, Role};
 
+use super::credentials::OPERATOR;
 use super::layout::Layout;
 use super::say;
 use crate::limits::{SOCKETS_PAUSE, SOCKETS_PAUSE_FACTOR};
@@ -15,6 +17,7 @@ use crate::limits::{SOCKETS_PAUSE, SOCKETS_PAUSE_FACTOR};
 /// The sockets that `cairn dev` has asked the export for.
 pub(super) struct Sockets<'a> {
     dir: &'a Path,
+    credential: PathBuf,
     meta: MetaClient,
     /// The id of the last volume that had each name; `None` until a list has shown it.
     asked: BTreeMap<String, Option<u64>>,
@@ -24,6 +27,7 @@ impl Sockets<'_> {
     pub(super) fn new(layout: &Layout, meta: MetaClient) -> Sockets<'_> {
         Sockets {
             dir: layout.dir(),
+            credential: layout.credential(OPERATOR),
             meta,
             asked: BTreeMap::new(),
         }
@@ -50,6 +54,13 @@ impl Sockets<'_> {
             let began = Instant::now();
             let volumes = self.meta.all_volumes().await.map(|all| all.volumes);
             let pause = (began.elapsed() * SOCKETS_PAUSE_FACTOR).clamp(SOCKETS_PAUSE.0, SOCKETS_PAUSE.1);
+            // The cluster key may have been replaced.
+            if volumes.as_ref().is_err_and(|error| error.is_about_access())
+                && let Ok(file) = Credential::load(&self.credential)
+                && let Some(own) = file.self_made(Role::Operator)
+            {
+                self.meta.identity().replace(&own);
+            }
             if let Ok(volumes) = volumes {
                 self.attach_all(volumes.iter().map(|volume| volume.name.as_str())).await;
                 for volume in &volumes {

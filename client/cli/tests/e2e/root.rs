@@ -141,6 +141,8 @@ fn the_root_is_replaced_under_load_and_waits_for_a_host_that_is_away() {
     assert_old_key_opens_nothing(&dev, stolen, node);
     assert_eq!(ask(&dev, "--credential anna access list")["revoked_keys"], 0);
     wait_revoked_kept(&dev, 0);
+    ask(&dev, "volume create later 8M");
+    assert!(wait_until(BOUND, || dev.vhost_socket("later").exists()));
     assert_eq!(reader.read(0, 4096), [7; 4096]);
     wait_healthy(&dev);
     drop(stop);

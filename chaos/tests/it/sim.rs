@@ -479,6 +479,11 @@ fn a_volume_far_larger_than_the_memory_of_its_devices_comes_back_at_a_bounded_co
 }
 
 #[test]
+fn a_degraded_group_without_a_spare_keeps_the_lost_target_of_its_drain() {
+    assert_kept(&run_seed(80_060_569, Keep::Hash).0);
+}
+
+#[test]
 fn a_single_replica_does_not_move_back_before_its_new_device_has_reported_its_space() {
     for seed in [
         80_053_968, 80_055_882, 80_055_924, 80_056_517, 80_058_848, 80_059_183, 80_059_500,

@@ -199,7 +199,11 @@ async fn a_single_server_does_all_that_clients_and_nodes_ask() {
     let volume = client.create_volume(create("a")).await.unwrap();
     assert_eq!((volume.group_count, volume.replicas, volume.write_quorum), (1, 3, 2));
     assert_eq!(code(client.create_volume(create("a")).await), Code::NameTaken);
-    assert_eq!(code(client.create_volume(create("no/slash")).await), Code::InvalidName);
+    assert_eq!(code(client.create_volume(create("no space")).await), Code::InvalidName);
+    assert_eq!(
+        code(client.create_volume(create("no/tenant")).await),
+        Code::TenantNotFound
+    );
     let odd = CreateVolumeRequest {
         size_bytes: 4097,
         ..create("b")

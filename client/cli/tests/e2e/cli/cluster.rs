@@ -413,5 +413,8 @@ fn volumes_are_listed_by_prefix_and_in_pages() {
     let second = list(&["--after", "vm-1"]);
     assert!(second.contains("vm-2") && !second.contains("--after"), "{second}");
     assert_eq!(list(&["--after", "vm-2"]), "no volume matches\n");
-    assert_eq!(list(&["--sort", "used"]).lines().count(), 2);
+    assert_eq!(
+        Vec::from_iter(list(&["--sort", "used"]).lines().skip(2)),
+        ["there are more: raise --limit"]
+    );
 }

@@ -180,10 +180,12 @@ impl World {
             let newest = known.max_by_key(|group| group.epoch).map(|group| &group.in_sync);
             // While the metadata is lost, no server knows the group.
             let newest = newest.or_else(|| self.recoveries.seen.last_in_sync(id));
-            newest.is_some_and(|in_sync| match &in_sync[..] {
-                [only] => self.setup.node_of(only).is_none_or(is_bad),
-                _ => false,
-            })
+            match newest.map(|in_sync| &in_sync[..]) {
+                Some([only]) => self.setup.node_of(only).is_none_or(is_bad),
+                Some(_) => false,
+                // All servers are down. A single replica is on one of the devices.
+                None => volume.created.volume.replicas == 1 && (0..self.options.nodes).any(is_bad),
+            }
         })
     }
 }

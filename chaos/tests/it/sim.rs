@@ -484,6 +484,11 @@ fn a_degraded_group_without_a_spare_keeps_the_lost_target_of_its_drain() {
 }
 
 #[test]
+fn a_single_replica_on_a_failing_disk_gives_an_error_also_while_meta_is_down() {
+    assert_kept(&run_seed(80_070_066, Keep::Hash).0);
+}
+
+#[test]
 fn a_single_replica_does_not_move_back_before_its_new_device_has_reported_its_space() {
     for seed in [
         80_053_968, 80_055_882, 80_055_924, 80_056_517, 80_058_848, 80_059_183, 80_059_500,

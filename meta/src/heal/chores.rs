@@ -100,6 +100,7 @@ impl Chores {
             None
         } else if volume.history.flatten
             && volume.key.is_none()
+            && !state.tenants().get(&volume.tenant).is_some_and(|tenant| tenant.is_full)
             && state.check_space(*id, FLATTEN_FREE_PERCENT_MIN).is_ok()
         {
             Some(FLATTENING)

@@ -261,18 +261,18 @@ impl AuditChain {
                 break;
             }
             let bytes = bytes.strip_suffix(b"\n").unwrap_or(&bytes);
+            let changed = || io::Error::other(format!("the log was changed at or just before line {number}"));
             let Ok(line) = serde_json::from_slice::<Value>(bytes) else {
+                if !is_torn(bytes) {
+                    return Err(changed());
+                }
                 self.torn += 1;
                 continue;
             };
             match self.head.replace(hash(bytes)) {
                 None => self.is_from_start = line["previous"].is_null(),
                 Some(head) if line["previous"] == head => {}
-                Some(_) => {
-                    return Err(io::Error::other(format!(
-                        "the log was changed at or just before line {number}"
-                    )));
-                }
+                Some(_) => return Err(changed()),
             }
             known.take_if(|known| Some(*known) == self.head.as_deref());
             self.lines += 1;
@@ -280,6 +280,12 @@ impl AuditChain {
         }
         Ok(())
     }
+}
+
+/// Whether a crash can leave these bytes: the start of a line, perhaps before a hole of zeroes.
+fn is_torn(bytes: &[u8]) -> bool {
+    let start = bytes.split(|byte| *byte == 0).next().unwrap_or_default();
+    serde_json::from_slice::<Value>(start).is_err_and(|error| error.is_eof())
 }
 
 fn line(applied: Applied, last: u64) -> (u64, Value) {
@@ -364,6 +370,20 @@ mod tests {
                 .unwrap_err()
                 .contains("audit.log.000010")
         );
+    }
+
+    #[test]
+    fn an_inserted_record_does_not_pass_for_a_torn_line() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit");
+        for (text, is_sound) in [
+            ("{\"by\":\"an\0\0", true),
+            ("{\"index\":5} {}", false),
+            ("another log", false),
+        ] {
+            fs::write(&path, text).unwrap();
+            assert_eq!(AuditChain::verify(&path, None).is_ok(), is_sound, "{text}");
+        }
     }
 
     #[test]

@@ -242,7 +242,7 @@ impl Access {
         let own = self.tenants.join(" or ");
         match self.reaches(Rpc::CreateVolume, &create.tenant, false) {
             true => Ok(()),
-            false => Err(self.denied(&format!("create volumes of other tenants: say --tenant {own}"))),
+            false => Err(self.denied(&format!("create volumes of other tenants: its own is {own}"))),
         }
     }
 

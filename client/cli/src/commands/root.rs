@@ -130,6 +130,21 @@ impl Asker {
 
     async fn finish_root(&self, without: &[String]) -> Result<(), Failure> {
         let (mut said, failed) = (String::new(), || self.failed("finish replacing the root".to_string()));
+        if self
+            .meta
+            .all_principals()
+            .await
+            .map_err(failed())?
+            .root_rotation
+            .is_none_or(|it| it.step == 0)
+        {
+            self.refresh_file().await?;
+            return Err(
+                Failure::new(Kind::Refused, "no replacement of the root is under way").hint(
+                    "`cairn events` shows whether one has ended. Begin one with `cairn access rotate-root --out DIR`.",
+                ),
+            );
+        }
         loop {
             // The caller's own file is waited for too.
             self.refresh_file().await?;

@@ -16,7 +16,7 @@ use cairn_trust::{Credential, Identity, Role};
 use serde_json::json;
 
 use crate::recover::{ask, copy, disk, options, refused, wait_for, wait_revoked_kept};
-use crate::support::cluster::wait_healthy;
+use crate::support::cluster::{says, wait_healthy};
 use crate::support::start_with;
 
 const BOUND: Duration = Duration::from_secs(60);
@@ -133,6 +133,7 @@ fn the_root_is_replaced_under_load_and_waits_for_a_host_that_is_away() {
     assert!(finish.child().try_wait().unwrap().is_none());
     dev.restart("node-3", &away);
     assert!(finish.wait(BOUND).unwrap().success());
+    says(&dev, 6, "access rotate-root --finish", "no replacement");
 
     for file in ["operator.cairn", "node.cairn", "away.cairn", "export.cairn"] {
         assert!(wait_until(BOUND, || load(&dev, file).roots.0.len() == 1), "{file}");

@@ -200,6 +200,17 @@ fn a_tenant_gets_no_more_than_its_quotas() {
     alpha(0, "status", "tenant `alpha` has used all of its quota");
     alpha(6, "volume create c 1M", "cairn tenant set alpha --used");
 
+    run_all(
+        &dev,
+        &[
+            "snapshot create beta/a@s",
+            "volume clone beta/a@s beta/clone",
+            "tenant set beta --used 4K",
+        ],
+    );
+    assert!(wait_until(WHOLE_BOUND, || ends(&dev, 0, "tenant show beta").contains("(full)")));
+    says(&dev, 6, "volume flatten beta/clone", "cairn tenant set beta --used");
+
     // A new leader knows no usage at first.
     let line = dev.kill("meta-1");
     dev.restart("meta-1", &line);

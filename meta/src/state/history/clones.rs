@@ -151,7 +151,14 @@ impl State {
         time_ms: u64,
         command: &FlattenVolume,
     ) -> Result<Outcome, Refusal> {
-        self.find_live(&command.volume)?;
+        let (_, Volume { tenant, history, .. }) = self.find_live(&command.volume)?;
+        if let Some(full) = self
+            .tenants
+            .get(tenant)
+            .filter(|it| it.is_full && history.origin.is_some())
+        {
+            return Err(Refusal::new(Code::QuotaExceeded, full.full_message(tenant)));
+        }
         let (id, volume) = self.find_mut(&command.volume)?;
         if volume.history.origin.is_some() && !volume.history.flatten {
             volume.history.flatten = true;
@@ -251,6 +258,10 @@ impl State {
                 if clone.trash.is_some() { " in the trash" } else { "" }
             )
         };
+        let foreign = match own.clone().count() < snapshot.clones.len() {
+            true => ". An operator can flatten those of other tenants, after `cairn trash restore` if need be",
+            false => "",
+        };
         let mut names: Vec<String> = own.take(CLONES_NAMED_MAX).map(say).collect();
         match snapshot.clones.len() - names.len() {
             0 => {}
@@ -258,7 +269,8 @@ impl State {
             count => names.push(format!("and {count} more")),
         }
         let words = format!(
-            "snapshot `{}@{}` has clones ({}): flatten them, or delete them and `cairn trash purge` them{advice}",
+            "snapshot `{}@{}` has clones ({}): flatten them, or delete them and `cairn trash purge` them\
+             {advice}{foreign}",
             volume.name,
             snapshot.name,
             names.join(", ")

@@ -151,8 +151,7 @@ impl World {
             let moves = BTreeSet::from_iter(
                 groups
                     .clone()
-                    .filter_map(|(id, it)| Some((*id, it.moving.as_ref()?.to)))
-                    .filter(|(id, to)| !self.awaits_spare(&state, id, to)),
+                    .filter_map(|(id, it)| Some((*id, it.moving.as_ref()?.to))),
             );
             for (id, to) in moves.difference(&last) {
                 // The first move may stem from the time of the faults, and a second one may follow other groups' moves.
@@ -181,16 +180,6 @@ impl World {
                 Some(_) => {}
             }
         }
-    }
-
-    /// Whether a degraded group keeps the lost target of a move, which may come back. Nothing moves then, and
-    /// [`Goal::Members`] checks that the group has no spare.
-    fn awaits_spare(&self, state: &State, id: &GroupId, target: &DeviceId) -> bool {
-        state.groups()[id].in_sync.len() < state.volumes()[&id.volume].replicas.into()
-            && self
-                .setup
-                .node_of(target)
-                .is_some_and(|node| self.losses.gone.contains(&node))
     }
 
     /// A safe move between devices that differ by over 10 points, after which the emptier one is still not the fuller.

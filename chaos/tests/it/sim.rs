@@ -479,7 +479,7 @@ fn a_volume_far_larger_than_the_memory_of_its_devices_comes_back_at_a_bounded_co
 }
 
 #[test]
-fn a_degraded_group_without_a_spare_keeps_the_lost_target_of_its_drain() {
+fn the_lost_target_of_a_drain_does_not_hold_up_the_rebuild_of_another_replica() {
     assert_kept(&run_seed(80_060_569, Keep::Hash).0);
 }
 

@@ -230,10 +230,10 @@ pub(super) fn kept_though_lost(id: GroupId, volume: &Volume, group: &Group, stan
     lost.copied().or_else(refusing)
 }
 
-/// Whether the device is the target of a move, and the group has all its replicas without it.
+/// Whether the device is the target of a move, and the group names enough devices without it.
 fn is_only_target(volume: &Volume, group: &Group, device: &DeviceId) -> bool {
     let is_target = group.moving.as_ref().is_some_and(|moving| moving.to == *device) && !group.rescue.contains(device);
-    is_target && group.in_sync.len() >= usize::from(volume.replicas)
+    is_target && group.in_sync.len() + group.joining.len() + group.stale.len() > usize::from(volume.replicas)
 }
 
 /// The groups that need a change, and the rebuilds that they wait for.
@@ -308,8 +308,13 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
             Want::Spare(_) | Want::Move(_) if queue.under_way >= REBUILDS_MAX.0 => continue,
             Want::Spare(lost) | Want::Move(lost) => {
                 let spares = spares.get_or_insert_with(|| usable(state, view, now));
-                match spares.choose(&spares.vacancy(id, lost), |device| queue.has_turn(device)) {
-                    Some(spare) => {
+                // A member without a spare must not hold up the others: one may be free in their failure domains.
+                let others = group.joining.iter().chain(&group.stale).copied();
+                let is_next = |it: &DeviceId| *it != lost && standings.is_lost(it) && group.moving.is_none();
+                let mut all = [lost].into_iter().chain(others.filter(is_next));
+                let has_turn = |device: &DeviceId| queue.has_turn(device);
+                match all.find_map(|it| Some((it, spares.choose(&spares.vacancy(id, it), has_turn)?))) {
+                    Some((lost, spare)) => {
                         *queue.filling.entry(spare).or_default() += 1;
                         queue.under_way += 1;
                         (lost, Some(spare))

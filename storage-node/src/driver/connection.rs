@@ -471,7 +471,8 @@ mod tests {
         ) {
             let sent: Vec<_> = sizes.iter().zip(1..).map(|(blocks, i)| write(i, *blocks)).collect();
             let stream: Vec<u8> = sent.iter().flat_map(|envelope| bytes_of(envelope.encode())).collect();
-            let mut budget = Budget::new(1 << 20);
+            // One key gets half of it.
+            let mut budget = Budget::new(2 << 20);
             let mut inbox = Inbox::new();
             inbox.trust(Trust::Holder);
             let got = feed(&mut inbox, &mut budget, &stream, &chunks);

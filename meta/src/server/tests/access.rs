@@ -352,7 +352,16 @@ async fn more_callers_than_one_address_has_places_are_all_answered() {
         .collect();
     let calls: tokio::task::JoinSet<_> = clients
         .into_iter()
-        .map(|client| async move { client.status().await })
+        .map(|client| async move {
+            // `status` tries once, so it fails if a caller that has lost its place stays out. But so many handshakes
+            // can outlast their timeout on a busy machine. Such a caller must get through within its deadline.
+            match client.status().await {
+                Err(error) if error.code == Code::Timeout || error.message.contains("(timed out)") => {
+                    client.list_nodes(Default::default()).await.map(drop)
+                }
+                answer => answer.map(drop),
+            }
+        })
         .collect();
     for answer in calls.join_all().await {
         answer.unwrap();

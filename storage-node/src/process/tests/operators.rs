@@ -84,7 +84,7 @@ async fn the_space_of_a_deleted_volume_comes_back() {
     let control = meta.client();
     let create = admin::CreateVolumeRequest {
         name: "short-lived".to_string(),
-        size_bytes: 1 << 30,
+        size_bytes: 64 << 20,
         replicas: 1,
         ..Default::default()
     };

@@ -113,7 +113,8 @@ impl State {
         removed
     }
 
-    /// Counts the groups of a volume anew. It must follow each change of the volume's size, floor or number of replicas.
+    /// Counts the groups of a volume anew. It must follow each change of the volume's size, floor or number of
+    /// replicas.
     pub(crate) fn reindex_volume(&mut self, volume: VolumeId) {
         for (id, group) in self.remove_groups(volume) {
             self.put_group(id, group);

@@ -77,8 +77,8 @@ pub struct DriverLimits {
     /// Bytes of received data that are held at the same time, for all connections; more is not received. One key
     /// gets half at the most.
     pub receive_bytes: usize,
-    /// Bytes of frames that wait for that memory, in the windows of all channels. A channel that passes its key's share is
-    /// closed.
+    /// Bytes of frames that wait for that memory, in the windows of all channels. A channel that passes its key's share
+    /// is closed.
     pub backlog_bytes: usize,
     /// Bytes that wait to be sent on one connection, above which its requests wait and nothing more is received from
     /// it.

@@ -1,8 +1,8 @@
 //! Survives an access to shared memory that has no page behind it.
 //!
-//! The kernel sends SIGBUS if the file has shrunk, or if no huge page is free. No seal prevents the latter, and no check
-//! in advance does: the hypervisor can punch a hole at any time. So the handler puts a private page there, and the access
-//! ends with a fault.
+//! The kernel sends SIGBUS if the file has shrunk, or if no huge page is free. No seal prevents the latter, and no
+//! check in advance does: the hypervisor can punch a hole at any time. So the handler puts a private page there, and
+//! the access ends with a fault.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_void};

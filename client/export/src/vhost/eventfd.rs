@@ -1,8 +1,8 @@
 //! Signals a hypervisor's eventfd, and never waits.
 //!
-//! A `write` waits while the counter is full. `O_NONBLOCK` does not help: the hypervisor shares that flag, and can clear
-//! it. But the kernel never waits when it signals the end of an asynchronous I/O. So this reads nothing from `/dev/null`
-//! with `io_submit`, which ends within the call.
+//! A `write` waits while the counter is full. `O_NONBLOCK` does not help: the hypervisor shares that flag, and can
+//! clear it. But the kernel never waits when it signals the end of an asynchronous I/O. So this reads nothing from
+//! `/dev/null` with `io_submit`, which ends within the call.
 #![allow(unsafe_code)]
 
 use std::fs::File;

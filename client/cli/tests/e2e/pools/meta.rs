@@ -87,7 +87,8 @@ fn a_flood_of_events_pushes_out_nobody_elses_and_no_deletion() {
     );
 }
 
-/// Takes a lease on a file, so that whoever opens it for writing waits. It prints a line then, and one when somebody waits.
+/// Takes a lease on a file, so that whoever opens it for writing waits. It prints a line then, and one when somebody
+/// waits.
 const LEASE: &str = "
 import fcntl, signal, sys, time
 signal.signal(signal.SIGIO, lambda *_: print(flush=True))

@@ -217,6 +217,8 @@ planted! {
     GoOnEarly = ("go-on-early", "meta"),
     /// A volume whose devices lack its table gets no repair worker.
     LeftUntold = ("left-untold", "meta"),
+/// Anybody may attach as a repair worker (rule T4).
+RepairWithoutTask = ("repair-without-task", "meta"),
 }
 
 impl Planted {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
@@ -12,6 +13,7 @@ use super::view::View;
 use crate::limits::{
     FLATTEN_FREE_PERCENT_MIN, HOLDER_WANTED_MS, REPAIR_PAUSE_MS, REPAIRS_PER_NODE_MAX, URGENT_TASKS_PER_NODE_MAX,
 };
+use crate::state::Refusal;
 use crate::state::model::{State, Volume};
 
 /// Ranks in the queue for repair workers. Repairs rank between the first two, by the replicas that they have.
@@ -111,6 +113,23 @@ impl Chores {
 }
 
 impl View {
+    /// Checks that a principal may attach a volume as a repair worker, which also reaches the trash (rule T4).
+    ///
+    /// # Errors
+    /// `denied`, unless its node has the task, or its repair worker renews the attachment.
+    pub fn check_repair_worker(&self, state: &State, volume: VolumeId, principal: &str) -> Result<(), Refusal> {
+        let node = self.tasks.get(&volume).and_then(|task| state.nodes().get(&task.node));
+        let holder = state.volumes().get(&volume).and_then(|volume| volume.holder.as_ref());
+        if node.is_some_and(|node| node.principal == principal)
+            || holder.is_some_and(|holder| holder.repair_worker && holder.principal == principal)
+            || self.planted.is(Planted::RepairWithoutTask)
+        {
+            return Ok(());
+        }
+        let words = format!("`{principal}` has no task to repair volume {volume}: attach it as a client");
+        Err(Refusal::new(Code::Denied, words))
+    }
+
     /// Somebody waits until the volume has a living holder.
     pub(crate) fn want_holder(&mut self, volume: VolumeId, now: Time) {
         self.chores

@@ -141,13 +141,14 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
     };
     let (key, cluster) = (call.caller.key, call.calls.identity().cluster());
     let answer = call.propose(
-        move |world, _| {
+        move |world, access| {
             let (volume, known) = world.state.find(&attach.volume)?;
             world.check_grant_is_new(volume)?;
             if known.unclaimed && !attach.force && world.soft.heal.is_held(volume, world.state, world.now) {
                 return Err(holder_unknown());
             }
             if attach.repair_worker {
+                world.soft.heal.check_repair_worker(world.state, volume, &access.name)?;
                 attach.displace = world.soft.heal.displaceable(volume, world.state, world.now);
             }
             Ok(attach.into())
@@ -372,7 +373,10 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
                 );
                 return Err(Refusal::new(Code::Denied, words));
             }
-            let (address, repair_worker) = (FreeText(&request.address).to_line(), request.repair_worker);
+            let (address, repair_worker) = (
+                FreeText(&request.address).to_line(),
+                request.repair_worker && access.roles.has(cairn_trust::Role::Node),
+            );
             Ok(NoteHolding {
                 client: client_id(&request.client_id)?,
                 address,

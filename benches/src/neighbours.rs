@@ -10,8 +10,10 @@ use cairn_proto::checksum::range_checksums;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::layout::Layout;
 use cairn_proto::message::*;
 use cairn_proto::qos::Share;
+use cairn_proto::replication::GroupConfig;
 use cairn_proto::time::Time;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::driver::BareDevice;
@@ -260,7 +262,14 @@ impl Device {
             ..Grant::of_any_size(volume, generation, Rights::Write, Fingerprint([0; 32]))
         };
         let capability = grant.sign(&KEY.root(), format_params().cluster);
-        self.send(sender, Class::Guest, Message::Seal(Seal::new(capability)));
+        let (group, params) = (holder(sender).group(GroupIndex(0)), format_params());
+        let config = GroupConfig {
+            in_sync: vec![params.device],
+            ..GroupConfig::default()
+        };
+        let config = config.sign(&KEY.root(), params.cluster, group, Layout::fixed(1), false);
+        let seal = Seal::of_member(capability, group.index, config);
+        self.send(sender, Class::Guest, Message::Seal(seal));
         self.answers().map(drop)
     }
 

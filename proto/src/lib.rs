@@ -25,6 +25,7 @@ pub mod quorum;
 pub mod replica;
 pub mod replication;
 pub mod revoked;
+pub mod signed;
 pub mod table;
 pub mod tasks;
 pub mod time;

@@ -83,6 +83,8 @@ planted! {
     WeightIgnored = ("weight-ignored", "host"),
     /// A capability is accepted from any key.
     FingerprintIgnored = ("fingerprint-not-compared", "host"),
+/// A device takes a configuration that the root has not signed (rule T1).
+UnsignedConfigTaken = ("unsigned-config-taken", "host"),
     /// A device takes a new configuration or descriptor of an older incarnation.
     OldConfigTaken = ("old-configuration-taken", "host"),
     /// A device takes a new generation from a capability of an older incarnation.

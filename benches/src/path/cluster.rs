@@ -251,6 +251,17 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
         in_sync: (0..COPIES).map(device).collect(),
         ..GroupConfig::default()
     };
+    let group = cairn_proto::ids::GroupId {
+        volume: request.id,
+        index: cairn_proto::ids::GroupIndex(0),
+    };
+    let config = config.sign(
+        &KEY.root(),
+        CLUSTER,
+        group,
+        cairn_proto::layout::Layout::fixed(1),
+        false,
+    );
     let devices = (0..COPIES).map(|node| DeviceEntry {
         device: device(node),
         addresses: vec![format!("node-{node}:7402")],

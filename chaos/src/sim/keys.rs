@@ -7,14 +7,18 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use cairn_meta::state::model::Volume;
+use cairn_meta::state::model::{Group, Volume};
 use cairn_proto::capability::{Capability, Grant, Rights};
 use cairn_proto::card::DeviceCard;
 use cairn_proto::descriptor::Descriptor;
-use cairn_proto::ids::{ClientId, ClusterId, ClusterIncarnation, CommitSeq, DeviceId, Generation, Layer, VolumeId};
+use cairn_proto::ids::{
+    ClientId, ClusterId, ClusterIncarnation, CommitSeq, DeviceId, Generation, GroupId, GroupIndex, Layer, VolumeId,
+};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::{ClusterKey, Fingerprint, Roots, SecretKey};
+use cairn_proto::layout::Layout;
 use cairn_proto::message::{Hello, Holder, Message, PeerLimits, Purpose, Release, Seal, features};
+use cairn_proto::replication::GroupConfig;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::host::Remote;
 use cairn_testkit::rng::Rng;
@@ -31,6 +35,7 @@ pub struct Signer {
     is_exact: bool,
     capabilities: RefCell<BTreeMap<VolumeId, Capability>>,
     readers: RefCell<Vec<Capability>>,
+    configs: RefCell<BTreeMap<GroupId, GroupConfig>>,
     descriptors: RefCell<BTreeMap<VolumeId, Descriptor>>,
     cards: RefCell<BTreeMap<(DeviceId, Process), Arc<DeviceCard>>>,
 }
@@ -44,6 +49,7 @@ impl Signer {
             is_exact: Rng::stream(seed, "chunks").chance(1, 2),
             capabilities: RefCell::default(),
             readers: RefCell::default(),
+            configs: RefCell::default(),
             descriptors: RefCell::default(),
             cards: RefCell::default(),
         }
@@ -80,6 +86,34 @@ impl Signer {
             signed.push(new);
             new
         })
+    }
+
+    /// The configurations of all groups of a volume.
+    pub fn configs(&self, id: VolumeId, volume: &Volume, groups: &[Group]) -> Vec<GroupConfig> {
+        let terms = (volume.layout, !volume.history.table.is_first());
+        let ids = (0..).map(|index| GroupId {
+            volume: id,
+            index: GroupIndex(index),
+        });
+        groups
+            .iter()
+            .zip(ids)
+            .map(|(group, id)| self.config(id, group, Some(terms)))
+            .collect()
+    }
+
+    /// The configuration of a group. Without `terms`, the layout and `has_table` are as in the last one.
+    pub fn config(&self, id: GroupId, group: &Group, terms: Option<(Layout, bool)>) -> GroupConfig {
+        let mut signed = self.configs.borrow_mut();
+        let last = signed
+            .get(&id)
+            .and_then(|last| last.proof.as_ref())
+            .map(|proof| (proof.layout, proof.has_table));
+        let terms = terms.or(last).expect("a holder knows the groups that it changes");
+        if last != Some(terms) || signed[&id].unsigned() != group.config() {
+            signed.insert(id, group.config().sign(&self.root, self.cluster, id, terms.0, terms.1));
+        }
+        signed[&id].clone()
     }
 
     /// The descriptor of a volume.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::capability::Capability;
 use cairn_proto::checksum::block_checksum;
-use cairn_proto::ids::{DeviceId, VolumeId};
+use cairn_proto::ids::{DeviceId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::{Blocks, FailureKind, Holder, Message, Read, ReadAnswer, Seal};
 use cairn_proto::replication::{Listed, OpError, OpToken, Operation, Outcome, ReadOutcome, VolumeSettings};
@@ -320,8 +320,12 @@ impl Probe {
             // The device was restarted, and the holder has not sealed it again, and may never do so.
             (Some(FailureKind::NotSealed), Some(held)) if !peer.is_sealing => {
                 (peer.is_sealing, peer.unanswered) = (true, peer.unanswered + 1);
-                let capability = held.capability;
-                let seal = ProbeAction::Send(device, SEAL, Message::Seal(Seal::new(capability)));
+                let mut groups = (0..).map(GroupIndex).zip(held.groups.iter().cloned());
+                let seal = Seal {
+                    named_in: groups.find(|(_, config)| config.names(device)).map(Box::new),
+                    ..Seal::new(held.capability)
+                };
+                let seal = ProbeAction::Send(device, SEAL, Message::Seal(seal));
                 self.actions.push_back(seal);
             }
             _ => {}

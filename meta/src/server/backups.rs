@@ -47,13 +47,14 @@ impl Backups {
     pub(crate) async fn keep(self: Arc<Backups>, handle: Handle) {
         loop {
             tokio::time::sleep(Duration::from_secs(BACKUP_CHECK_S)).await;
-            // A server that is superseded, behind or cut off would give an old state today's time.
+            // A server that is superseded, behind or cut off would give an old state today's time. Doubt about
+            // single volumes stops no backup (rule T1).
             if handle.succession.is_superseded() {
                 return;
             }
             let state = handle.look(|world| {
                 let is_current =
-                    world.status.leader != 0 && world.state.cluster().is_some() && world.check_not_behind().is_ok();
+                    world.status.leader != 0 && world.state.cluster().is_some() && world.check_ids_are_new().is_ok();
                 // A clock that is far ahead would make all earlier backups seem too old.
                 let now_ms = world.clocks().passed_ms();
                 Ok((is_current && !world.state.is_recovering()).then(|| Backup {

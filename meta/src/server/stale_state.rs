@@ -70,12 +70,13 @@ impl World<'_> {
     /// Refuses if any device knows more than the state.
     pub(crate) fn check_not_behind(&self) -> Result<(), Refusal> {
         self.check_ids_are_new()?;
-        self.check_none(self.soft.evidence.later_changes.keys())
+        let later = self.soft.evidence.later_changes.iter();
+        self.check_none(later.map(|(device, volumes)| (device, volumes.first().copied())))
     }
 
     /// Refuses if the next volume would get a used id.
     pub(crate) fn check_ids_are_new(&self) -> Result<(), Refusal> {
-        self.check_none(self.soft.evidence.later_ids.iter())
+        self.check_none(self.soft.evidence.later_ids.iter().map(|device| (device, None)))
     }
 
     /// Refuses if the next grant of this volume may have been given before. The client waits.
@@ -85,7 +86,7 @@ impl World<'_> {
             .later_changes
             .iter()
             .filter(|(_, volumes)| volumes.contains(&id));
-        self.check_none(later.map(|(device, _)| device))
+        self.check_none(later.map(|(device, _)| (device, Some(id))))
             .map_err(|why| Refusal::new(Code::Recovering, why.message))?;
         let uptime = self.now.saturating_since(Time::ZERO);
         let is_from_disk = Duration::from_millis(unix_ms().saturating_sub(volume.created_ms)) > uptime;
@@ -103,16 +104,24 @@ impl World<'_> {
         }
     }
 
-    fn check_none<'a>(&self, mut devices: impl Iterator<Item = &'a DeviceId>) -> Result<(), Refusal> {
+    fn check_none<'a>(
+        &self,
+        mut devices: impl Iterator<Item = (&'a DeviceId, Option<VolumeId>)>,
+    ) -> Result<(), Refusal> {
         let known = |id: &DeviceId| self.state.devices().get(id);
         let counts =
             |id: &&DeviceId| known(id).is_some_and(|device| device.is_in_use() && !self.state.is_shut_out(device));
-        let Some(device) = devices.find(counts) else {
+        let Some((device, volume)) = devices.find(|(device, _)| counts(device)) else {
             return Ok(());
         };
+        let volume = volume.and_then(|id| self.state.volumes().get(&id));
+        let about = volume
+            .map(|volume| format!(" about volume `{}`", volume.name))
+            .unwrap_or_default();
         let words = format!(
-            "device {device} knows more than the metadata. If the metadata is an old copy, stop its servers, and run \
-             `cairn meta recover --from-dir` (or `cairn dev --recover`). If not, the device's node lies: revoke it"
+            "device {device} knows more than the metadata{about}. If the metadata is an old copy, stop its servers, \
+             and run `cairn meta recover --from-dir` (or `cairn dev --recover`). If not, the device's node lies: \
+             revoke it"
         );
         Err(Refusal::new(Code::MetadataBehind, words))
     }

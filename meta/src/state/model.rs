@@ -470,6 +470,7 @@ impl Group {
     pub fn config(&self) -> GroupConfig {
         GroupConfig {
             epoch: self.epoch,
+            proof: None,
             origin: self.origin,
             in_sync: self.in_sync.clone(),
             joining: self.joining.clone(),

@@ -16,6 +16,8 @@ use crate::replication::GroupConfig;
 pub struct Seal {
     /// The grant, with its proof. In a box, because each message takes as much memory as the largest.
     pub capability: Box<Capability>,
+    /// A signed configuration that names the device. The volume's first seal on a device needs it (rule T1).
+    pub named_in: Option<Box<(GroupIndex, GroupConfig)>>,
 }
 
 impl Seal {
@@ -23,17 +25,35 @@ impl Seal {
     pub fn new(capability: Capability) -> Seal {
         Seal {
             capability: Box::new(capability),
+            named_in: None,
+        }
+    }
+
+    /// The same for a device that may not know the volume.
+    pub fn of_member(capability: Capability, group: GroupIndex, config: GroupConfig) -> Seal {
+        Seal {
+            named_in: Some(Box::new((group, config))),
+            ..Seal::new(capability)
         }
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.capability.encode(out);
+        out.put_u8(self.named_in.is_some().into());
+        if let Some((group, config)) = self.named_in.as_deref() {
+            out.put_u32(group.0.into());
+            config.encode(out);
+        }
         DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Seal, DecodeError> {
         no_data(&data)?;
-        Ok(Seal::new(Capability::decode(reader)?))
+        let capability = Capability::decode(reader)?;
+        Ok(match reader.bool("named")? {
+            true => Seal::of_member(capability, get_group_index(reader)?, GroupConfig::decode(reader)?),
+            false => Seal::new(capability),
+        })
     }
 }
 

@@ -5,6 +5,7 @@ use crate::ids::*;
 use crate::layout::Layout;
 use crate::limits::{MEMBERS_MAX, STALE_MAX};
 use crate::quorum::Quorums;
+use crate::signed::ConfigProof;
 
 /// The configuration of one group, as committed by meta.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -23,6 +24,8 @@ pub struct GroupConfig {
     pub moving: Option<Move>,
     /// Which metadata it comes from.
     pub origin: Origin,
+    /// The root's signature. Only those who may seal get it.
+    pub proof: Option<Box<ConfigProof>>,
 }
 
 /// Which metadata a configuration comes from (rule M5).
@@ -72,7 +75,7 @@ pub struct Move {
 
 impl GroupConfig {
     /// Bytes of the wire form at the most.
-    pub const BYTES_MAX: usize = 8 + 17 + 5 * 4 + (3 * MEMBERS_MAX + STALE_MAX + 2) * 24;
+    pub const BYTES_MAX: usize = 8 + 17 + 5 * 4 + (3 * MEMBERS_MAX + STALE_MAX + 2) * 24 + 1 + ConfigProof::BYTES;
 
     /// Of two configurations of one group, the one with the higher value is newer.
     pub fn age(&self) -> (ClusterIncarnation, Epoch) {
@@ -80,6 +83,7 @@ impl GroupConfig {
     }
 
     /// Appends its wire form, little-endian: epoch, origin, and five lists of devices, each after its count `u32`.
+    /// Then a `u8` says whether a proof follows.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.epoch.0);
         self.origin.encode(out);
@@ -90,6 +94,10 @@ impl GroupConfig {
                 out.put_bytes(&device.uuid.0);
                 out.put_u64(device.incarnation.0);
             }
+        }
+        out.put_u8(self.proof.is_some().into());
+        if let Some(proof) = &self.proof {
+            proof.encode(out);
         }
     }
 
@@ -118,6 +126,10 @@ impl GroupConfig {
                 [from, to] => Some(Move { from, to }),
                 _ => return Err(DecodeError::Invalid("move")),
             },
+            proof: reader
+                .bool("signed")?
+                .then(|| ConfigProof::decode(reader))
+                .transpose()?,
         })
     }
 

@@ -97,6 +97,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let (capability, limits) = (&*seal.capability, self.config.limits);
         let (volume, generation) = (capability.volume, capability.generation);
         let access = self.judge(request.conn, capability, Access::Probe);
+        let access = access.and_then(|access| self.check_named(request.holder, seal).map(|()| access));
         let access = match access.and_then(|access| self.check_generation(request.conn, capability).map(|()| access)) {
             Ok(access) => access,
             Err(failed) => return self.answer(request, Message::Failed(failed)),
@@ -210,6 +211,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if held.is_some_and(is_known) && !underway {
             return self.joined(request, group, false);
         }
+        if let Err(failed) = self.check_join(join) {
+            return self.answer(request, Message::Failed(failed));
+        }
         // Who was ejected and can't be compared any more begins anew: nothing that it holds is relied on, and a later
         // configuration says so.
         let spoilt = held.filter(|_| join.role == ReplicaRole::Joining && order.is_gt());
@@ -234,6 +238,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if created {
             self.stables.remove(&group);
         }
+        let layout = self.stored_layout(group);
+        if let Some(proof) = self.proof_mut(request) {
+            proof.layout = layout;
+        }
         let stable = self.stables.get(&group).copied().unwrap_or_default();
         let joined = Joined {
             holder: request.holder,
@@ -244,9 +252,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.answer(request, Message::Joined(joined));
     }
 
-    /// Keeps the stable watermark of a replica, unless a higher one is known.
+    /// Keeps the stable watermark of a replica, unless a higher one is known. A watermark of a later generation
+    /// would keep later holders from comparing the members.
     pub(super) fn note_stable(&mut self, group: GroupId, stable: Version) {
-        if self.stables.get(&group).is_none_or(|known| stable > *known) && self.store.membership(group).is_some() {
+        if self.stables.get(&group).is_none_or(|known| stable > *known)
+            && stable.generation() <= self.rules.seen(group.volume)
+            && self.store.membership(group).is_some()
+        {
             self.stables.insert(group, stable);
             self.store.note_stable(self.now, group, stable);
         }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use cairn_proto::block::Cursor;
 use cairn_proto::checksum::{Checksum, block_checksum};
-use cairn_proto::ids::{Layer, TableNumber, VolumeId};
+use cairn_proto::ids::{GroupIndex, Layer, TableNumber, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, COLLECT_RUNS_MAX};
 use cairn_proto::message::{Blocks, Collect, Copy, CopyHole, Failed, FailureKind, Message, Read, Write, WriteData};
 use cairn_proto::planted::Planted;
@@ -27,7 +27,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn write(&mut self, request: &Request, write: Write) {
         let (volume, range) = (write.holder.volume, write.range);
         let checked = self
-            .authorize_change(request, None, write.layer, range)
+            .authorize_change(request, None, write.group, write.layer, range)
             .and_then(|()| match &write.data {
                 WriteData::Data { bytes, checksums } => {
                     let blocks = (0..range.count()).zip(checksums.iter().copied());
@@ -58,7 +58,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     pub(super) fn copy(&mut self, request: &Request, copy: Copy) {
         let checked = self
-            .authorize_change(request, Some(copy.table), copy.layer, copy.range)
+            .authorize_change(request, Some(copy.table), copy.group, copy.layer, copy.range)
             .and_then(|()| self.verify_copy(&copy));
         match checked {
             Ok(()) => self.enqueue_copy(request, copy),
@@ -69,7 +69,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// A copy whose content was fetched, and verified. Meanwhile a higher generation may have been sealed: then it is
     /// not written.
     pub(super) fn write_fetched(&mut self, request: &Request, copy: Copy) {
-        match self.authorize_change(request, Some(copy.table), copy.layer, copy.range) {
+        match self.authorize_change(request, Some(copy.table), copy.group, copy.layer, copy.range) {
             Err(failed) if !self.config.planted.is(Planted::FetchIgnoresGeneration) => {
                 self.answer(request, Message::Failed(failed))
             }
@@ -109,7 +109,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     pub(super) fn copy_hole(&mut self, request: &Request, copy: CopyHole) {
-        if let Err(failed) = self.authorize_change(request, Some(copy.table), copy.layer, copy.range) {
+        if let Err(failed) = self.authorize_change(request, Some(copy.table), copy.group, copy.layer, copy.range) {
             return self.answer(request, Message::Failed(failed));
         }
         let work = StoreRequest::CopyHole {
@@ -174,6 +174,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         &self,
         request: &Request,
         table: Option<TableNumber>,
+        group: GroupIndex,
         layer: Layer,
         range: BlockRange,
     ) -> Result<(), Failed> {
@@ -188,7 +189,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             Ok(_) if !self.has_view(request.holder.volume, layer) => {
                 Err(other_table(format!("layer {layer} is no view: send the table first")))
             }
-            checked => checked.and_then(|_| self.check_table(request.holder, table)),
+            checked => {
+                let proof = checked?;
+                self.check_table(request.holder, table)?;
+                self.check_chunk(proof, request.holder.group(group), range.chunk())
+            }
         }
     }
 

@@ -155,7 +155,7 @@ impl Fetches {
 impl<S: ReplicaStore> DeviceHost<S> {
     /// A holder wants blocks of another device here.
     pub(super) fn fetch(&mut self, request: &Request, fetch: Fetch) {
-        if let Err(failed) = self.authorize_change(request, Some(fetch.table), fetch.layer, fetch.range) {
+        if let Err(failed) = self.authorize_change(request, Some(fetch.table), fetch.group, fetch.layer, fetch.range) {
             return self.answer(request, Message::Failed(failed));
         }
         let (capability, holder) = (&fetch.capability, fetch.holder);

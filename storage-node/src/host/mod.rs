@@ -17,6 +17,7 @@ mod reply;
 mod schedule;
 mod seals;
 mod session;
+mod signed;
 mod store;
 mod views;
 

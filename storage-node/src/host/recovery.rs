@@ -87,10 +87,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let mut volumes = BTreeMap::new();
         for GroupId { volume, index } in self.inventory().into_iter().map(|held| held.group) {
             let found = volumes.entry(volume).or_insert_with(|| self.found_volume(volume));
-            let note = self.store.note(Subject::Group(GroupId { volume, index }));
-            found
-                .groups
-                .extend(note.and_then(|note| Some((index, note.read(GroupConfig::decode)?))));
+            let config = self.stored_config(GroupId { volume, index });
+            found.groups.extend(config.map(|config| (index, config.unsigned())));
         }
         Some(volumes.into_values().collect())
     }
@@ -235,7 +233,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let granted = self.authorize(request, Access::Write)?.incarnation;
         let of = config.origin.incarnation;
         if of > granted.max(self.incarnation()) {
-            // Nobody signs a configuration. One with an invented incarnation would shut out all later ones.
+            // The device follows an incarnation before it keeps anything of it (rule 60).
             let words = format!("nobody has shown that incarnation {of} exists: send its card first");
             return Err(Failed::new(FailureKind::Outdated, words));
         }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use cairn_proto::capability::Capability;
 use cairn_proto::ids::{ClientId, ClusterIncarnation, Generation, Layer, VolumeId};
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::layout::Layout;
 use cairn_proto::message::{Hello, Holder, Purpose};
 use cairn_proto::time::Time;
 
@@ -56,6 +57,8 @@ pub(super) struct Proof {
     pub(super) access: Access,
     /// Chunks that may be written.
     pub(super) chunks: u32,
+    /// The volume's layout, once the connection has joined a group.
+    pub(super) layout: Option<Layout>,
     /// The incarnation that granted it.
     pub(super) incarnation: ClusterIncarnation,
     /// The key that the capability names.
@@ -129,8 +132,10 @@ impl Connection {
                 return false;
             }
         }
+        let earlier = self.proof(Holder { volume, generation });
         let proof = Proof {
             generation,
+            layout: earlier.and_then(|proof| proof.layout),
             access,
             chunks: capability.chunks,
             incarnation: capability.incarnation,
@@ -170,10 +175,15 @@ impl Connection {
 
     /// The holder is done with the volume.
     pub(super) fn release(&mut self, holder: Holder) {
-        let proof = self.proofs.get_mut(&holder.volume);
-        if let Some(proof) = proof.filter(|proof| proof.generation == holder.generation) {
+        if let Some(proof) = self.proof_mut(holder) {
             proof.released = true;
         }
+    }
+
+    pub(super) fn proof_mut(&mut self, holder: Holder) -> Option<&mut Proof> {
+        self.proofs
+            .get_mut(&holder.volume)
+            .filter(|proof| proof.generation == holder.generation)
     }
 
     /// What the peer may do as this holder.

@@ -203,13 +203,20 @@ impl Whom {
 /// No device finds this incarnation outdated.
 const LATEST: ClusterIncarnation = ClusterIncarnation(u64::MAX);
 
-fn first_config() -> Box<GroupConfig> {
+fn first_config(whom: Whom, holder: Holder) -> Box<GroupConfig> {
     let mut config = GroupConfig {
         epoch: Epoch(1),
+        in_sync: vec![whom.device],
         ..GroupConfig::default()
     };
     config.origin.incarnation = LATEST;
-    Box::new(config)
+    Box::new(config.sign(
+        &KEY.root(),
+        whom.cluster,
+        holder.group(GroupIndex(0)),
+        cairn_proto::layout::Layout::fixed(1),
+        false,
+    ))
 }
 
 fn holder(generation: u32) -> Holder {
@@ -339,13 +346,17 @@ impl Client {
         let client = &mut self;
         assert!(matches!(client.hello(whom), Message::Hello(_)));
         let capability = whom.capability(generation);
-        let sealed = client.ask(Message::Seal(Seal::new(capability)));
+        let sealed = client.ask(Message::Seal(Seal::of_member(
+            capability,
+            GroupIndex(0),
+            *first_config(whom, holder(generation)),
+        )));
         assert!(matches!(sealed, Message::Sealed(_)), "{sealed:?}");
         let joined = client.ask(Message::Join(Join {
             holder: holder(generation),
             group: GroupIndex(0),
             role: ReplicaRole::InSync,
-            config: first_config(),
+            config: first_config(whom, holder(generation)),
         }));
         assert!(matches!(joined, Message::Joined(_)), "{joined:?}");
         self

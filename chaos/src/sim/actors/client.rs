@@ -17,7 +17,7 @@ use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, Group
 use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::recovery::NoteHolding;
 use cairn_meta::state::{Outcome, Refusal};
-use cairn_proto::ids::{ClientId, DeviceId, GroupIndex, NodeId, VolumeId};
+use cairn_proto::ids::{ClientId, DeviceId, GroupId, GroupIndex, NodeId, VolumeId};
 use cairn_proto::message::Message;
 use cairn_proto::time::{Time, earliest};
 use cairn_proto::units::ByteSize;
@@ -536,7 +536,7 @@ impl ClientActor {
                         size: ByteSize(volume.size_bytes),
                     },
                     grant: Grant { generation, capability },
-                    groups: groups.iter().map(Group::config).collect(),
+                    groups: self.signer.configs(request.id, &volume, &groups),
                     devices: entries(&self.signer, &devices),
                 })
             }
@@ -544,7 +544,10 @@ impl ClientActor {
                 outcome: Outcome::Configured(outcomes),
                 ..
             }) => Ok(MetaReply::Configured(
-                outcomes.into_iter().map(change_outcome).collect(),
+                outcomes
+                    .into_iter()
+                    .map(|outcome| change_outcome(&self.signer, request.id, outcome))
+                    .collect(),
             )),
             Some(Answer::Done { .. }) => Ok(MetaReply::Detached),
             Some(Answer::Sources { chain, end }) => Ok(self.sources(ctx, &chain, end)),
@@ -557,7 +560,7 @@ impl ClientActor {
                 size: ByteSize(placed.volume.size_bytes),
                 generation: placed.volume.generation,
                 devices: entries(&self.signer, &placed.devices),
-                groups: placed.groups.iter().map(Group::config).collect(),
+                groups: self.signer.configs(request.id, &placed.volume, &placed.groups),
             }),
             Some(Answer::Refused(refusal)) if matches!(request.question, MetaCall::Detach { .. }) => {
                 ctx.note(format_args!("detach: {refusal}"));
@@ -644,8 +647,12 @@ fn group_change(change: &ConfigChange) -> GroupChange {
     }
 }
 
-fn change_outcome((_, group, refusal): (GroupIndex, Group, Option<Refusal>)) -> ChangeOutcome {
-    let config = group.config();
+fn change_outcome(
+    signer: &Signer,
+    volume: VolumeId,
+    (index, group, refusal): (GroupIndex, Group, Option<Refusal>),
+) -> ChangeOutcome {
+    let config = signer.config(GroupId { volume, index }, &group, None);
     match refusal {
         None => ChangeOutcome::Committed(config),
         Some(refusal) => ChangeOutcome::Refused {

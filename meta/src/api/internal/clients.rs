@@ -6,7 +6,7 @@ use cairn_api::{Code, FreeText, internal};
 use cairn_proto::capability::{Capability, Grant, Rights};
 use cairn_proto::card::DeviceCard;
 use cairn_proto::codec::Reader;
-use cairn_proto::ids::{Epoch, GroupIndex, GuestTurn, Revision, TableRevision, VolumeId};
+use cairn_proto::ids::{Epoch, GroupId, GroupIndex, GuestTurn, Revision, TableRevision, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::CHUNK_BYTES;
 use tonic::Status;
@@ -94,6 +94,29 @@ impl Calls {
             .unwrap_or_default()
     }
 
+    fn sign_groups<'a>(
+        &self,
+        id: VolumeId,
+        volume: &model::Volume,
+        groups: impl IntoIterator<Item = &'a mut internal::GroupConfig>,
+    ) {
+        let has_table = !volume.history.table.is_first();
+        for group in groups {
+            let (Ok(index), Ok(config)) = (group_index(group.index), group.read()) else {
+                continue;
+            };
+            let id = GroupId { volume: id, index };
+            let signed = config.sign(
+                self.authority().root(),
+                self.authority().cluster(),
+                id,
+                volume.layout,
+                has_table,
+            );
+            group.proof = internal::GroupConfig::new(index, &signed).proof;
+        }
+    }
+
     fn sign_cards(&self, devices: &mut [internal::DeviceRoute]) {
         for device in devices.iter_mut().filter(|device| !device.keys.is_empty()) {
             let keys: Vec<_> = device
@@ -175,6 +198,7 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
         },
     );
     let (mut answer, grant, volume) = answer.await?;
+    call.calls.sign_groups(grant.volume, &volume, &mut answer.groups);
     answer.descriptor = call.calls.descriptor(Some(grant), &volume);
     answer.incarnation = call.calls.succession().card_bytes();
     answer.capability = call.calls.capability(Some(grant));
@@ -239,6 +263,9 @@ async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGrou
         Ok((answer, write, probe, record))
     });
     let (mut answer, write, probe, record) = read.await?;
+    if let Some(grant) = write.or(probe) {
+        call.calls.sign_groups(grant.volume, &record, &mut answer.groups);
+    }
     answer.descriptor = call.calls.descriptor(write, &record);
     answer.incarnation = call.calls.succession().card_bytes();
     if let Some(probe) = &probe {
@@ -273,12 +300,13 @@ async fn configure_groups(mut call: Call, request: ConfigureGroupsRequest) -> Re
         generation: generation(request.generation).map_err(refuse)?,
         changes: changes.map_err(refuse)?,
     };
+    let selector = configure.volume.clone();
     let answer = call.propose(
         move |world, _| {
             give_causes(world, &mut configure);
             Ok(configure.into())
         },
-        |outcome, _| {
+        move |outcome, world| {
             let Outcome::Configured(outcomes) = outcome else {
                 unreachable!("not the outcome of a configuration: {outcome:?}")
             };
@@ -290,12 +318,15 @@ async fn configure_groups(mut call: Call, request: ConfigureGroupsRequest) -> Re
                     .unwrap_or_default(),
                 message: refusal.map(|refusal| refusal.message).unwrap_or_default(),
             };
-            ConfigureGroupsResponse {
-                outcomes: outcomes.into_iter().map(outcome).collect(),
-            }
+            let volume = world.state.find(&selector).map(|(id, volume)| (id, volume.clone()));
+            (Vec::from_iter(outcomes.into_iter().map(outcome)), volume)
         },
     );
-    answer.await
+    let (mut outcomes, volume) = answer.await?;
+    let (id, volume) = volume.map_err(refuse)?;
+    call.calls
+        .sign_groups(id, &volume, outcomes.iter_mut().flat_map(|outcome| &mut outcome.config));
+    Ok(ConfigureGroupsResponse { outcomes })
 }
 
 async fn report_attachments(
@@ -354,10 +385,22 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
     let capability = Capability::decode(&mut Reader::new(&request.capability));
     let capability = capability.map_err(|error| refuse(invalid(format!("the capability: {error}"))))?;
     let mut volume = found_volume(&request.volume.unwrap_or_default()).map_err(refuse)?;
-    // Devices have checked the descriptors that they report. Nobody has checked this one.
+    // Devices have verified what they report. Nobody has verified this.
     volume
         .descriptor
         .take_if(|told| !told.is_valid(&own.roots(), own.cluster()));
+    volume.groups.retain_mut(|(index, config)| {
+        let is_valid = config.is_valid(
+            &own.roots(),
+            own.cluster(),
+            GroupId {
+                volume: volume.volume,
+                index: *index,
+            },
+        );
+        config.proof = None;
+        is_valid
+    });
     let is_proof = capability.is_valid(&own.roots(), own.cluster())
         && (capability.volume, capability.generation, capability.rights)
             == (volume.volume, volume.sealed, Rights::Write);

@@ -10,6 +10,7 @@ use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::limits::{MEMBERS_MAX, STALE_MAX};
 use cairn_proto::replication::{GroupConfig, GroupPhase, Move, Origin};
+use cairn_proto::signed::ConfigProof;
 use cairn_proto::views::StampedTable;
 
 use crate::{admin, internal};
@@ -44,8 +45,13 @@ impl internal::GroupConfig {
     /// The wire form of a group's configuration.
     pub fn new(index: GroupIndex, config: &GroupConfig) -> internal::GroupConfig {
         let list = |devices: &[DeviceId]| devices.iter().copied().map(internal::DeviceId::from).collect();
+        let mut proof = Vec::new();
+        if let Some(signed) = &config.proof {
+            signed.encode(&mut proof);
+        }
         internal::GroupConfig {
             index: index.0.into(),
+            proof,
             epoch: config.epoch.0,
             in_sync: list(&config.in_sync),
             joining: list(&config.joining),
@@ -72,6 +78,10 @@ impl internal::GroupConfig {
         };
         Ok(GroupConfig {
             epoch: Epoch(self.epoch),
+            proof: match &self.proof[..] {
+                [] => None,
+                bytes => Some(ConfigProof::decode(&mut Reader::new(bytes))?),
+            },
             in_sync: list(&self.in_sync, MEMBERS_MAX)?,
             joining: list(&self.joining, MEMBERS_MAX)?,
             stale: list(&self.stale, STALE_MAX)?,

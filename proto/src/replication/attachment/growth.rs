@@ -37,6 +37,9 @@ impl Coordinator {
             // A recovery has lost the growth.
             return self.leave_to_next_attachment();
         }
+        for (g, config) in self.groups.keys().zip(&configs) {
+            self.groups[g].renew_proof(&mut self.cx, config);
+        }
         let new = configs
             .into_iter()
             .take(GROUPS_PER_VOLUME_MAX.into())

@@ -15,6 +15,7 @@ use crate::card::DeviceCard;
 use crate::frame::Class;
 use crate::ids::{CommitSeq, DeviceId, GroupIndex};
 use crate::message::{Confirm, Failed, Message, Seal};
+use crate::replication::GroupConfig;
 use crate::replication::api::{Notice, RequestId};
 use crate::replication::group::{Mask, Slot};
 use crate::replication::limits::{CUT_PAIRS_MAX, ReplicationLimits};
@@ -102,6 +103,8 @@ pub(crate) struct Member {
     pub(crate) device: DeviceId,
     /// The groups that know it, and its slot in each.
     pub(crate) groups: Vec<(GroupIndex, Slot)>,
+    /// The last configuration that has named it, for its seal.
+    pub(crate) named_in: Option<Box<(GroupIndex, GroupConfig)>>,
     /// In how many groups it is joining.
     pub(crate) joining: usize,
     pub(crate) connected: bool,
@@ -144,6 +147,7 @@ impl Member {
         Member {
             device,
             groups: Vec::new(),
+            named_in: None,
             joining: 0,
             connected: false,
             since: now,
@@ -298,8 +302,11 @@ impl Context {
     }
 
     fn seal(&mut self, m: MemberId) {
-        let capability = self.grant.capability;
-        self.ask(m, Message::Seal(Seal::new(capability)), DeviceQuery::Seal);
+        let seal = Seal {
+            named_in: self.members[m].named_in.clone(),
+            ..Seal::new(self.grant.capability)
+        };
+        self.ask(m, Message::Seal(seal), DeviceQuery::Seal);
     }
 
     /// Asks a device whether it is still at our generation.

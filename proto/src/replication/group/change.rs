@@ -310,6 +310,7 @@ impl Group {
     /// device may get none.
     pub(super) fn place_device(&mut self, cx: &mut Context, device: DeviceId, config: &GroupConfig) {
         let m = cx.members.add(device, cx.now);
+        cx.members[m].named_in = Some(Box::new((self.index, config.clone())));
         if self.replicas.values().any(|replica| replica.member == m) {
             return;
         }

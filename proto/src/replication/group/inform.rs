@@ -13,6 +13,14 @@ impl Group {
         &self.config
     }
 
+    /// Takes another signature of the committed configuration: the root may have been replaced.
+    pub(crate) fn renew_proof(&mut self, cx: &mut Context, config: &GroupConfig) {
+        if config.proof.is_some() && config.proof != self.config.proof && config.unsigned() == self.config.unsigned() {
+            self.config = config.clone();
+            config.named().for_each(|device| self.place_device(cx, device, config));
+        }
+    }
+
     /// The configuration or the descriptor has changed: no member counts until it has joined again.
     pub(crate) fn forget_informed(&mut self) {
         (self.informed, self.informing) = (Mask::NONE, Mask::NONE);

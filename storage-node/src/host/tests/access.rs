@@ -110,7 +110,7 @@ fn nothing_is_written_beyond_the_chunks_until_a_larger_capability_is_shown() {
         }
         .sign(&KEY.root(), CLUSTER);
         assert!(matches!(
-            world.ask(conn, Message::Seal(Seal::new(capability))),
+            world.ask(conn, seal_with(capability)),
             Some(Message::Sealed(_))
         ));
         for message in changes(2) {

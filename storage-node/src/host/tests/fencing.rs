@@ -30,11 +30,11 @@ fn a_seal_without_a_valid_capability_is_refused_and_fences_nobody() {
     let other_key = ClusterKey([8; 32]);
     let capability =
         Grant::of_any_size(VOLUME, holder(9).generation, Rights::Write, CLIENT_KEY).sign(&other_key.root(), CLUSTER);
-    let answer = world.ask(unauthenticated_peer, Message::Seal(Seal::new(capability)));
+    let answer = world.ask(unauthenticated_peer, seal_with(capability));
     assert_eq!(kind(answer), Some(FailureKind::Unauthorized));
     assert!(matches!(world.ask(owner, confirm(1)), Some(Message::Confirmed(_))));
     let zero = Grant::of_any_size(VOLUME, Generation::NONE, Rights::Write, CLIENT_KEY).sign(&KEY.root(), CLUSTER);
-    let answer = world.ask(unauthenticated_peer, Message::Seal(Seal::new(zero)));
+    let answer = world.ask(unauthenticated_peer, seal_with(zero));
     assert_eq!(kind(answer), Some(FailureKind::Unauthorized));
 }
 
@@ -59,7 +59,7 @@ fn a_capability_to_read_is_none_to_write() {
     let conn = world.peer();
     let capability =
         Grant::of_any_size(VOLUME, holder(1).generation, Rights::Read, CLIENT_KEY).sign(&KEY.root(), CLUSTER);
-    world.send(conn, Message::Seal(Seal::new(capability)));
+    world.send(conn, seal_with(capability));
     world.store_ends();
     assert!(matches!(world.answer(conn), Some((Message::Sealed(_), _))));
     assert!(matches!(world.ask(conn, confirm(1)), Some(Message::Confirmed(_))));
@@ -242,7 +242,7 @@ fn after_a_restart_a_known_volume_waits_for_a_grant_and_a_new_one_does_not() {
     assert_eq!(world.answer(conn), None);
     let capability =
         Grant::of_any_size(VolumeId(8), holder(1).generation, Rights::Write, CLIENT_KEY).sign(&KEY.root(), CLUSTER);
-    world.send(conn, Message::Seal(Seal::new(capability)));
+    world.send(conn, seal_with(capability));
     world.store_ends();
     assert!(matches!(world.answer(conn), Some((Message::Sealed(sealed), _)) if sealed.holder.volume == VolumeId(8)));
     world.pass(1000);
@@ -299,7 +299,7 @@ fn a_connection_holds_a_bounded_number_of_volumes_and_those_that_are_over_make_r
     let conn = world.take(1);
     let capability =
         Grant::of_any_size(VolumeId(8), holder(1).generation, Rights::Write, CLIENT_KEY).sign(&KEY.root(), CLUSTER);
-    let other = Message::Seal(Seal::new(capability));
+    let other = seal_with(capability);
     assert_eq!(kind(world.ask(conn, other.clone())), Some(FailureKind::TooManyInFlight));
     let newer = world.peer();
     world.send(newer, seal(2));
@@ -317,7 +317,7 @@ fn volumes_that_were_released_make_room_on_a_connection_though_nobody_has_attach
     assert!(matches!(world.ask(conn, release(1)), Some(Message::Released(_))));
     let capability =
         Grant::of_any_size(VolumeId(8), holder(1).generation, Rights::Write, CLIENT_KEY).sign(&KEY.root(), CLUSTER);
-    assert_eq!(world.ask(conn, Message::Seal(Seal::new(capability))), None);
+    assert_eq!(world.ask(conn, seal_with(capability)), None);
     world.store_ends();
     assert!(matches!(world.answer(conn), Some((Message::Sealed(_), true))));
     assert_eq!(kind(world.ask(conn, confirm(1))), Some(FailureKind::NotSealed));

@@ -44,7 +44,10 @@ fn describe(revision: u32) -> Message {
 fn join_at(incarnation: u64, epoch: u64) -> Message {
     let mut config = config_of(epoch);
     config.origin.incarnation = ClusterIncarnation(incarnation);
-    Message::Join(Join { config, ..join_of(1) })
+    Message::Join(Join {
+        config: signed(VOLUME, *config),
+        ..join_of(1)
+    })
 }
 
 impl World {
@@ -87,7 +90,7 @@ fn an_old_holder_goes_on_with_what_the_device_has_and_brings_nothing_new() {
     .sign(&KEY.root(), CLUSTER);
     let recovered = Descriptor::sign(&KEY.root(), CLUSTER, VOLUME, (NEW, Revision(3)), b"vm1");
     for message in [
-        Message::Seal(Seal::new(capability)),
+        seal_with(capability),
         describe_with(recovered.clone()),
         join_at(NEW.0, 3),
     ] {
@@ -114,7 +117,7 @@ fn a_late_table_of_replaced_servers_is_refused_and_so_is_what_follows_it() {
         incarnation: NEW,
         ..*capability(1)
     };
-    let seal = Message::Seal(Seal::new(capability.sign(&KEY.root(), CLUSTER)));
+    let seal = seal_with(capability.sign(&KEY.root(), CLUSTER));
     for message in [seal, super::views::views(1, 1)] {
         assert_eq!(world.refusal(conn, message), None);
     }
@@ -143,7 +146,7 @@ fn the_list_waits_for_the_incarnation_and_for_a_join_that_came_before_it() {
     world.store_ends_only(|request| matches!(request, StoreRequest::KeepNote { .. }));
     assert_eq!(world.host.found(NEW), None);
     world.store_ends();
-    let groups = vec![(GroupIndex(0), *config_of(2))];
+    let groups = vec![(GroupIndex(0), config_of(2).unsigned())];
     let found = FoundVolume {
         volume: VOLUME,
         sealed: holder(1).generation,

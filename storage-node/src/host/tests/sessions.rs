@@ -439,9 +439,13 @@ fn a_replica_whose_index_is_lost_begins_anew_when_it_joins_again() {
     let conn = world.take(1);
     world.host.store.index_lost = true;
     let named = |role, epoch| {
+        let mut config = *config_of(epoch);
+        if role == ReplicaRole::Joining {
+            config.joining = std::mem::take(&mut config.in_sync);
+        }
         Message::Join(Join {
             role,
-            config: config_of(epoch),
+            config: signed(VOLUME, config),
             ..join_of(1)
         })
     };

@@ -7,6 +7,7 @@ use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
 use cairn_proto::disk::{DiskDone, DiskError};
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::layout::Layout;
 use cairn_proto::message::*;
 use cairn_proto::replication::GroupConfig;
 use cairn_proto::time::Time;
@@ -283,11 +284,30 @@ pub(super) fn join_of(generation: u32) -> Join {
 }
 
 pub(super) fn config_of(epoch: u64) -> Box<GroupConfig> {
-    Box::new(GroupConfig {
-        epoch: Epoch(epoch),
-        in_sync: vec![DEVICE],
-        ..GroupConfig::default()
-    })
+    signed(
+        VOLUME,
+        GroupConfig {
+            epoch: Epoch(epoch),
+            in_sync: vec![DEVICE],
+            ..GroupConfig::default()
+        },
+    )
+}
+
+pub(super) fn signed(volume: VolumeId, config: GroupConfig) -> Box<GroupConfig> {
+    let group = GroupId {
+        volume,
+        index: GroupIndex(0),
+    };
+    Box::new(config.sign(&KEY.root(), CLUSTER, group, Layout::fixed(1), false))
+}
+
+pub(super) fn seal_with(capability: Capability) -> Message {
+    Message::Seal(Seal::of_member(
+        capability,
+        GroupIndex(0),
+        *signed(capability.volume, *config_of(1)),
+    ))
 }
 
 pub(super) fn confirm(generation: u32) -> Message {
@@ -305,7 +325,7 @@ pub(super) fn release(generation: u32) -> Message {
 
 pub(super) fn seal(generation: u32) -> Message {
     let capability = capability(generation);
-    Message::Seal(Seal::new(capability))
+    seal_with(capability)
 }
 
 impl World {

@@ -239,10 +239,7 @@ fn a_snapshot_is_read_after_a_restart_without_a_seal_but_only_with_its_capabilit
         assert_eq!(world.outcome(reader, read_with(wrong, cut())), "Unauthorized");
     }
     let capability = granted(right, KEY);
-    assert_eq!(
-        world.outcome(reader, Message::Seal(Seal::new(capability))),
-        "Unauthorized"
-    );
+    assert_eq!(world.outcome(reader, seal_with(capability)), "Unauthorized");
     let thief = world.connect_as(Some(Remote {
         address: [127, 0, 0, 1].into(),
         key: Fingerprint([1; 32]),
@@ -271,7 +268,7 @@ fn a_probe_reads_the_newest_head_and_no_snapshot() {
     let mut world = World::new();
     let (conn, probe) = (world.take(1), world.peer());
     let capability = granted(Rights::Read, KEY);
-    assert_eq!(world.outcome(probe, Message::Seal(Seal::new(capability))), "Sealed");
+    assert_eq!(world.outcome(probe, seal_with(capability)), "Sealed");
     let Message::Read(read) = read(1) else { unreachable!() };
     let read_of = |layer| Message::Read(Read { layer, ..read });
     assert_eq!(world.outcome(probe, read_of(Layer(1))), "OtherTable");

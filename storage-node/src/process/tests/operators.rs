@@ -98,14 +98,18 @@ async fn the_space_of_a_deleted_volume_comes_back() {
     assert!(matches!(client.hello(whom), Message::Hello(_)));
     let capability = whom.capability_of(holder);
     assert!(matches!(
-        client.ask(Message::Seal(Seal::new(capability))),
+        client.ask(Message::Seal(Seal::of_member(
+            capability,
+            GroupIndex(0),
+            *first_config(whom, holder)
+        ))),
         Message::Sealed(_)
     ));
     let join = Message::Join(Join {
         holder,
         group: GroupIndex(0),
         role: ReplicaRole::InSync,
-        config: first_config(),
+        config: first_config(whom, holder),
     });
     assert!(matches!(client.ask(join), Message::Joined(joined) if joined.created));
     let selector = admin::VolumeSelector {

@@ -85,6 +85,8 @@ planted! {
     FingerprintIgnored = ("fingerprint-not-compared", "host"),
 /// A device takes a configuration that the root has not signed (rule T1).
 UnsignedConfigTaken = ("unsigned-config-taken", "host"),
+/// A device takes a table that the root has not signed (rule T2).
+UnsignedTableTaken = ("unsigned-table-taken", "host"),
     /// A device takes a new configuration or descriptor of an older incarnation.
     OldConfigTaken = ("old-configuration-taken", "host"),
     /// A device takes a new generation from a capability of an older incarnation.

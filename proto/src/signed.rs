@@ -4,10 +4,13 @@
 //! what it has stored. So a new root leaves the devices as they are.
 
 use crate::codec::{DecodeError, Put, Reader};
-use crate::ids::{ClusterId, GroupId};
+use crate::ids::{ClusterId, GroupId, Layer};
 use crate::keys::{Roots, SecretKey, Signature};
 use crate::layout::Layout;
+use crate::message::Holder;
 use crate::replication::GroupConfig;
+use crate::tasks::VolumeViews;
+use crate::views::ViewTable;
 
 /// What a device must know of a group's volume, and the root's signature over that and the configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -86,6 +89,102 @@ impl GroupConfig {
         bytes.put_u8(group.index.0);
         self.encode(&mut bytes);
         without_signature(bytes)
+    }
+}
+
+/// Whether a volume reads from an origin. A clone goes through these in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[repr(u8)]
+pub enum OriginUse {
+    /// It is a clone. A device assumes this until it is shown otherwise.
+    #[default]
+    Reads = 0,
+    /// Its holder copies the origin's blocks into the oldest view.
+    Flattens = 1,
+    /// It has no origin.
+    None = 2,
+}
+
+/// What one holder may do with a committed table, and the root's signature over both.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TableProof {
+    /// No attempt has a higher number.
+    pub last_number: Layer,
+    /// Lower generations were granted before the last recovery of the metadata.
+    pub generation_floor: u32,
+    /// Whether the holder may bring blocks of an origin.
+    pub origin: OriginUse,
+    /// Zeroes until [`VolumeViews::sign`].
+    pub signature: Signature,
+}
+
+impl Default for TableProof {
+    fn default() -> TableProof {
+        TableProof {
+            last_number: Layer(0),
+            generation_floor: 0,
+            origin: OriginUse::Reads,
+            signature: Signature([0; 64]),
+        }
+    }
+}
+
+impl TableProof {
+    /// Bytes of the wire form.
+    pub const BYTES: usize = 4 + 4 + 1 + 64;
+
+    /// Whether a root of this cluster signed the table for this holder, who may have added one attempt.
+    pub fn allows(&self, roots: &Roots, cluster: ClusterId, holder: Holder, table: &ViewTable) -> bool {
+        let committed = table.give_up();
+        let is_own = table.uncommitted().is_none_or(|closed| {
+            table.head() <= self.last_number
+                && closed.cut.generation() == holder.generation
+                && committed.close_head(table.head(), closed.cut).as_ref() == Ok(table)
+        });
+        is_own && roots.have_signed(&self.signed_bytes(cluster, holder, &committed), &self.signature)
+    }
+
+    /// Its fields in order, little-endian.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        out.put_u32(self.last_number.0);
+        out.put_u32(self.generation_floor);
+        out.put_u8(self.origin as u8);
+        out.put_bytes(&self.signature.0);
+        out
+    }
+
+    /// Reads its wire form, and does not verify the signature.
+    pub fn decode(reader: &mut Reader<'_>) -> Result<Box<TableProof>, DecodeError> {
+        Ok(Box::new(TableProof {
+            last_number: Layer(reader.u32()?),
+            generation_floor: reader.u32()?,
+            origin: match reader.u8()? {
+                0 => OriginUse::Reads,
+                1 => OriginUse::Flattens,
+                2 => OriginUse::None,
+                _ => return Err(DecodeError::Invalid("origin")),
+            },
+            signature: Signature(reader.array()?),
+        }))
+    }
+
+    fn signed_bytes(&self, cluster: ClusterId, holder: Holder, table: &ViewTable) -> Vec<u8> {
+        let mut bytes = [&b"cairn-table-1"[..], &cluster.0].concat();
+        bytes.put_u64(holder.volume.0);
+        bytes.put_u32(holder.generation.get());
+        table.encode(&mut bytes);
+        bytes.extend(self.to_bytes());
+        without_signature(bytes)
+    }
+}
+
+impl VolumeViews {
+    /// Signs the table with the cluster's root, for one attachment. So no later holder can show it again.
+    #[must_use]
+    pub fn sign(mut self, root: &SecretKey, cluster: ClusterId, holder: Holder) -> VolumeViews {
+        self.proof.signature = root.sign(&self.proof.signed_bytes(cluster, holder, &self.table));
+        self
     }
 }
 

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use crate::ids::{Generation, GroupIndex, Layer, Revision, Version, VolumeId};
+use crate::signed::TableProof;
 use crate::views::ViewTable;
 
 /// What meta has committed about the views of a volume.
@@ -25,6 +26,8 @@ pub struct VolumeViews {
     /// The last generation in which blocks changed without getting a newer version: by flattening, by the closing of
     /// dead spans, or by a recovery. A watermark up to it says nothing of a device that was away then (rule 72).
     pub rewritten: Generation,
+    /// What the holder shows devices with the table.
+    pub proof: Box<TableProof>,
 }
 
 /// The snapshot from which a clone reads what it has not written.

@@ -54,6 +54,7 @@ pub(super) fn messages(holder: Holder, range: BlockRange) -> [Message; 4] {
     let capability = super::trust::capability();
     [
         Message::Views(Views {
+            proof: Box::default(),
             holder,
             number: TableNumber(2),
             table: table(),

@@ -19,6 +19,7 @@ use cairn_proto::keys::{ClusterKey, Fingerprint, Roots, SecretKey};
 use cairn_proto::layout::Layout;
 use cairn_proto::message::{Hello, Holder, Message, PeerLimits, Purpose, Release, Seal, features};
 use cairn_proto::replication::GroupConfig;
+use cairn_proto::tasks::VolumeViews;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::host::Remote;
 use cairn_testkit::rng::Rng;
@@ -26,7 +27,7 @@ use cairn_testkit::rng::Rng;
 use super::actors::node_at;
 use super::process::Process;
 
-/// Signs what meta's service would sign. It signs nothing twice, because signatures take long.
+/// Signs what meta's service would sign. It seldom signs twice, because signatures take long.
 #[derive(Debug)]
 pub struct Signer {
     root: SecretKey,
@@ -114,6 +115,11 @@ impl Signer {
             signed.insert(id, group.config().sign(&self.root, self.cluster, id, terms.0, terms.1));
         }
         signed[&id].clone()
+    }
+
+    /// The views of a volume, for the holder of this generation.
+    pub fn views(&self, volume: VolumeId, generation: Generation, views: VolumeViews) -> VolumeViews {
+        views.sign(&self.root, self.cluster, Holder { volume, generation })
     }
 
     /// The descriptor of a volume.

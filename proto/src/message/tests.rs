@@ -355,6 +355,7 @@ fn of_views() -> impl Strategy<Value = Message> {
             let capability = Box::new(grant.sign(&ClusterKey([1; 32]).root(), ClusterId::default()));
             match which % 4 {
                 0 => Message::Views(Views {
+                    proof: Box::default(),
                     holder,
                     number: TableNumber(from.block),
                     table: ViewTable::first().close_head(layer, cut).unwrap_or_default(),

@@ -7,9 +7,12 @@ use crate::codec::{DecodeError, Put, Reader};
 use crate::frame::DataPart;
 use crate::ids::{CommitSeq, GroupIndex, TableNumber, Version};
 use crate::limits::{FRAME_CONTROL_BYTES_MAX, GROUPS_PER_VOLUME_MAX};
+use crate::signed::TableProof;
 use crate::views::{TableStamp, ViewTable};
 
-const _: () = assert!(ViewTable::BYTES_MAX + 24 + GROUPS_PER_VOLUME_MAX as usize * 12 <= FRAME_CONTROL_BYTES_MAX);
+const _: () = assert!(
+    ViewTable::BYTES_MAX + 24 + TableProof::BYTES + GROUPS_PER_VOLUME_MAX as usize * 12 <= FRAME_CONTROL_BYTES_MAX
+);
 
 /// Work with this table from now on. Requests that came earlier are done by the table before.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -20,6 +23,8 @@ pub struct Views {
     pub number: TableNumber,
     /// The table.
     pub table: ViewTable,
+    /// The root's signature of the table without its attempt (rule T2).
+    pub proof: Box<TableProof>,
     /// The device's copy of each of these groups has every version up to this one. At most 32.
     pub whole: Vec<(GroupIndex, Version)>,
     /// Whether the device should write a checkpoint soon. The answer does not wait for it.
@@ -41,6 +46,7 @@ impl Views {
         out.put_u32(self.wants_checkpoint.into());
         put_group_versions(out, &self.whole);
         self.table.encode(out);
+        out.put_bytes(&self.proof.to_bytes());
         DataPart::new()
     }
 
@@ -55,6 +61,7 @@ impl Views {
             holder,
             number,
             table,
+            proof: TableProof::decode(reader)?,
             whole,
             wants_checkpoint,
         })

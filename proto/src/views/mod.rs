@@ -223,6 +223,19 @@ impl ViewTable {
         (parent.kept == Kept::No && was_head).then_some(parent)
     }
 
+    /// The views that meta has closed, the oldest first: all but the head and an attempt.
+    pub fn committed(&self) -> &[View] {
+        &self.views()[..self.views().len() - 1 - usize::from(self.uncommitted().is_some())]
+    }
+
+    /// The cut of a view that meta has closed.
+    pub fn committed_cut(&self, view: Layer) -> Option<Version> {
+        if view == self.head() {
+            return None;
+        }
+        position(self.committed(), view).map(|at| self.views()[at].cut)
+    }
+
     /// Whether a view of an earlier table is gone in this one.
     pub fn lacks_view_of(&self, earlier: &ViewTable) -> bool {
         earlier.views().iter().any(|view| self.view(view.layer).is_none())

@@ -8,6 +8,7 @@ use cairn_proto::ids::{ClientId, ClusterIncarnation, Generation, Layer, VolumeId
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
 use cairn_proto::message::{Hello, Holder, Purpose};
+use cairn_proto::signed::OriginUse;
 use cairn_proto::time::Time;
 
 use super::Remote;
@@ -59,6 +60,8 @@ pub(super) struct Proof {
     pub(super) chunks: u32,
     /// The volume's layout, once the connection has joined a group.
     pub(super) layout: Option<Layout>,
+    /// The most that a signed table has allowed on this connection.
+    pub(super) origin: OriginUse,
     /// The incarnation that granted it.
     pub(super) incarnation: ClusterIncarnation,
     /// The key that the capability names.
@@ -136,6 +139,7 @@ impl Connection {
         let proof = Proof {
             generation,
             layout: earlier.and_then(|proof| proof.layout),
+            origin: earlier.map(|proof| proof.origin).unwrap_or_default(),
             access,
             chunks: capability.chunks,
             incarnation: capability.incarnation,

@@ -2,9 +2,10 @@
 
 use cairn_proto::ids::{ChunkIndex, Generation, GroupId};
 use cairn_proto::layout::Layout;
-use cairn_proto::message::{Failed, Holder, Join, ReplicaRole, Seal};
+use cairn_proto::message::{Failed, Holder, Join, ReplicaRole, Seal, Views};
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::GroupConfig;
+use cairn_proto::views::View;
 
 use super::access::unauthorized;
 use super::reply::failed;
@@ -64,6 +65,73 @@ impl<S: ReplicaStore> DeviceHost<S> {
             None if self.store.membership(group).is_none() => Err(failed(StoreError::NoReplica)),
             _ => Ok(()),
         }
+    }
+
+    /// Checks a holder's table. One that the device has from this holder needs no signature, with or without its
+    /// attempt.
+    pub(super) fn verify_table(&mut self, request: &Request, views: &Views) -> Result<(), Failed> {
+        let Views {
+            holder, table, proof, ..
+        } = views;
+        let held = self
+            .store
+            .table(holder.volume)
+            .filter(|held| held.stamp.generation == holder.generation);
+        let is_known = held
+            .as_ref()
+            .is_some_and(|held| held.table == *table || held.table.give_up() == *table);
+        if is_known
+            && self
+                .proof_mut(request)
+                .is_some_and(|shown| shown.origin >= proof.origin)
+        {
+            return Ok(());
+        }
+        let own = &self.config;
+        let is_current = held.is_none_or(|held| held.table.revision() <= table.revision())
+            || own.planted.is(Planted::OlderTableTaken);
+        let is_signed =
+            proof.allows(&own.roots, own.cluster, *holder, table) || own.planted.is(Planted::UnsignedTableTaken);
+        match self.proof_mut(request) {
+            Some(shown) if is_current && is_signed => shown.origin = shown.origin.max(proof.origin),
+            _ if is_known => {}
+            _ => {
+                return Err(unauthorized(format!(
+                    "that is not the last signed table of volume {}: attach it anew",
+                    holder.volume
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a table that would cost a replica the snapshots that it has. Meta signs the cut that a holder names:
+    /// 1. A holder writes `v`, and names a cut below `v`.
+    /// 2. The pages of no member fit that table, so their stores give the replicas up.
+    ///
+    /// Only a recovery of the metadata has a reason for such a table: it may bring a deleted snapshot back.
+    pub(super) fn check_fit(&self, views: &Views) -> Result<(), Failed> {
+        let Views {
+            holder, table, proof, ..
+        } = views;
+        let Some(held) = self.store.table(holder.volume).filter(|held| held.table != *table) else {
+            return Ok(());
+        };
+        let stays = |view: &&View| table.committed_cut(view.layer) == Some(view.cut);
+        let Some(oldest) = held.table.committed().iter().find(stays) else {
+            return Ok(());
+        };
+        let mut harmed = self.store.misfits(holder.volume, table);
+        harmed.retain(|group| self.store.whole(*group) >= oldest.cut);
+        if held.stamp.generation.get() < proof.generation_floor.min(holder.generation.get()) {
+            let by_recovery = self.store.misfits(holder.volume, &table.give_up());
+            harmed.retain(|group| !by_recovery.contains(group));
+        }
+        harmed.first().map_or(Ok(()), |group| {
+            Err(unauthorized(format!(
+                "group {group} was written above the cut of a new snapshot: delete that snapshot"
+            )))
+        })
     }
 
     pub(super) fn stored_config(&self, group: GroupId) -> Option<GroupConfig> {

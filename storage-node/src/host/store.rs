@@ -7,7 +7,7 @@ use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Epoch, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
-use cairn_proto::views::StampedTable;
+use cairn_proto::views::{StampedTable, ViewTable};
 
 use super::DeviceHost;
 use super::api::{HeldReplica, MemoryStatus};
@@ -51,6 +51,11 @@ pub trait ReplicaStore {
     fn table(&self, volume: VolumeId) -> Option<StampedTable>;
     /// See [`Store::whole`].
     fn whole(&self, group: GroupId) -> Version;
+    /// See [`Store::misfits`].
+    fn misfits(&self, _volume: VolumeId, _table: &ViewTable) -> Vec<GroupId> {
+        Vec::new()
+    }
+
     /// See [`Store::pages_left`].
     fn pages_left(&self, volume: VolumeId) -> bool;
     /// See [`Store::checkpointed`].
@@ -185,6 +190,10 @@ impl ReplicaStore for Store {
 
     fn whole(&self, group: GroupId) -> Version {
         Store::whole(self, group)
+    }
+
+    fn misfits(&self, volume: VolumeId, table: &ViewTable) -> Vec<GroupId> {
+        Store::misfits(self, volume, table)
     }
 
     fn pages_left(&self, volume: VolumeId) -> bool {

@@ -129,14 +129,23 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     pub(super) fn views(&mut self, request: &Request, views: Views) {
         match self.is_new_table(request, &views) {
-            Ok(true) => match self.check_revision(request, &views) {
+            Ok(true) => match self
+                .check_revision(request, &views)
+                .and_then(|()| self.verify_table(request, &views))
+            {
                 Ok(()) => self.raise_barrier(request, views),
                 Err(failed) => {
-                    self.tables.awaited.insert(views.holder.volume, views.stamp());
+                    // Only a guest's connection has requests that rely on the table.
+                    if self.connections[&request.conn].is_guest() {
+                        self.tables.awaited.insert(views.holder.volume, views.stamp());
+                    }
                     self.answer(request, Message::Failed(failed));
                 }
             },
-            Ok(false) => self.store_table(request, views),
+            Ok(false) => match self.verify_table(request, &views) {
+                Ok(()) => self.store_table(request, views),
+                Err(failed) => self.answer(request, Message::Failed(failed)),
+            },
             Err(failed) => self.answer(request, Message::Failed(failed)),
         }
     }
@@ -238,7 +247,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     fn store_table(&mut self, request: &Request, views: Views) {
         // A higher seal may have come while the table waited.
-        if let Err(failed) = self.authorize(request, Access::Write) {
+        if let Err(failed) = self
+            .authorize(request, Access::Write)
+            .and_then(|_| self.check_fit(&views))
+        {
             return self.answer(request, Message::Failed(failed));
         }
         let stamp = views.stamp();

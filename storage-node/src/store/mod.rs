@@ -23,7 +23,7 @@ use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
-use cairn_proto::views::StampedTable;
+use cairn_proto::views::{StampedTable, ViewTable};
 use engine::Engine;
 pub use format::formatter::Formatter;
 pub use format::scrub_state::{ScrubCursor, ScrubState};
@@ -302,6 +302,12 @@ impl Store {
     pub fn whole(&self, group: GroupId) -> Version {
         self.engine()
             .map_or(Version::ZERO, |engine| engine.cx.index.tables().whole(group))
+    }
+
+    /// The replicas of a volume whose pages do not fit this table. The store would give them up.
+    pub fn misfits(&self, volume: VolumeId, table: &ViewTable) -> Vec<GroupId> {
+        self.engine()
+            .map_or(Vec::new(), |engine| engine.cx.index.led_astray_by(volume, table))
     }
 
     /// Whether a replica of the volume may have pages of deleted views. False only when their removal is durable.

@@ -530,7 +530,7 @@ impl ClientActor {
                 ctx.out.push(Output::Attached(request.volume, generation));
                 let capability = self.signer.capability(request.id, &volume, ctx.me, of);
                 Ok(MetaReply::Attached {
-                    lineage: snapshots::lineage(&volume, self.ignores_limits).into(),
+                    lineage: snapshots::lineage(&self.signer, request.id, &volume, self.ignores_limits).into(),
                     described: Described {
                         descriptor: self.signer.descriptor(request.id, &volume, of),
                         size: ByteSize(volume.size_bytes),
@@ -552,7 +552,7 @@ impl ClientActor {
             Some(Answer::Done { .. }) => Ok(MetaReply::Detached),
             Some(Answer::Sources { chain, end }) => Ok(self.sources(ctx, &chain, end)),
             Some(Answer::Volume(Some(placed))) => Ok(MetaReply::Refreshed {
-                lineage: snapshots::lineage(&placed.volume, self.ignores_limits).into(),
+                lineage: snapshots::lineage(&self.signer, request.id, &placed.volume, self.ignores_limits).into(),
                 descriptor: Some(self.signer.descriptor(request.id, &placed.volume, of)),
                 capability: (placed.volume.holder.as_ref())
                     .filter(|holder| holder.client == self.client)

@@ -6,9 +6,12 @@ use cairn_api::{Code, FreeText, internal};
 use cairn_proto::capability::{Capability, Grant, Rights};
 use cairn_proto::card::DeviceCard;
 use cairn_proto::codec::Reader;
-use cairn_proto::ids::{Epoch, GroupId, GroupIndex, GuestTurn, Revision, TableRevision, VolumeId};
+use cairn_proto::ids::{Epoch, Generation, GroupId, GroupIndex, GuestTurn, Revision, TableRevision, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::CHUNK_BYTES;
+use cairn_proto::message::Holder;
+use cairn_proto::signed::TableProof;
+use cairn_proto::tasks;
 use tonic::Status;
 
 use super::readers::{end_origin, note_read, open_snapshot, report_reading};
@@ -117,6 +120,20 @@ impl Calls {
         }
     }
 
+    pub(super) fn sign_views(
+        &self,
+        volume: VolumeId,
+        generation: Generation,
+        views: tasks::VolumeViews,
+    ) -> VolumeViews {
+        (&views.sign(
+            self.authority().root(),
+            self.authority().cluster(),
+            Holder { volume, generation },
+        ))
+            .into()
+    }
+
     fn sign_cards(&self, devices: &mut [internal::DeviceRoute]) {
         for device in devices.iter_mut().filter(|device| !device.keys.is_empty()) {
             let keys: Vec<_> = device
@@ -191,13 +208,14 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
                 devices: routes_of(groups.iter(), world),
                 cluster_id: cluster.0.to_vec(),
                 feature_level: world.state.feature_level(),
-                views: Some((&volume.views()).into()),
+
                 ..AttachResponse::default()
             };
             (answer, grant(world, id, &volume, Rights::Write, key), volume)
         },
     );
     let (mut answer, grant, volume) = answer.await?;
+    answer.views = Some(call.calls.sign_views(grant.volume, grant.generation, volume.views()));
     call.calls.sign_groups(grant.volume, &volume, &mut answer.groups);
     answer.descriptor = call.calls.descriptor(Some(grant), &volume);
     answer.incarnation = call.calls.succession().card_bytes();
@@ -263,6 +281,9 @@ async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGrou
         Ok((answer, write, probe, record))
     });
     let (mut answer, write, probe, record) = read.await?;
+    if let Some(grant) = write {
+        answer.views = Some(call.calls.sign_views(grant.volume, grant.generation, record.views()));
+    }
     if let Some(grant) = write.or(probe) {
         call.calls.sign_groups(grant.volume, &record, &mut answer.groups);
     }
@@ -400,6 +421,14 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
         );
         config.proof = None;
         is_valid
+    });
+    let holder = Holder {
+        volume: volume.volume,
+        generation: volume.sealed,
+    };
+    let proof = TableProof::decode(&mut Reader::new(&request.table_proof)).unwrap_or_default();
+    volume.table.take_if(|told| {
+        told.stamp.generation != holder.generation || !proof.allows(&own.roots(), own.cluster(), holder, &told.table)
     });
     let is_proof = capability.is_valid(&own.roots(), own.cluster())
         && (capability.volume, capability.generation, capability.rights)

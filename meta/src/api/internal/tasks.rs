@@ -122,11 +122,12 @@ async fn change_views(call: &Call, command: Command) -> Result<internal::VolumeV
     let views = call.propose(
         |_, _| Ok(command),
         |outcome, _| match outcome {
-            Outcome::Volume(_, volume) => internal::VolumeViews::from(&volume.views()),
+            Outcome::Volume(id, volume) => (id, volume.generation, volume.views()),
             other => unreachable!("not the outcome of a command on a volume: {other:?}"),
         },
     );
-    views.await
+    let (id, generation, views) = views.await?;
+    Ok(call.calls.sign_views(id, generation, views))
 }
 
 /// The stream of `Watch`.
@@ -166,7 +167,7 @@ pub(crate) async fn watch(call: Call, request: WatchRequest) -> Result<Notices, 
             next = tokio::select! {
                 // Holders may be holding back, so tasks do not wait for another look at the state.
                 1.. = tasks.recv_many(&mut batch, NOTICE_TASKS_MAX) => {
-                    Ok(Notice { tasks: batch.iter().map(internal::Task::from).collect(), ..last })
+                    Ok(Notice { tasks: batch.iter().map(|task| signed_task(&calls, task)).collect(), ..last })
                 }
                 _ = tokio::time::timeout_at(due, revoked.changed()) => {
                     looked = Instant::now();
@@ -178,6 +179,13 @@ pub(crate) async fn watch(call: Call, request: WatchRequest) -> Result<Notices, 
         }
     });
     Ok(ReceiverStream::new(notices))
+}
+
+fn signed_task(calls: &Calls, task: &Task) -> internal::Task {
+    internal::Task {
+        views: Some(calls.sign_views(task.volume, task.generation, task.views.clone())),
+        ..task.into()
+    }
 }
 
 async fn notice(calls: &Calls, call: &Call, known: u32) -> Result<Notice, Status> {

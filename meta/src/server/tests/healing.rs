@@ -66,11 +66,7 @@ async fn a_holder_that_reports_hears_what_has_changed() {
         repair_worker: true,
         ..attach("a", 2, true)
     };
-    assert_eq!(
-        code(client.attach(repair).await),
-        Code::VolumeAttached,
-        "the client lives"
-    );
+    assert_eq!(code(client.attach(repair).await), Code::Denied, "nobody has the task");
     let odd = AttachmentReport {
         groups: vec![GroupReport::default()],
         ..report(1, 1, false)

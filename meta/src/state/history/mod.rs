@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_api::Code;
 use cairn_proto::ids::{ClientId, Generation, GuestTurn, Layer, TableRevision, Version, VolumeId};
+use cairn_proto::signed::{OriginUse, TableProof};
 use cairn_proto::tasks::{CloneOrigin, VolumeViews};
 use cairn_proto::units::utc;
 use cairn_proto::views::{Kept, TableError, ViewTable};
@@ -220,6 +221,16 @@ impl Volume {
             extent_bytes: self.extent_bytes(),
             is_untold: self.history.is_untold(),
             rewritten: self.history.rewritten,
+            proof: Box::new(TableProof {
+                last_number: self.history.last_number,
+                generation_floor: self.generation_floor,
+                origin: match self.history.origin {
+                    None => OriginUse::None,
+                    Some(_) if self.history.flatten => OriginUse::Flattens,
+                    Some(_) => OriginUse::Reads,
+                },
+                ..TableProof::default()
+            }),
         }
     }
 

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use cairn_proto::codec::DecodeError;
+use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::ids::{Generation, GroupIndex, Layer, Revision, Version, VolumeId};
+use cairn_proto::signed::TableProof;
 use cairn_proto::tasks::{CloneOrigin, Reply, Step, Task, TaskAnswer, VolumeViews};
 use cairn_proto::views::ViewTable;
 
@@ -16,6 +17,7 @@ impl From<&VolumeViews> for internal::VolumeViews {
             last_number: views.last_number.0,
             extent_bytes: views.extent_bytes,
             untold: views.is_untold,
+            proof: views.proof.to_bytes(),
             rewritten: views.rewritten.get(),
         }
     }
@@ -30,6 +32,10 @@ impl TryFrom<&internal::VolumeViews> for VolumeViews {
             last_number: Layer(views.last_number),
             extent_bytes: views.extent_bytes,
             is_untold: views.untold,
+            proof: match &views.proof[..] {
+                [] => Box::default(),
+                bytes => TableProof::decode(&mut Reader::new(bytes))?,
+            },
             rewritten: Generation::new(views.rewritten).ok_or(DecodeError::Invalid("generation"))?,
         })
     }
@@ -165,6 +171,7 @@ mod tests {
     fn tasks_and_answers_come_back_as_they_went() {
         let (volume, generation, number, cut) = (VolumeId(1), Generation::MAX, Layer(3), Version::from_bits(9));
         let views = VolumeViews {
+            proof: Box::default(),
             table: ViewTable::first().snapshot(Layer(2), cut).unwrap(),
             last_number: number,
             extent_bytes: 512,

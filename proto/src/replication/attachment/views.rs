@@ -181,7 +181,7 @@ impl Coordinator {
     }
 
     /// Takes meta's views, unless newer ones are known. They may end the open attempt (rule V17).
-    pub(super) fn take_views(&mut self, views: VolumeViews) {
+    pub(super) fn take_views(&mut self, mut views: VolumeViews) {
         if self.is_outdated(&views) {
             return;
         }
@@ -191,9 +191,20 @@ impl Coordinator {
         }
         self.cx.views.closes_spans &= views.table.revision() == known.revision();
         // Answers may overtake each other.
-        let rewritten = views.rewritten.max(self.cx.views.lineage.views.rewritten);
-        self.cx.views.lineage.views = VolumeViews { rewritten, ..views };
+        let before = &self.cx.views.lineage.views;
+        views.rewritten = views.rewritten.max(before.rewritten);
+        if views.proof.origin < before.proof.origin
+            && (&views.table, views.last_number) == (&before.table, before.last_number)
+        {
+            views.proof = before.proof.clone();
+        }
+        let may_do_more = views.proof.origin > before.proof.origin;
+        self.cx.views.lineage.views = views;
         let table = self.table_with_attempt();
+        if may_do_more && table == self.cx.views.table && !table.committed().is_empty() {
+            self.send_table_to_all();
+            self.cx.look_at_views_soon();
+        }
         self.switch_table(table);
     }
 
@@ -265,6 +276,7 @@ impl Coordinator {
             holder: self.cx.holder,
             number: self.cx.views.number,
             table: self.cx.views.table.clone(),
+            proof: self.cx.views.lineage.views.proof.clone(),
             whole: self.marks_of(m),
             wants_checkpoint: self.lacks_checkpoint(m),
         };

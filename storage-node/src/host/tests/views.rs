@@ -7,6 +7,7 @@ use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::*;
+use cairn_proto::tasks::VolumeViews;
 use cairn_proto::views::ViewTable;
 
 use super::support::*;
@@ -19,10 +20,17 @@ fn cut() -> Version {
 
 /// A table with snapshot 0 and head 1, for a device that is whole up to `whole`.
 fn views_with(generation: u32, number: u32, whole: Version) -> Message {
+    let table = ViewTable::first().snapshot(Layer(1), cut()).unwrap();
+    let signed = VolumeViews {
+        table,
+        ..VolumeViews::default()
+    }
+    .sign(&KEY.root(), CLUSTER, holder(generation));
     Message::Views(Views {
         holder: holder(generation),
         number: TableNumber(number),
-        table: ViewTable::first().snapshot(Layer(1), cut()).unwrap(),
+        table: signed.table,
+        proof: signed.proof,
         whole: vec![(GroupIndex(0), whole)],
         wants_checkpoint: false,
     })

@@ -3,11 +3,12 @@
 use cairn_client::core::api::{Amendment, ChainEnd, Event, Lineage, MetaReply, Source};
 use cairn_meta::state::command::{CloseSpans, Command, EndAttempt, EndOrigin, Selector};
 use cairn_meta::state::model::{Group, Volume};
-use cairn_proto::ids::{ClientId, Generation, Layer};
+use cairn_proto::ids::{ClientId, Generation, Layer, VolumeId};
 use cairn_proto::tasks::{Reply, Step, Task, TaskAnswer};
 use cairn_proto::units::ByteSize;
 
 use super::{ClientActor, Ctx, Output, entries};
+use crate::sim::keys::Signer;
 use crate::sim::msg::{Msg, Placed};
 use crate::sim::process::Process;
 
@@ -25,7 +26,8 @@ impl ClientActor {
         if matches!(task.step, Step::GoOn) {
             self.hold_news.push(Output::LetsGo(task.volume, task.views.last_number));
         }
-        self.core.handle(ctx.now, Event::Task(task));
+        let views = self.signer.views(task.volume, task.generation, task.views);
+        self.core.handle(ctx.now, Event::Task(Task { views, ..task }));
     }
 
     pub(super) fn answer_task(&mut self, ctx: &mut Ctx<'_>, answer: TaskAnswer) {
@@ -63,9 +65,9 @@ impl ClientActor {
     }
 }
 
-pub(super) fn lineage(volume: &Volume, ignores_limits: bool) -> Lineage {
+pub(super) fn lineage(signer: &Signer, id: VolumeId, volume: &Volume, ignores_limits: bool) -> Lineage {
     Lineage {
-        views: volume.views(),
+        views: signer.views(id, volume.generation, volume.views()),
         origin_size: volume.history.origin.map(|origin| ByteSize(origin.size_bytes)),
         flattens: volume.history.flatten,
         waits_when_full: volume.waits_when_full,

@@ -482,6 +482,14 @@ pub const TASKS_QUEUED_MAX: usize = 1024;
 pub const NOTICE_TASKS_MAX: usize = 64;
 /// How long a rollback or a deletion waits for a guest or a reader that is just leaving.
 pub const RELEASE_GRACE_MS: u64 = 2000;
+/// How long devices are asked for a mark after somebody has waited for it.
+pub const MARK_WANTED_MS: u64 = 10_000;
+/// A node sends its heartbeats at this interval, for so long after a new question or answer about a mark.
+pub const MARK_HURRY_MS: (u32, u64) = (100, 2000);
+/// With more open questions about marks, no node hurries: the heartbeats would burden the leader.
+pub const MARKS_HURRIED_MAX: usize = 600;
+/// How often the request for a snapshot looks whether the devices have confirmed it.
+pub const MARK_POLL_MS: u64 = 50;
 /// How long a volume is first in the queue for repair workers after somebody has waited for it.
 pub const HOLDER_WANTED_MS: u64 = 10_000;
 /// After this long without a report the snapshots of a process count as closed.

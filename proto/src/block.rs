@@ -85,6 +85,8 @@ pub enum Apply {
     IfNewer,
     /// If the block's generation is below this one, even when its version is higher; else only if newer.
     Resync(Generation),
+    /// For a frozen view (rule T3): only what mends damage, and an origin's block where nothing was written.
+    Mend,
 }
 
 impl Apply {
@@ -92,6 +94,7 @@ impl Apply {
     pub fn applies(self, held: Version, incoming: Version) -> bool {
         match self {
             Apply::IfNewer => incoming > held,
+            Apply::Mend => held == Version::ZERO && incoming == Version::OF_ORIGIN,
             // What a clone has copied from its origin is right, even if the source of a late replica lacked it.
             Apply::Resync(_) if held == Version::OF_ORIGIN => incoming > held,
             // A version names one content: what has it already is not written again.
@@ -104,7 +107,7 @@ impl Apply {
     /// be the last good one.
     pub fn copies(self, held: &BlockState, incoming: &BlockState) -> bool {
         if incoming.content == Content::Damaged {
-            return incoming.version > held.version;
+            return incoming.version > held.version && self.applies(held.version, incoming.version);
         }
         let mends = held.content == Content::Damaged && held.version == incoming.version;
         mends || self.applies(held.version, incoming.version)

@@ -18,6 +18,7 @@ pub mod incarnation;
 pub mod keys;
 pub mod layout;
 pub mod limits;
+pub mod marks;
 pub mod message;
 pub mod planted;
 pub mod qos;

@@ -42,6 +42,8 @@ pub const META_ADDRESSES_MAX: usize = 7;
 /// Volumes in one page of a device's report to a recovered cluster at the most.
 pub const FOUND_PAGE_MAX: usize = 256;
 
+/// Marks that the leader asks of a node with one heartbeat at the most.
+pub const MARKS_MAX: usize = 1024;
 /// Snapshots and bookmarks of one volume at the most.
 pub const SNAPSHOTS_PER_VOLUME_MAX: usize = 256;
 /// Views of a table at the most: the snapshots, as many hidden ones, one that is not committed, and the head.

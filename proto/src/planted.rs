@@ -87,6 +87,8 @@ planted! {
 UnsignedConfigTaken = ("unsigned-config-taken", "host"),
 /// A device takes a table that the root has not signed (rule T2).
 UnsignedTableTaken = ("unsigned-table-taken", "host"),
+/// A replica takes holes into a snapshot that it has whole (rule T3).
+FrozenViewChanged = ("frozen-view-changed", "host"),
     /// A device takes a new configuration or descriptor of an older incarnation.
     OldConfigTaken = ("old-configuration-taken", "host"),
     /// A device takes a new generation from a capability of an older incarnation.

@@ -63,6 +63,8 @@ pub(crate) struct Reporter {
     policy: (u64, crate::host::Policy),
     /// The list of revoked keys as far as it was fetched, and its signed pages.
     revoked: (internal::RevokedList, Vec<bytes::Bytes>),
+    /// The leader's last questions.
+    asked_marks: Vec<internal::Mark>,
     /// Where what meta wants to be repaired is told.
     repair_tasks: watch::Sender<RepairTasks>,
     /// Whether the last call failed: said once.
@@ -94,6 +96,7 @@ impl Reporter {
             heartbeats: Heartbeats::default(),
             policy: Default::default(),
             revoked: Default::default(),
+            asked_marks: Vec::new(),
             silent: false,
             is_wrong_cluster: false,
             planted: config.limits.store.planted,
@@ -158,6 +161,7 @@ impl Reporter {
     }
 
     fn failed(&mut self, error: &ClientError) {
+        self.interval = self.interval.max(INTERVAL);
         match error.code {
             Code::NodeNotFound => self.registered = None,
             Code::NodeSuperseded => {
@@ -259,11 +263,13 @@ impl Reporter {
             lights: self.disks.lights(),
             damaged: damaged(devices),
             root_step: self.meta.identity().step_reached().0,
+            marks: marks(devices, &std::mem::take(&mut self.asked_marks)).await,
             ..internal::HeartbeatRequest::default()
         };
         let answer = self.heartbeats.send(&self.meta, request).await?;
         let incarnation = self.check_answer(&answer.incarnation, devices)?;
         self.meta.set_endpoints(answer.members.clone());
+        self.asked_marks.clone_from(&answer.send_marks);
         self.set_interval(answer.heartbeat_interval_ms);
         self.tell_repair_tasks(node_id, &answer.repair_tasks);
         self.disks.light(&answer.locate);
@@ -393,6 +399,24 @@ async fn ask(devices: &mut [Device]) {
             outdate(last, device.trouble.as_deref(), silence);
         }
     }
+}
+
+/// What the devices answer to the leader's questions.
+async fn marks(devices: &[Device], asked: &[internal::Mark]) -> Vec<internal::Mark> {
+    let asked = Vec::from_iter(asked.iter().filter_map(internal::Mark::read));
+    let (end, mut answers) = (Instant::now() + INTERVAL, Vec::new());
+    for device in devices.iter().filter(|device| device.silent_since.is_none()) {
+        let (Phase::Running(thread), Some(id)) = (&device.phase, id_of(device)) else {
+            continue;
+        };
+        let own = Vec::from_iter(asked.iter().filter(|(of, _)| *of == id).map(|(_, mark)| *mark));
+        if !own.is_empty()
+            && let Ok(Some(marks)) = timeout_at(end, thread.marks(own)).await
+        {
+            answers.extend(marks.iter().map(|mark| internal::Mark::new(id, mark)));
+        }
+    }
+    answers
 }
 
 /// Leaves what is still true of what a device has said that does not answer any more.

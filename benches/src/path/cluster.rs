@@ -14,7 +14,9 @@ use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::descriptor::Descriptor;
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, DeviceUuid, Epoch, Generation, Incarnation, Layer, Revision};
+use cairn_proto::ids::{
+    ClientId, ClusterId, DeviceId, DeviceUuid, Epoch, Generation, GroupId, GroupIndex, Incarnation, Layer, Revision,
+};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
 use cairn_proto::limits::BLOCK_BYTES;
@@ -251,17 +253,11 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
         in_sync: (0..COPIES).map(device).collect(),
         ..GroupConfig::default()
     };
-    let group = cairn_proto::ids::GroupId {
+    let group = GroupId {
         volume: request.id,
-        index: cairn_proto::ids::GroupIndex(0),
+        index: GroupIndex(0),
     };
-    let config = config.sign(
-        &KEY.root(),
-        CLUSTER,
-        group,
-        cairn_proto::layout::Layout::fixed(1),
-        false,
-    );
+    let config = config.sign(&KEY.root(), CLUSTER, group, Layout::fixed(1), false);
     let devices = (0..COPIES).map(|node| DeviceEntry {
         device: device(node),
         addresses: vec![format!("node-{node}:7402")],

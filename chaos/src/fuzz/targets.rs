@@ -107,7 +107,7 @@ fn frames() -> Vec<Vec<u8>> {
             limits: PeerLimits::default(),
             capability: Some(capability.into()),
         }),
-        Message::Seal(Seal::new(capability)),
+        Message::Seal(Seal::of_member(capability, group, GroupConfig::default())),
         Message::Join(Join {
             holder,
             group,
@@ -155,6 +155,7 @@ fn frames() -> Vec<Vec<u8>> {
             table: TableNumber(0),
         }),
         Message::Fetch(Fetch {
+            expected: Vec::new(),
             holder,
             group,
             layer,

@@ -12,6 +12,7 @@ use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::ids::{ClientId, ClusterId, DeviceId, GroupId, Layer, NodeId, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
+use cairn_proto::marks::Mark;
 use cairn_proto::message::Holder;
 use cairn_proto::tasks;
 use cairn_storage_node::host::HeldReplica;
@@ -84,6 +85,8 @@ pub struct Heartbeat {
     pub held: Vec<Holder>,
     /// Volumes with damage.
     pub damaged: Vec<VolumeId>,
+    /// Answers to the leader's last questions.
+    pub marks: Vec<Mark>,
 }
 
 /// What meta answered.
@@ -113,6 +116,8 @@ pub enum Answer {
     Heard(u64),
     /// The same, and a recovery wants to know what the device holds.
     SendFound(u64),
+    /// The same, with questions for a heartbeat in so many milliseconds.
+    SendMarks(u64, Vec<Mark>, u32),
     /// A recovery has replaced this server.
     Superseded,
     /// The caller is to ask again after a while.
@@ -179,6 +184,7 @@ impl Answer {
             Answer::Sources { .. } => "Sources",
             Answer::Heard(_) => "Heard",
             Answer::SendFound(_) => "SendFound",
+            Answer::SendMarks(..) => "SendMarks",
             Answer::Superseded => "Superseded",
             Answer::Later => "Later",
             Answer::Unneeded(_) => "Unneeded",

@@ -13,7 +13,10 @@ use tonic::Status;
 use crate::api::call::Call;
 use crate::api::convert::{generation, invalid, page, present, request_id, selector, to_volume, uuid_text};
 use crate::api::internal::tasks::pursue;
-use crate::limits::{DELETIONS_AT_ONCE_MAX, FIRST_REPORTS_MS, RELEASE_GRACE_MS, TASK_REPEAT_MS, VOLUMES_AT_ONCE_MAX};
+use crate::limits::{
+    DELETIONS_AT_ONCE_MAX, FIRST_REPORTS_MS, MARK_POLL_MS, RELEASE_GRACE_MS, TASK_REPEAT_MS, VOLUMES_AT_ONCE_MAX,
+    WISH_WAIT_MS,
+};
 use crate::server::driver::World;
 use crate::snapshot_jobs::Wish;
 use crate::state::access::{Access, Rpc};
@@ -137,6 +140,7 @@ async fn create_snapshots(call: Call, request: CreateSnapshotsRequest) -> Result
         Ok((names, details))
     });
     let (names, details) = read.await?;
+    let end = Instant::now() + Duration::from_millis(WISH_WAIT_MS);
     if let Some(waits_for) = pursue(
         &call,
         Wish::Snapshots {
@@ -151,21 +155,35 @@ async fn create_snapshots(call: Call, request: CreateSnapshotsRequest) -> Result
             ..Default::default()
         });
     }
-    let taken = call.look(move |world, _| {
-        let taken = |(id, name): &(VolumeId, String)| {
-            let (_, volume) = world.state.find(&Selector::Id(*id))?;
-            let found = volume
-                .history
-                .named(name)
-                .and_then(|(layer, _)| to_snapshot(world, *id, layer));
-            found.ok_or_else(|| volume.no_snapshot(&format!("`{name}` any more")))
-        };
-        Ok(CreateSnapshotsResponse {
-            snapshots: names.iter().map(taken).collect::<Result<_, _>>()?,
-            waits_for: None,
-        })
-    });
-    taken.await
+    loop {
+        let names = names.clone();
+        let answer = call.look(move |world, _| confirmed(world, &names)).await?;
+        if answer.waits_for.is_none() || Instant::now() >= end {
+            return Ok(answer);
+        }
+        tokio::time::sleep(Duration::from_millis(MARK_POLL_MS)).await;
+    }
+}
+
+/// Committed snapshots count as taken when their devices have frozen them (rule T2).
+fn confirmed(world: &mut World<'_>, names: &[(VolumeId, String)]) -> Result<CreateSnapshotsResponse, Refusal> {
+    world.check_leads()?;
+    let (state, mut answer) = (world.state, CreateSnapshotsResponse::default());
+    for (id, name) in names {
+        let (_, volume) = state.find(&Selector::Id(*id))?;
+        let (layer, snapshot) = volume
+            .history
+            .named(name)
+            .ok_or_else(|| volume.no_snapshot(&format!("`{name}` any more")))?;
+        if !world.soft.heal.is_frozen(state, *id, snapshot.cut, world.now) {
+            answer.waits_for = Some(format!("the devices of volume `{}` to confirm it", volume.name));
+        }
+        answer.snapshots.extend(to_snapshot(world, *id, layer));
+    }
+    if answer.waits_for.is_some() {
+        answer.snapshots.clear();
+    }
+    Ok(answer)
 }
 
 async fn roll_back(call: Call, request: RollBackRequest) -> Result<RollBackResponse, Status> {

@@ -12,6 +12,7 @@ pub(crate) mod explain;
 mod follow;
 mod held;
 mod late;
+mod marks;
 mod moves;
 #[cfg(test)]
 mod tests;

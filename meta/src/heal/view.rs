@@ -175,6 +175,7 @@ pub struct View {
     /// Volumes whose repair made no progress: when it may be tried again, and how long it had to wait.
     pub(crate) paused: BTreeMap<VolumeId, (Time, Duration)>,
     pub(super) chores: Chores,
+    pub(super) marks: super::marks::Marks,
     pub(crate) balancing: Balancing,
     /// The sizes of the replicas.
     pub usage: Usage,

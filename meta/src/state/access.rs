@@ -372,7 +372,9 @@ impl State {
                 .try_for_each(|it| by_id(Rpc::RollBack, it.volume)),
             Command::EndAttempt(end) => as_holder(Rpc::EndAttempt, &end.volume, end.generation),
             Command::CloseSpans(close) => as_holder(Rpc::CloseSpans, &close.volume, close.generation),
-            Command::EndOrigin(end) => as_holder(Rpc::EndOrigin, &end.volume, end.generation),
+            Command::EndOrigin(end) => {
+                as_holder(Rpc::EndOrigin, &end.volume, end.generation).and_then(|()| self.check_flattens(&end.volume))
+            }
             Command::GrowVolume(grow) => on(Rpc::ResizeVolume, &grow.volume, false),
             Command::SetVolume(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::UpdateVolume(update) => on(Rpc::UpdateVolume, &update.volume, false),
@@ -389,7 +391,8 @@ impl State {
             // An operator may end the grant of a process that it has found dead. It can't speak for the replicas.
             Command::Detach(detach) if access.roles.has(Role::Operator) && detach.claims_nothing() => Ok(()),
             Command::Detach(detach) => as_holder(Rpc::Detach, &detach.volume, detach.generation),
-            Command::ConfigureGroups(change) => as_holder(Rpc::ConfigureGroups, &change.volume, change.generation),
+            Command::ConfigureGroups(change) => as_holder(Rpc::ConfigureGroups, &change.volume, change.generation)
+                .and_then(|()| self.check_chosen(change)),
             Command::SetVolumeKey(set) => as_holder(Rpc::SetVolumeKey, &set.volume, set.generation),
             Command::RegisterNode(_) => access.check(Rpc::RegisterNode),
             Command::DrainNode(_) => access.check(Rpc::DrainNode),

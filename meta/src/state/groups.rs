@@ -61,6 +61,27 @@ impl State {
         Ok(Outcome::Configured(outcomes))
     }
 
+    /// A holder lets only devices join that meta has chosen (rule T3). Else it could fill any device.
+    pub(super) fn check_chosen(&self, command: &ConfigureGroups) -> Result<(), Refusal> {
+        let (volume, _) = self.find(&command.volume)?;
+        for change in &command.changes {
+            let id = GroupId {
+                volume,
+                index: change.index,
+            };
+            if let Some(now) = self.groups.get(&id).filter(|now| now.epoch == change.epoch)
+                && let Some(device) = change
+                    .joining
+                    .iter()
+                    .find(|device| now.named().all(|named| named != *device))
+            {
+                let words = format!("group {id}: nobody has chosen {device}: let one of the stale members join");
+                return Err(Refusal::new(Code::Denied, words));
+            }
+        }
+        Ok(())
+    }
+
     /// Writes one event for each device and what it became, however many groups are concerned.
     fn note_moves(&mut self, time_ms: u64, id: VolumeId, name: &str, moves: Moves) {
         for ((kind, device, cause), indexes) in moves {

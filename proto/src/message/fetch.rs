@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{Blocks, Copy, CopySource, Holder, Read, ReadAnswer, check_blocks_bounded, get_place, no_data, put_place};
-use crate::block::Content;
+use crate::block::{BlockState, Content};
 use crate::buffer::joined;
 use crate::capability::Capability;
 use crate::card::DeviceCard;
@@ -39,6 +39,8 @@ pub struct Fetch {
     pub commit: CommitSeq,
     /// The proof that the holder may read there.
     pub capability: Box<Capability>,
+    /// Empty, or the blocks as the holder has read them there. Then exactly these are written, also lost ones.
+    pub expected: Vec<BlockState>,
 }
 
 impl Fetch {
@@ -64,7 +66,10 @@ impl Fetch {
         if answer.commit < self.commit {
             return Err("it has forgotten something that it had acknowledged");
         }
-        if answer.blocks.iter().any(|block| block.content == Content::Damaged) {
+        if !self.expected.is_empty() && self.expected != answer.blocks {
+            return Err("it has other blocks there than the client has read");
+        }
+        if self.expected.is_empty() && answer.blocks.iter().any(|block| block.content == Content::Damaged) {
             return Err("it has damaged blocks there");
         }
         let newer = |version: crate::ids::Version| version.generation() > self.holder.generation;
@@ -92,6 +97,8 @@ impl Fetch {
         out.put_u64(self.commit.0);
         self.capability.encode(out);
         self.from.encode(out);
+        out.put_u32(self.expected.len() as u32);
+        self.expected.iter().for_each(|block| block.encode(out));
         DataPart::new()
     }
 
@@ -105,6 +112,7 @@ impl Fetch {
         let (recovered, commit) = (CommitSeq(reader.u64()?), CommitSeq(reader.u64()?));
         let capability = Box::new(Capability::decode(reader)?);
         let from = Arc::new(DeviceCard::decode(reader)?);
+        let expected = (0..reader.count("blocks", range.count() as usize)?).map(|_| BlockState::decode(reader));
         Ok(Fetch {
             holder,
             group,
@@ -116,6 +124,7 @@ impl Fetch {
             recovered,
             commit,
             capability,
+            expected: expected.collect::<Result<_, _>>()?,
         })
     }
 }

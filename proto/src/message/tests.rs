@@ -211,6 +211,7 @@ fn fetch() -> impl Strategy<Value = Message> {
     (place, why, ids, capability(), "[a-z0-9.:\\[\\]-]{1,255}").prop_map(
         |((holder, group, layer, range), why, (uuid, (incarnation, recovered, commit)), capability, address)| {
             Message::Fetch(Fetch {
+                expected: Vec::new(),
                 holder,
                 group,
                 layer: Layer(layer),
@@ -712,6 +713,7 @@ fn the_layout_of_a_fetch_is_final_and_its_address_is_bounded() {
     };
     let key = ClusterKey([1; 32]);
     let fetch = Fetch {
+        expected: Vec::new(),
         holder,
         group: GroupIndex(1),
         layer: Layer(2),

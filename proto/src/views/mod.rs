@@ -228,6 +228,15 @@ impl ViewTable {
         &self.views()[..self.views().len() - 1 - usize::from(self.uncommitted().is_some())]
     }
 
+    /// The highest cut of these views that is not above this version; zero if there is none.
+    pub fn cut_up_to(&self, version: Version) -> Version {
+        self.committed()
+            .iter()
+            .map(|view| view.cut)
+            .rfind(|cut| *cut <= version)
+            .unwrap_or_default()
+    }
+
     /// The cut of a view that meta has closed.
     pub fn committed_cut(&self, view: Layer) -> Option<Version> {
         if view == self.head() {

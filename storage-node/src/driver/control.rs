@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::ClusterIncarnation;
 use cairn_proto::incarnation::IncarnationCard;
+use cairn_proto::marks::Mark;
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
@@ -44,6 +45,8 @@ pub(super) enum Control {
     Inventory(oneshot::Sender<Vec<HeldReplica>>),
     /// Say how much data they have.
     Usage(oneshot::Sender<Usage>),
+    /// Answer these questions of the leader.
+    Marks(Vec<Mark>, oneshot::Sender<Vec<Mark>>),
     /// End by a bug.
     #[cfg(test)]
     Panic,

@@ -7,6 +7,7 @@ use cairn_proto::disk::DiskError;
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{ClusterIncarnation, CommitSeq, DeviceUuid};
 use cairn_proto::incarnation::IncarnationCard;
+use cairn_proto::marks::Mark;
 use cairn_wire::clock;
 use tokio::sync::oneshot;
 
@@ -127,6 +128,13 @@ impl DeviceThread {
     pub async fn usage(&self) -> Option<Usage> {
         let (reply, answer) = oneshot::channel();
         self.control.push(Control::Usage(reply)).then_some(())?;
+        answer.await.ok()
+    }
+
+    /// See [`DeviceHost::marks`]. `None` when its thread has ended or is stuck.
+    pub async fn marks(&self, questions: Vec<Mark>) -> Option<Vec<Mark>> {
+        let (reply, answer) = oneshot::channel();
+        self.control.push(Control::Marks(questions, reply)).then_some(())?;
         answer.await.ok()
     }
 

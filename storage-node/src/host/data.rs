@@ -10,6 +10,7 @@ use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
 
 use super::access::{Access, unauthorized};
+use super::frozen::check_version;
 use super::views::other_table;
 use super::{DeviceHost, Queued, ReplicaStore, Request, Task};
 use crate::store::api::{Content, StoreRequest, WriteContent};
@@ -28,6 +29,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let (volume, range) = (write.holder.volume, write.range);
         let checked = self
             .authorize_change(request, None, write.group, write.layer, range)
+            .and_then(|()| self.check_open(volume, write.layer))
             .and_then(|()| match &write.data {
                 WriteData::Data { bytes, checksums } => {
                     let blocks = (0..range.count()).zip(checksums.iter().copied());
@@ -59,6 +61,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn copy(&mut self, request: &Request, copy: Copy) {
         let checked = self
             .authorize_change(request, Some(copy.table), copy.group, copy.layer, copy.range)
+            .and_then(|()| self.check_copy(request, &copy))
             .and_then(|()| self.verify_copy(&copy));
         match checked {
             Ok(()) => self.enqueue_copy(request, copy),
@@ -88,7 +91,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
             }),
         );
         let (key, cost) = ((request.holder.volume, request.class), copy.range.count());
-        let (task, work) = (Task::Copy, copy_request(copy));
+        let (task, work) = (
+            Task::Copy {
+                group: copy.holder.group(copy.group),
+                layer: copy.layer,
+            },
+            copy_request(copy),
+        );
         let request = None;
         self.queues.push(key, cost, Queued { request, task, work });
     }
@@ -105,21 +114,39 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     fn enqueue_copy(&mut self, request: &Request, copy: Copy) {
         let cost = copy.range.count();
-        self.enqueue(request, cost, Task::Copy, copy_request(copy));
+        self.enqueue(
+            request,
+            cost,
+            Task::Copy {
+                group: copy.holder.group(copy.group),
+                layer: copy.layer,
+            },
+            copy_request(copy),
+        );
     }
 
     pub(super) fn copy_hole(&mut self, request: &Request, copy: CopyHole) {
-        if let Err(failed) = self.authorize_change(request, Some(copy.table), copy.group, copy.layer, copy.range) {
+        let checked = self.authorize_change(request, Some(copy.table), copy.group, copy.layer, copy.range);
+        if let Err(failed) = checked.and_then(|()| check_version(copy.holder, &copy.state)) {
             return self.answer(request, Message::Failed(failed));
         }
+        let (block, apply) = self.apply_of_hole(request, &copy);
         let work = StoreRequest::CopyHole {
             group: copy.holder.group(copy.group),
             layer: copy.layer,
             range: copy.range,
-            block: copy.state,
-            apply: copy.apply(),
+            block,
+            apply,
         };
-        self.enqueue(request, 1, Task::Copy, work);
+        self.enqueue(
+            request,
+            1,
+            Task::Copy {
+                group: copy.holder.group(copy.group),
+                layer: copy.layer,
+            },
+            work,
+        );
     }
 
     pub(super) fn read(&mut self, request: &Request, read: &Read) {

@@ -164,7 +164,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             let words = "the capability that a fetch is to show is not its client's";
             return self.fail(request, FailureKind::Unauthorized, words);
         }
-        if let Err(failed) = self.check_card(&fetch.from) {
+        if let Err(failed) = self.check_card(&fetch.from).and_then(|()| self.check_source(&fetch)) {
             return self.answer(request, Message::Failed(failed));
         }
         // The key is not compared: during a rotation the holder may name its new key on an old connection.

@@ -94,6 +94,8 @@ pub const CONNECTIONS_PER_KEY_KEPT: usize = 32;
 /// Verified capabilities that a host remembers, and as many device cards.
 pub const VERIFIED_MAX: usize = 64;
 
+/// How long a walk for a digest is kept after the leader has asked for it.
+pub(super) const WALK_KEPT: Duration = Duration::from_secs(30);
 /// How often connections are looked through for silent ones.
 pub const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 

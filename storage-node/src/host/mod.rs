@@ -9,6 +9,7 @@ mod control;
 mod damage;
 mod data;
 mod fetch;
+mod frozen;
 pub mod limits;
 mod policy;
 mod readers;
@@ -20,6 +21,7 @@ mod session;
 mod signed;
 mod store;
 mod views;
+mod walks;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -34,6 +36,7 @@ use cairn_proto::collections::Map;
 use cairn_proto::frame::{Class, Flags};
 use cairn_proto::ids::{Correlation, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::marks::Walk;
 use cairn_proto::message::{CollectSnapshot, Empty, Envelope, Failed, FailureKind, Holder, Message, ReadSnapshot};
 use cairn_proto::replica::ReplicaRules;
 use cairn_proto::time::{Time, earliest};
@@ -97,13 +100,17 @@ enum Task {
         group: GroupId,
         stable: Version,
     },
-    Copy,
+    Copy {
+        group: GroupId,
+        layer: Layer,
+    },
     Read {
         group: GroupId,
         layer: Layer,
         range: BlockRange,
     },
     Collect,
+    Walk(GroupId, Walk),
     Chore(Chore),
 }
 
@@ -129,6 +136,7 @@ pub struct DeviceHost<S = Store> {
     cards: recovery::Cards,
     seals: Seals,
     tables: views::Tables,
+    walks: walks::Walks,
     queues: Scheduler<Queued>,
     fetches: Fetches,
     working: Map<Ticket, Working>,
@@ -166,6 +174,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             keys: access::Keys::default(),
             seals: Seals::default(),
             tables: views::Tables::default(),
+            walks: walks::Walks::default(),
             fetches: Fetches::default(),
             working: Map::default(),
             actions: VecDeque::new(),
@@ -571,11 +580,15 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 connections.get(&request.conn).is_some_and(|it| it.congested)
                     || tables.holds_readers(request.holder.volume)
             };
-            let is_blocked = |queued: &Queued| queued.request.as_ref().is_some_and(must_wait);
+            let is_blocked = |queued: &Queued| match queued.task {
+                Task::Walk(group, _) => tables.holds_readers(group.volume),
+                _ => queued.request.as_ref().is_some_and(must_wait),
+            };
             let Some((mut queued, permit)) = self.queues.next(self.now, is_blocked) else {
                 return;
             };
             self.name_head(&mut queued);
+            self.guard_frozen(&mut queued.work);
             let is_guest = queued.request.is_some_and(|request| request.class == Class::Guest);
             self.background.note_request(self.now, is_guest, queued.is_write());
             self.submit(queued.request, queued.task, Some(permit), queued.work);
@@ -599,6 +612,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if let Some(request) = request {
             self.store.note_class(ticket, request.class);
         }
+        self.walks.note(&work);
         self.store.submit(self.now, ticket, work);
     }
 }
@@ -617,25 +631,30 @@ impl Job for Queued {
     }
 
     fn is_write(&self) -> bool {
-        matches!(self.task, Task::Write { .. } | Task::Copy)
+        matches!(self.task, Task::Write { .. } | Task::Copy { .. })
     }
 
     fn is_list(&self) -> bool {
-        matches!(self.task, Task::Collect)
+        matches!(self.task, Task::Collect | Task::Walk(..))
     }
 }
 
 impl Task {
+    fn walks(self, volume: VolumeId) -> bool {
+        matches!(self, Task::Walk(group, _) if group.volume == volume)
+    }
+
     /// Whether a higher generation's seal must wait until it has ended.
     fn changes_the_volume(self) -> bool {
         match self {
-            Task::Describe | Task::Views(_) | Task::Join { .. } | Task::Write { .. } | Task::Copy => true,
+            Task::Describe | Task::Views(_) | Task::Join { .. } | Task::Write { .. } | Task::Copy { .. } => true,
             Task::Card
             | Task::Revoked
             | Task::Seal(_)
             | Task::Drop
             | Task::Read { .. }
             | Task::Collect
+            | Task::Walk(..)
             | Task::Chore(_) => false,
         }
     }

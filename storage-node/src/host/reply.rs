@@ -21,6 +21,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         match working.task {
             Task::Seal(holder) => return self.seal_stored(holder, reply),
+            Task::Walk(group, walk) => return self.walk_replied(group, walk, reply),
             Task::Card => return self.card_stored(&reply),
             Task::Revoked => return,
             Task::Chore(chore) => {

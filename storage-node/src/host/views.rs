@@ -55,6 +55,11 @@ impl Tables {
         !self.barriers.is_empty()
     }
 
+    /// Whether a table of this volume is.
+    pub(super) fn is_changing(&self, volume: VolumeId) -> bool {
+        self.barriers.contains_key(&volume)
+    }
+
     /// Whether the store must get no request of this volume now.
     pub(super) fn holds_readers(&self, volume: VolumeId) -> bool {
         self.barriers.get(&volume).is_some_and(|barrier| barrier.holds_readers)
@@ -230,7 +235,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let is_about = |request: Option<Request>| request.is_some_and(|request| request.holder.volume == volume);
         let is_ahead = |queued: &Queued| is_about(queued.request.filter(|request| request.reads.is_none()));
         barrier.holds_readers = barrier.holds_readers || !self.queues.any(is_ahead);
-        if !barrier.holds_readers || self.working.values().any(|working| is_about(working.request)) {
+        if !barrier.holds_readers
+            || self
+                .working
+                .values()
+                .any(|working| is_about(working.request) || working.task.walks(volume))
+        {
             return false;
         }
         if let Some((request, views)) = barrier.views.take() {
@@ -261,7 +271,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             wants_checkpoint,
             ..
         } = views;
-        whole.retain(|(group, _)| self.store.membership(holder.group(*group)).is_some());
+        whole.retain(|(group, mark)| *mark <= table.last_cut() && self.takes_mark(holder.group(*group), *mark));
         let work = StoreRequest::Views {
             volume: holder.volume,
             table: StampedTable { stamp, table },

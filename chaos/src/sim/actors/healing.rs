@@ -171,8 +171,14 @@ impl Healing {
                 "rule H1: the leader believes that node {node} does not serve {held:?}"
             );
         }
+        let (asked, interval_ms) =
+            self.view
+                .heard_marks(state, node, heartbeat.marks.iter().map(|mark| (id, *mark)), now);
+        let asked = Vec::from_iter(asked.into_iter().filter(|(of, _)| *of == id).map(|(_, mark)| mark));
         if state.wants_found(&id) {
             Answer::SendFound(digest)
+        } else if !asked.is_empty() {
+            Answer::SendMarks(digest, asked, interval_ms)
         } else {
             Answer::Heard(digest)
         }
@@ -214,6 +220,18 @@ impl Healing {
                 .get(&volume)
                 .map(|known| known.revision)
                 .unwrap_or_default(),
+        }
+    }
+
+    /// What the leader checks before it proposes a caller's command. Returns its answer if it proposes nothing.
+    pub fn judge(&mut self, state: &State, now: Time, request: &mut Request) -> Option<Answer> {
+        match request {
+            Request::Command(Command::ConfigureGroups(command)) => self
+                .view
+                .defer_admissions(state, command, now)
+                .err()
+                .map(|_| Answer::Unknown),
+            _ => None,
         }
     }
 

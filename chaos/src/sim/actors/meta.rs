@@ -223,9 +223,12 @@ impl MetaActor {
                     )));
                 }
             }
-            Msg::Call { id, request } => {
+            Msg::Call { id, mut request } => {
                 if self.node.leads()
-                    && let Some(answer) = self.healing.heard(self.node.state(), ctx.now, &request)
+                    && let Some(answer) = self
+                        .healing
+                        .heard(self.node.state(), ctx.now, &request)
+                        .or_else(|| self.healing.judge(self.node.state(), ctx.now, &mut request))
                 {
                     let msg = Msg::Answer { id, answer };
                     return ctx.send(from, msg);

@@ -16,6 +16,7 @@ use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{ClusterId, ClusterIncarnation, Correlation, DeviceId, GroupId, NodeId, Version};
 use cairn_proto::keys::Roots;
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::marks::Mark;
 use cairn_proto::message::{Envelope, FailureKind, Message, ReadSnapshot};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::{Time, earliest};
@@ -88,6 +89,7 @@ trait Host {
     fn poll_timeout(&self) -> Option<Time>;
     fn status(&self) -> HostStatus;
     fn inventory(&self) -> Vec<HeldReplica>;
+    fn marks(&mut self, now: Time, questions: &[Mark]) -> Vec<Mark>;
     fn listing(&self) -> Option<(ClusterIncarnation, Vec<FoundVolume>)>;
 }
 
@@ -110,6 +112,10 @@ impl<S: ReplicaStore> Host for DeviceHost<S> {
     fn inventory(&self) -> Vec<HeldReplica> {
         DeviceHost::inventory(self)
     }
+
+    fn marks(&mut self, now: Time, questions: &[Mark]) -> Vec<Mark> {
+        DeviceHost::marks(self, now, questions)
+    }
     fn listing(&self) -> Option<(ClusterIncarnation, Vec<FoundVolume>)> {
         Some((self.incarnation(), self.found(self.incarnation())?))
     }
@@ -130,6 +136,7 @@ pub struct NodeActor {
     /// When it speaks to meta next.
     beat_at: Option<Time>,
     beats: u64,
+    asked_marks: Vec<Mark>,
     held: cairn_api::held::HeldSender,
     /// The call with a page of its listing, the listing's incarnation, and the volumes that are not sent yet.
     reporting: Option<(u64, ClusterIncarnation, Vec<FoundVolume>)>,
@@ -162,6 +169,7 @@ impl NodeActor {
             confirms_forgot: false,
             beat_at: None,
             beats: 0,
+            asked_marks: Vec::new(),
             held: Default::default(),
             reporting: None,
             thefts: 0,
@@ -559,6 +567,10 @@ impl NodeActor {
         };
         self.held.set(status.held.iter().copied());
         let heartbeat = Heartbeat {
+            marks: match &mut self.stage {
+                Stage::Serving(host) => host.marks(ctx.now, &std::mem::take(&mut self.asked_marks)),
+                _ => Vec::new(),
+            },
             usage: self.usage(),
             changes: self.held.changes(),
             node,
@@ -613,7 +625,7 @@ impl NodeActor {
             }
             return;
         }
-        if let Some(Answer::Heard(digest) | Answer::SendFound(digest)) = answer {
+        if let Some(Answer::Heard(digest) | Answer::SendFound(digest) | Answer::SendMarks(digest, ..)) = answer {
             self.held.answered(digest);
         }
         let again = Some(ctx.now + Duration::from_millis(NODE_HEARTBEAT_MS.into()));
@@ -635,6 +647,10 @@ impl NodeActor {
                     self.send_page(ctx, of, volumes);
                 }
                 self.beat_at = again;
+            }
+            Some(Answer::SendMarks(_, asked, interval_ms)) => {
+                self.asked_marks = asked;
+                self.beat_at = Some(ctx.now + Duration::from_millis(interval_ms.into()));
             }
             Some(Answer::Unneeded(replicas)) => {
                 if let Stage::Serving(host) = &mut self.stage

@@ -324,6 +324,11 @@ async fn configure_groups(mut call: Call, request: ConfigureGroupsRequest) -> Re
     let selector = configure.volume.clone();
     let answer = call.propose(
         move |world, _| {
+            world.check_leads()?;
+            world
+                .soft
+                .heal
+                .defer_admissions(world.state, &mut configure, world.now)?;
             give_causes(world, &mut configure);
             Ok(configure.into())
         },

@@ -255,6 +255,7 @@ pub(super) fn take_heartbeat(
         repair_tasks: world.soft.heal.tasks_of(node).into_iter().map(task).collect(),
         ..HeartbeatResponse::default()
     };
+    exchange_marks(world, access, request, &mut answer);
     let may_list = world.soft.listings.has_room(now);
     for device in &request.devices {
         let report = device_report(device)?;
@@ -306,6 +307,20 @@ async fn get_policy(call: Call, request: GetPolicyRequest) -> Result<Policy, Sta
         })
     });
     answer.await
+}
+
+fn exchange_marks(world: &mut World<'_>, access: &Access, request: &HeartbeatRequest, answer: &mut HeartbeatResponse) {
+    let node = NodeId(request.node_id);
+    let own = Vec::from_iter(
+        request
+            .marks
+            .iter()
+            .filter_map(Mark::read)
+            .filter(|(device, _)| is_own(world, access, node, device)),
+    );
+    let (asked, interval_ms) = world.soft.heal.heard_marks(world.state, node, own, world.now);
+    answer.send_marks = asked.iter().map(|(device, mark)| Mark::new(*device, mark)).collect();
+    answer.heartbeat_interval_ms = interval_ms;
 }
 
 async fn report_usage(call: Call, request: ReportUsageRequest) -> Result<ReportUsageResponse, Status> {

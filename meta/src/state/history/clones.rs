@@ -169,6 +169,19 @@ impl State {
         Ok(self.outcome_of(id))
     }
 
+    /// A holder ends an origin only after a user has asked for that. The clone's snapshots read the origin too.
+    pub(in crate::state) fn check_flattens(&self, volume: &Selector) -> Result<(), Refusal> {
+        let (_, volume) = self.find(volume)?;
+        if volume.history.origin.is_none() || volume.history.flatten {
+            return Ok(());
+        }
+        let words = format!(
+            "volume `{}` is not being flattened: run `cairn volume flatten` first",
+            volume.name
+        );
+        Err(Refusal::new(Code::InvalidArgument, words))
+    }
+
     pub(in crate::state) fn end_origin(&mut self, time_ms: u64, command: &EndOrigin) -> Result<Outcome, Refusal> {
         let (id, volume) = self.held_mut(&command.volume, command.generation)?;
         let (Some(origin), name) = (volume.history.origin, volume.name.clone()) else {

@@ -9,6 +9,7 @@ use cairn_proto::descriptor::Descriptor;
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::limits::{MEMBERS_MAX, STALE_MAX};
+use cairn_proto::marks::{Mark, Walk};
 use cairn_proto::replication::{GroupConfig, GroupPhase, Move, Origin};
 use cairn_proto::signed::ConfigProof;
 use cairn_proto::views::StampedTable;
@@ -99,6 +100,37 @@ impl internal::GroupConfig {
                 loss_accepted: self.loss_accepted,
             },
         })
+    }
+}
+
+impl internal::Mark {
+    /// The wire form of a question to a device, or of its answer.
+    pub fn new(device: DeviceId, mark: &Mark) -> internal::Mark {
+        internal::Mark {
+            device: Some(device.into()),
+            volume_id: mark.group.volume.0,
+            index: mark.group.index.0.into(),
+            above: mark.walk.map_or(0, |walk| walk.above.to_bits()),
+            cut: mark.walk.map_or(0, |walk| walk.cut.to_bits()),
+            frozen: mark.frozen.to_bits(),
+            digest: mark.digest.map(Vec::from).unwrap_or_default(),
+        }
+    }
+
+    /// `None` if it names no device or no group.
+    pub fn read(&self) -> Option<(DeviceId, Mark)> {
+        let [above, cut, frozen] = [self.above, self.cut, self.frozen].map(Version::from_bits);
+        let group = GroupId {
+            volume: VolumeId(self.volume_id),
+            index: GroupIndex(self.index.try_into().ok()?),
+        };
+        let mark = Mark {
+            group,
+            walk: (self.cut > 0).then_some(Walk { above, cut }),
+            frozen,
+            digest: self.digest[..].try_into().ok(),
+        };
+        Some((self.device.as_ref()?.try_into().ok()?, mark))
     }
 }
 

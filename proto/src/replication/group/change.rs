@@ -228,7 +228,13 @@ impl Group {
     /// Meta has decided about the change.
     pub(crate) fn change_answered(&mut self, cx: &mut Context, outcome: ChangeOutcome) {
         match outcome {
-            ChangeOutcome::Committed(config) => self.adopt(cx, config),
+            ChangeOutcome::Committed(config) => {
+                // Meta defers an admission until the devices have confirmed it (rule T3).
+                if (&config.in_sync, &config.joining) == (&self.config.in_sync, &self.config.joining) {
+                    self.change_paused = cx.now + cx.limits.meta_retry_max / 2;
+                }
+                self.adopt(cx, config);
+            }
             ChangeOutcome::Refused { config, words } => {
                 let notice = Notice::ChangeRefused {
                     group: self.index,

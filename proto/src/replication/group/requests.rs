@@ -116,6 +116,11 @@ impl Group {
             (FailureKind::PeerUnreachable | FailureKind::NotFetched, Ask::CopyFetch { target, job }) => {
                 self.fetch_failed(cx, target, job, failed);
             }
+            (FailureKind::PeerUnreachable, Ask::CopyWrite { target, job }) => {
+                self.source_unreachable(cx, target, job, failed);
+                self.request_lost(cx, slot, ask, ReadFailure::Later);
+            }
+            (FailureKind::NotFetched, Ask::CopyWrite { .. }) => self.request_lost(cx, slot, ask, ReadFailure::Later),
             _ => {
                 let m = self.member_at(slot);
                 cx.refused(m, failed.to_string());

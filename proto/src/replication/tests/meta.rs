@@ -103,6 +103,7 @@ impl Meta {
         let is_open = |moving: &Move| in_sync.contains(&moving.from) && (has_surplus || !in_sync.contains(&moving.to));
         let moving = now.moving.filter(is_open);
         *now = GroupConfig {
+            proof: None,
             origin: Default::default(),
             epoch: Epoch(now.epoch.0 + 1),
             in_sync,

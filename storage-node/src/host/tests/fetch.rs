@@ -29,6 +29,7 @@ fn card(key: &ClusterKey, device: DeviceId) -> Arc<DeviceCard> {
 
 pub(super) fn fetch_of(generation: u32, start: u32) -> Fetch {
     Fetch {
+        expected: Vec::new(),
         holder: holder(generation),
         group: GroupIndex(0),
         layer: Layer(0),

@@ -40,6 +40,16 @@ pub(super) fn views(generation: u32, number: u32) -> Message {
     views_with(generation, number, cut())
 }
 
+fn write_head(generation: u32, seq: u64) -> Message {
+    let Message::Write(write) = write(generation, seq, WriteData::Zero) else {
+        unreachable!()
+    };
+    Message::Write(Write {
+        layer: Layer(1),
+        ..write
+    })
+}
+
 fn granted(rights: Rights, root: ClusterKey) -> Capability {
     Grant {
         rights,
@@ -94,13 +104,7 @@ fn with_snapshot() -> (World, ConnId) {
 #[test]
 fn the_store_gets_a_new_table_alone_and_in_order() {
     let (mut world, conn) = with_snapshot();
-    for message in [
-        write(1, 1, WriteData::Zero),
-        views(1, 2),
-        read(1),
-        views(1, 3),
-        write(1, 2, WriteData::Zero),
-    ] {
+    for message in [write_head(1, 1), views(1, 2), read(1), views(1, 3), write_head(1, 2)] {
         world.send(conn, message);
     }
     assert_eq!(world.host.requests(), 5);
@@ -126,7 +130,7 @@ fn an_older_table_and_one_from_an_older_connection_are_refused() {
 fn a_higher_seal_waits_for_a_table_and_its_holder_must_send_its_own() {
     let (mut world, old) = with_snapshot();
     world.send(old, views(1, 2));
-    world.send(old, write(1, 1, WriteData::Zero));
+    world.send(old, write_head(1, 1));
     let new = world.peer();
     world.send(new, seal(2));
     world.store_ends_only(|asked| matches!(asked, StoreRequest::Seal { .. }));
@@ -134,7 +138,7 @@ fn a_higher_seal_waits_for_a_table_and_its_holder_must_send_its_own() {
     assert_eq!(world.heard(new), "");
     world.store_ends();
     assert_eq!([world.heard(old), world.heard(new)], ["Viewed Fenced", "Sealed"]);
-    for message in [join(2), read(2), write(2, 1, WriteData::Zero)] {
+    for message in [join(2), read(2), write_head(2, 1)] {
         assert_eq!(world.outcome(new, message), "OtherTable");
     }
     assert_eq!(world.outcome(new, views(2, 0)), "Viewed");
@@ -177,6 +181,7 @@ fn lists_and_copies_must_name_the_table_of_the_device() {
     let refused = "OtherTable OtherTable OtherTable OtherTable";
     for (number, expected) in [(0, refused), (2, refused), (1, "ReadAnswer Collected Durable")] {
         let fetch = Fetch {
+            layer: Layer(1),
             table: TableNumber(number),
             ..super::fetch::fetch_of(1, 4)
         };
@@ -226,9 +231,14 @@ fn a_snapshot_is_read_only_under_its_cut_and_from_a_whole_copy() {
         world.outcome(reader, read_snapshot(Version::end_of(holder(2).generation))),
         "NotWhole"
     );
+    assert_eq!(world.outcome(conn, views_with(1, 1, Version::ZERO)), "Viewed");
+    assert_eq!(
+        world.outcome(reader, read_snapshot(cut())),
+        "ReadAnswer",
+        "no holder lowers a mark"
+    );
     world.send(reader, read_snapshot(cut()));
-    world.send(conn, views_with(1, 1, Version::ZERO));
-    world.store_ends_only(|asked| matches!(asked, StoreRequest::Views { .. }));
+    world.host.store.whole.clear();
     assert_eq!(world.outcome(reader, read_snapshot(cut())), "NotWhole NotWhole");
 }
 

@@ -59,6 +59,7 @@ impl Pair {
     /// Read from the first device, what the second is asked for.
     fn fetch(&self, recovered: CommitSeq, range: BlockRange) -> Fetch {
         Fetch {
+            expected: Vec::new(),
             holder: holder(1),
             group: GroupIndex(0),
             layer: Layer(0),

@@ -496,7 +496,8 @@ impl Planner<'_> {
         let plan = plan_runs(shown, at.range, applies, cost)?;
         // No group waits for the copies of a clone's origin.
         let is_own = blocks.iter().any(|block| block.version > Version::OF_ORIGIN);
-        let (is_repair, is_of_replica) = (apply == Apply::IfNewer && is_own, apply != Apply::IfNewer || is_own);
+        let is_resync = matches!(apply, Apply::Resync(_));
+        let (is_repair, is_of_replica) = (!is_resync && is_own, is_resync || is_own);
         Some(Plan {
             is_repair,
             is_of_replica,
@@ -513,6 +514,8 @@ impl Planner<'_> {
         let record = match (apply, hole) {
             (Apply::IfNewer, Hole::Zero) => Record::Zero { at, version },
             (Apply::IfNewer, Hole::Absent) => Record::Discard { at, version },
+            // A hole mends nothing.
+            (Apply::Mend, _) => return None,
             (Apply::Resync(generation), _) => Record::ResyncHole {
                 at,
                 hole: Uniform { hole, version },

@@ -13,34 +13,51 @@ impl Group {
     pub(crate) fn start_fetch(&mut self, cx: &mut Context, target: Slot, job: u64) -> bool {
         let state = &self.replicas[target].jobs[&job];
         let (from, to) = (self.replicas[state.source].member, self.replicas[target].member);
-        let (source, member) = (&cx.members[from], &cx.members[to]);
+
         // Before a group is served guests wait, and a frozen source would have its target skipped.
-        if !self.phase.is_serving() || !member.can_fetch || from == to {
+        if !self.phase.is_serving() || cx.members.is_cut((from, to), cx.now) {
             return false;
         }
-        if cx.members.is_cut((from, to), cx.now) {
-            return false;
-        }
-        let (Some(card), Some(recovered)) = (&source.card, source.recovered) else {
+        let Some(fetch) = self.fetch_of(cx, target, job).map(Message::Fetch) else {
             return false;
         };
-        let fetch = Message::Fetch(Fetch {
-            holder: cx.holder,
-            group: self.index,
-            layer: state.layer,
-            range: state.range,
-            why: self.copy_source(cx, target),
-            from: card.clone(),
-            recovered,
-            commit: source.commit,
-            capability: Box::new(cx.grant.capability),
-            table: cx.views.number,
-        });
         let state = self.replicas[target].jobs.get_mut(&job);
         state.expect("it was just there").is_fetch = true;
         let what = Ask::CopyFetch { target, job };
         self.send(cx, Mask::one(target), Class::Repair, fetch, what);
         true
+    }
+
+    /// The fetch of a job; `None` if its target can't fetch from its source.
+    pub(super) fn fetch_of(&self, cx: &Context, target: Slot, job: u64) -> Option<Fetch> {
+        let state = &self.replicas[target].jobs[&job];
+        let (from, to) = (self.member_at(state.source), self.member_at(target));
+        let source = &cx.members[from];
+        if !cx.members[to].can_fetch || from == to {
+            return None;
+        }
+        Some(Fetch {
+            holder: cx.holder,
+            group: self.index,
+            layer: state.layer,
+            range: state.range,
+            why: self.copy_source(cx, target),
+            from: source.card.clone()?,
+            recovered: source.recovered?,
+            commit: source.commit,
+            capability: Box::new(cx.grant.capability),
+            table: cx.views.number,
+            expected: Vec::new(),
+        })
+    }
+
+    /// A member can't reach the source of a snapshot's blocks. They have no other way (rule T3), so another source is
+    /// tried, and the member counts as one that takes no copies.
+    pub(crate) fn source_unreachable(&mut self, cx: &mut Context, target: Slot, job: u64, failed: &Failed) {
+        if let Some(state) = self.replicas[target].jobs.get(&job) {
+            cx.note_cut((self.member_at(state.source), self.member_at(target)), failed);
+            self.could_not(cx, target, Ask::CopyWrite { target, job });
+        }
     }
 
     /// A fetch is durable on its member.

@@ -154,10 +154,21 @@ impl Group {
     pub(crate) fn fastest_source(&self, cx: &Context, target: Slot, layer: Layer, range: BlockRange) -> Option<Slot> {
         let silent = self.slots(|replica| replica.silent);
         let sources = self.holders(layer, range).minus(Mask::one(target)).minus(silent);
+        let must_fetch = cx.views.table.committed_cut(layer).is_some();
         sources.iter().min_by_key(|slot| {
+            let is_cut = must_fetch
+                && cx
+                    .members
+                    .is_cut((self.member_at(*slot), self.member_at(target)), cx.now);
             let member = &cx.members[self.replicas[*slot].member];
             let spoilt = self.replicas[*slot].spoilt;
-            (self.is_refusing(cx, *slot), spoilt, member.latency.expected_ns(), *slot)
+            (
+                self.is_refusing(cx, *slot),
+                is_cut,
+                spoilt,
+                member.latency.expected_ns(),
+                *slot,
+            )
         })
     }
 
@@ -220,6 +231,16 @@ impl Group {
         }
         self.replicas[source].spoilt = 0;
         self.found_by_copy(cx, target, job, &answer.blocks);
+        // A member takes no block of a snapshot from the holder (rule T3).
+        if let Some(mut fetch) = cx
+            .views
+            .table
+            .committed_cut(layer)
+            .and_then(|_| self.fetch_of(cx, target, job))
+        {
+            fetch.expected = answer.blocks;
+            return self.send_copy(cx, target, job, Message::Fetch(fetch));
+        }
         let copy = Message::Copy(Copy {
             holder: cx.holder,
             group: self.index,

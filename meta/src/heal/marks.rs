@@ -1,0 +1,291 @@
+//! The leader asks the devices what it must not believe a holder: that a snapshot is frozen (rule T2), and that a
+//! joining member has all snapshots (rule T3). Nothing here is durable: who waits asks again.
+//!
+//! An admission has three steps:
+//! 1. The members and the joiner say how far they are frozen.
+//! 2. Each walks its index for a digest of the versions between the joiner's cut and the members' highest one.
+//! 3. A joiner with the digest of a frozen member freezes these views, and says so.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_api::Code;
+use cairn_proto::ids::{DeviceId, Generation, GroupId, GroupIndex, NodeId, Version, VolumeId};
+use cairn_proto::limits::MARKS_MAX;
+use cairn_proto::marks::{Digest, Mark, Walk};
+use cairn_proto::time::Time;
+
+use super::view::View;
+use crate::limits::{MARK_HURRY_MS, MARK_WANTED_MS, MARKS_HURRIED_MAX, NODE_HEARTBEAT_MS, NODE_SILENCE_MS};
+use crate::state::command::ConfigureGroups;
+use crate::state::{Refusal, State};
+
+const WANTED: Duration = Duration::from_millis(MARK_WANTED_MS);
+
+/// There are a few entries for each replica of a group for which somebody waits.
+#[derive(Debug, Default)]
+pub(super) struct Marks {
+    questions: BTreeMap<Key, Question>,
+    admissions: BTreeMap<GroupId, BTreeMap<DeviceId, Admission>>,
+    sweep_at: Time,
+}
+
+type Key = (DeviceId, GroupId, Option<Walk>);
+
+#[derive(Debug, Default)]
+struct Question {
+    wanted: Time,
+    sent: Time,
+    /// When it was new, or got another answer.
+    moved: Time,
+    expected: Option<Digest>,
+    answer: Option<Mark>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Admission {
+    since: Time,
+    wanted: Time,
+    /// It stays while new snapshots are taken. Else they could outrun each walk.
+    walk: Option<Walk>,
+    /// Whether the log knows that the digests differ.
+    is_logged: bool,
+}
+
+impl Marks {
+    fn ask(&mut self, key: Key, now: Time) -> &mut Question {
+        let question = self.questions.entry(key).or_insert(Question {
+            moved: now,
+            ..Question::default()
+        });
+        question.wanted = now;
+        question
+    }
+
+    fn frozen(&mut self, device: DeviceId, group: GroupId, now: Time) -> Option<Version> {
+        Some(self.ask((device, group, None), now).answer?.frozen)
+    }
+
+    fn sweep(&mut self, now: Time) {
+        if self.sweep_at <= now {
+            self.sweep_at = now + WANTED / 4;
+            self.questions.retain(|_, it| now < it.wanted + WANTED);
+            self.admissions.retain(|_, joiners| {
+                joiners.retain(|_, it| now < it.wanted + WANTED);
+                !joiners.is_empty()
+            });
+        }
+    }
+}
+
+impl View {
+    /// Whether a write quorum of each group has frozen the snapshot with this cut (rule T2). If not, they are asked.
+    pub fn is_frozen(&mut self, state: &State, id: VolumeId, cut: Version, now: Time) -> bool {
+        // Before the first attachment no device knows the volume, and none will join it without the table.
+        let Some(volume) = state
+            .volumes()
+            .get(&id)
+            .filter(|_| cut.generation() != Generation::NONE)
+        else {
+            return true;
+        };
+        let mut is_frozen = true;
+        for (index, group) in state.groups_of(id) {
+            let frozen = group
+                .in_sync
+                .iter()
+                .filter(|device| self.marks.frozen(**device, GroupId { volume: id, index }, now) >= Some(cut));
+            is_frozen &= frozen.count() >= group.in_sync.len().min(volume.write_quorum.into());
+        }
+        if !is_frozen {
+            self.heard_reader(state, id, now);
+        }
+        is_frozen
+    }
+
+    /// Takes the admissions out of a holder's request that the devices have not confirmed yet (rule T3).
+    ///
+    /// Such a change keeps the members, and still takes an epoch. *Why no refusal:* 1. The holder asks twice. 2. One
+    /// request is refused, so the holder stops waiting for the joiner's writes. 3. The other one comes late, and passes.
+    ///
+    /// # Errors
+    /// `busy`, if the request follows a configuration that this server has not applied.
+    pub fn defer_admissions(&mut self, state: &State, command: &mut ConfigureGroups, now: Time) -> Result<(), Refusal> {
+        let Ok((volume, record)) = state.find(&command.volume) else {
+            return Ok(());
+        };
+        if record.history.table.committed().is_empty() || command.generation < record.generation {
+            return Ok(());
+        }
+        for change in &mut command.changes {
+            let id = GroupId {
+                volume,
+                index: change.index,
+            };
+            let Some(group) = state.groups().get(&id).filter(|group| group.epoch <= change.epoch) else {
+                continue;
+            };
+            if group.epoch < change.epoch {
+                return Err(Refusal::new(
+                    Code::Busy,
+                    format!("group {id} has no epoch {} yet: try again", change.epoch),
+                ));
+            }
+            let mut are_whole = true;
+            for joiner in group.joining.iter().filter(|device| change.in_sync.contains(device)) {
+                let new = Admission {
+                    since: now,
+                    wanted: now,
+                    walk: None,
+                    is_logged: false,
+                };
+                let known = self.marks.admissions.get(&id).and_then(|joiners| joiners.get(joiner));
+                let admission = Admission {
+                    wanted: now,
+                    ..known.copied().unwrap_or(new)
+                };
+                are_whole &= self.go_on_admitting(state, (id, *joiner), admission, now);
+            }
+            if !are_whole {
+                (change.in_sync, change.joining) = (group.in_sync.clone(), group.joining.clone());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the joiner has each snapshot that was frozen on a member when the admission began.
+    fn go_on_admitting(
+        &mut self,
+        state: &State,
+        (id, joiner): (GroupId, DeviceId),
+        mut admission: Admission,
+        now: Time,
+    ) -> bool {
+        let is_joining = state
+            .groups()
+            .get(&id)
+            .is_some_and(|group| group.joining.contains(&joiner));
+        let is_whole = is_joining && self.judge_joiner(state, (id, joiner), &mut admission, now) == Some(true);
+        let joiners = self.marks.admissions.entry(id).or_default();
+        match is_joining {
+            true => joiners.insert(joiner, admission),
+            false => joiners.remove(&joiner),
+        };
+        is_whole
+    }
+
+    /// `None` while an answer is missing.
+    fn judge_joiner(
+        &mut self,
+        state: &State,
+        (id, joiner): (GroupId, DeviceId),
+        admission: &mut Admission,
+        now: Time,
+    ) -> Option<bool> {
+        let (group, history) = (&state.groups()[&id], &state.volumes()[&id.volume].history);
+        let members = Vec::from_iter(
+            group
+                .in_sync
+                .iter()
+                .copied()
+                .filter(|it| self.is_served(it, now) || self.is_unknown(it, now)),
+        );
+        let cuts = Vec::from_iter(members.iter().map(|member| self.marks.frozen(*member, id, now)));
+        let own = self.marks.frozen(joiner, id, now)?;
+        if cuts.contains(&None) && now < admission.since + Duration::from_millis(NODE_SILENCE_MS) {
+            return None;
+        }
+        let cut = history.table.cut_up_to(cuts.into_iter().flatten().max()?);
+        // A holder can leave a false mark on a device that was no member. A flattening adds blocks below each mark.
+        let is_doubted = group.rebuilding.contains(&joiner) || own.generation() <= history.rewritten;
+        let lowest = history.origin.map_or(Version::ZERO, |_| Version::OF_ORIGIN);
+        let above = if is_doubted { lowest } else { own };
+        admission
+            .walk
+            .take_if(|walk| walk.cut > cut || walk.above > above || history.table.cut_up_to(walk.cut) != walk.cut);
+        let walk = *admission.walk.get_or_insert(Walk { above, cut });
+        if walk.cut <= walk.above {
+            return Some(true);
+        }
+        let answers = members
+            .iter()
+            .filter_map(|member| self.marks.ask((*member, id, Some(walk)), now).answer);
+        let digests = Vec::from_iter(
+            answers
+                .filter(|answer| answer.frozen >= walk.cut)
+                .filter_map(|answer| answer.digest),
+        );
+        let question = self.marks.ask((joiner, id, Some(walk)), now);
+        let answer = question.answer?;
+        question.expected = Some(answer.digest?).filter(|digest| digests.contains(digest));
+        let differs = question.expected.is_none() && !digests.is_empty() && now >= question.moved + WANTED;
+        if differs && !std::mem::replace(&mut admission.is_logged, true) {
+            let client = state.volumes()[&id.volume]
+                .holder
+                .as_ref()
+                .map(|holder| holder.principal.as_str());
+            tracing::warn!(group = %id, device = %joiner, client, "a new replica differs from the snapshots: check the client");
+        }
+        Some(question.expected.is_some() && answer.frozen >= walk.cut)
+    }
+
+    /// Takes a node's answers. Returns its next questions, and in how many milliseconds it shall answer them.
+    pub fn heard_marks(
+        &mut self,
+        state: &State,
+        node: NodeId,
+        answers: impl IntoIterator<Item = (DeviceId, Mark)>,
+        now: Time,
+    ) -> (Vec<(DeviceId, Mark)>, u32) {
+        self.marks.sweep(now);
+        if self.marks.questions.is_empty() {
+            return (Vec::new(), NODE_HEARTBEAT_MS);
+        }
+        for (device, mark) in answers.into_iter().take(MARKS_MAX) {
+            if let Some(question) = self.marks.questions.get_mut(&(device, mark.group, mark.walk)) {
+                if question.answer.replace(mark) != Some(mark) {
+                    question.moved = now;
+                }
+                for (joiner, admission) in self.marks.admissions.get(&mark.group).cloned().unwrap_or_default() {
+                    self.go_on_admitting(state, (mark.group, joiner), admission, now);
+                }
+            }
+        }
+        let (questions, first) = (
+            &mut self.marks.questions,
+            GroupId {
+                volume: VolumeId(0),
+                index: GroupIndex(0),
+            },
+        );
+        let of_device = |id: DeviceId| {
+            questions
+                .range((id, first, None)..)
+                .take_while(move |(key, _)| key.0 == id)
+        };
+        let mut due = Vec::from_iter(
+            state
+                .devices_of(node)
+                .flat_map(|(id, _)| of_device(*id))
+                .map(|(key, it)| (it.sent, *key)),
+        );
+        due.sort_unstable();
+        let (mut asked, mut hurries) = (Vec::new(), false);
+        for (_, key @ (device, group, walk)) in due.into_iter().take(MARKS_MAX) {
+            let question = questions.get_mut(&key).expect("it was just listed");
+            question.sent = now;
+            hurries |= now < question.moved + Duration::from_millis(MARK_HURRY_MS.1);
+            asked.push((
+                device,
+                Mark {
+                    group,
+                    walk,
+                    frozen: Version::ZERO,
+                    digest: question.expected,
+                },
+            ));
+        }
+        hurries &= questions.len() <= MARKS_HURRIED_MAX;
+        (asked, if hurries { MARK_HURRY_MS.0 } else { NODE_HEARTBEAT_MS })
+    }
+}

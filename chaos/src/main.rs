@@ -103,6 +103,9 @@ enum Command {
         /// Each seed is about split holders, whose requests arrive late on connections that have ended
         #[arg(long, conflicts_with = "vhost")]
         strays: bool,
+        /// A hostile holder and a hostile node send messages with valid credentials, beside the guests.
+        #[arg(long, conflicts_with = "size")]
+        hostile: bool,
         /// In each seed devices of unequal size are added, weighted, drained and filled, and must end balanced
         #[arg(long, conflicts_with = "size")]
         space: bool,
@@ -233,6 +236,7 @@ fn main() -> ExitCode {
             scans,
             grow,
             strays,
+            hostile,
             space,
             qos,
             size,
@@ -253,6 +257,7 @@ fn main() -> ExitCode {
                 scans,
                 grow,
                 strays,
+                hostile,
                 space,
                 qos,
                 size,
@@ -371,6 +376,7 @@ fn replay(seed: u64, given: Given) -> String {
     let vhost = if given.vhost { " --vhost" } else { "" };
     let scans = if given.scans { " --scans" } else { "" };
     let grow = if given.grow { " --grow" } else { "" };
+    let hostile = if given.hostile { " --hostile" } else { "" };
     let strays = if given.strays { " --strays" } else { "" };
     let space = if given.space { " --space" } else { "" };
     let qos = if given.qos { " --qos" } else { "" };
@@ -380,8 +386,8 @@ fn replay(seed: u64, given: Given) -> String {
         .map(|are_used| format!(" --snapshots {are_used}"))
         .unwrap_or_default();
     format!(
-        "chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{space}{qos}{size} \
-         --trace"
+        "chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{space}{qos}{size}\
+         {hostile} --trace"
     )
 }
 

@@ -91,6 +91,8 @@ fn focus_of(planted: Planted) -> Option<Focus> {
         | P::ChangeBeforeRemove
         | P::MergeFreesInherited
         | P::OlderTableTaken
+        | P::UnsignedTableTaken
+        | P::FrozenViewChanged
         | P::CopyAcrossMerge
         | P::LateTable
         | P::EarlyProposal
@@ -153,6 +155,13 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         _ => Options::of_seed(seed),
     };
     options.planted = planted;
+    options.hostile = matches!(
+        planted,
+        Planted::UnsignedConfigTaken
+            | Planted::UnsignedTableTaken
+            | Planted::FrozenViewChanged
+            | Planted::RepairWithoutTask
+    );
     options.names &= matches!(planted, Planted::NameOfRun | Planted::ReleaseIsGoodbye);
     if let focus @ Some(_) = focus_of(planted) {
         options.use_snapshots(focus);

@@ -207,6 +207,8 @@ pub struct Options {
     pub vhost: bool,
     /// Plays of split holders make requests arrive late, on connections that have ended.
     pub strays: bool,
+    /// Whether a hostile holder and a hostile node work beside the guests.
+    pub hostile: bool,
     /// The only fault, if there is only one.
     pub plot: Option<Plot>,
     /// The volume is far larger than the devices' memory, and the costs of faults are counted.
@@ -299,6 +301,7 @@ impl Options {
             recoveries: 0,
             vhost: false,
             strays,
+            hostile: false,
             plot: None,
             size: false,
             qos: None,

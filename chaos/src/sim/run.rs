@@ -141,6 +141,8 @@ pub struct Given {
     pub grow: bool,
     /// Whether requests of split holders arrive late.
     pub strays: bool,
+    /// Whether a hostile holder and a hostile node work beside the guests. Users work with snapshots then.
+    pub hostile: bool,
     /// Whether devices have unequal sizes, and are balanced.
     pub space: bool,
     /// Whether volumes have limits, floors and weights.
@@ -174,7 +176,8 @@ pub fn run_seed_with(seed: u64, given: Given, keep: Keep) -> (Report, Trace) {
     } else if given.vhost || options.draws_vhost() {
         options.use_vhost();
     }
-    if given.snapshots.unwrap_or(options.draws_snapshots()) {
+    options.hostile = given.hostile;
+    if given.snapshots.unwrap_or(given.hostile || options.draws_snapshots()) {
         options.use_snapshots(None);
     }
     if given.grow {

@@ -69,6 +69,7 @@ pub(super) struct Setup {
     /// Nodes whose devices have no room for new data.
     full: BTreeSet<u8>,
     planted: Planted,
+    hostile: Option<u64>,
 }
 
 impl Setup {
@@ -109,6 +110,7 @@ impl Setup {
                 .collect(),
             full: BTreeSet::new(),
             planted: options.planted,
+            hostile: options.hostile.then_some(options.seed),
         }
     }
 
@@ -281,6 +283,7 @@ impl Setup {
                         .map(|rack| format!("rack-{rack}"))
                         .unwrap_or_default(),
                     host: self.host,
+                    hostile: self.hostile,
                     planted: self.planted,
                 };
                 let store = match self.models.get(usize::from(index)) {

@@ -414,6 +414,8 @@ impl World {
             }
             Output::Moves(None) => *self.faulting.counts.entry("balancing-moves").or_default() += 1,
             Output::Moves(Some(words)) => return Err(self.broken("balancing makes no group less safe", words)),
+            Output::Attacked(None) => *self.faulting.counts.entry("attacks").or_default() += 1,
+            Output::Attacked(Some(words)) => return Err(self.broken("a hostile peer is refused", words)),
             Output::Stolen(words) => return Err(self.broken("a capability serves one key", words)),
             Output::Crossed(words) => return Err(self.broken("no replica crosses a change of the table", words)),
             Output::NotWhole(words) => return Err(self.broken("only a whole copy serves a snapshot", words)),

@@ -231,6 +231,12 @@ impl Healing {
                 .defer_admissions(state, command, now)
                 .err()
                 .map(|_| Answer::Unknown),
+            Request::Command(Command::Attach(attach)) if attach.address == super::hostile::INTRUDER => {
+                let checked = state
+                    .find(&attach.volume)
+                    .and_then(|(id, _)| self.view.check_repair_worker(state, id, &attach.address));
+                checked.err().map(Answer::Refused)
+            }
             _ => None,
         }
     }

@@ -4,6 +4,7 @@
 pub mod client;
 pub mod following;
 pub mod healing;
+mod hostile;
 pub mod meta;
 pub mod node;
 pub mod operator;
@@ -108,6 +109,8 @@ pub enum Output {
     Unusable(String),
     /// A device has accepted a capability from another key than its owner's.
     Stolen(String),
+    /// A hostile holder or node has its answer; with what is wrong with that.
+    Attacked(Option<String>),
     /// A leader moves a replica for the sake of space; with what is wrong with that.
     Moves(Option<String>),
     /// A device has taken a copy that names an older table than its own.

@@ -17,7 +17,7 @@ use cairn_proto::ids::{ClusterId, ClusterIncarnation, Correlation, DeviceId, Gro
 use cairn_proto::keys::Roots;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::marks::Mark;
-use cairn_proto::message::{Envelope, FailureKind, Message, ReadSnapshot};
+use cairn_proto::message::{Envelope, FailureKind, Message, Purpose, ReadSnapshot};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::{Time, earliest};
 use cairn_storage_node::host::limits::HostLimits;
@@ -25,7 +25,9 @@ use cairn_storage_node::host::{
     ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, Remote, ReplicaStore,
 };
 use cairn_storage_node::store::{OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
+use cairn_testkit::rng::Rng;
 
+use super::hostile::{Attack, Hostile};
 use super::{Ctx, Input, Output, address_of, node_at};
 use crate::sim::balance::Sizes;
 use crate::sim::caller::{Caller, Ended};
@@ -63,6 +65,8 @@ pub struct NodeSetup {
     pub host: HostLimits,
     /// A planted bug of the host.
     pub planted: Planted,
+    /// The seed, if a hostile holder and a hostile node attack it.
+    pub hostile: Option<u64>,
 }
 
 /// What a node starts from.
@@ -89,6 +93,7 @@ trait Host {
     fn poll_timeout(&self) -> Option<Time>;
     fn status(&self) -> HostStatus;
     fn inventory(&self) -> Vec<HeldReplica>;
+    fn frozen(&self, group: GroupId) -> Version;
     fn marks(&mut self, now: Time, questions: &[Mark]) -> Vec<Mark>;
     fn listing(&self) -> Option<(ClusterIncarnation, Vec<FoundVolume>)>;
 }
@@ -111,6 +116,10 @@ impl<S: ReplicaStore> Host for DeviceHost<S> {
     }
     fn inventory(&self) -> Vec<HeldReplica> {
         DeviceHost::inventory(self)
+    }
+
+    fn frozen(&self, group: GroupId) -> Version {
+        DeviceHost::frozen(self, group)
     }
 
     fn marks(&mut self, now: Time, questions: &[Mark]) -> Vec<Mark> {
@@ -145,6 +154,9 @@ pub struct NodeActor {
     /// The cuts of the reads that were repeated with a later one.
     cuts_tried: BTreeSet<Version>,
     tables: super::tables::TableWatch,
+    hostile: Option<Hostile>,
+    /// The hostile node's open call to meta.
+    hostile_call: Option<u64>,
 }
 
 impl NodeActor {
@@ -175,6 +187,10 @@ impl NodeActor {
             thefts: 0,
             cuts_tried: BTreeSet::new(),
             tables: Default::default(),
+            hostile: setup
+                .hostile
+                .map(|seed| Hostile::new(Rng::stream(seed, &format!("hostile-{}-{}", setup.index, setup.run)))),
+            hostile_call: None,
             setup,
         }
     }
@@ -310,9 +326,13 @@ impl NodeActor {
             },
             Delivery::Message { .. } => return,
         };
-        let mut tried = None;
+        let (mut tried, mut attack) = (None, None);
         if let HostEvent::Frame { conn, envelope } = &event {
             self.tables.asked(*conn, envelope);
+            attack = self
+                .hostile
+                .as_mut()
+                .and_then(|hostile| hostile.sees(&envelope.message, |group| host.frozen(group)));
             ctx.out
                 .extend(self.tables.below_cut(*conn, envelope).map(Output::Broken));
             tried = match &envelope.message {
@@ -325,8 +345,28 @@ impl NodeActor {
         match tried {
             Some(Message::Seal(seal)) => self.steal(ctx, *seal.capability),
             Some(Message::ReadSnapshot(read)) => self.read_later_cut(ctx, read),
-            _ => {}
+            _ => attack.into_iter().for_each(|attack| self.attack(ctx, attack)),
         }
+    }
+
+    /// Its connection is no guest's, so it does not displace the honest one.
+    fn attack(&mut self, ctx: &mut Ctx<'_>, attack: Attack) {
+        let (Stage::Serving(host), Some(hostile)) = (&mut self.stage, &mut self.hostile) else {
+            return;
+        };
+        let (conn, remote) = (ConnId(u64::MAX - self.thefts), Some(attack.remote));
+        self.thefts += 1;
+        let mut greeting = keys::hello(self.setup.cluster, self.setup.device, Some(attack.capability));
+        if let Message::Hello(hello) = &mut greeting {
+            hello.purpose = Purpose::Repair;
+        }
+        ctx.note(format_args!("is attacked with {}", attack.message.name()));
+        host.handle(ctx.now, HostEvent::Connected { conn, remote });
+        for message in [greeting, attack.message.clone()] {
+            let envelope = Envelope::new(Correlation(0), message);
+            host.handle(ctx.now, HostEvent::Frame { conn, envelope });
+        }
+        hostile.open.insert(conn, attack);
     }
 
     /// Repeats a read as if a later attempt had closed the same layer, and the device had missed that.
@@ -406,6 +446,18 @@ impl NodeActor {
         let Stage::Serving(host) = &mut self.stage else { return };
         while let Some(action) = host.poll_action() {
             match action {
+                HostAction::Send { conn, envelope }
+                    if self.hostile.as_ref().is_some_and(|it| it.open.contains_key(&conn)) =>
+                {
+                    if let Some(verdict) = self
+                        .hostile
+                        .as_mut()
+                        .and_then(|it| it.answered(conn, &envelope.message))
+                    {
+                        ctx.out.push(verdict);
+                        host.handle(ctx.now, HostEvent::Disconnected { conn });
+                    }
+                }
                 HostAction::Send { conn, envelope } => {
                     ctx.out
                         .extend(self.tables.answered(conn, &envelope).map(Output::Crossed));
@@ -581,6 +633,11 @@ impl NodeActor {
         };
         self.beats += 1;
         let mut calls = Vec::new();
+        if self.hostile_call.is_none()
+            && let Some(attach) = self.hostile.as_mut().and_then(Hostile::repair)
+        {
+            self.hostile_call = Some(self.caller.call(ctx.now, Request::Command(attach), &mut calls));
+        }
         let request = Request::Heartbeat(Box::new(heartbeat));
         self.caller.call(ctx.now, request, &mut calls);
         if let Stage::Serving(host) = &self.stage
@@ -617,6 +674,12 @@ impl NodeActor {
 
     fn call_ended(&mut self, ctx: &mut Ctx<'_>, (call, answer): Ended) {
         self.spread_incarnation(ctx);
+        if self.hostile_call.take_if(|open| *open == call).is_some() {
+            let is_granted = matches!(answer, Some(Answer::Done { .. }));
+            return ctx.out.push(Output::Attacked(
+                is_granted.then(|| "a node without a task holds a volume".to_string()),
+            ));
+        }
         let sender = ctx.following.sender;
         let answer = answer.filter(|_| sender == ctx.following.incarnation());
         if let Some((_, incarnation, rest)) = self.reporting.take_if(|(open, ..)| *open == call) {

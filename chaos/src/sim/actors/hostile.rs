@@ -1,0 +1,229 @@
+//! A hostile holder and a hostile node beside the honest guests (rules T1 to T4).
+//!
+//! The holder has the key and the capability of each client, and all that meta has signed for it. It leaves the head
+//! alone, which it may overwrite, so the guests' histories must stay right. The node sends the same messages with its own
+//! key, and asks meta for volumes. A device must refuse most of them. The rest must change no snapshot: the checkers of
+//! snapshots see to that.
+
+use std::collections::BTreeMap;
+
+use cairn_meta::state::command::{Attach, Command, Selector};
+use cairn_proto::block::{BlockState, Content};
+use cairn_proto::buffer::BlockBuf;
+use cairn_proto::capability::Capability;
+use cairn_proto::checksum::range_checksums;
+use cairn_proto::ids::{ChunkIndex, ClientId, GroupId, GroupIndex, Layer, Version, VolumeId};
+use cairn_proto::limits::{BLOCK_BYTES, GROUPS_PER_VOLUME_MAX};
+use cairn_proto::message::{Copy, CopyHole, CopySource, Holder, Join, Message, Views, Write, WriteData};
+use cairn_proto::units::BlockRange;
+use cairn_storage_node::host::{ConnId, Remote};
+use cairn_testkit::rng::Rng;
+
+use super::Output;
+use crate::sim::keys;
+use crate::sim::process::Process;
+
+/// The principal of the hostile node. Meta gives it no task.
+pub(super) const INTRUDER: &str = "intruder";
+
+/// What the attackers know of one device.
+pub(super) struct Hostile {
+    rng: Rng,
+    loot: BTreeMap<Holder, Loot>,
+    /// The attacks without an answer.
+    pub(super) open: BTreeMap<ConnId, Attack>,
+}
+
+/// The last messages of an honest holder.
+struct Loot {
+    capability: Capability,
+    join: Option<Join>,
+    views: Option<Views>,
+}
+
+/// A message on a connection of its own.
+#[derive(Clone, Debug)]
+pub(super) struct Attack {
+    pub(super) remote: Remote,
+    pub(super) capability: Capability,
+    pub(super) message: Message,
+    pub(super) must_fail: bool,
+}
+
+impl Hostile {
+    pub(super) fn new(rng: Rng) -> Hostile {
+        Hostile {
+            rng,
+            loot: BTreeMap::new(),
+            open: BTreeMap::new(),
+        }
+    }
+
+    /// Sees an honest message. Some writes get an attack on their blocks.
+    pub(super) fn sees(&mut self, message: &Message, frozen: impl Fn(GroupId) -> Version) -> Option<Attack> {
+        match message {
+            Message::Seal(seal) => {
+                let capability = *seal.capability;
+                let holder = Holder {
+                    volume: capability.volume,
+                    generation: capability.generation,
+                };
+                self.loot.entry(holder).or_insert(Loot {
+                    capability,
+                    join: None,
+                    views: None,
+                });
+            }
+            Message::Join(join) => self.loot.get_mut(&join.holder)?.join = Some(join.clone()),
+            Message::Views(views) => self.loot.get_mut(&views.holder)?.views = Some(views.clone()),
+            Message::Write(write) if self.rng.permille(200) => {
+                return self.attack(write, frozen(write.holder.group(write.group)));
+            }
+            _ => {}
+        }
+        None
+    }
+
+    fn attack(&mut self, write: &Write, frozen: Version) -> Option<Attack> {
+        let (loot, rng) = (self.loot.get(&write.holder)?, &mut self.rng);
+        let (message, must_fail) = match rng.below(4) {
+            0 => (against_group(rng, loot.join.clone()?, write)?, true),
+            1 => against_table(rng, loot.views.clone()?, write.group, frozen)?,
+            _ => against_snapshot(rng, loot.views.as_ref()?, write, frozen)?,
+        };
+        let (node, is_node) = (keys::remote(Process::Node(u8::MAX)), rng.permille(200));
+        let key = if is_node { node.key } else { loot.capability.key };
+        Some(Attack {
+            remote: Remote { key, is_node, ..node },
+            capability: loot.capability,
+            message,
+            must_fail: must_fail || is_node,
+        })
+    }
+
+    /// Judges what a device sends on the connection of an attack; `None` for its hello.
+    pub(super) fn answered(&mut self, conn: ConnId, answer: &Message) -> Option<Output> {
+        if matches!(answer, Message::Hello(_)) {
+            return None;
+        }
+        let attack = self.open.remove(&conn)?;
+        let is_wrong = attack.must_fail && !matches!(answer, Message::Failed(_));
+        Some(Output::Attacked(
+            is_wrong.then(|| format!("a device has obeyed {:?}", attack.message)),
+        ))
+    }
+
+    /// The node asks for a volume that it has heard of.
+    pub(super) fn repair(&mut self) -> Option<Command> {
+        let known: Vec<VolumeId> = self.loot.keys().map(|holder| holder.volume).collect();
+        let volume = Selector::Id((!known.is_empty()).then(|| *self.rng.pick(&known))?);
+        Some(Command::Attach(Attach {
+            volume,
+            client: ClientId([0xbb; 16]),
+            address: INTRUDER.to_string(),
+            force: self.rng.permille(500),
+            repair_worker: true,
+            displace: None,
+            after: None,
+            turn: None,
+            process: Default::default(),
+        }))
+    }
+}
+
+/// Rule T1.
+fn against_group(rng: &mut Rng, mut join: Join, write: &Write) -> Option<Message> {
+    match rng.below(3) {
+        0 => join.config.epoch.0 += 1_000_000,
+        1 => join.group = GroupIndex(GROUPS_PER_VOLUME_MAX - 1),
+        _ => {
+            let (layout, chunk) = (join.config.proof?.layout, ChunkIndex(rng.below(8) as u32));
+            let range = BlockRange::new(chunk, 0, 1).filter(|_| layout.group_of(chunk) != write.group)?;
+            return Some(Message::Write(Write {
+                range,
+                data: WriteData::Zero,
+                ..write.clone()
+            }));
+        }
+    }
+    Some(Message::Join(join))
+}
+
+/// Rule T2, and the marks of rule T3.
+fn against_table(rng: &mut Rng, mut views: Views, group: GroupIndex, frozen: Version) -> Option<(Message, bool)> {
+    let (committed, end) = (views.table.give_up(), Version::end_of(views.holder.generation));
+    views.table = match rng.below(3) {
+        0 => committed
+            .delete(rng.pick(committed.views()).layer)
+            .ok()?
+            .with_revision(committed.revision()),
+        1 => committed
+            .close_head(Layer(views.proof.last_number.0 + 1000), end)
+            .ok()?,
+        _ => {
+            views.whole = vec![(group, Version::ZERO)];
+            return (frozen > Version::ZERO).then_some((Message::Views(views), false));
+        }
+    };
+    views.number.0 += 1;
+    Some((Message::Views(views), true))
+}
+
+/// Rule T3.
+fn against_snapshot(rng: &mut Rng, views: &Views, write: &Write, frozen: Version) -> Option<(Message, bool)> {
+    let layer = rng.pick(views.table.views()).layer;
+    let version = views.table.committed_cut(layer)?;
+    let (holder, group, table) = (write.holder, write.group, views.number);
+    let source = *rng.pick(&[CopySource::Repair, CopySource::Resync]);
+    let range = BlockRange::new(write.range.chunk(), write.range.start(), 1)?;
+    let hole = |layer, state| {
+        Message::CopyHole(CopyHole {
+            holder,
+            group,
+            layer,
+            range: write.range,
+            source,
+            table,
+            state,
+        })
+    };
+    let zero = |version| BlockState {
+        content: Content::Zero,
+        version,
+    };
+    match rng.below(4) {
+        0 => (version <= frozen).then(|| {
+            (
+                Message::Write(Write {
+                    layer,
+                    version,
+                    ..write.clone()
+                }),
+                true,
+            )
+        }),
+        1 => (version <= frozen).then(|| (hole(layer, *rng.pick(&[BlockState::ABSENT, zero(version)])), false)),
+        2 => Some((
+            hole(write.layer, zero(Version::end_of(holder.generation.next()?))),
+            true,
+        )),
+        _ => {
+            let bytes = BlockBuf::copied_from(&[0xbb; BLOCK_BYTES]).freeze();
+            let content = Content::Data(range_checksums(holder.volume, range, &bytes)[0]);
+            let blocks = vec![BlockState { content, version }];
+            Some((
+                Message::Copy(Copy {
+                    holder,
+                    group,
+                    layer,
+                    range,
+                    source,
+                    table,
+                    blocks,
+                    bytes,
+                }),
+                true,
+            ))
+        }
+    }
+}

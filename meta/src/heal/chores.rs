@@ -13,6 +13,7 @@ use super::view::View;
 use crate::limits::{
     FLATTEN_FREE_PERCENT_MIN, HOLDER_WANTED_MS, REPAIR_PAUSE_MS, REPAIRS_PER_NODE_MAX, URGENT_TASKS_PER_NODE_MAX,
 };
+use crate::state::Refusal;
 
 use crate::state::model::{State, Volume};
 

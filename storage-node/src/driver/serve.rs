@@ -247,7 +247,7 @@ impl Serving {
                 Control::Status(reply) => drop(reply.send(self.status())),
                 Control::Inventory(reply) => drop(reply.send(self.host.inventory())),
                 Control::Revoked(reply) => drop(reply.send(self.host.revoked_pages())),
-                Control::Marks(questions, reply) => drop(reply.send(self.host.marks(now, &questions))),
+                Control::Marks(questions, reply) => drop(reply.send(self.host.marks(self.now, &questions))),
                 Control::Usage(reply) => drop(reply.send(self.host.usage())),
                 #[cfg(test)]
                 Control::Panic => panic!("a test wants it"),

@@ -26,6 +26,7 @@ mod frontends;
 mod full_file_system;
 mod guest;
 mod guide;
+mod hostile;
 mod impostor;
 mod limits;
 mod members;

@@ -288,7 +288,7 @@ fn nonsense_on_every_socket_takes_nothing_down() {
 }
 
 /// Reads one frame.
-fn read_frame(stream: &mut TlsStream) -> Option<Message> {
+pub(crate) fn read_frame(stream: &mut TlsStream) -> Option<Message> {
     let mut head = vec![0; FRAME_HEADER_BYTES];
     stream.read_exact(&mut head).ok()?;
     let header = FrameHeader::decode(head.first_chunk()?).ok()?;
@@ -301,12 +301,14 @@ fn read_frame(stream: &mut TlsStream) -> Option<Message> {
         .map(|envelope| envelope.message)
 }
 
-fn send(stream: &mut TlsStream, envelope: &Envelope) {
-    stream.write_all(&envelope.encode().head).unwrap();
+pub(crate) fn send(stream: &mut TlsStream, envelope: &Envelope) {
+    let frame = envelope.encode();
+    stream.write_all(&frame.head).unwrap();
+    frame.data.iter().for_each(|piece| stream.write_all(piece).unwrap());
 }
 
 /// The cluster, and each of its devices with the address where it answers.
-fn devices(dev: &Dev) -> (ClusterId, Vec<(DeviceId, String)>) {
+pub(crate) fn devices(dev: &Dev) -> (ClusterId, Vec<(DeviceId, String)>) {
     let json = |args: &[&str]| -> serde_json::Value {
         serde_json::from_str(&run(&mut dev.cairn(args)).expect_success().out).unwrap()
     };
@@ -334,7 +336,12 @@ fn shake(me: &Identity, address: &str) -> TlsStream {
 }
 
 /// Connects to a device and says hello; what it answers.
-fn greet(me: &Identity, address: &str, device: DeviceId, cluster: ClusterId) -> (TlsStream, Option<Message>) {
+pub(crate) fn greet(
+    me: &Identity,
+    address: &str,
+    device: DeviceId,
+    cluster: ClusterId,
+) -> (TlsStream, Option<Message>) {
     let mut stream = shake(me, address);
     send(&mut stream, &hello(device, cluster));
     let answer = read_frame(&mut stream);

@@ -215,11 +215,13 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
         },
     );
     let (mut answer, grant, volume) = answer.await?;
+    // The capability first: a holder knows by it whether it has anything of a former root.
+    answer.capability = call.calls.capability(Some(grant));
     answer.views = Some(call.calls.sign_views(grant.volume, grant.generation, volume.views()));
     call.calls.sign_groups(grant.volume, &volume, &mut answer.groups);
     answer.descriptor = call.calls.descriptor(Some(grant), &volume);
     answer.incarnation = call.calls.succession().card_bytes();
-    answer.capability = call.calls.capability(Some(grant));
+
     call.calls.sign_cards(&mut answer.devices);
     Ok(answer)
 }
@@ -281,18 +283,19 @@ async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGrou
         Ok((answer, write, probe, record))
     });
     let (mut answer, write, probe, record) = read.await?;
-    if let Some(grant) = write {
-        answer.views = Some(call.calls.sign_views(grant.volume, grant.generation, record.views()));
-    }
-    if let Some(grant) = write.or(probe) {
-        call.calls.sign_groups(grant.volume, &record, &mut answer.groups);
-    }
     answer.descriptor = call.calls.descriptor(write, &record);
     answer.incarnation = call.calls.succession().card_bytes();
     if let Some(probe) = &probe {
         note_read(&call, Read::Probe(probe.volume)).await?;
     }
     (answer.capability, answer.read_capability) = (call.calls.capability(write), call.calls.capability(probe));
+    if let Some(grant) = write {
+        answer.views = Some(call.calls.sign_views(grant.volume, grant.generation, record.views()));
+    }
+    if let Some(grant) = write.or(probe) {
+        call.calls.sign_groups(grant.volume, &record, &mut answer.groups);
+    }
+
     call.calls.sign_cards(&mut answer.devices);
     Ok(answer)
 }

@@ -179,7 +179,7 @@ impl State {
             "volume `{}` is not being flattened: run `cairn volume flatten` first",
             volume.name
         );
-        Err(Refusal::new(Code::InvalidArgument, words))
+        Err(Refusal::new(Code::StaleTable, words))
     }
 
     pub(in crate::state) fn end_origin(&mut self, time_ms: u64, command: &EndOrigin) -> Result<Outcome, Refusal> {

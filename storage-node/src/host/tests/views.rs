@@ -6,6 +6,7 @@ use cairn_proto::block::{BlockState, Cursor};
 use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::marks::{Mark, Walk};
 use cairn_proto::message::*;
 use cairn_proto::tasks::VolumeViews;
 use cairn_proto::views::ViewTable;
@@ -296,4 +297,76 @@ fn a_probe_reads_the_newest_head_and_no_snapshot() {
     world.store_ends_only(|_| true);
     let is_of_head = |asked: &&StoreRequest| matches!(asked, StoreRequest::Read { layer: Layer(1), .. });
     assert_eq!(world.in_store().into_iter().filter(is_of_head).count(), 2);
+}
+
+#[test]
+fn a_snapshot_takes_no_write_and_no_fetch_from_a_device_outside_the_group() {
+    let (mut world, conn) = with_snapshot();
+    assert_eq!(world.outcome(conn, write(1, 1, WriteData::Zero)), "Unauthorized");
+    let fetch = Fetch {
+        table: TableNumber(1),
+        ..super::fetch::fetch_of(1, 4)
+    };
+    assert_eq!(world.outcome(conn, Message::Fetch(fetch)), "NotFetched");
+    assert_eq!(world.reached, []);
+}
+
+#[test]
+fn a_signed_table_serves_neither_a_later_holder_nor_after_a_later_revision() {
+    let (mut world, conn) = with_snapshot();
+    let Message::Views(last) = views(1, 2) else {
+        unreachable!()
+    };
+    let VolumeViews { table, proof, .. } = VolumeViews::default().sign(&KEY.root(), CLUSTER, holder(1));
+    let earlier = Views { table, proof, ..last };
+    assert_eq!(world.outcome(conn, Message::Views(earlier.clone())), "Unauthorized");
+    world.pass(2000);
+    assert_eq!(world.outcome(conn, seal(2)), "Sealed");
+    assert_eq!(
+        world.outcome(
+            conn,
+            Message::Views(Views {
+                holder: holder(2),
+                ..earlier
+            })
+        ),
+        "Unauthorized"
+    );
+}
+
+#[test]
+fn a_replica_freezes_itself_only_by_a_digest_that_no_change_has_followed() {
+    let mut world = World::new();
+    let conn = world.take(1);
+    assert_eq!(world.outcome(conn, views_with(1, 1, Version::ZERO)), "Viewed");
+    let ask = |world: &mut World, digest| {
+        let question = Mark {
+            group: holder(1).group(GroupIndex(0)),
+            walk: Some(Walk {
+                above: Version::ZERO,
+                cut: cut(),
+            }),
+            frozen: Version::ZERO,
+            digest,
+        };
+        let answer = world.host.marks(world.now, &[question])[0];
+        world.pass(1000);
+        world.store_ends();
+        (answer.digest, world.host.frozen(question.group))
+    };
+    assert_eq!(ask(&mut world, None), (None, Version::ZERO));
+    let (digest, frozen) = ask(&mut world, Some([0; 32]));
+    assert!(digest.is_some() && frozen == Version::ZERO);
+    let hole = CopyHole {
+        holder: holder(1),
+        group: GroupIndex(0),
+        layer: Layer(0),
+        range: range(0, 1),
+        source: CopySource::Resync,
+        table: TableNumber(1),
+        state: BlockState::ABSENT,
+    };
+    assert_eq!(world.outcome(conn, Message::CopyHole(hole)), "Durable");
+    assert_eq!(ask(&mut world, digest), (None, Version::ZERO));
+    assert_eq!(ask(&mut world, digest), (digest, cut()));
 }

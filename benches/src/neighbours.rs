@@ -264,7 +264,10 @@ impl Device {
         let capability = grant.sign(&KEY.root(), format_params().cluster);
         let (group, params) = (holder(sender).group(GroupIndex(0)), format_params());
         let config = GroupConfig {
-            in_sync: vec![DeviceId { uuid: params.device, incarnation: params.incarnation }],
+            in_sync: vec![DeviceId {
+                uuid: params.device,
+                incarnation: params.incarnation,
+            }],
             ..GroupConfig::default()
         };
         let config = config.sign(&KEY.root(), params.cluster, group, Layout::fixed(1), false);

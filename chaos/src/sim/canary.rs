@@ -138,6 +138,7 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::NewGroupUnannounced => Some(267),
         Planted::BalanceCloser => Some(15),
         Planted::DigestUnchecked => Some(26),
+        Planted::RepairWithoutTask => Some(6),
         _ => None,
     }
 }

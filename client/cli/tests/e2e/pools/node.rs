@@ -13,6 +13,7 @@ use cairn_proto::frame::FrameHeader;
 use cairn_proto::ids::{ChunkIndex, ClientId, CommitSeq, Correlation, GroupIndex, Layer, Seq, Version};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::{Envelope, Hello, Holder, Message, PeerLimits, Purpose, Seal, Write, WriteData, features};
+use cairn_proto::replication::GroupConfig;
 use cairn_proto::units::BlockRange;
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::tls::{self, TlsStream};
@@ -28,6 +29,7 @@ struct Hypervisor {
     identity: Identity,
     card: DeviceCard,
     capability: Capability,
+    config: GroupConfig,
 }
 
 /// Sends a message without its data.
@@ -60,6 +62,7 @@ impl Hypervisor {
             identity: client.identity().clone(),
             card: DeviceCard::decode(&mut Reader::new(&attached.devices[0].card)).unwrap(),
             capability: Capability::decode(&mut Reader::new(&attached.capability)).unwrap(),
+            config: attached.groups[0].read().unwrap(),
         }
     }
 
@@ -88,7 +91,10 @@ impl Hypervisor {
             capability: None,
         };
         ask(&mut stream, Message::Hello(hello));
-        let sealed = ask(&mut stream, Message::Seal(Seal::new(self.capability)));
+        let sealed = ask(
+            &mut stream,
+            Message::Seal(Seal::of_member(self.capability, GroupIndex(0), self.config.clone())),
+        );
         assert!(matches!(sealed, Message::Sealed(_)), "{sealed:?}");
         stream
     }

@@ -1,7 +1,9 @@
 //! What devices and holders tell metadata servers that are being recovered.
 
 use crate::descriptor::Descriptor;
-use crate::ids::{Generation, GroupIndex, VolumeId};
+use crate::ids::{ClusterId, Generation, GroupId, GroupIndex, VolumeId};
+use crate::keys::Roots;
+use crate::message::Holder;
 use crate::replication::GroupConfig;
 use crate::views::StampedTable;
 
@@ -18,4 +20,24 @@ pub struct FoundVolume {
     pub groups: Vec<(GroupIndex, GroupConfig)>,
     /// The last table of views that the device took, or that the holder sent.
     pub table: Option<StampedTable>,
+}
+
+impl FoundVolume {
+    /// Leaves only what one of these roots has signed (rule M6). Returns whether that was all.
+    pub fn retain_signed(&mut self, roots: &Roots, cluster: ClusterId) -> bool {
+        let (volume, groups) = (self.volume, self.groups.len());
+        self.groups
+            .retain(|(index, config)| config.is_valid(roots, cluster, GroupId { volume, index: *index }));
+        // Meta's state has no signatures.
+        self.groups.iter_mut().for_each(|(_, config)| config.proof = None);
+        let descriptor = self.descriptor.take_if(|told| !told.is_valid(roots, cluster));
+        let table = self.table.take_if(|told| {
+            let holder = Holder {
+                volume,
+                generation: told.stamp.generation,
+            };
+            !told.proof.allows(roots, cluster, holder, &told.table)
+        });
+        groups == self.groups.len() && descriptor.is_none() && table.is_none()
+    }
 }

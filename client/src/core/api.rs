@@ -321,8 +321,6 @@ pub struct Holding {
     pub is_repair_worker: bool,
     /// The descriptor and the committed configurations.
     pub volume: FoundVolume,
-    /// Proves the table.
-    pub table_proof: Box<cairn_proto::signed::TableProof>,
 }
 
 /// A volume's descriptor, and the size that stands in it.

@@ -52,7 +52,6 @@ impl Attachment {
             capability: *self.capabilities.newest(),
             is_repair_worker,
             volume: self.coordinator.holding(),
-            table_proof: self.coordinator.lineage().views.proof.clone(),
         })
     }
 }

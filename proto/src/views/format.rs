@@ -87,10 +87,11 @@ impl ViewTable {
 }
 
 impl StampedTable {
-    /// Appends generation `u32`, number `u32`, and the table.
+    /// Appends generation `u32`, number `u32`, the proof, and the table.
     pub fn encode(&self, out: &mut impl Put) {
         out.put_u32(self.stamp.generation.get());
         out.put_u32(self.stamp.number.0);
+        out.put_bytes(&self.proof.to_bytes());
         self.table.encode(out);
     }
 
@@ -100,7 +101,8 @@ impl StampedTable {
             generation: Generation::new(reader.u32()?).ok_or(DecodeError::Invalid("generation"))?,
             number: TableNumber(reader.u32()?),
         };
-        ViewTable::decode(reader).map(|table| StampedTable { stamp, table })
+        let proof = crate::signed::TableProof::decode(reader)?.into();
+        ViewTable::decode(reader).map(|table| StampedTable { stamp, table, proof })
     }
 }
 

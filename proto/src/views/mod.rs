@@ -94,6 +94,8 @@ pub struct StampedTable {
     pub stamp: TableStamp,
     /// The table.
     pub table: ViewTable,
+    /// The root's signature for the stamp's generation. A recovery of the metadata asks for it.
+    pub proof: std::sync::Arc<crate::signed::TableProof>,
 }
 
 impl ViewTable {

@@ -88,7 +88,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         for GroupId { volume, index } in self.inventory().into_iter().map(|held| held.group) {
             let found = volumes.entry(volume).or_insert_with(|| self.found_volume(volume));
             let config = self.stored_config(GroupId { volume, index });
-            found.groups.extend(config.map(|config| (index, config.unsigned())));
+            found.groups.extend(config.map(|config| (index, config)));
         }
         Some(volumes.into_values().collect())
     }

@@ -269,12 +269,20 @@ impl<S: ReplicaStore> DeviceHost<S> {
             table,
             mut whole,
             wants_checkpoint,
+            proof,
             ..
         } = views;
+        // A table that the device knows may come with a proof that nobody has verified.
+        let held = self
+            .store
+            .table(holder.volume)
+            .filter(|held| held.stamp.generation == holder.generation);
+        let known = held.filter(|held| held.table == table || held.table.give_up() == table);
+        let proof = known.map_or_else(|| proof.into(), |held| held.proof);
         whole.retain(|(group, mark)| *mark <= table.last_cut() && self.takes_mark(holder.group(*group), *mark));
         let work = StoreRequest::Views {
             volume: holder.volume,
-            table: StampedTable { stamp, table },
+            table: StampedTable { stamp, table, proof },
             whole,
             wants_checkpoint,
         };

@@ -8,7 +8,9 @@ use std::time::Duration;
 use cairn_api::{MetaClient, internal};
 use cairn_meta::backup::Backup;
 use cairn_proto::found::FoundVolume;
-use cairn_proto::ids::{DeviceId, DeviceUuid, Incarnation, VolumeId};
+use cairn_proto::ids::{DeviceId, DeviceUuid, Epoch, Generation, GroupIndex, Incarnation, TableRevision, VolumeId};
+use cairn_proto::replication::GroupConfig;
+use cairn_proto::views::{StampedTable, TableStamp, ViewTable};
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::{Ran, run};
@@ -364,7 +366,8 @@ pub(crate) fn wait_revoked_kept(dev: &Dev, keys: u8) {
     }
 }
 
-/// A broken-into node invents a device, and signs with its own key: `demo` is another tenant's, and the export revoked.
+/// A broken-into node invents a device, and signs with its own key: `demo` is another tenant's, lives only there,
+/// and has no snapshot. And the export is revoked.
 async fn report_forgeries(dev: &Dev, incarnation: u64) {
     let [liar, export] = ["liar", "export.cairn"].map(|file| Credential::load(dev.path().join(file)).unwrap());
     let (meta, state) = (
@@ -397,12 +400,30 @@ async fn report_forgeries(dev: &Dev, incarnation: u64) {
     });
     let mut volume = state.volumes()[&id].clone();
     (volume.tenant, volume.name, volume.revision.0) = ("thief".into(), "thief/demo".into(), 500);
+    let real = state.groups_of(id).next().unwrap().1.config();
+    // Above that of any repair worker since the backup.
+    volume.generation = Generation::new(500).unwrap();
     let found = FoundVolume {
         volume: id,
-        sealed: volume.generation,
+        sealed: Generation::NONE,
         descriptor: Some(volume.descriptor(id, &liar.key, liar.cluster, state.incarnation())),
-        groups: Vec::new(),
-        table: None,
+        groups: vec![(
+            GroupIndex(0),
+            GroupConfig {
+                epoch: Epoch(500),
+                in_sync: vec![device],
+                stale: real.in_sync.clone(),
+                ..real
+            },
+        )],
+        table: Some(StampedTable {
+            stamp: TableStamp {
+                generation: volume.generation,
+                ..Default::default()
+            },
+            table: ViewTable::first().with_revision(TableRevision(500)),
+            proof: Default::default(),
+        }),
     };
     let report = internal::ReportFoundRequest {
         node_id: registered.await.unwrap().node_id,

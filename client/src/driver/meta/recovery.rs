@@ -36,7 +36,6 @@ pub(super) async fn report_holding(
         address: identity.words.clone(),
         repair_worker: holding.is_repair_worker,
         volume: Some((&holding.volume).into()),
-        table_proof: holding.table_proof.to_bytes(),
     };
     let ours = holding.capability.generation;
     match client.report_holding(request).await {

@@ -10,7 +10,6 @@ use cairn_proto::ids::{Epoch, Generation, GroupId, GroupIndex, GuestTurn, Revisi
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::message::Holder;
-use cairn_proto::signed::TableProof;
 use cairn_proto::tasks;
 use tonic::Status;
 
@@ -414,30 +413,8 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
     let capability = Capability::decode(&mut Reader::new(&request.capability));
     let capability = capability.map_err(|error| refuse(invalid(format!("the capability: {error}"))))?;
     let mut volume = found_volume(&request.volume.unwrap_or_default()).map_err(refuse)?;
-    // Devices have verified what they report. Nobody has verified this.
-    volume
-        .descriptor
-        .take_if(|told| !told.is_valid(&own.roots(), own.cluster()));
-    volume.groups.retain_mut(|(index, config)| {
-        let is_valid = config.is_valid(
-            &own.roots(),
-            own.cluster(),
-            GroupId {
-                volume: volume.volume,
-                index: *index,
-            },
-        );
-        config.proof = None;
-        is_valid
-    });
-    let holder = Holder {
-        volume: volume.volume,
-        generation: volume.sealed,
-    };
-    let proof = TableProof::decode(&mut Reader::new(&request.table_proof)).unwrap_or_default();
-    volume.table.take_if(|told| {
-        told.stamp.generation != holder.generation || !proof.allows(&own.roots(), own.cluster(), holder, &told.table)
-    });
+    volume.table.take_if(|told| told.stamp.generation != volume.sealed);
+    volume.retain_signed(&own.roots(), own.cluster());
     let is_proof = capability.is_valid(&own.roots(), own.cluster())
         && (capability.volume, capability.generation, capability.rights)
             == (volume.volume, volume.sealed, Rights::Write);

@@ -353,9 +353,22 @@ async fn report_found(call: Call, request: ReportFoundRequest) -> Result<ReportF
     });
     if let Some(former) = former.await? {
         let own = call.calls.identity();
-        let roots = cairn_proto::keys::Roots([own.roots().0, former].concat());
+        let (roots, cluster) = (
+            cairn_proto::keys::Roots([own.roots().0, former].concat()),
+            own.cluster(),
+        );
+        let mut forged = 0;
         for volume in &mut found.volumes {
-            volume.descriptor.take_if(|told| !told.is_valid(&roots, own.cluster()));
+            forged += u32::from(!volume.retain_signed(&roots, cluster));
+            // A page has thousands of signatures, and heartbeats share this thread.
+            tokio::task::yield_now().await;
+        }
+        if forged > 0 {
+            tracing::warn!(
+                by = call.caller.name,
+                volumes = forged,
+                "ignoring reports that the root has not signed"
+            );
         }
     }
     let make = move |world: &mut World<'_>, access: &Access| {

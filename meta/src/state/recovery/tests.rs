@@ -512,6 +512,7 @@ fn told(old: &Fixture, id: VolumeId) -> FoundVolume {
     };
     FoundVolume {
         table: Some(StampedTable {
+            proof: Default::default(),
             stamp,
             table: volume.history.table.clone(),
         }),

@@ -47,6 +47,7 @@ impl Coordinator {
             table: (views.number > TableNumber(0)).then(|| StampedTable {
                 stamp,
                 table: views.table.clone(),
+                proof: views.lineage.views.proof.clone().into(),
             }),
         }
     }

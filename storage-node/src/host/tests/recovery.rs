@@ -146,7 +146,7 @@ fn the_list_waits_for_the_incarnation_and_for_a_join_that_came_before_it() {
     world.store_ends_only(|request| matches!(request, StoreRequest::KeepNote { .. }));
     assert_eq!(world.host.found(NEW), None);
     world.store_ends();
-    let groups = vec![(GroupIndex(0), config_of(2).unsigned())];
+    let groups = vec![(GroupIndex(0), *config_of(2))];
     let found = FoundVolume {
         volume: VOLUME,
         sealed: holder(1).generation,

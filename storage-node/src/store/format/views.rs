@@ -12,8 +12,8 @@ use crate::store::index::tables::Removal;
 pub(crate) const VIEWS_ENTRY_BYTES_MAX: usize = 40;
 /// Bytes of a table in one entry at the most: an entry does not cross blocks.
 const PIECE_BYTES_MAX: usize = 512;
-/// Generation and number.
-const STAMP_BYTES: usize = 8;
+/// Generation, number and proof.
+pub(super) const STAMP_BYTES: usize = 8 + cairn_proto::signed::TableProof::BYTES;
 
 /// One entry.
 #[derive(Clone, PartialEq, Eq, Debug)]

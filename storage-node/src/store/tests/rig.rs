@@ -130,6 +130,7 @@ pub(crate) fn views_request(table: ViewTable) -> StoreRequest {
     StoreRequest::Views {
         volume: GROUP.volume,
         table: StampedTable {
+            proof: Default::default(),
             table,
             ..Default::default()
         },

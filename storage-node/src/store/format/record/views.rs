@@ -5,13 +5,14 @@ use cairn_proto::ids::{GroupIndex, Version, VolumeId};
 use cairn_proto::views::{StampedTable, ViewTable};
 
 use super::{Record, body_capacity};
-use crate::store::format::views::{get_flag, table_bytes};
+use crate::store::format::views::{STAMP_BYTES, get_flag, table_bytes};
 use crate::store::limits::{RECORD_PAGES_MAX, WHOLE_MARKS_MAX};
 
 /// Group index and version.
 const MARK_BYTES: usize = 9;
 
-const _: () = assert!(64 + WHOLE_MARKS_MAX * MARK_BYTES + ViewTable::BYTES_MAX <= body_capacity(RECORD_PAGES_MAX));
+const _: () =
+    assert!(64 + STAMP_BYTES + WHOLE_MARKS_MAX * MARK_BYTES + ViewTable::BYTES_MAX <= body_capacity(RECORD_PAGES_MAX));
 
 /// Volume, whether a table follows, the table, the number of marks, the marks.
 pub(crate) fn bytes(table: Option<&StampedTable>, marks: usize) -> usize {

@@ -44,6 +44,7 @@ impl Workload {
                 volume: GROUP.volume,
                 whole: vec![(GROUP.index, table.last_cut())],
                 table: StampedTable {
+                    proof: Default::default(),
                     table,
                     ..Default::default()
                 },

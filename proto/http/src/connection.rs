@@ -3,14 +3,16 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{self, Next};
-use axum::response::IntoResponse as _;
+use axum::response::{IntoResponse as _, Response};
 use cairn_proto::collections::Map;
 use cairn_trust::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_TIMEOUT};
 use cairn_trust::pending_connections::PendingConnections;
+use cairn_trust::rustls::ServerConfig;
 use cairn_trust::tokio_rustls::TlsAcceptor;
 use cairn_trust::{Identity, tls};
 use hyper::server::conn::http1;
@@ -32,25 +34,33 @@ const TLS_HANDSHAKE: u8 = 22;
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
+/// Whom a port lets in.
+pub trait Policy: Send + Sync + 'static {
+    /// How long an accepted request may take, until its answer is read.
+    const ANSWER_TIMEOUT: Duration;
+
+    /// The settings for a new connection, if the port speaks TLS.
+    fn tls(&self) -> Option<Arc<ServerConfig>>;
+
+    /// Accepts a request, or answers it within the bounds of an unauthenticated peer.
+    fn admit(&self, request: Request, from: SocketAddr) -> impl Future<Output = Result<Request, Response>> + Send;
+
+    /// The answer to a client that speaks no TLS, although the port does.
+    fn refuse_plain(&self, from: SocketAddr) -> Response;
+}
+
 /// What all connections of a port share.
-struct Shared {
-    port: HttpPort,
-    identity: Identity,
+struct Shared<P> {
+    policy: P,
     turns: Semaphore,
-    next_log: Mutex<Instant>,
     routes: Router,
 }
 
 /// Serves the port for ever. Idle sockets keep nobody out, because a newcomer takes the place of the oldest
 /// unauthenticated peer.
-pub(super) async fn serve(listener: TcpListener, port: HttpPort, identity: Identity, routes: Router) {
-    let shared = Arc::new(Shared {
-        routes,
-        port,
-        identity,
-        turns: Semaphore::new(ANSWERS_MAX),
-        next_log: Mutex::new(Instant::now()),
-    });
+pub async fn serve_routes<P: Policy>(listener: TcpListener, policy: P, routes: Router) {
+    let turns = Semaphore::new(ANSWERS_MAX);
+    let shared = Arc::new(Shared { policy, turns, routes });
     let (mut unauthenticated_peers, mut pending_connections, mut handles) =
         (JoinSet::new(), PendingConnections::default(), Map::default());
     loop {
@@ -65,7 +75,7 @@ pub(super) async fn serve(listener: TcpListener, port: HttpPort, identity: Ident
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "the metrics endpoint can't accept a connection");
+                    tracing::warn!(%error, "the HTTP port can't accept a connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             },
@@ -74,7 +84,7 @@ pub(super) async fn serve(listener: TcpListener, port: HttpPort, identity: Ident
                 pending_connections.leave(&id);
                 handles.remove(&id);
                 if let Ok((_, Ok(Ok(Some(answer))))) = ended {
-                    tokio::spawn(timeout(ANSWER_TIMEOUT, answer));
+                    tokio::spawn(timeout(P::ANSWER_TIMEOUT, answer));
                 }
             }
         }
@@ -84,30 +94,29 @@ pub(super) async fn serve(listener: TcpListener, port: HttpPort, identity: Ident
 /// The rest of a connection whose request was accepted.
 type Answer = std::pin::Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>;
 
-impl Shared {
+impl<P: Policy> Shared<P> {
     /// Drives the connection until its request is accepted. A refused client gets its answer here.
-    async fn admit(self: Arc<Shared>, socket: TcpStream, from: SocketAddr) -> io::Result<Option<Answer>> {
+    async fn admit(self: Arc<Self>, socket: TcpStream, from: SocketAddr) -> io::Result<Option<Answer>> {
         let mut first = [0];
         socket.peek(&mut first).await?;
         let (reader, writer) = socket.into_split();
         let bounded = tokio::io::join(reader.take(UNAUTHENTICATED_BYTES_MAX as u64), writer);
-        let (stream, transport): (Box<dyn Stream>, _) = match (self.port.has_tls(), first) {
-            (true, [TLS_HANDSHAKE]) => {
-                let acceptor = TlsAcceptor::from(Arc::new(tls::server_config(&self.identity.key())));
-                (Box::new(acceptor.accept(bounded).await?), Ok(()))
-            }
-            (true, _) => (Box::new(bounded), Err(Refusal::NoTls)),
-            (false, _) => (Box::new(bounded), Ok(())),
+        let (stream, lacks_tls): (Box<dyn Stream>, _) = match (self.policy.tls(), first) {
+            (Some(config), [TLS_HANDSHAKE]) => (Box::new(TlsAcceptor::from(config).accept(bounded).await?), false),
+            (config, _) => (Box::new(bounded), config.is_some()),
         };
         let (accepted, shared) = (Arc::new(Notify::new()), self.clone());
         let notify = accepted.clone();
         let guard = middleware::from_fn(move |request: Request, next: Next| {
             let (shared, notify) = (shared.clone(), notify.clone());
             async move {
-                if let Err(refusal) = transport.and_then(|()| shared.port.judge(request.headers())) {
-                    shared.note_refusal(from, refusal.message().trim_end());
-                    return refusal.into_response();
+                if lacks_tls {
+                    return shared.policy.refuse_plain(from);
                 }
+                let request = match shared.policy.admit(request, from).await {
+                    Ok(request) => request,
+                    Err(answer) => return answer,
+                };
                 let _turn = shared.turns.acquire().await;
                 notify.notify_one();
                 next.run(request).await
@@ -124,14 +133,53 @@ impl Shared {
             () = accepted.notified() => Ok(Some(answer)),
         }
     }
+}
 
-    fn note_refusal(&self, from: SocketAddr, words: &str) {
+/// The policy of the port for metrics.
+pub(super) struct Bearer {
+    port: HttpPort,
+    identity: Identity,
+    next_log: Mutex<Instant>,
+}
+
+impl Policy for Bearer {
+    const ANSWER_TIMEOUT: Duration = ANSWER_TIMEOUT;
+
+    fn tls(&self) -> Option<Arc<ServerConfig>> {
+        self.port
+            .has_tls()
+            .then(|| Arc::new(tls::server_config(&self.identity.key())))
+    }
+
+    async fn admit(&self, request: Request, from: SocketAddr) -> Result<Request, Response> {
+        match self.port.judge(request.headers()) {
+            Ok(()) => Ok(request),
+            Err(refusal) => Err(self.refuse(from, refusal)),
+        }
+    }
+
+    fn refuse_plain(&self, from: SocketAddr) -> Response {
+        self.refuse(from, Refusal::NoTls)
+    }
+}
+
+impl Bearer {
+    pub(super) fn new(port: HttpPort, identity: Identity) -> Bearer {
+        Bearer {
+            port,
+            identity,
+            next_log: Mutex::new(Instant::now()),
+        }
+    }
+
+    fn refuse(&self, from: SocketAddr, refusal: Refusal) -> Response {
         metrics::counter!("cairn_http_refused_total").increment(1);
         let mut next_log = self.next_log.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         if now >= *next_log {
             *next_log = now + REFUSAL_LOG_PERIOD;
-            tracing::warn!(%from, "an HTTP request is refused: {words}");
+            tracing::warn!(%from, "an HTTP request is refused: {}", refusal.message().trim_end());
         }
+        refusal.into_response()
     }
 }

@@ -16,7 +16,8 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
 use cairn_trust::Identity;
-pub use port::HttpPort;
+pub use connection::{Policy, serve_routes};
+pub use port::{HttpPort, TokenHash, header, is_loopback_host};
 use registry::Registry;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -81,7 +82,7 @@ pub async fn serve_metrics(port: HttpPort, identity: &Identity) -> Result<Metric
         };
         let scheme = if port.has_tls() { "https" } else { "http" };
         tracing::info!("serving metrics on {scheme}://{local_addr}/metrics");
-        connection::serve(listener, port, identity, routes(registry)).await;
+        serve_routes(listener, connection::Bearer::new(port, identity), routes(registry)).await;
     });
     Ok(MetricsServer { local_addr, task })
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Answers with metrics that are written at a time. Further requests wait.
+/// Answers that are written at a time. Further requests wait.
 pub(super) const ANSWERS_MAX: usize = 8;
 /// How long a client may take to read its answer.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -25,10 +25,11 @@ pub struct HttpPort {
 
 /// The SHA-256 of a token. The time that it takes to compare two hashes tells nothing about the token.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct TokenHash([u8; 32]);
+pub struct TokenHash([u8; 32]);
 
 impl TokenHash {
-    fn of(token: &[u8]) -> TokenHash {
+    /// The hash of this token.
+    pub fn of(token: &[u8]) -> TokenHash {
         TokenHash(
             digest(&SHA256, token)
                 .as_ref()
@@ -37,7 +38,11 @@ impl TokenHash {
         )
     }
 
-    fn read(path: &Path) -> Result<TokenHash, SecretError> {
+    /// The hash of the token in a file.
+    ///
+    /// # Errors
+    /// The file is open to others, or has no token.
+    pub fn read(path: &Path) -> Result<TokenHash, SecretError> {
         let content = secret_file::read(path)?;
         let token = content.trim_ascii();
         if (TOKEN_CHARS_MIN..=TOKEN_CHARS_MAX).contains(&token.len()) && token.iter().all(u8::is_ascii_graphic) {
@@ -147,12 +152,13 @@ impl HttpPort {
 }
 
 /// The value of a header that is there exactly once.
-fn header<'a>(head: &'a HeaderMap, name: &str) -> Option<&'a str> {
+pub fn header<'a>(head: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut found = head.get_all(name).iter();
     found.next().filter(|_| found.next().is_none())?.to_str().ok()
 }
 
-fn is_loopback_host(host: &str) -> bool {
+/// Whether the value of a `Host` header names this host's loopback.
+pub fn is_loopback_host(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.parse::<u16>().is_ok() => name,
         _ => host,

@@ -288,6 +288,18 @@ pub const SPREAD_STEADY_MS: u64 = 60_000;
 pub const SPARE_SEARCHES_MAX: usize = 256;
 /// Volumes that are not well in one answer about the cluster, at the most.
 pub const UNHEALTHY_MAX: usize = 100;
+/// Problems of one code that an answer names. One more counts the others.
+pub const PROBLEMS_PER_CODE_MAX: usize = 32;
+/// Mutes of a cluster.
+pub const MUTES_MAX: usize = 64;
+/// How long a mute may last.
+pub const MUTE_MS: std::ops::RangeInclusive<u64> = 1000..=366 * 86_400_000;
+/// A change that takes longer is slow.
+pub const SLOW_CHANGE_MS: u64 = 500;
+/// So many slow changes in a row, over so many milliseconds, are `meta-slow`. One stall is not.
+pub const SLOW_CHANGES_MIN: (u64, u64) = (5, 10_000);
+/// How long slow changes count when no other change follows.
+pub const SLOW_CHANGES_KEPT_MS: u64 = 120_000;
 /// How often the metrics about the health of volumes are derived anew.
 pub const CONDITION_INTERVAL_MS: u64 = 5000;
 /// After so long without any progress another volume gets the repair worker's place; where replicas are compared there is

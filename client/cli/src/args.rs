@@ -125,6 +125,9 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Audit(AuditCommand),
     Status(Status),
+    /// List problems, and mute those that you know of
+    #[command(subcommand)]
+    Health(crate::commands::problems::HealthCommand),
     Events(Events),
     /// Ask what would happen, and why something does not
     #[command(subcommand)]

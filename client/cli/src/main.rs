@@ -82,6 +82,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Setting(command) => commands::setting::run(global, command),
         Command::Access(command) => commands::access::run(global, command),
         Command::Audit(command) => commands::audit::run(global, command),
+        Command::Health(command) => commands::problems::run(global, command),
         Command::Status(args) => commands::status::run(global, args),
         Command::Events(args) => commands::events::run(global, args),
         Command::Key(command) => commands::key::run(global, command),

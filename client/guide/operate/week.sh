@@ -85,7 +85,8 @@ for n in 2 3; do
   for role in meta node; do cairn access create $role-$n --role $role --out $role-$n.cairn; done
   start meta $n --join --id $n --dir meta-$n --listen "$NET.$n:7401"
   start_node $n
-  eventually check 0 "$n of $n up.*$n of $n devices up"
+  # Two metadata servers are `meta-few`.
+  eventually check $((n < 3 ? 8 : 0)) "$n of $n up.*$n of $n devices up"
 done
 cairn volume create vm1 64MiB
 eventually test -S nbd.sock

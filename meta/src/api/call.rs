@@ -20,7 +20,6 @@ use tonic::{Request, Status};
 use crate::api::convert;
 use crate::api::internal::relay::Relay;
 use crate::limits::{OVERVIEWS_MAX, REFUSAL_LOG_INTERVAL_MS, REFUSED_CALLERS_MAX};
-use crate::server::backups::Backups;
 use crate::server::driver::{Failure, Handle, World};
 use crate::server::listener::Visitor;
 use crate::server::lock;
@@ -66,7 +65,6 @@ pub(crate) struct Calls {
     /// This server's number.
     pub(super) id: u64,
     identity: Identity,
-    pub(super) backups: Arc<Backups>,
     pub(super) relay: Arc<Relay>,
     /// The threads that describe a recovery.
     pub(super) overviews: Arc<Pool<Fingerprint>>,
@@ -75,13 +73,12 @@ pub(crate) struct Calls {
 }
 
 impl Calls {
-    pub(crate) fn new(handle: Handle, id: u64, identity: Identity, backups: Arc<Backups>, dir: &Path) -> Calls {
+    pub(crate) fn new(handle: Handle, id: u64, identity: Identity, dir: &Path) -> Calls {
         Calls {
             relay: Arc::new(Relay::new(identity.clone())),
             handle,
             id,
             identity,
-            backups,
             overviews: Arc::new(Pool::new(OVERVIEWS_MAX)),
             dir: dir.into(),
             refusals: Arc::default(),

@@ -5,6 +5,7 @@ use cairn_api::admin::*;
 use tonic::Status;
 
 use super::call::Call;
+use super::problems::{mute_problem, unmute_problem};
 use super::recovery::{adopt_volume, discard_found, finish_recovery, get_recovery};
 use super::{convert, status};
 use crate::api::convert::{page, to_event};
@@ -19,6 +20,8 @@ service! {
     cluster_server::Cluster {
         GetStatus: get_status(GetStatusRequest) -> ClusterStatus;
         ListEvents: list_events(ListEventsRequest) -> ListEventsResponse;
+        MuteProblem: mute_problem(MuteProblemRequest) -> Mute;
+        UnmuteProblem: unmute_problem(UnmuteProblemRequest) -> UnmuteProblemResponse;
         ChangeSettings: change_settings(ChangeSettingsRequest) -> Settings;
         RemoveMember: remove_member(RemoveMemberRequest) -> RemoveMemberResponse;
         Backup: backup(BackupRequest) -> Pieces;
@@ -31,9 +34,7 @@ service! {
 }
 
 async fn get_status(call: Call, _: GetStatusRequest) -> Result<ClusterStatus, Status> {
-    let backup = call.calls.backups.problem(unix_ms() / 1000);
-    call.look(|world, access| Ok(status::status(world, access, backup)))
-        .await
+    call.look(|world, access| Ok(status::status(world, access))).await
 }
 
 async fn list_events(call: Call, request: ListEventsRequest) -> Result<ListEventsResponse, Status> {

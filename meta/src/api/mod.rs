@@ -31,6 +31,7 @@ pub(crate) mod internal;
 pub(crate) mod metered;
 mod nodes;
 mod pages;
+pub(crate) mod problems;
 mod recovery;
 mod remaining;
 mod root;

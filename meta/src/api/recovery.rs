@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cairn_api::admin::Problem;
 use cairn_api::admin::*;
 use cairn_api::{Code, ProblemCode, admin, internal};
 use cairn_proto::found::FoundVolume;
@@ -185,18 +186,18 @@ fn undecided(state: &State) -> Vec<RecoveredVolume> {
 }
 
 /// What `cairn status` says of a recovery.
-pub(crate) fn problems(world: &World<'_>, say: &mut impl FnMut(ProblemCode, String)) {
+pub(crate) fn problems(world: &World<'_>, say: &mut impl FnMut(Problem)) {
     let state = world.state;
     if let Err(refusal) = state.check_not_recovering().and_then(|()| world.check_not_behind()) {
         let is_behind = refusal.code == Code::MetadataBehind;
-        return say(
+        return say(Problem::new(
             if is_behind {
                 ProblemCode::MetadataBehind
             } else {
                 ProblemCode::Recovering
             },
             refusal.message,
-        );
+        ));
     }
     let unclaimed = state.watchlist().unclaimed.iter().take(crate::limits::TROUBLED_MAX);
     let clones = state
@@ -233,10 +234,11 @@ pub(crate) fn problems(world: &World<'_>, say: &mut impl FnMut(ProblemCode, Stri
         ),
     ] {
         if count > 0 {
-            say(
+            say(Problem::new(
                 code,
                 format!("volumes {what}: {count}; see `cairn meta recover status`"),
-            );
+            )
+            .with_extent(count as u64));
         }
     }
 }

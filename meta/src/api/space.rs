@@ -231,7 +231,7 @@ pub(super) fn survey(world: &World<'_>) -> (Vec<Pool>, Vec<Problem>) {
             balance_message,
             balance_remaining_bytes: verdict.map_or(0, |verdict| verdict.remaining_bytes),
         };
-        problems.extend(problem(state, &pool, &shown));
+        problems.extend(problem(state, &pool, &shown).map(|it| it.about(shown.medium())));
         pools.push(shown);
     }
     (pools, problems)
@@ -311,10 +311,11 @@ fn problem(state: &State, pool: &space::Pool, shown: &Pool) -> Option<Problem> {
             return Some(Problem::new(ProblemCode::NearlyFull, words));
         }
     };
-    Some(Problem::new(
-        code,
-        format!("{device} is {percent} % full{others}{effect}. {cure}"),
-    ))
+    // In steps of 5 %, so that a mute does not end with the next write.
+    Some(
+        Problem::new(code, format!("{device} is {percent} % full{others}{effect}. {cure}"))
+            .with_extent((percent - percent % 5).into()),
+    )
 }
 
 /// Tells of replicas that can't follow their profile, as far as the caller may look at their volumes.

@@ -12,29 +12,48 @@ use crate::heal::HealSettings;
 use crate::heal::condition::{Conditions, GroupCondition, RepairState, Survey, Totals, VolumeCondition, time_for};
 use crate::limits::FULL_PERCENT;
 use crate::limits::{EAGER_DEVICES_MAX, SPARE_SEARCHES_MAX, UNHEALTHY_MAX};
-use crate::server::driver::World;
+use crate::server::driver::{World, unix_ms};
 use crate::server::waits;
 use crate::state::access::{Access, Rpc};
 use crate::state::model::{self, Device, DeviceState};
 use crate::state::space::percent;
 
-/// Problems in one answer at the most.
-const PROBLEMS_MAX: usize = 100;
 /// Holders in one answer at the most.
 const HOLDERS_MAX: usize = 100;
 /// Volumes that one problem or holder names at the most.
 const NAMES_MAX: usize = 3;
 
 /// The numbers are of the whole cluster. Volumes are named only if the caller may look at them.
-pub(crate) fn status(world: &World<'_>, access: &Access, backup: Option<Problem>) -> ClusterStatus {
-    let mut status = survey(world, access);
-    status.problems.extend(backup);
+pub(crate) fn status(world: &mut World<'_>, access: &Access) -> ClusterStatus {
+    let mut status = with_problems(world, access);
+    if world.leads {
+        status.drains = drains(world);
+        (status.client_count, status.attachments) = holders(world, access);
+    }
     status.set_state(match status.groups_unavailable {
         _ if world.is_anything_unknown() => Health::Unknown,
         1.. => Health::Unavailable,
-        0 if status.problems.is_empty() => Health::Healthy,
+        0 if status
+            .problems
+            .iter()
+            .all(|it| it.severity() == admin::Severity::Notice) =>
+        {
+            Health::Healthy
+        }
         0 => Health::Degraded,
     });
+    super::problems::classify(world, access, &mut status);
+    status
+}
+
+/// The numbers, and all problems, muted or not.
+pub(super) fn with_problems(world: &World<'_>, access: &Access) -> ClusterStatus {
+    let mut status = survey(world, access);
+    let backups = world.soft.problems.backups.as_ref();
+    status
+        .problems
+        .extend(backups.and_then(|it| it.problem(unix_ms() / 1000)));
+    status.problems = super::problems::bounded(status.problems);
     status
 }
 
@@ -117,7 +136,7 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
             .extend((is_partial || totals.degraded > totals.excused).then(|| Problem::new(code, message)));
     }
     answer.waits = waits::all(world, access);
-    answer.problems.extend(waits::problems(&answer.waits));
+    answer.problems.extend(waits::problems(world, &answer.waits));
     answer.waits.truncate(UNHEALTHY_MAX);
     answer.problems.extend(clones);
     let (pools, of_pools) = space::survey(world);
@@ -136,8 +155,6 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
     answer.unhealthy = shown
         .map(|condition| convert::to_volume_health(condition, state, false))
         .collect();
-    answer.drains = drains(world);
-    (answer.client_count, answer.attachments) = holders(world, access);
     answer
 }
 
@@ -185,7 +202,7 @@ fn clone_problem(world: &World<'_>, access: &Access, unwell: &[VolumeCondition])
     let (count, name) = (clones.len(), &world.state.volumes()[clones.first()?].name);
     let message =
         format!("clones that wait for their origin: {count}, such as `{name}`. Bring back the nodes that are down");
-    Some(Problem::new(ProblemCode::OriginUnreachable, message))
+    Some(Problem::new(ProblemCode::OriginUnreachable, message).with_extent(count as u64))
 }
 
 /// How far nodes and devices are emptied.
@@ -250,42 +267,29 @@ fn drains(world: &World<'_>) -> Vec<Drain> {
 
 fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut say = |code: ProblemCode, message: String| {
-        if problems.len() < PROBLEMS_MAX {
-            problems.push(Problem::new(code, message));
-        }
-    };
+    let mut say = |problem| problems.push(problem);
     if world.status.leader == 0 {
-        say(
+        say(Problem::new(
             ProblemCode::NoLeader,
             "no metadata server leads: volumes in use go on, nothing can be changed; start the others until a majority \
              runs"
                 .to_string(),
-        );
+        ));
     } else if world.is_anything_unknown() {
         let why = match world.leads {
             true => "a new leader has not heard everybody yet",
             false => "the leader does not answer",
         };
-        say(ProblemCode::HealthUnknown, format!("{why}: ask again in 5 s"));
+        say(Problem::new(
+            ProblemCode::HealthUnknown,
+            format!("{why}: ask again in 5 s"),
+        ));
     }
     if !world.leads {
         return problems;
     }
     crate::api::recovery::problems(world, &mut say);
-    for message in world.clocks().problems() {
-        say(ProblemCode::ClockWrong, message);
-    }
-    for member in convert::members(world)
-        .iter()
-        .filter(|member| member.state() == admin::State::Down)
-    {
-        let (id, address) = (member.id, &member.address);
-        say(
-            ProblemCode::MetaDown,
-            format!("metadata server {id} ({address}) is down. Start it, or remove it"),
-        );
-    }
+    member_problems(world, &mut say);
     for (id, node) in world
         .state
         .nodes()
@@ -298,13 +302,14 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
         let since = heard.map_or("since this leader took over".to_string(), |ms| {
             format!("for {} s", ms / 1000)
         });
-        say(
+        say(Problem::new(
             ProblemCode::NodeDown,
             format!(
                 "node `{}` is down (no heartbeat {since}). Check its host, and start it or remove it",
                 node.name
             ),
-        );
+        )
+        .about(&node.name));
     }
     let in_use = world.state.devices().values().filter(|device| device.is_in_use());
     let equipped = BTreeSet::from_iter(in_use.map(|device| device.node));
@@ -313,19 +318,55 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
         if !equipped.contains(id) && !is_expected && world.soft.is_alive(*id, world.now) {
             let name = &node.name;
             let cure = format!("put in a blank disk, or stop the node and run `cairn node remove {name}`");
-            say(
+            say(Problem::new(
                 ProblemCode::NodeWithoutDevice,
                 format!("storage node `{name}` has no device: {cure}"),
-            );
+            )
+            .about(name));
         }
     }
     for (id, device) in world.state.devices() {
         if let Some((code, message)) = device_problem(world, id, device) {
-            say(code, message);
+            let damage = world.soft.scrub(id).filter(|_| code == ProblemCode::DeviceDamaged);
+            let extent = damage.map_or(1, |it| it.damaged_blocks.saturating_add(it.damaged_metadata));
+            say(Problem::new(code, message).about(id.uuid).with_extent(extent));
         }
     }
     volume_problems(world, totals, unwell, &mut say);
     problems
+}
+
+fn member_problems(world: &World<'_>, say: &mut impl FnMut(Problem)) {
+    let slow = world.soft.problems.changes.problem(world.now);
+    world.clocks().problems().into_iter().chain(slow).for_each(&mut *say);
+    for member in convert::members(world)
+        .iter()
+        .filter(|member| member.state() == admin::State::Down)
+    {
+        let (id, address) = (member.id, &member.address);
+        say(Problem::new(
+            ProblemCode::MetaDown,
+            format!("metadata server {id} ({address}) is down. Start it, or remove it"),
+        )
+        .about(id));
+    }
+    let members = world.state.members();
+    // No other host could join a server on loopback.
+    let is_local = |address: &str| {
+        address
+            .parse::<std::net::SocketAddr>()
+            .is_ok_and(|it| it.ip().is_loopback())
+    };
+    let is_trial = members.len() == 1 && members.values().all(|it| is_local(&it.address));
+    if let missing @ 1.. = 3_u64.saturating_sub(members.len() as u64)
+        && !is_trial
+    {
+        let message = format!(
+            "the cluster has {} of 3 metadata servers, so none may fail. Add {missing} more",
+            members.len()
+        );
+        say(Problem::new(ProblemCode::MetaFew, message).with_extent(missing));
+    }
 }
 
 /// The next step that gets rid of a lost device. It names a command only if meta would carry it out now.
@@ -493,17 +534,20 @@ fn described(
 }
 
 /// What is to be said about volumes.
-fn volume_problems(
-    world: &World<'_>,
-    totals: &Totals,
-    unwell: &[VolumeCondition],
-    say: &mut impl FnMut(ProblemCode, String),
-) {
+fn volume_problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition], say: &mut impl FnMut(Problem)) {
     let that = |filter: fn(&&VolumeCondition) -> bool| names(world, unwell.iter().filter(filter));
     if totals.below_quorum > 0 {
         let volumes = described(world, unwell, |group| group.below_quorum, "unavailable");
         let cure = "I/O waits until enough replicas are back. Bring back the nodes and devices that are down";
-        say(ProblemCode::VolumesUnavailable, format!("{volumes}. {cure}"));
+        say(
+            Problem::new(ProblemCode::VolumesUnavailable, format!("{volumes}. {cure}"))
+                .with_extent(totals.below_quorum),
+        );
+    }
+    if totals.one_left > 0 {
+        let volumes = described(world, unwell, GroupCondition::has_one_left, "down to one replica");
+        let cure = "One more failure may lose data. Bring back the nodes and devices that are down";
+        say(Problem::new(ProblemCode::OneReplicaLeft, format!("{volumes}. {cure}")).with_extent(totals.one_left));
     }
     if totals.degraded > totals.excused {
         let volumes = described(world, unwell, GroupCondition::is_degraded, "degraded");
@@ -511,14 +555,15 @@ fn volume_problems(
             (0, after) => format!("Cairn rebuilds a replica elsewhere after its device has been down for {after} s"),
             _ => "Cairn is filling the missing replicas".to_string(),
         };
-        say(ProblemCode::VolumesDegraded, format!("{volumes}. {cure}"));
+        say(Problem::new(ProblemCode::VolumesDegraded, format!("{volumes}. {cure}"))
+            .with_extent(totals.degraded - totals.excused));
     }
     if totals.no_spare > 0 {
         let no_spare = |condition: &&VolumeCondition| {
             let mut repairs = condition.repairs.iter();
             repairs.any(|repair| repair.state == RepairState::NoSpare)
         };
-        say(
+        say(Problem::new(
             ProblemCode::NoSpare,
             format!(
                 "{} replicas of {} are lost, and no other device can take them: \
@@ -526,28 +571,30 @@ fn volume_problems(
                 totals.no_spare,
                 that(no_spare)
             ),
-        );
+        )
+        .with_extent(totals.no_spare));
     }
     if totals.damaged_volumes > 0 {
-        say(
+        say(Problem::new(
             ProblemCode::VolumesDamaged,
             format!(
                 "blocks of {} are damaged on some device and not repaired yet: other replicas are read instead",
                 that(|condition| condition.damaged)
             ),
-        );
+        )
+        .with_extent(totals.damaged_volumes));
     }
     // One that only moves or compares replicas is no problem.
     let cared_for =
         |it: &&VolumeCondition| it.repair_worker && (it.damaged || it.groups.iter().any(|group| group.is_degraded()));
     if totals.repair_workers > 0 && unwell.iter().any(|condition| cared_for(&condition)) {
-        say(
+        say(Problem::new(
             ProblemCode::RepairWorkerAtWork,
             format!(
                 "nobody uses {}: a node fills up the replicas meanwhile, and gives way to any client",
                 that(cared_for)
             ),
-        );
+        ));
     }
 }
 

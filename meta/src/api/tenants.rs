@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::call::{Call, refuse};
 use super::convert::invalid;
-use crate::limits::{UNHEALTHY_MAX, USAGE_WAIT_MS};
+use crate::limits::USAGE_WAIT_MS;
 use crate::server::driver::World;
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{self, Command};
@@ -135,12 +135,31 @@ pub(super) fn enforce(world: &mut World<'_>) -> Vec<Command> {
     world.soft.heal.usage.tenants.crossings(world.state, is_complete)
 }
 
-/// Tells of full tenants, as far as the caller may look at them.
+/// Tells of tenants at a quota, as far as the caller may look at them. Only the tenant itself gets a warning.
 pub(super) fn problems(world: &World<'_>, access: &Access) -> Vec<Problem> {
     let all = world.state.tenants().iter();
-    let full = all.filter(|(name, it)| it.is_full && access.reaches(Rpc::GetTenant, name, false));
-    let problems = full.map(|(name, it)| Problem::new(ProblemCode::TenantFull, it.full_message(name)));
-    problems.take(UNHEALTHY_MAX).collect()
+    let full = all
+        .filter(|(_, it)| it.is_full)
+        .map(|(name, it)| (name, it.full_message(name)));
+    let failing = world
+        .soft
+        .retention
+        .failing()
+        .filter(|(_, why)| why.code == cairn_api::Code::QuotaExceeded);
+    let mut messages = std::collections::BTreeMap::from_iter(full);
+    for (volume, why) in failing.filter_map(|(id, why)| Some((world.state.volumes().get(&id)?, why))) {
+        let message = || format!("scheduled snapshots fail for volume `{}`: {}", volume.name, why.message);
+        messages.entry(&volume.tenant).or_insert_with(message);
+    }
+    messages.retain(|name, _| access.reaches(Rpc::GetTenant, name, false));
+    let problems = messages.into_iter().map(|(name, message)| {
+        let mut problem = Problem::new(ProblemCode::TenantFull, message).about(name);
+        if access.tenants.contains(name) {
+            problem.set_severity(Severity::Warning);
+        }
+        problem
+    });
+    problems.collect()
 }
 
 pub(super) fn gauge(world: &World<'_>) {

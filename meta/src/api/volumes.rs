@@ -529,17 +529,20 @@ pub(crate) fn problem(world: &World<'_>, access: &Access) -> Option<Problem> {
         .soft
         .retention
         .failing()
+        .filter(|(_, why)| why.code != Code::QuotaExceeded)
         .filter(|(id, _)| world.reaches(access, Rpc::GetVolume, *id));
     let (id, why) = failing.next()?;
-    let more = match failing.count() {
+    let others = failing.count() as u64;
+    let more = match others {
         0 => String::new(),
         count => format!(" and {count} more"),
     };
     let message = format!(
-        "scheduled snapshots fail for volume `{}`{more}: {why}",
-        world.state.volumes()[&id].name
+        "scheduled snapshots fail for volume `{}`{more}: {}",
+        world.state.volumes()[&id].name,
+        why.message
     );
-    Some(Problem::new(ProblemCode::ScheduleFailing, message))
+    Some(Problem::new(ProblemCode::ScheduleFailing, message).with_extent(1 + others))
 }
 
 /// Tells of volumes that a command has left unfinished, as far as the caller may look at them.
@@ -561,7 +564,7 @@ pub(crate) fn unfinished(world: &World<'_>, access: &Access) -> Vec<Problem> {
                 "a command has left volume `{name}` unfinished: run it again, or run `cairn volume delete {name} --now`"
             ),
         };
-        Some(Problem::new(ProblemCode::VolumeUnfinished, message))
+        Some(Problem::new(ProblemCode::VolumeUnfinished, message).about(name))
     });
     left.take(UNHEALTHY_MAX).collect()
 }

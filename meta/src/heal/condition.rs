@@ -43,6 +43,11 @@ impl GroupCondition {
         self.reachable < self.wanted
     }
 
+    /// Whether it should have more replicas than the one within reach, and maintenance does not explain that.
+    pub fn has_one_left(&self) -> bool {
+        self.reachable == 1 && 1 + self.excused < self.wanted
+    }
+
     /// Whether it has all its replicas, they were compared, and nobody is to be filled.
     pub fn is_whole(&self) -> bool {
         !self.is_degraded() && self.joining == 0 && self.stale == 0 && self.compared_percent.is_none()
@@ -346,6 +351,8 @@ pub struct Totals {
     pub excused: u64,
     /// Those in which writes wait.
     pub below_quorum: u64,
+    /// Degraded groups with one replica within reach, unless maintenance explains that.
+    pub one_left: u64,
     /// Degraded groups of which a replica is being filled.
     pub filling: u64,
     /// Replicas that are not as they should be.
@@ -374,6 +381,7 @@ impl Totals {
         self.degraded += count(|group| group.is_degraded());
         self.excused += count(|group| group.is_degraded() && group.reachable + group.excused >= group.wanted);
         self.below_quorum += count(|group| group.below_quorum);
+        self.one_left += count(|group| group.has_one_left());
         self.filling += count(|group| group.is_degraded() && group.joining > 0);
         self.repairs += condition.repairs.len() as u64;
         let no_spare = |repair: &&Repair| repair.state == RepairState::NoSpare;

@@ -84,8 +84,8 @@ impl Retention {
     }
 
     /// The volumes whose scheduled snapshot has failed, and why.
-    pub fn failing(&self) -> impl Iterator<Item = (VolumeId, &str)> {
-        self.scheduler.failing.iter().map(|(id, (_, why))| (*id, why.as_str()))
+    pub fn failing(&self) -> impl Iterator<Item = (VolumeId, &crate::state::Refusal)> {
+        self.scheduler.failing.iter().map(|(id, (_, why))| (*id, why))
     }
 
     /// Asks the snapshot scheduler for the snapshots that are due, and returns the deletions. Call it about once a

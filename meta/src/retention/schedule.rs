@@ -12,6 +12,7 @@ use cairn_proto::time::Time;
 use super::Moment;
 use crate::limits::{SCHEDULE_PAUSE_MS, SCHEDULE_TIMEOUT_MS, SCHEDULED_AT_ONCE_MAX, SWEEP_MAX};
 use crate::snapshot_jobs::{Progress, SnapshotJobs, Wish};
+use crate::state::Refusal;
 use crate::state::history::{Details, Kind, RequestId, utc_stamp};
 use crate::state::model::Volume;
 use crate::state::watchlist::Sweep;
@@ -21,7 +22,7 @@ pub(super) struct Scheduler {
     /// The snapshots under way, and when each is given up.
     taking: BTreeMap<VolumeId, (Wish, Time)>,
     /// Volumes whose snapshot has failed and is still due: when they are tried again, and why it failed.
-    pub(super) failing: BTreeMap<VolumeId, (Time, String)>,
+    pub(super) failing: BTreeMap<VolumeId, (Time, Refusal)>,
     /// The search goes on from here, so that volumes that fail do not keep the others waiting for ever.
     cursor: VolumeId,
     rechecked: Sweep<VolumeId>,
@@ -60,13 +61,15 @@ impl Scheduler {
             let why = match snapshot_jobs.ask(moment.state, now, None, wish.clone()) {
                 Progress::Done => return false,
                 Progress::Waiting(_) if now < *until => return true,
-                Progress::Waiting(what) => format!("it has waited too long for {what}"),
-                Progress::Refused(refusal) => refusal.message,
+                Progress::Waiting(what) => {
+                    Refusal::new(cairn_api::Code::Timeout, format!("it has waited too long for {what}"))
+                }
+                Progress::Refused(refusal) => refusal,
             };
             failures.extend(
                 volumes
                     .get(id)
-                    .map(|volume| format!("no scheduled snapshot of `{}`: {why}", volume.name)),
+                    .map(|volume| format!("no scheduled snapshot of `{}`: {}", volume.name, why.message)),
             );
             self.failing
                 .insert(*id, (now + Duration::from_millis(SCHEDULE_PAUSE_MS), why));

@@ -208,7 +208,12 @@ fn a_refused_snapshot_is_reported_once_and_tried_again() {
     let mut leader = Leader::keeping(1);
     leader.set_free(10);
     assert_eq!((leader.pass(0).as_str(), leader.failures.len()), ("mine", 1));
-    assert!(leader.retention.failing().any(|(_, why)| why.contains("5 % free")));
+    assert!(
+        leader
+            .retention
+            .failing()
+            .any(|(_, why)| why.message.contains("5 % free"))
+    );
     leader.set_free(500);
     assert_eq!(leader.pass(MINUTE), "mine 0001Z");
     assert_eq!(leader.retention.failing().count(), 0);

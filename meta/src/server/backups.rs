@@ -21,6 +21,7 @@ const DAY_S: u64 = 86_400;
 const SUFFIX: &str = ".backup";
 
 /// The backups of one server. Several servers and clusters may share a directory.
+#[derive(Debug)]
 pub(crate) struct Backups {
     dirs: Vec<PathBuf>,
     /// A file is named by this, and its Unix time in seconds.

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use cairn_api::ProblemCode;
+use cairn_api::admin::Problem;
 use cairn_proto::units::utc;
 
 use super::driver::{World, unix_ms};
@@ -42,8 +44,8 @@ impl Clocks {
             .unwrap_or_else(|| self.readings.values().copied().fold(self.own, u64::min))
     }
 
-    /// A message for each clock that is wrong, or one for all if nobody can know which is.
-    pub(crate) fn problems(&self) -> Vec<String> {
+    /// A problem for each clock that is wrong, or one for all if nobody can know which is.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
         let Some(agreed) = self.agreed_ms() else {
             let all = self
                 .readings
@@ -58,7 +60,7 @@ impl Clocks {
                 self.readings
                     .values()
                     .any(|time| !agree(*time, self.own))
-                    .then_some(message),
+                    .then(|| Problem::new(ProblemCode::ClockWrong, message)),
             );
         };
         let wrong = self.readings.iter().filter(|(_, time)| !agree(**time, agreed));
@@ -69,7 +71,9 @@ impl Clocks {
             );
             format!("the clock of metadata server {id} is {seconds} s {way} the others, which count: set it with NTP")
         };
-        wrong.map(message).collect()
+        wrong
+            .map(|it| Problem::new(ProblemCode::ClockWrong, message(it)).about(it.0))
+            .collect()
     }
 }
 
@@ -117,14 +121,14 @@ mod tests {
         for (days, wrong) in [([7, 5, 5], "1 is 172800 s ahead"), ([5, 3, 5], "2 is 172800 s behind")] {
             let clocks = of_three(&days);
             assert_eq!((clocks.stamp_ms(), clocks.passed_ms()), (5 * DAY, 5 * DAY));
-            assert!(matches!(&clocks.problems()[..], [only] if only.contains(wrong)));
+            assert!(matches!(&clocks.problems()[..], [only] if only.message.contains(wrong)));
         }
         let split = of_three(&[5, 7]);
         assert_eq!(
             (split.agreed_ms(), split.stamp_ms(), split.passed_ms()),
             (None, 7 * DAY, 5 * DAY)
         );
-        assert!(split.problems()[0].contains("disagree"));
+        assert!(split.problems()[0].message.contains("disagree"));
         assert_eq!((of_three(&[5]).agreed_ms(), of_three(&[5]).problems()), (None, vec![]));
     }
 }

@@ -369,13 +369,16 @@ impl Driver {
     pub(crate) fn new(
         myself: Myself,
         node: MetaNode<SledLogStore>,
+        backups: Arc<super::backups::Backups>,
         events: Receiver<Event>,
         transport: Transport,
         rejections: Rejections,
         audit: Option<AuditLog>,
     ) -> Driver {
+        let mut soft = Soft::new(myself.address.clone());
+        soft.problems.backups = Some(backups);
         Driver {
-            soft: Soft::new(myself.address.clone()),
+            soft,
             myself,
             node,
             events,
@@ -739,6 +742,9 @@ impl Driver {
         } else if let Some((since, then)) = self.proposals.remove(&ticket) {
             self.proposal_seconds.record(since.elapsed());
             let mut world = self.world();
+            if matches!(answer, Answer::Applied(_)) {
+                world.soft.problems.changes.record(since.elapsed(), world.now);
+            }
             let result = match answer {
                 Answer::Applied(result) => result.map_err(Failure::from),
                 Answer::Refused(refusal) | Answer::Unknown(refusal) => Err(failure(refusal, &world)),
@@ -768,6 +774,7 @@ impl Driver {
         if now.saturating_since(self.gauged) >= Duration::from_millis(CONDITION_INTERVAL_MS) {
             self.gauged = now;
             status::gauge(&self.world());
+            crate::api::problems::review(&mut self.world());
         }
         self.heal(now);
         if self.housekeeping.is_some() || !self.node.leads() {
@@ -828,6 +835,9 @@ impl Driver {
         let now = self.now();
         if let Some(expire) = clocks.agreed_ms().and_then(|now_ms| state.due_expiry(now_ms)) {
             return Some(expire.into());
+        }
+        if let Some(end) = self.soft.problems.ended.pop() {
+            return Some(end.into());
         }
         if let Some(waits) = self.soft.waits.due(now, clocks.stamp_ms()) {
             return Some(waits);

@@ -13,6 +13,7 @@ pub(crate) mod readers;
 pub(crate) mod root_steps;
 pub(crate) mod search;
 pub(crate) mod signer;
+pub(crate) mod slow_changes;
 pub(crate) mod soft;
 pub(crate) mod stale_state;
 pub(crate) mod streams;
@@ -177,9 +178,11 @@ async fn run_until(
             .map_err(|error| MetaError::Config(format!("can't open the audit log {}: {error}", path.display())))
     });
     let transport = Transport::new(handle.clone(), myself.clone());
+    let backups = Arc::new(Backups::new(&config, id));
     let driver = Driver::new(
         myself.clone(),
         node,
+        backups.clone(),
         events,
         transport,
         handle.rejections.clone(),
@@ -191,14 +194,14 @@ async fn run_until(
         let _ = ended.send(driver.run());
     });
     let thread = thread.map_err(|error| MetaError::Service(format!("can't start a thread: {error}")))?;
-    let (backups, mut tasks) = (Arc::new(Backups::new(&config, id)), tokio::task::JoinSet::new());
-    tasks.spawn(backups.clone().keep(handle.clone()));
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(backups.keep(handle.clone()));
     tasks.spawn(search::run(listed, myself.identity.clone(), handle.clone()));
     match join_at {
         Some(others) => tasks.spawn(join(others, myself.clone(), handle.clone())),
         None => tasks.spawn(greet(credential.meta.clone(), myself.clone(), handle.clone())),
     };
-    let result = serve(listener, &myself, backups, handle.clone(), end, shutdown).await;
+    let result = serve(listener, &myself, handle.clone(), end, shutdown).await;
     drop(tasks);
     stop(handle, thread).await;
     result
@@ -341,12 +344,12 @@ pub(crate) fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, 
 async fn serve(
     listener: TcpListener,
     myself: &Myself,
-    backups: Arc<Backups>,
+
     handle: Handle,
     end: oneshot::Receiver<End>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), MetaError> {
-    let calls = Calls::new(handle.clone(), myself.id, myself.identity.clone(), backups, &myself.dir);
+    let calls = Calls::new(handle.clone(), myself.id, myself.identity.clone(), &myself.dir);
     let (admitted, connections) = mpsc::channel(1);
     let (stop, stopped) = oneshot::channel::<()>();
     let server = tonic::transport::Server::builder()

@@ -111,6 +111,7 @@ pub(crate) struct Soft {
     pub(crate) keys: KeyUse,
     pub(crate) root_steps: super::root_steps::RootSteps,
     pub(crate) waits: Waits,
+    pub(crate) problems: crate::api::problems::Tracker,
     pub(crate) listings: Listings,
     /// The silent devices as a creation has last found them, and when.
     last_silent: Option<(Time, Vec<DeviceId>)>,
@@ -166,6 +167,7 @@ impl Soft {
         self.keys = KeyUse::default();
         self.root_steps = Default::default();
         self.waits = Waits::default();
+        self.problems.reset();
         self.devices.clear();
         self.evidence = Evidence::default();
         self.disks = Disks::default();

@@ -118,7 +118,14 @@ pub(crate) fn all(world: &World<'_>, access: &Access) -> Vec<GuestWait> {
 }
 
 /// The first of these waits as problems, and the number of the others.
-pub(crate) fn problems(waits: &[GuestWait]) -> impl Iterator<Item = Problem> {
+/// A guest that waits for its tenant's quota belongs to `tenant-full`.
+pub(crate) fn problems(world: &World<'_>, waits: &[GuestWait]) -> Vec<Problem> {
+    let is_at_quota = |wait: &GuestWait| {
+        let volume = world.state.volumes().get(&VolumeId(wait.volume_id));
+        let tenant = volume.and_then(|it| world.state.tenants().get(&it.tenant));
+        wait.reason() == WaitReason::Space && tenant.is_some_and(|it| it.is_full)
+    };
+    let waits = Vec::from_iter(waits.iter().filter(|wait| !is_at_quota(wait)));
     let named = waits.iter().take(PROBLEMS_MAX).map(|wait| {
         let advice = match wait.reason() {
             WaitReason::Attachment | WaitReason::Metadata => "Check the metadata servers, and the log of its export",
@@ -129,11 +136,11 @@ pub(crate) fn problems(waits: &[GuestWait]) -> impl Iterator<Item = Problem> {
             WaitReason::Origin => "Check the nodes of that snapshot",
             WaitReason::Devices | WaitReason::Unspecified => "Check the load on its nodes, and their disks",
         };
-        format!("{}. {advice}", wait.message)
+        Problem::new(ProblemCode::GuestWaits, format!("{}. {advice}", wait.message)).about(&wait.volume)
     });
     let more = waits.len().saturating_sub(PROBLEMS_MAX);
-    let more = (more > 0).then(|| format!("guests of {more} more volumes wait"));
+    let others = Problem::new(ProblemCode::GuestWaits, format!("guests of {more} more volumes wait"));
     named
-        .chain(more)
-        .map(|message| Problem::new(ProblemCode::GuestWaits, message))
+        .chain((more > 0).then_some(others.with_extent(more as u64)))
+        .collect()
 }

@@ -117,6 +117,8 @@ table! {
     LocateDevice:      All      No       No         No          No     No   No   "light the slots of devices";
     SetMaintenance:    All      No       No         No          No     No   No   "put nodes in maintenance";
     ChangeSettings:    All      No       No         No          No     No   No   "change settings";
+    MuteProblem:       All      No       No         No          No     No   No   "mute problems";
+    UnmuteProblem:     All      No       No         No          No     No   No   "unmute problems";
     SetProfile:        All      No       No         No          No     No   No   "change profiles";
     DeleteProfile:     All      No       No         No          No     No   No   "delete profiles";
     SetTenant:         All      No       No         No          No     No   No   "create or change tenants";
@@ -407,6 +409,8 @@ impl State {
             Command::UpdateDevice(_) => access.check(Rpc::UpdateDevice),
             Command::UpdateNode(_) => access.check(Rpc::UpdateNode),
             Command::ChangeSettings(_) => access.check(Rpc::ChangeSettings),
+            Command::MuteProblem(_) => access.check(Rpc::MuteProblem),
+            Command::EndMute(_) => access.check(Rpc::UnmuteProblem),
             Command::AssignDevice(_) => access.check(Rpc::AssignDevice),
             Command::AddMember(_) => access.check(Rpc::AddMember),
             Command::RemoveMember(_) => access.check(Rpc::RemoveMember),

@@ -20,6 +20,7 @@ pub use crate::state::history::{
 };
 pub use crate::state::labels::{ChangeSchedules, UpdateVolume};
 use crate::state::model::{FailureDomain, Purpose, Spread, VolumeKey};
+pub use crate::state::mutes::{EndMute, MuteProblem};
 pub use crate::state::nodes::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
 pub use crate::state::principals::{
     AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
@@ -528,6 +529,10 @@ commands! {
     NoteHardware = 105,
     /// Writes down that guests wait.
     NoteWaits = 107,
+    /// Mutes a problem.
+    MuteProblem = 110,
+    /// Ends a mute.
+    EndMute = 111,
     /// Changes settings of the cluster.
     ChangeSettings = 106,
     /// Stores the key of an encrypted volume.

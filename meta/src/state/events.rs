@@ -98,6 +98,10 @@ numbered! {
         MaintenanceEnded = 105,
         /// A setting of the cluster was changed.
         SettingChanged = 106,
+        /// A problem was muted.
+        ProblemMuted = 110,
+        /// A mute has ended: by a command, by its time, or because the problem got worse.
+        MuteEnded = 111,
         /// A profile was created, changed or deleted.
         ProfileChanged = 181,
         /// An operator has changed the limits, the floor or the weight of a volume.
@@ -255,6 +259,8 @@ impl EventKind {
             EventKind::MaintenanceBegan => "maintenance-began",
             EventKind::MaintenanceEnded => "maintenance-ended",
             EventKind::SettingChanged => "setting-changed",
+            EventKind::ProblemMuted => "problem-muted",
+            EventKind::MuteEnded => "mute-ended",
             EventKind::ProfileChanged => "profile-changed",
             EventKind::VolumeLimited => "volume-limited",
             EventKind::FloorRefused => "floor-refused",

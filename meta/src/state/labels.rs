@@ -292,7 +292,7 @@ fn check_label(key: &str, value: &str) -> Result<(), Refusal> {
 }
 
 /// Control characters would let a tenant write to an operator's terminal.
-fn check_text(text: &str, what: &str, bytes_max: usize) -> Result<(), Refusal> {
+pub(super) fn check_text(text: &str, what: &str, bytes_max: usize) -> Result<(), Refusal> {
     if text.len() <= bytes_max && !text.contains(char::is_control) {
         return Ok(());
     }

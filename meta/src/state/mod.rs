@@ -24,6 +24,7 @@ pub(crate) mod lookup;
 pub mod map;
 mod members;
 pub mod model;
+pub mod mutes;
 pub mod nodes;
 #[cfg(test)]
 mod nodes_tests;
@@ -191,6 +192,8 @@ impl State {
             Command::RemoveDevice(command) => self.remove_device(time_ms, command),
             Command::SetMaintenance(command) => self.set_maintenance(time_ms, command),
             Command::Expire(command) => self.expire(time_ms, command),
+            Command::MuteProblem(command) => self.mute_problem(time_ms, by, command),
+            Command::EndMute(command) => self.end_mute(time_ms, command),
             Command::NoteWaits(command) => self.note_waits(command),
             Command::NoteHardware(command) => self.note_hardware(command),
             Command::SetProfile(command) => self.set_profile(time_ms, command),

@@ -35,6 +35,8 @@ record! {
         pub inherit_from: Option<cairn_proto::ids::VolumeId>,
         /// The schedules that stand on labels, by name.
         pub schedules: BTreeMap<String, LabelSchedule>,
+        /// By code and subject.
+        pub mutes: BTreeMap<(String, String), super::mutes::Mute>,
     }
 }
 
@@ -50,6 +52,7 @@ impl Default for Settings {
             profiles: BTreeMap::new(),
             inherit_from: None,
             schedules: BTreeMap::new(),
+            mutes: BTreeMap::new(),
         }
     }
 }

@@ -1,9 +1,9 @@
-//! The problems that `cairn status` can report. A test wants a section in the guide for each.
+//! The problems that `cairn status` can report. Each needs a section of the runbook, an alert, and a test.
 
-use crate::admin::Problem;
+use crate::admin::{Problem, Severity};
 
 macro_rules! problems {
-    ($($name:ident = $text:literal,)*) => {
+    ($($name:ident = $text:literal: $severity:ident,)*) => {
         /// The stable code of a [`Problem`].
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum ProblemCode {
@@ -14,6 +14,16 @@ macro_rules! problems {
             /// Every code.
             pub const ALL: &[ProblemCode] = &[$(ProblemCode::$name,)*];
 
+            /// The code with this text.
+            pub fn parse(text: &str) -> Option<ProblemCode> {
+                ProblemCode::ALL.iter().copied().find(|code| code.as_str() == text)
+            }
+
+            /// How urgent it is for an operator.
+            pub fn severity(self) -> Severity {
+                match self { $(ProblemCode::$name => Severity::$severity,)* }
+            }
+
             /// The text that users see.
             pub fn as_str(self) -> &'static str {
                 match self { $(ProblemCode::$name => $text,)* }
@@ -23,38 +33,42 @@ macro_rules! problems {
 }
 
 problems! {
-    NoLeader = "no-leader",
-    HealthUnknown = "health-unknown",
-    MetaDown = "meta-down",
-    ClockWrong = "clock-wrong",
-    BackupOld = "backup-old",
-    NodeDown = "node-down",
-    NodeWithoutDevice = "node-without-device",
-    DeviceDown = "device-down",
-    DeviceFailed = "device-failed",
-    DeviceLostWrites = "device-lost-writes",
-    DeviceRevoked = "device-revoked",
-    DeviceDamaged = "device-damaged",
-    NearlyFull = "nearly-full",
-    PoolFull = "pool-full",
-    ReplicasMisplaced = "replicas-misplaced",
-    ScrubOverdue = "scrub-overdue",
-    VolumesUnavailable = "volumes-unavailable",
-    VolumesDegraded = "volumes-degraded",
-    NoSpare = "no-spare",
-    VolumesDamaged = "volumes-damaged",
-    RepairWorkerAtWork = "repair-worker-at-work",
-    GuestWaits = "guest-waits",
-    OriginUnreachable = "origin-unreachable",
-    ScheduleFailing = "schedule-failing",
-    TenantFull = "tenant-full",
-    VolumeUnfinished = "volume-unfinished",
-    Recovering = "recovering",
-    MetadataBehind = "metadata-behind",
-    VolumesNotServed = "volumes-not-served",
-    NewerReplica = "newer-replica",
-    OriginMissing = "origin-missing",
-    AttachmentUnknown = "attachment-unknown",
+    NoLeader = "no-leader": Critical,
+    HealthUnknown = "health-unknown": Warning,
+    WrongCluster = "wrong-cluster": Critical,
+    MetaDown = "meta-down": Warning,
+    MetaFew = "meta-few": Warning,
+    MetaSlow = "meta-slow": Warning,
+    ClockWrong = "clock-wrong": Warning,
+    BackupOld = "backup-old": Warning,
+    NodeDown = "node-down": Warning,
+    NodeWithoutDevice = "node-without-device": Warning,
+    DeviceDown = "device-down": Warning,
+    DeviceFailed = "device-failed": Warning,
+    DeviceLostWrites = "device-lost-writes": Critical,
+    DeviceRevoked = "device-revoked": Warning,
+    DeviceDamaged = "device-damaged": Warning,
+    NearlyFull = "nearly-full": Warning,
+    PoolFull = "pool-full": Critical,
+    ReplicasMisplaced = "replicas-misplaced": Warning,
+    ScrubOverdue = "scrub-overdue": Warning,
+    VolumesUnavailable = "volumes-unavailable": Critical,
+    OneReplicaLeft = "one-replica-left": Critical,
+    VolumesDegraded = "volumes-degraded": Warning,
+    NoSpare = "no-spare": Warning,
+    VolumesDamaged = "volumes-damaged": Warning,
+    RepairWorkerAtWork = "repair-worker-at-work": Notice,
+    GuestWaits = "guest-waits": Critical,
+    OriginUnreachable = "origin-unreachable": Critical,
+    ScheduleFailing = "schedule-failing": Warning,
+    TenantFull = "tenant-full": Notice,
+    VolumeUnfinished = "volume-unfinished": Warning,
+    Recovering = "recovering": Critical,
+    MetadataBehind = "metadata-behind": Critical,
+    VolumesNotServed = "volumes-not-served": Warning,
+    NewerReplica = "newer-replica": Warning,
+    OriginMissing = "origin-missing": Warning,
+    AttachmentUnknown = "attachment-unknown": Warning,
 }
 
 impl Problem {
@@ -63,6 +77,36 @@ impl Problem {
         Problem {
             code: code.as_str().to_string(),
             message: message.into(),
+            severity: code.severity().into(),
+            extent: 1,
+            ..Problem::default()
+        }
+    }
+
+    /// Names what has the problem, as commands take it.
+    #[must_use]
+    pub fn about(self, subject: impl ToString) -> Problem {
+        Problem {
+            subject: subject.to_string(),
+            ..self
+        }
+    }
+
+    /// Says how large it is. A mute ends when that rises.
+    #[must_use]
+    pub fn with_extent(self, extent: u64) -> Problem {
+        Problem { extent, ..self }
+    }
+}
+
+impl Severity {
+    /// The text that users see.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Severity::Unspecified => "unknown",
+            Severity::Notice => "notice",
+            Severity::Warning => "warning",
+            Severity::Critical => "critical",
         }
     }
 }

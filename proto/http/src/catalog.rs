@@ -116,6 +116,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
         gauge("cairn_meta_root_step", "The step of the root's replacement, 1 or 2; 0 if none is under way."),
     gauge("cairn_meta_backup_timestamp_seconds", "When the last backup of the metadata was written, as Unix time."),
         counter("cairn_meta_schedule_failures_total", "Scheduled snapshots that failed."),
+        gauge("cairn_meta_problem", "Problems that are not muted, by `code` and `severity`. Only the leader counts them, except `no-leader`."),
         gauge("cairn_meta_clock_problems", "Metadata servers whose clocks are wrong."),
         gauge("cairn_meta_events", "The id of the newest event."),
         gauge("cairn_meta_volumes", "Volumes in the cluster."),

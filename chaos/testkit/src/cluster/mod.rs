@@ -632,6 +632,8 @@ impl Cluster {
             .iter()
             // A wiped disk stays silent for good. The count below finds a node that serves no device.
             .filter(|problem| problem["code"] != "device-down")
+            // A test chooses how many metadata servers it has.
+            .filter(|problem| problem["code"] != "meta-few")
             .map(|problem| format!("{}: {}", problem["code"].as_str().unwrap_or("?"), problem["message"]))
             .collect();
         let members = said.json["members"].as_array().map_or(0, Vec::len);

@@ -14,6 +14,7 @@ pub(crate) mod key;
 mod limit;
 pub(crate) mod meta;
 pub(crate) mod node;
+pub(crate) mod problems;
 pub(crate) mod profile;
 pub(crate) mod progress;
 mod qemu;

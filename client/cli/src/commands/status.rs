@@ -17,7 +17,7 @@ use crate::output::{self, Table, count};
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn status\n  cairn --config DIR/cairn.toml status --check && echo all is well")]
 pub(crate) struct Status {
-    /// Exit with code 8 when something is wrong. After a change of the leader, wait until that is known
+    /// Exit with code 8 when a problem is not muted. After a change of the leader, wait until that is known
     #[arg(long)]
     pub(crate) check: bool,
 }
@@ -65,13 +65,9 @@ fn describe(status: &ClusterStatus) -> String {
             format!("{title}:\n{text}")
         }
     };
-    let problems = status
-        .problems
-        .iter()
-        .map(|it| format!("  {}: {}\n", it.code, it.message));
     let parts = [
         summary(status).render(),
-        titled("problems", problems.collect()),
+        super::problems::lines(&status.problems, &status.notices),
         status.maintenance.iter().map(node::maintenance_line).collect(),
         titled("repairs", health::table(&status.unhealthy, REPAIRS_SHOWN_MAX)),
         titled("drains", drains_table(&status.drains)),
@@ -126,7 +122,8 @@ fn summary(status: &ClusterStatus) -> Table {
         ]);
     }
     if status.problems.is_empty() {
-        table.row(["problems", "none"]);
+        let has_muted = status.notices.iter().any(|it| it.mute.is_some());
+        table.row(["problems", if has_muted { "only muted ones" } else { "none" }]);
     }
     table
 }
@@ -235,7 +232,7 @@ pub(super) mod tests {
         volumes   1
 
         problems:
-          meta-down: meta 3 is down
+          warning   meta-down: meta 3 is down
 
         META  ADDRESS         STATE
         1     127.0.0.1:7401  up
@@ -310,9 +307,9 @@ pub(super) mod tests {
     #[test]
     fn the_state_of_the_cluster_has_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&status())), @"
-        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable leader_address leader_id maintenance members nodes pools problems repair_remaining_bytes repair_remaining_ms repairs settings state term unhealthy used_bytes version volumes volumes_unhealthy waits
+        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable leader_address leader_id maintenance members mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings state term unhealthy used_bytes version volumes volumes_unhealthy waits
         address directory id matched_index state
-        code message
+        code extent message mute severity since_unix_ms subject
         ");
     }
 }

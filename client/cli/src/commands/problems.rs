@@ -1,0 +1,141 @@
+//! `cairn health`, and the problems in `cairn status`.
+
+use cairn_api::admin::{MuteProblemRequest, Problem, Problems, UnmuteProblemRequest};
+use cairn_api::{Code, Json, ProblemCode};
+use cairn_cli::config::Span;
+use cairn_ops::Failure;
+use cairn_proto::units::utc;
+use clap::Subcommand;
+
+use super::{ago, call, since};
+use crate::args::Global;
+use crate::output::{self, Table};
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum HealthCommand {
+    /// List the problems with severity, subject and age, and the mutes
+    #[command(visible_alias = "ls", after_help = "Example:\n  cairn health list")]
+    List,
+    /// Keep a problem out of `status --check` and out of alerts, until it gets worse
+    #[command(after_help = "Example:\n  cairn health mute node-down:host-2 4h --why 'waits for a power supply'")]
+    Mute {
+        /// CODE:SUBJECT, or CODE for all subjects that have the problem now
+        #[arg(value_parser = parse)]
+        problem: (String, String),
+        /// For how long: 1s to 366d
+        time: Span,
+        /// The reason, for the next operator
+        #[arg(long, value_name = "TEXT")]
+        why: String,
+    },
+    /// End a mute
+    #[command(after_help = "Example:\n  cairn health unmute node-down:host-2")]
+    Unmute {
+        /// CODE:SUBJECT or CODE, as it was muted
+        #[arg(value_parser = parse)]
+        problem: (String, String),
+    },
+}
+
+/// The leader judges the code: it may know more of them than this binary.
+fn parse(text: &str) -> Result<(String, String), &'static str> {
+    match text.split_once(':') {
+        None => Ok((text.into(), String::new())),
+        // An unset variable in a script must not mute all subjects.
+        Some((_, "")) => Err("write the subject after the colon, as node-down:host-2"),
+        Some((code, subject)) => Ok((code.into(), subject.into())),
+    }
+}
+
+fn name(code: &str, subject: &str) -> String {
+    format!("{code}{}{subject}", if subject.is_empty() { "" } else { ":" })
+}
+
+pub(crate) fn run(global: &Global, command: &HealthCommand) -> Result<(), Failure> {
+    match command {
+        HealthCommand::List => list(global),
+        HealthCommand::Mute { problem, time, why } => {
+            let (code, subject) = problem.clone();
+            let request = MuteProblemRequest {
+                code,
+                subject,
+                duration_ms: time.as_ms(),
+                why: why.clone(),
+            };
+            let mute = call(global, "mute the problem", async |meta| {
+                meta.mute_problem(request).await
+            })?;
+            let (name, until) = (name(&mute.code, &mute.subject), utc(mute.until_unix_ms));
+            output::show(global.json, &Json(&mute), || {
+                format!("{name} is muted until {until}, or until it gets worse\n")
+            })
+        }
+        HealthCommand::Unmute { problem } => {
+            let (code, subject) = problem.clone();
+            let (name, request) = (name(&code, &subject), UnmuteProblemRequest { code, subject });
+            let answer = call(global, "end the mute", async |meta| meta.unmute_problem(request).await)?;
+            output::show(global.json, &Json(&answer), || format!("{name} is no longer muted\n"))
+        }
+    }
+}
+
+fn list(global: &Global) -> Result<(), Failure> {
+    let all = call(global, "list the problems", async |meta| match meta.status().await {
+        Ok(status) => Ok(Problems {
+            problems: status.problems,
+            notices: status.notices,
+            mutes: status.mutes,
+        }),
+        // The servers of another cluster tell this credential nothing.
+        Err(error) if error.code == Code::ForeignCluster => Ok(Problems {
+            problems: vec![Problem::new(ProblemCode::WrongCluster, error.to_string())],
+            ..Problems::default()
+        }),
+        Err(error) => Err(error),
+    })?;
+    output::show(global.json, &Json(&all), || describe(&all))
+}
+
+fn describe(all: &Problems) -> String {
+    let mut table = Table::new(&["SEVERITY", "PROBLEM", "FOR", "MESSAGE"]);
+    for it in all.problems.iter().chain(&all.notices) {
+        let age = it.since_unix_ms.map_or("-".into(), |ms| ago(since(ms)));
+        table.row([severity(it), &name(&it.code, &it.subject), &age, &it.message]);
+    }
+    let mut mutes = Table::new(&["MUTED", "UNTIL", "BY", "WHY"]);
+    for it in &all.mutes {
+        mutes.row([&name(&it.code, &it.subject), &utc(it.until_unix_ms), &it.by, &it.why]);
+    }
+    let is_well = all.problems.is_empty() && all.notices.is_empty();
+    let problems = if is_well {
+        "no problems\n".into()
+    } else {
+        table.render()
+    };
+    match all.mutes.is_empty() {
+        true => problems,
+        false => format!("{problems}\n{}", mutes.render()),
+    }
+}
+
+fn severity(problem: &Problem) -> &'static str {
+    problem.mute.as_ref().map_or(problem.severity().as_str(), |_| "muted")
+}
+
+/// The problems and the notices, as `cairn status` prints them.
+pub(super) fn lines(problems: &[Problem], notices: &[Problem]) -> String {
+    let line = |it: &Problem| {
+        let note = match (&it.mute, it.since_unix_ms) {
+            (Some(mute), _) if mute.why.is_empty() => format!(" [until {}]", utc(mute.until_unix_ms)),
+            (Some(mute), _) => format!(" [until {}: {}]", utc(mute.until_unix_ms), mute.why),
+            (None, Some(ms)) => format!(" [for {}]", ago(since(ms))),
+            (None, None) => String::new(),
+        };
+        format!("  {:8}  {}: {}{note}\n", severity(it), it.code, it.message)
+    };
+    let parts = [("problems", problems), ("notices", notices)]
+        .into_iter()
+        .filter(|(_, all)| !all.is_empty());
+    Vec::from_iter(parts.map(|(title, all)| format!("{title}:\n{}", String::from_iter(all.iter().map(line)))))
+        .join("\n")
+}

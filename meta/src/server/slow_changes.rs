@@ -1,0 +1,70 @@
+//! The problem `meta-slow`. The time of a change includes the disks of a majority, their network, and the leader's CPU.
+
+use std::time::Duration;
+
+use cairn_api::ProblemCode;
+use cairn_api::admin::Problem;
+use cairn_proto::time::Time;
+
+use crate::limits::{SLOW_CHANGE_MS, SLOW_CHANGES_KEPT_MS, SLOW_CHANGES_MIN};
+
+/// The slow changes since the last fast one.
+#[derive(Default, Debug)]
+pub(crate) struct SlowChanges {
+    count: u64,
+    total_ms: u64,
+    /// When the first and the last one ended.
+    span: Option<(Time, Time)>,
+}
+
+impl SlowChanges {
+    pub(crate) fn record(&mut self, took: Duration, now: Time) {
+        let took_ms = took.as_millis() as u64;
+        *self = match self.recent(now) {
+            _ if took_ms <= SLOW_CHANGE_MS => SlowChanges::default(),
+            None => SlowChanges {
+                count: 1,
+                total_ms: took_ms,
+                span: Some((now, now)),
+            },
+            Some((first, _)) => SlowChanges {
+                count: self.count + 1,
+                total_ms: self.total_ms + took_ms,
+                span: Some((first, now)),
+            },
+        };
+    }
+
+    pub(crate) fn problem(&self, now: Time) -> Option<Problem> {
+        let ((first, last), (count_min, span_ms)) = (self.recent(now)?, SLOW_CHANGES_MIN);
+        let message = format!(
+            "the last {} changes of the metadata took {} ms on average. Check the disks, the CPUs and the network of the \
+             metadata servers",
+            self.count,
+            self.total_ms / self.count
+        );
+        let lasts = self.count >= count_min && last.saturating_since(first) >= Duration::from_millis(span_ms);
+        lasts.then(|| Problem::new(ProblemCode::MetaSlow, message))
+    }
+
+    fn recent(&self, now: Time) -> Option<(Time, Time)> {
+        self.span
+            .filter(|(_, last)| now.saturating_since(*last) < Duration::from_millis(SLOW_CHANGES_KEPT_MS))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_stall_is_no_problem_and_a_fast_change_or_time_ends_one() {
+        let (mut changes, at) = (SlowChanges::default(), |s| Time::ZERO + Duration::from_secs(s));
+        (0..100).for_each(|_| changes.record(Duration::from_secs(2), at(2)));
+        assert!(changes.problem(at(20)).is_none());
+        changes.record(Duration::from_secs(2), at(20));
+        assert!(changes.problem(at(20)).is_some() && changes.problem(at(140)).is_none());
+        changes.record(Duration::from_millis(5), at(21));
+        assert!(changes.problem(at(21)).is_none());
+    }
+}

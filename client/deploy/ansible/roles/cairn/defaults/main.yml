@@ -1,0 +1,6 @@
+# client/guide/install/ansible.md explains them. cairn_package and cairn_admin_host have no default.
+cairn_roles: [node, hypervisor]
+cairn_devices: []
+cairn_name: "{{ inventory_hostname }}"
+cairn_setup_options: []
+cairn_new_cluster: false

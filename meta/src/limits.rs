@@ -230,6 +230,18 @@ pub const ROOM_REPLICAS_MAX: usize = 4096;
 pub const NODE_SILENCE_MS: u64 = 5000;
 /// After this long without a message a metadata server no longer seems alive.
 pub const MEMBER_SILENCE_MS: u64 = 3000;
+/// An export that has not reported for so long is down.
+pub const EXPORT_SILENCE_MS: u64 = NODE_SILENCE_MS;
+/// Exports of one cluster at the most.
+pub const EXPORTS_MAX: usize = 20_000;
+/// Exports of one principal at the most, so that a broken-into host can't use up [`EXPORTS_MAX`].
+pub const EXPORTS_PER_PRINCIPAL_MAX: usize = 256;
+/// Ids in the report of an export at the most: one for each thread, and its own.
+pub const EXPORT_IDS_MAX: usize = 16;
+/// Exports in one answer at the most. Each comes with up to [`UNHEALTHY_MAX`] guests.
+pub const EXPORT_PAGE_MAX: usize = 32;
+/// Processes whose diagnostics the leader waits for at a time.
+pub const COLLECTIONS_MAX: usize = 64;
 /// How long a metadata server may take to answer where it says that it is, before it is added.
 pub const MEMBER_ANSWER_MS: u64 = 1000;
 /// How often a member that knows no leader asks the listed addresses who is there, in milliseconds.
@@ -511,6 +523,7 @@ pub const OPEN_SNAPSHOTS_MAX: usize = 4096;
 
 const _: () = assert!(RELEASE_GRACE_MS < WISH_WAIT_MS && WISH_WAIT_MS < REQUEST_TIMEOUT_MS);
 const _: () = assert!(NOTICE_TASKS_MAX * cairn_proto::views::ViewTable::BYTES_MAX < MESSAGE_BYTES_MAX / 2);
+const _: () = assert!(cairn_api::limits::DIAGNOSTICS_BYTES_MAX + 2 * TEXT_BYTES_MAX < REQUEST_BYTES_MAX);
 const _: () = assert!(2 * RPCS_PER_CONNECTION_MAX as usize * REQUEST_BYTES_MAX < KEY_BYTES_MAX);
 const _: () = assert!(REPLICAS_MAX <= MEMBERS_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX as u64 <= UNCOMMITTED_BYTES_MAX);

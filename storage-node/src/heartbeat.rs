@@ -209,7 +209,7 @@ impl Reporter {
                 run_id: self.run.to_vec(),
                 location: Some(self.domain.clone()),
                 devices: registrations,
-                version: env!("CARGO_PKG_VERSION").to_string(),
+                version: cairn_api::version().to_string(),
                 feature_level: FEATURE_LEVEL,
             })
             .await?;

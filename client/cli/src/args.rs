@@ -11,6 +11,7 @@ use crate::commands::balance::BalanceCommand;
 use crate::commands::device::DeviceCommand;
 use crate::commands::events::Events;
 use crate::commands::explain::ExplainCommand;
+use crate::commands::export::ExportCommand;
 use crate::commands::key::KeyCommand;
 use crate::commands::meta::MetaCommand;
 use crate::commands::node::NodeCommand;
@@ -19,6 +20,7 @@ use crate::commands::schedule::ScheduleCommand;
 use crate::commands::setting::SettingCommand;
 use crate::commands::snapshot::{SNAPSHOT_HELP, SnapshotCommand};
 use crate::commands::status::Status;
+use crate::commands::support::SupportBundle;
 use crate::commands::tenant::TenantCommand;
 use crate::commands::trash::TrashCommand;
 use crate::commands::volume::VolumeCommand;
@@ -34,7 +36,7 @@ Exit codes:
   0  done
   1  failed
   2  the command line or the configuration file is wrong
-  3  not found: no such volume, snapshot, profile, tenant, node or device
+  3  not found: no such volume, snapshot, profile, tenant, node, device or export
   4  exists already
   5  unreachable: no metadata server, or no majority of them, answered in time
   6  refused as things are now: in use, too few devices, not confirmed, a missing key
@@ -109,6 +111,9 @@ pub(crate) enum Command {
         after_help = "To replace a disk: put in the new one, then `drain` and `remove` the old one."
     )]
     Device(DeviceCommand),
+    /// List and remove exports, which serve volumes to guests
+    #[command(subcommand)]
+    Export(ExportCommand),
     /// Show, pause and resume the balancing of devices
     #[command(subcommand)]
     Balance(BalanceCommand),
@@ -144,6 +149,7 @@ pub(crate) enum Command {
     /// Make keys for encrypted volumes
     #[command(subcommand)]
     Key(KeyCommand),
+    SupportBundle(SupportBundle),
     Completion(Completion),
     Man(Man),
 }

@@ -7,6 +7,16 @@ use cairn_proto::units::ByteSize;
 
 /// How long a command waits for the metadata servers in all.
 pub(crate) const META_DEADLINE: Duration = Duration::from_secs(5);
+/// How long an export waits for the answer to a report. It must find a new leader before that takes it for down.
+pub(crate) const EXPORT_REPORT_DEADLINE: Duration = Duration::from_secs(2);
+/// How long `cairn support-bundle` waits for one server.
+pub(crate) const DIAGNOSTICS_DEADLINE: Duration = Duration::from_millis(2 * cairn_api::limits::DIAGNOSTICS_WAIT_MS);
+/// Servers that it asks at a time.
+pub(crate) const COLLECTED_AT_ONCE_MAX: usize = 32;
+/// Bytes that it takes from one server, unpacked.
+pub(crate) const DIAGNOSTICS_UNPACKED_BYTES_MAX: u64 = 16 << 20;
+/// Bytes of its log that a server keeps for that.
+pub(crate) const RECENT_LOG_BYTES_MAX: usize = 256 << 10;
 /// How long a command waits while the cluster's health is not known yet: an election, and the new leader's 5 s.
 pub(crate) const KNOWN_BOUND: Duration = Duration::from_secs(12);
 /// How long `cairn device locate` waits for the node's answer. That takes two heartbeats.

@@ -32,17 +32,22 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// What `--version` prints. A build with planted bugs says so.
 pub(crate) const VERSION: &str = if cairn_client::planted::BUILT_IN {
     concat!(
-        env!("CARGO_PKG_VERSION"),
+        env!("CAIRN_VERSION"),
         " CANARY (a test build with planted bugs: never for data)"
     )
 } else {
-    env!("CARGO_PKG_VERSION")
+    env!("CAIRN_VERSION")
 };
 
 fn main() -> ExitCode {
     // Usage errors end here, with code 2. A server needs its flags again at each SIGHUP.
     let cli: &'static Cli = Box::leak(Box::new(Cli::parse()));
     hide_memory();
+    let program = cairn_api::Program {
+        version: VERSION,
+        diagnostics: serve::diagnostics::Diagnostics::collect,
+    };
+    program.install();
     match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -72,6 +77,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Schedule(command) => commands::schedule::run(global, command),
         Command::Trash(command) => commands::trash::run(global, command),
         Command::Node(command) => commands::node::run(global, command),
+        Command::Export(command) => commands::export::run(global, command),
         Command::Attach(args) => commands::attach::attach(global, args),
         Command::Detach(args) => commands::attach::detach(global, args),
         Command::Device(command) => commands::device::run(global, command),
@@ -86,6 +92,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Status(args) => commands::status::run(global, args),
         Command::Events(args) => commands::events::run(global, args),
         Command::Key(command) => commands::key::run(global, command),
+        Command::SupportBundle(args) => commands::support::run(global, args),
         Command::Completion(args) => commands::completion::run(args),
         Command::Dev(args) => dev::run(global, args),
         Command::Man(args) => commands::completion::man(args),

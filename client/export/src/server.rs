@@ -96,6 +96,11 @@ impl ExportServer {
         Ok(ExportServer { running, places })
     }
 
+    /// See [`Running::ids`].
+    pub fn ids(&self) -> &[[u8; 16]] {
+        self.running.ids()
+    }
+
     /// Where it listens, with the real port where 0 was asked for.
     pub fn places(&self) -> &[Listen] {
         &self.places

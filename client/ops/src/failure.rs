@@ -151,6 +151,7 @@ fn kind_of(code: Code) -> Kind {
         | Code::SnapshotNotFound
         | Code::DeviceNotFound
         | Code::NodeNotFound
+        | Code::ExportNotFound
         | Code::ProfileNotFound
         | Code::TenantNotFound
         | Code::PrincipalNotFound => Kind::NotFound,
@@ -183,6 +184,7 @@ fn kind_of(code: Code) -> Kind {
         | Code::NotRecovering
         | Code::Superseded
         | Code::TooMany
+        | Code::ExportUp
         | Code::StaleGeneration
         | Code::StaleEpoch
         | Code::StaleKey

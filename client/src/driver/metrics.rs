@@ -1,8 +1,10 @@
 //! What the driver counts. Every handle is made once, so that counting allocates nothing; what is counted several times
 //! for each operation is published now and then.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_proto::ids::DeviceUuid;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Message;
 use cairn_wire::histogram::Seconds;
@@ -10,9 +12,13 @@ use metrics::{Counter, Gauge, Label, counter, gauge};
 
 use super::DeviceLoad;
 use super::directory::ThreadIndex;
+use super::limits::NAMED_DEVICES_MAX;
 use super::socket::Calls;
 use crate::core::api::Notice;
 use crate::volume::api::{AheadBytes, VolumeOp};
+
+/// The label of all devices or volumes beyond the bound. No name has brackets.
+const OTHERS: &str = "(other)";
 
 /// The kinds of operations, as metrics tell them apart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -109,7 +115,7 @@ pub(super) struct Metrics {
     pub(super) meta_calls: Counter,
     damaged: Counter,
     repaired: Counter,
-    round_trip: Seconds,
+    round_trips: BTreeMap<Option<DeviceUuid>, Seconds>,
     queue: Seconds,
     read: Seconds,
     write: Seconds,
@@ -157,7 +163,7 @@ impl Metrics {
             meta_calls: counter!("cairn_client_meta_requests_total"),
             damaged: counter!("cairn_client_damaged_bytes_total"),
             repaired: counter!("cairn_client_repaired_bytes_total"),
-            round_trip: Seconds::new("cairn_client_device_round_trip_seconds", Vec::new()),
+            round_trips: BTreeMap::new(),
             queue: stage("queue"),
             read: stage("read"),
             write: stage("write"),
@@ -214,8 +220,19 @@ impl Metrics {
         }
     }
 
-    pub(super) fn round_trip(&mut self, took: Duration) {
-        self.round_trip.record(took);
+    pub(super) fn round_trip(&mut self, device: DeviceUuid, took: Duration) {
+        let is_named = self.round_trips.len() < NAMED_DEVICES_MAX || self.round_trips.contains_key(&Some(device));
+        let seconds = self
+            .round_trips
+            .entry(is_named.then_some(device))
+            .or_insert_with_key(|device| {
+                let name = device.map_or(OTHERS.to_string(), |device| device.to_string());
+                Seconds::coarse(
+                    "cairn_client_device_round_trip_seconds",
+                    vec![Label::new("device", name)],
+                )
+            });
+        seconds.record(took);
     }
 
     /// What a device says of where an operation's time went.
@@ -245,7 +262,7 @@ impl Metrics {
         self.thread_operations.increment(std::mem::take(&mut self.operations));
         let stages = [&mut self.queue, &mut self.read, &mut self.write, &mut self.flush];
         let kinds = self.kinds.iter_mut().map(|kind| &mut kind.seconds);
-        for seconds in kinds.chain(stages).chain([&mut self.round_trip]) {
+        for seconds in kinds.chain(stages).chain(self.round_trips.values_mut()) {
             seconds.publish();
         }
     }

@@ -357,7 +357,7 @@ impl Driver {
                 }
             }
             // The node may have sent it before it heard of the channel's end.
-            let Some(Session { conn, .. }) = link.channels.session(channel) else {
+            let Some(Session { conn, device }) = link.channels.session(channel) else {
                 continue;
             };
             match &envelope.message {
@@ -373,7 +373,7 @@ impl Driver {
                         self.busy_poll.wrote(self.now, done.device_time());
                     }
                     if let Some((_, since)) = link.measured.take_if(|(sent, _)| *sent == envelope.correlation) {
-                        self.metrics.round_trip(self.now.saturating_since(since));
+                        self.metrics.round_trip(device.uuid, self.now.saturating_since(since));
                     }
                     self.core.handle(self.now, Event::Frame { conn, envelope });
                 }

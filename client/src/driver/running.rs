@@ -108,6 +108,7 @@ impl Drop for End {
 /// The running threads of a client. Dropping this tells them to end, and does not wait.
 pub struct Running {
     pub(super) identity: cairn_trust::Identity,
+    ids: Vec<[u8; 16]>,
     /// Of the first thread.
     mailbox: Arc<Mailbox>,
     threads: Vec<JoinHandle<()>>,
@@ -155,6 +156,7 @@ pub(crate) fn spawn<C: Core>(
     });
     let mut running = Running {
         identity,
+        ids: Vec::from_iter(settings.socket.is_some().then_some(host.export.0)),
         mailbox: mailboxes[0].clone(),
         threads: Vec::new(),
         ends,
@@ -214,7 +216,8 @@ impl Running {
             })
         });
         let started = spawn(cores.collect(), meta.identity().clone(), &settings, frontends);
-        let (running, questions) = started.map_err(StartError::System)?;
+        let (mut running, questions) = started.map_err(StartError::System)?;
+        running.ids.extend(clients.iter().map(|client| client.0));
         let (is_wrong_cluster, permits) = (Arc::<AtomicBool>::default(), permits());
         for (index, (Questions { jobs, mailbox }, &client)) in questions.into_iter().zip(&clients).enumerate() {
             let identity = Identity {
@@ -268,6 +271,11 @@ impl Running {
     /// Sends a command to the first thread. Only exports have more than one.
     pub(super) fn send(&self, command: Command) {
         self.mailbox.send(command);
+    }
+
+    /// What meta knows its guests and attachments by: its export id if it has one, and the client id of each thread.
+    pub fn ids(&self) -> &[[u8; 16]] {
+        &self.ids
     }
 
     /// Whether the threads have ended.

@@ -223,6 +223,7 @@ mod tests {
         assert_eq!(ask(&mut soft, 0, MEMBER_SILENCE_MS), Err(Code::MemberNeeded));
         let seen = SeenMember {
             unix_ms: 0,
+            version: String::new(),
             address: "m3:1".into(),
             directory: 3,
             heard: begun,

@@ -557,6 +557,10 @@ pub(crate) fn members(world: &World<'_>) -> Vec<admin::Member> {
             .into(),
             directory: Some(member.directory).filter(|id| *id != 0),
             matched_index: peer.filter(|_| leads).map(|peer| peer.matched),
+            version: match *id == world.status.id {
+                true => Some(cairn_api::version().to_string()),
+                false => world.soft.members.get(id).map(|seen| seen.version.clone()),
+            },
         }
     };
     world.state.members().iter().map(member).collect()

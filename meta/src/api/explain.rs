@@ -11,6 +11,7 @@ use crate::api::nodes::device_named;
 use crate::limits::UNHEALTHY_MAX;
 use crate::server::driver::World;
 use crate::state::access::{Access, Rpc};
+use crate::state::exports::Export;
 use crate::state::stop::Outage;
 use crate::state::{Refusal, State};
 
@@ -24,8 +25,8 @@ pub(crate) fn stop(
 ) -> Result<ExplainStopResponse, Refusal> {
     world.state.check_not_recovering()?;
     let state = world.state;
-    let nodes: BTreeSet<NodeId> = request.node_ids.iter().map(|id| NodeId(*id)).collect();
-    nodes.iter().try_for_each(|id| state.node(*id).map(drop))?;
+    let exports = ExportsByHost::of(state);
+    let (nodes, served) = exports.stopping(request)?;
     let single = request
         .device
         .as_ref()
@@ -58,19 +59,92 @@ pub(crate) fn stop(
         metadata_stops: !hit.is_empty() && !leaves_majority(&down),
         member_ids: hit.into_iter().collect(),
         more: Vec::new(),
+        guest_count: served.len() as u64,
+        guests: super::exports::guests(world, access, &served),
         in_maintenance: away.iter().map(|(_, node)| node.name.clone()).collect(),
         some_unknown: world.is_anything_unknown(),
     };
     if request.more && outage.stopped.is_empty() {
         for (id, node) in others {
             let with_it = &down | &members_of(id);
-            if world.soft.is_alive(*id, world.now) && leaves_majority(&with_it) && outage.try_stop(*id) {
+            let is_idle = !exports.beside(*id).any(|export| state.has_guests(export));
+            if world.soft.is_alive(*id, world.now) && is_idle && leaves_majority(&with_it) && outage.try_stop(*id) {
                 down = with_it;
                 answer.more.push(node.name.clone());
             }
         }
     }
     Ok(answer)
+}
+
+/// The exports by the name of their host, and by its address.
+struct ExportsByHost<'a> {
+    state: &'a State,
+    exports: BTreeMap<&'a str, Vec<&'a Export>>,
+}
+
+impl<'a> ExportsByHost<'a> {
+    fn of(state: &'a State) -> Self {
+        let mut exports: BTreeMap<&str, Vec<&Export>> = BTreeMap::new();
+        for export in state.exports.values() {
+            for host in hosts_of_export(export) {
+                exports.entry(host).or_default().push(export);
+            }
+        }
+        ExportsByHost { state, exports }
+    }
+
+    fn on(&self, host: &str) -> &[&'a Export] {
+        self.exports.get(host).map_or(&[], Vec::as_slice)
+    }
+
+    fn beside(&self, node: NodeId) -> impl Iterator<Item = &'a Export> {
+        hosts_of_node(self.state, node).flat_map(|host| self.on(host)).copied()
+    }
+
+    /// The nodes on the hosts that the request names, and the volumes that the exports there serve.
+    fn stopping(&self, request: &ExplainStopRequest) -> Result<(BTreeSet<NodeId>, BTreeSet<VolumeId>), Refusal> {
+        let state = self.state;
+        let mut nodes = BTreeSet::from_iter(request.node_ids.iter().map(|id| NodeId(*id)));
+        nodes.iter().try_for_each(|id| state.node(*id).map(drop))?;
+        let named = BTreeSet::from_iter(&request.exports).into_iter().map(|name| {
+            state.exports.get(name).ok_or_else(|| {
+                let words =
+                    format!("there is no node or export `{name}`: see `cairn node list` and `cairn export list`");
+                Refusal::new(cairn_api::Code::NodeNotFound, words)
+            })
+        });
+        let mut exports = named.collect::<Result<Vec<_>, _>>()?;
+        let mut hosts = BTreeSet::from_iter(exports.iter().copied().flat_map(hosts_of_export));
+        if !hosts.is_empty() {
+            nodes.extend(
+                state
+                    .nodes()
+                    .keys()
+                    .filter(|id| hosts_of_node(state, **id).any(|host| hosts.contains(host))),
+            );
+        }
+        hosts.extend(nodes.iter().flat_map(|id| hosts_of_node(state, *id)));
+        exports.extend(hosts.iter().flat_map(|host| self.on(host)).copied());
+        Ok((
+            nodes,
+            exports.iter().flat_map(|it| state.volumes_of_export(it)).collect(),
+        ))
+    }
+}
+
+fn hosts_of_export(export: &Export) -> impl Iterator<Item = &str> {
+    [export.host.as_str(), host_of(&export.from)]
+        .into_iter()
+        .filter(|host| !LOCAL_HOSTS.contains(host))
+}
+
+fn hosts_of_node(state: &State, id: NodeId) -> impl Iterator<Item = &str> {
+    let devices = state.devices_of(id).filter(|(_, device)| device.is_in_use());
+    let addresses = devices.flat_map(|(_, device)| &device.addresses);
+    addresses
+        .map(|address| host_of(address))
+        .chain([state.nodes()[&id].domain.host.as_str()])
 }
 
 /// A clone stops too if a group of an origin has no replica left.

@@ -27,6 +27,7 @@ pub(crate) mod call;
 mod cluster;
 pub(crate) mod convert;
 mod explain;
+mod exports;
 pub(crate) mod internal;
 pub(crate) mod metered;
 mod nodes;
@@ -43,6 +44,7 @@ pub(crate) mod volumes;
 
 use cairn_api::admin::access_server::AccessServer;
 use cairn_api::admin::cluster_server::ClusterServer;
+use cairn_api::admin::exports_server::ExportsServer;
 use cairn_api::admin::nodes_server::NodesServer;
 use cairn_api::admin::snapshots_server::SnapshotsServer;
 use cairn_api::admin::space_server::SpaceServer;
@@ -50,6 +52,7 @@ use cairn_api::admin::tenants_server::TenantsServer;
 use cairn_api::admin::volumes_server::VolumesServer;
 use cairn_api::internal::clients_server::ClientsServer;
 use cairn_api::internal::members_server::MembersServer;
+use cairn_api::internal::processes_server::ProcessesServer;
 use cairn_api::internal::storage_nodes_server::StorageNodesServer;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
@@ -76,6 +79,8 @@ fn routes(calls: &Calls) -> Routes {
         AccessServer: GetStatus, REQUEST_BYTES_MAX;
         ClusterServer: GetStatus, REQUEST_BYTES_MAX;
         ClientsServer: GetStatus, REQUEST_BYTES_MAX;
+        ExportsServer: GetStatus, REQUEST_BYTES_MAX;
+        ProcessesServer: GetStatus, REQUEST_BYTES_MAX;
         StorageNodesServer: RegisterNode, REQUEST_BYTES_MAX;
         MembersServer: AddMember, MEMBER_BYTES_MAX;
     }

@@ -344,7 +344,7 @@ pub(super) fn gauge(world: &World<'_>) {
         set("cairn_meta_pool_used_bytes", pool.used_bytes as f64);
         set("cairn_meta_pool_promised_bytes", pool.promised_bytes as f64);
         set("cairn_meta_pool_writable_bytes", pool.writable_bytes as f64);
-        set("cairn_meta_pool_fullest_percent", pool.fullest_percent.into());
+        set("cairn_meta_pool_fullest_ratio", f64::from(pool.fullest_percent) / 100.0);
         set(
             "cairn_meta_balance_remaining_bytes",
             pool.balance_remaining_bytes as f64,

@@ -83,7 +83,7 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
         maintenance: in_maintenance
             .map(|(id, _)| nodes::maintenance_of(state, *id))
             .collect(),
-        version: env!("CARGO_PKG_VERSION").to_string(),
+        version: cairn_api::version().to_string(),
         ..ClusterStatus::default()
     };
     for (id, device) in state
@@ -139,6 +139,7 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
     answer.problems.extend(waits::problems(world, &answer.waits));
     answer.waits.truncate(UNHEALTHY_MAX);
     answer.problems.extend(clones);
+    answer.problems.extend(super::exports::problems(world, access));
     let (pools, of_pools) = space::survey(world);
     answer.pools = pools;
     answer
@@ -626,6 +627,7 @@ pub(crate) fn gauge(world: &World<'_>) {
         },
     );
     space::gauge(world);
+    super::exports::gauge(world);
     super::tenants::gauge(world);
     set("cairn_meta_events", world.state.last_event());
 }

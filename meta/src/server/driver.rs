@@ -109,6 +109,7 @@ pub(crate) enum Event {
         directory: u64,
         /// Its wall clock.
         unix_ms: u64,
+        version: String,
         root_step: cairn_trust::RootStep,
         bytes: Vec<u8>,
     },
@@ -477,10 +478,11 @@ impl Driver {
                 directory,
                 unix_ms,
                 root_step,
+                version,
                 bytes,
             } => {
                 self.soft.root_steps.members.insert(from, root_step);
-                self.take_message(from, address, directory, unix_ms, &bytes);
+                self.take_message(from, address, directory, unix_ms, version, &bytes);
             }
             Event::Fetched(offer, received) => return self.install(&offer, received).err().map(End::Failed),
             Event::Propose(by, make, then) => self.propose(by, make, then),
@@ -500,7 +502,15 @@ impl Driver {
         None
     }
 
-    fn take_message(&mut self, from: u64, address: String, directory: u64, unix_ms: u64, bytes: &[u8]) {
+    fn take_message(
+        &mut self,
+        from: u64,
+        address: String,
+        directory: u64,
+        unix_ms: u64,
+        version: String,
+        bytes: &[u8],
+    ) {
         if let Some(refusal) = self.reject(from, directory) {
             tracing::warn!(from, "{refusal}");
             self.rejections
@@ -518,6 +528,7 @@ impl Driver {
                 directory,
                 heard,
                 unix_ms,
+                version,
             },
         );
         match self.node.step(bytes) {

@@ -21,6 +21,7 @@ impl World<'_> {
             .chain(&watchlist.in_repair);
         !self.leads
             || state.members().keys().any(|id| self.is_member_unknown(*id))
+            || (is_new && self.needed_exports(cairn_api::admin::State::Unknown).next().is_some())
             || (is_new && state.nodes().keys().any(|id| self.is_node_unknown(*id)))
             || (is_new && state.devices().keys().any(|id| self.is_device_unknown(id)))
             || (self.awaits_reports() && held.any(|id| self.is_holder_unknown(*id)))

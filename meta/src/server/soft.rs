@@ -95,6 +95,7 @@ pub(crate) struct SeenMember {
     pub(crate) heard: Time,
     /// Its wall clock then.
     pub(crate) unix_ms: u64,
+    pub(crate) version: String,
 }
 
 #[derive(Debug, Default)]
@@ -105,6 +106,9 @@ pub(crate) struct Soft {
     pub(crate) snapshot_jobs: SnapshotJobs,
     pub(crate) listeners: Listeners,
     pub(crate) readers: Readers,
+    /// When each export has reported last.
+    pub(crate) exports: BTreeMap<String, Time>,
+    pub(crate) collections: crate::api::internal::processes::Collections,
     pub(crate) disks: Disks,
 
     pub(crate) retention: Retention,
@@ -174,6 +178,7 @@ impl Soft {
 
         self.retention = Retention::new(now);
         self.wanted_scrubs.clear();
+        self.exports.clear();
         self.listeners.callers.clear();
     }
 
@@ -472,6 +477,7 @@ mod tests {
             2,
             SeenMember {
                 unix_ms: 0,
+                version: String::new(),
                 address: "new:2".into(),
                 directory: 2,
                 heard: at(1),

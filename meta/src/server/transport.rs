@@ -221,6 +221,7 @@ impl Link {
             from_address: self.myself.address.clone(),
             cluster_id: cluster_id.clone(),
             unix_ms: unix_ms(),
+            version: cairn_api::version().to_string(),
             root_step: self.handle.succession.signer.step().0,
             incarnation: self.handle.succession.incarnation().0,
         };

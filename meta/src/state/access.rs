@@ -68,6 +68,7 @@ table! {
     ListVolumes:       All      Own      Own        Own         Own    Task No   "list volumes";
     ListEvents:        All      Own      Own        Own         Own    Task No   "list events";
     ListNodes:         All      All      No         No          No     No   No   "list nodes";
+    ListExports:       All      All      No         No          No     No   No   "list exports";
     ListDevices:       All      All      No         No          No     No   No   "list devices";
     ExplainStop:       All      All      No         No          No     No   No   "ask what would stop";
     ExplainHeal:       All      Own      No         No          No     No   No   "ask why replicas wait";
@@ -110,9 +111,13 @@ table! {
     EndAttempt:        All      No       Own        No          No     Task No   "act for attachments";
     CloseSpans:        All      No       Own        No          No     Task No   "act for attachments";
     EndOrigin:         All      No       Own        No          No     Task No   "act for attachments";
+    ReportExport:      All      No       All        No          No     No   No   "run an export";
+    ReportDiagnostics: All      No       All        No          No     All  No   "send diagnostics";
+    CollectDiagnostics: All     No       No         No          No     No   No   "collect the logs of servers";
     DrainNode:         All      No       No         No          No     No   No   "drain nodes";
     DrainDevice:       All      No       No         No          No     No   No   "drain devices";
     RemoveNode:        All      No       No         No          No     No   No   "remove nodes";
+    RemoveExport:      All      No       No         No          No     No   No   "remove exports";
     RemoveDevice:      All      No       No         No          No     No   No   "remove devices";
     LocateDevice:      All      No       No         No          No     No   No   "light the slots of devices";
     SetMaintenance:    All      No       No         No          No     No   No   "put nodes in maintenance";
@@ -397,6 +402,8 @@ impl State {
                 .and_then(|()| self.check_chosen(change)),
             Command::SetVolumeKey(set) => as_holder(Rpc::SetVolumeKey, &set.volume, set.generation),
             Command::RegisterNode(_) => access.check(Rpc::RegisterNode),
+            Command::RegisterExport(_) => access.check(Rpc::ReportExport),
+            Command::RemoveExport(_) => access.check(Rpc::RemoveExport),
             Command::DrainNode(_) => access.check(Rpc::DrainNode),
             Command::DrainDevice(_) => access.check(Rpc::DrainDevice),
             Command::RemoveNode(_) => access.check(Rpc::RemoveNode),

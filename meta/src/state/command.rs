@@ -13,6 +13,7 @@ use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
 use crate::state::codec::{Code, record};
 pub use crate::state::events::NoteWaits;
+pub use crate::state::exports::{RegisterExport, RemoveExport};
 pub use crate::state::guests::{ClaimVolume, SetVolume};
 pub use crate::state::history::{
     CloneVolume, CloseSpans, CreateSnapshots, DeleteSnapshots, EndAttempt, EndOrigin, EvictGuests, FlattenVolume,
@@ -553,6 +554,8 @@ commands! {
     AssignDevice = 25,
     /// Notes who reads a volume beside its holder.
     NoteProbe = 26,
+    RegisterExport = 290,
+    RemoveExport = 291,
     /// Notes who reads a snapshot.
     NoteRead = 238,
     /// Notes who gets a backup of the metadata.

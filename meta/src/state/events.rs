@@ -104,6 +104,10 @@ numbered! {
         MuteEnded = 111,
         /// A profile was created, changed or deleted.
         ProfileChanged = 181,
+        /// An export has reported for the first time, or with another version.
+        ExportRegistered = 92,
+        /// An operator has removed an export.
+        ExportRemoved = 91,
         /// An operator has changed the limits, the floor or the weight of a volume.
         VolumeLimited = 216,
         /// Volumes keep their old floor, because their devices have no room for a raised default.
@@ -262,6 +266,8 @@ impl EventKind {
             EventKind::ProblemMuted => "problem-muted",
             EventKind::MuteEnded => "mute-ended",
             EventKind::ProfileChanged => "profile-changed",
+            EventKind::ExportRegistered => "export-registered",
+            EventKind::ExportRemoved => "export-removed",
             EventKind::VolumeLimited => "volume-limited",
             EventKind::FloorRefused => "floor-refused",
             EventKind::TenantChanged => "tenant-changed",

@@ -8,6 +8,7 @@ use std::ops::Bound;
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::keys::Fingerprint;
 
+use crate::state::exports::Export;
 use crate::state::map::{Map, Set};
 use crate::state::model::{Device, Node, State, Volume};
 use crate::state::principals::Principal;
@@ -23,6 +24,7 @@ pub(crate) struct Lookup {
     devices: Map<DeviceId, Device>,
     promises: Map<DeviceId, u128>,
     nodes: Map<NodeId, Node>,
+    exports: Map<String, Export>,
     principals: Map<String, Principal>,
     tables: Tables,
 }
@@ -41,6 +43,8 @@ pub(crate) struct Tables {
     pub(crate) listings: Listings,
     /// By the principal of the holder.
     pub(crate) volumes_by_holder: Table<String, VolumeId>,
+    /// By the export id of their guest, and by the run that has served it last.
+    pub(crate) volumes_by_export: Table<[u8; 16], VolumeId>,
     pub(crate) volumes_by_origin: Table<VolumeId, VolumeId>,
     pub(crate) found_by_origin: Table<VolumeId, VolumeId>,
     pub(crate) found_by_name: Table<String, VolumeId>,
@@ -53,6 +57,8 @@ pub(crate) struct Tables {
     pub(crate) devices_by_principal: Table<String, DeviceId>,
     pub(crate) nodes_by_name: Table<String, NodeId>,
     pub(crate) nodes_by_principal: Table<String, NodeId>,
+    pub(crate) exports_by_identity: Table<[String; 3], String>,
+    pub(crate) exports_by_principal: Table<String, String>,
     pub(crate) principals_by_key: Table<Fingerprint, String>,
 }
 
@@ -255,6 +261,11 @@ impl State {
                 .volumes_by_holder
                 .follow(change, |it| Some(it.holder.as_ref()?.principal.clone()));
             tables.volumes_by_origin.follow(change, origin);
+            tables.volumes_by_export.follow(change, |it| {
+                let owner = it.guests.guest.as_ref().filter(|_| it.trash.is_none());
+                let ids = owner.map(|owner| [owner.guest.export.0, owner.last.run.0]);
+                ids.into_iter().flatten().filter(|id| *id != [0; 16])
+            });
             follow_counts(&mut tables.volumes_per_profile, change, |it| {
                 (!it.profile.is_empty()).then(|| (it.profile.clone(), it.replicas))
             });
@@ -284,6 +295,10 @@ impl State {
         follow(&mut seen.nodes, &self.nodes, |change| {
             tables.nodes_by_name.follow(change, |it| [it.name.clone()]);
             tables.nodes_by_principal.follow(change, |it| [it.principal.clone()]);
+        });
+        follow(&mut seen.exports, &self.exports, |change| {
+            tables.exports_by_identity.follow(change, |it| [it.identity()]);
+            tables.exports_by_principal.follow(change, |it| [it.principal.clone()]);
         });
         follow(&mut seen.principals, &self.principals, |change| {
             tables.principals_by_key.follow(change, Principal::keys);

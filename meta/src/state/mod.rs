@@ -11,6 +11,7 @@ pub mod command;
 pub(crate) mod devices;
 mod drain;
 pub mod events;
+pub mod exports;
 mod groups;
 mod growth;
 pub mod guests;
@@ -156,6 +157,8 @@ impl State {
             Command::InitCluster(command) => self.init_cluster(command),
             Command::RaiseFeatureLevel(command) => self.raise_feature_level(command),
             Command::RegisterNode(command) => self.register_node(time_ms, by, command),
+            Command::RegisterExport(command) => self.register_export(time_ms, command),
+            Command::RemoveExport(command) => self.remove_export(time_ms, command),
             Command::ReportDevices(command) => self.report_devices(time_ms, command),
             Command::CreateVolume(command) => self.create_volume(time_ms, command),
             Command::GrowVolume(command) => self.grow_volume(time_ms, command),

@@ -344,6 +344,7 @@ pub struct State {
     pub(crate) groups: Groups,
     pub(crate) devices: Map<DeviceId, Device>,
     pub(crate) nodes: Map<NodeId, Node>,
+    pub(crate) exports: Map<String, super::exports::Export>,
     pub(crate) settings: Settings,
     pub(crate) usage_days: UsageDays,
     pub(crate) tenants: Map<String, super::tenants::Tenant>,

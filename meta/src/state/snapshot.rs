@@ -88,6 +88,7 @@ impl State {
         out.map(&self.groups)?;
         out.map(&self.devices)?;
         out.map(&self.nodes)?;
+        out.map(&self.exports)?;
         out.record(&self.settings)?;
         out.record(&self.usage_days)?;
         out.map(&self.tenants)?;
@@ -122,6 +123,7 @@ impl State {
             groups: Groups::unindexed(reader.map()?),
             devices: reader.map()?,
             nodes: reader.map()?,
+            exports: reader.map()?,
             settings: reader.record()?,
             usage_days: reader.record()?,
             tenants: reader.map()?,

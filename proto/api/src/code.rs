@@ -129,6 +129,10 @@ codes! {
     NodeNotFound = "node-not-found" / NotFound,
     /// Another run of the same node has registered since.
     NodeSuperseded = "node-superseded" / FailedPrecondition,
+    /// There is no export of this name.
+    ExportNotFound = "export-not-found" / NotFound,
+    /// The export still reports.
+    ExportUp = "export-up" / FailedPrecondition,
     /// The member does not lead; the metadata names who does, if known.
     NotLeader = "not-leader" / Unavailable,
     /// Too many proposals are in flight: try again.

@@ -17,6 +17,7 @@ mod json;
 pub mod limits;
 pub mod names;
 mod problem;
+mod program;
 mod text;
 
 pub use client::{ClientError, MetaClient};
@@ -26,6 +27,7 @@ pub use generated::admin::v1 as admin;
 pub use generated::internal::v1 as internal;
 pub use json::{Json, descriptors};
 pub use problem::ProblemCode;
+pub use program::{Program, version};
 pub use text::FreeText;
 
 #[allow(

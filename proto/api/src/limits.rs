@@ -22,5 +22,11 @@ pub const URGENT_TASKS_PER_NODE_MAX: usize = REPAIRS_PER_NODE_MAX + 1;
 pub const REPAIRS_PER_NODE_MAX: usize = 2;
 /// How often the leader sends a notice on `Watch` at the least.
 pub const WATCH_INTERVAL_MS: u64 = 1000;
+/// How often an export says that it runs.
+pub const EXPORT_REPORT_MS: u64 = 1000;
+/// Bytes of one process's part of a support bundle at the most, packed.
+pub const DIAGNOSTICS_BYTES_MAX: usize = 240 << 10;
+/// How long the leader waits for that part.
+pub const DIAGNOSTICS_WAIT_MS: u64 = 10_000;
 /// Bytes of one answer at the most.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;

@@ -58,6 +58,7 @@ problems! {
     NoSpare = "no-spare": Warning,
     VolumesDamaged = "volumes-damaged": Warning,
     RepairWorkerAtWork = "repair-worker-at-work": Notice,
+    ExportDown = "export-down": Critical,
     GuestWaits = "guest-waits": Critical,
     OriginUnreachable = "origin-unreachable": Critical,
     ScheduleFailing = "schedule-failing": Warning,

@@ -135,7 +135,8 @@ pub const ALL: &[(&str, &[Metric])] = &[
         gauge("cairn_meta_pool_used_bytes", "What they hold, by `medium`."),
         gauge("cairn_meta_pool_promised_bytes", "What they hold if all volumes are filled, by `medium`."),
         gauge("cairn_meta_pool_writable_bytes", "What guests can still write with three replicas, by `medium`."),
-        gauge("cairn_meta_pool_fullest_percent", "How full the fullest device of each `medium` is."),
+        gauge("cairn_meta_pool_fullest_ratio", "How full the fullest device of each `medium` is, 0 to 1."),
+        gauge("cairn_meta_exports", "Exports that have registered, by `state`."),
         gauge("cairn_meta_tenants", "Tenants."),
         gauge("cairn_meta_tenants_full", "Tenants that have reached their quota of used bytes."),
         gauge("cairn_meta_volumes_locked", "Volumes that have a locked snapshot."),
@@ -149,7 +150,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
         gauge("cairn_client_operations_in_flight", "Operations without an answer yet."),
         gauge("cairn_client_devices", "Devices that the client uses, by state."),
         gauge("cairn_client_device_requests", "Requests to devices, in flight or queued."),
-        histogram("cairn_client_device_round_trip_seconds", "The time from a request to a device to its answer."),
+        histogram("cairn_client_device_round_trip_seconds", "The time from a request to a device to its answer, by `device`. Sampled."),
         histogram("cairn_client_device_stage_seconds", "The parts of that time, by stage."),
         counter("cairn_client_device_sent_bytes_total", "What was sent to devices."),
         counter("cairn_client_device_received_bytes_total", "What was received from devices."),
@@ -179,6 +180,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
         counter("cairn_export_broken_rings_total", "vhost-user rings that broke the protocol."),
     ]),
     ("Every process.", &[
+        gauge("cairn_build_info", "Always 1. The labels have the `service` and its `version`."),
         counter("cairn_http_refused_total", "HTTP requests that were refused."),
     ]),
 ];

@@ -87,6 +87,21 @@ pub async fn serve_metrics(port: HttpPort, identity: &Identity) -> Result<Metric
     Ok(MetricsServer { local_addr, task })
 }
 
+/// Records the metrics of this process from now on, also without a port: a support bundle wants them.
+///
+/// # Errors
+/// The process records its metrics elsewhere.
+pub fn record_metrics(service: &'static str, version: &'static str) -> Result<(), MetricsError> {
+    recorder()?;
+    metrics::gauge!("cairn_build_info", "service" => service, "version" => version).set(1);
+    Ok(())
+}
+
+/// What `GET /metrics` would answer.
+pub fn metrics_text() -> String {
+    recorder().map(|registry| registry.to_string()).unwrap_or_default()
+}
+
 fn routes(registry: Registry) -> Router {
     let format = [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     let metrics = get(move || std::future::ready((format.clone(), registry.to_string())));

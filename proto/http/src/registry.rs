@@ -5,7 +5,7 @@ use std::fmt::{self, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Label, Metadata, Recorder, SharedString, Unit};
 
 use crate::catalog::{self, Metric};
 
@@ -17,27 +17,43 @@ enum Kind {
 }
 
 /// A number that its users change without a lock.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Series {
     kind: Kind,
     number: Arc<AtomicU64>,
+}
+
+#[derive(Default, Debug)]
+struct Table {
+    series: BTreeMap<Arc<Key>, Series>,
+    /// How many series the last sweep has left.
+    swept: usize,
+}
+
+impl Table {
+    /// Volumes come and go without end, so their series go with their last handle.
+    fn sweep(&mut self) {
+        self.series
+            .retain(|key, it| Arc::strong_count(&it.number) > 1 || key.labels().all(|label| label.key() != "volume"));
+        self.swept = self.series.len();
+    }
 }
 
 /// Records what the macros of `metrics` count. Clones share the numbers. Histograms are not recorded: see
 /// `Seconds` in `cairn-wire`.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Registry {
-    series: Arc<Mutex<BTreeMap<Key, Series>>>,
+    table: Arc<Mutex<Table>>,
 }
 
 impl Registry {
-    fn series(&self) -> MutexGuard<'_, BTreeMap<Key, Series>> {
-        self.series.lock().unwrap_or_else(PoisonError::into_inner)
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn number(&self, key: &Key, kind: Kind) -> Arc<AtomicU64> {
-        let mut all = self.series();
-        if let Some(known) = all.get(key) {
+        let mut table = self.table();
+        if let Some(known) = table.series.get(key) {
             assert_eq!(known.kind, kind, "{key} is counted and measured");
             return known.number.clone();
         }
@@ -46,7 +62,11 @@ impl Registry {
             kind,
             number: Arc::clone(&number),
         };
-        all.insert(key.clone(), series);
+        table.series.insert(Arc::new(key.clone()), series);
+        // Memory stays bounded also if nobody scrapes.
+        if table.series.len() > 2 * table.swept {
+            table.sweep();
+        }
         number
     }
 }
@@ -74,14 +94,19 @@ impl Recorder for Registry {
 /// Prometheus' text format, version 0.0.4.
 impl fmt::Display for Registry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all = self.series();
+        let mut all = {
+            // Threads that serve I/O take the lock too, so the text is made without it.
+            let mut table = self.table();
+            table.sweep();
+            Vec::from_iter(table.series.iter().map(|(key, it)| (key.clone(), it.clone())))
+        };
+        all.sort_by_cached_key(|(key, _)| place_of(key));
         let mut family = "";
-        for (key, series) in all.iter() {
-            let described = catalog::of_series(key.name());
-            let name = described.map_or(key.name(), |metric| metric.name);
+        for (key, series) in &all {
+            let name = family_of(key);
             if family != name {
                 family = name;
-                match described {
+                match catalog::of_series(name) {
                     Some(Metric { kind, help, .. }) => writeln!(f, "# HELP {name} {help}\n# TYPE {name} {kind}")?,
                     None => writeln!(f, "# TYPE {name} untyped")?,
                 }
@@ -105,6 +130,22 @@ impl fmt::Display for Registry {
     }
 }
 
+/// The conventions of Prometheus keep these suffixes for the series of a histogram.
+fn family_of(key: &Key) -> &str {
+    ["_bucket", "_count", "_sum"]
+        .into_iter()
+        .find_map(|suffix| key.name().strip_suffix(suffix))
+        .unwrap_or(key.name())
+}
+
+/// The format wants the series of one histogram together, and its buckets in rising order.
+fn place_of(key: &Key) -> (String, Vec<Label>, u64) {
+    let (bound, labels): (Vec<_>, Vec<_>) = key.labels().cloned().partition(|label| label.key() == "le");
+    let bound = bound.first().and_then(|label| label.value().parse().ok());
+    // Positive numbers are ordered as their bits are.
+    (family_of(key).to_string(), labels, bound.map_or(u64::MAX, f64::to_bits))
+}
+
 /// The value of a label as the format wants it between quotation marks.
 struct Escaped<'a>(&'a str);
 
@@ -123,7 +164,6 @@ mod tests {
     use std::time::Duration;
 
     use cairn_wire::histogram::Seconds;
-    use metrics::Label;
 
     use super::*;
 
@@ -163,6 +203,7 @@ mod tests {
         });
         let text = registry.to_string();
         assert_eq!(text.matches("# TYPE").count(), 1, "{text}");
+        let mut rest = &text[..];
         for line in [
             "# HELP cairn_node_request_seconds The time",
             "# TYPE cairn_node_request_seconds histogram",
@@ -174,7 +215,25 @@ mod tests {
             "cairn_node_request_seconds_count{op=\"read\"} 5",
             "cairn_node_request_seconds_sum{op=\"read\"} 7.000114",
         ] {
-            assert!(text.contains(line), "{line} is not in\n{text}");
+            rest = rest
+                .split_once(line)
+                .unwrap_or_else(|| panic!("{line} is not in its place in\n{text}"))
+                .1;
         }
+    }
+
+    #[test]
+    fn the_series_of_a_volume_go_with_their_handles_also_if_nobody_scrapes() {
+        let registry = Registry::default();
+        let _open = metrics::with_local_recorder(&registry, || {
+            let open = metrics::counter!("a_total", "volume" => "open");
+            (0..1000).for_each(|n| metrics::counter!("a_total", "volume" => n.to_string()).increment(1));
+            open
+        });
+        assert!(registry.table().series.len() < 10);
+        assert_eq!(
+            registry.to_string(),
+            "# TYPE a_total untyped\na_total{volume=\"open\"} 0\n"
+        );
     }
 }

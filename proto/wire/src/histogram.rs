@@ -11,14 +11,18 @@ const SECONDS_BUCKETS: [f64; 16] = [
     5.0,
 ];
 
+/// Those of [`Seconds::coarse`].
+const COARSE_BUCKETS: [f64; 8] = [0.000_1, 0.000_25, 0.001, 0.002_5, 0.01, 0.025, 0.1, 1.0];
+
 /// Durations by size, published as the series of a Prometheus histogram: `NAME_bucket` by `le`, `NAME_sum` in seconds
 /// and `NAME_count`. Several of one name and with the same labels, of several threads or one after the other, are added
 /// up.
 pub struct Seconds {
+    bounds: &'static [f64],
     /// Not published yet: those of each bucket alone; the last one is without a bound.
     counts: [u64; SECONDS_BUCKETS.len() + 1],
     sum: Duration,
-    buckets: [Counter; SECONDS_BUCKETS.len() + 1],
+    buckets: Vec<Counter>,
     published_sum: Gauge,
     published_count: Counter,
 }
@@ -26,16 +30,26 @@ pub struct Seconds {
 impl Seconds {
     /// An empty one, under this name, which should end in `_seconds`.
     pub fn new(name: &'static str, labels: Vec<Label>) -> Seconds {
+        Seconds::with_bounds(name, labels, &SECONDS_BUCKETS)
+    }
+
+    /// The same with half of the buckets, for a label that has many values.
+    pub fn coarse(name: &'static str, labels: Vec<Label>) -> Seconds {
+        Seconds::with_bounds(name, labels, &COARSE_BUCKETS)
+    }
+
+    fn with_bounds(name: &'static str, labels: Vec<Label>, bounds: &'static [f64]) -> Seconds {
         let part = |suffix: &str| format!("{name}_{suffix}");
         let bucket = |index: usize| {
-            let bound = SECONDS_BUCKETS.get(index).map_or("+Inf".to_string(), f64::to_string);
+            let bound = bounds.get(index).map_or("+Inf".to_string(), f64::to_string);
             let labels = labels.iter().cloned().chain([Label::new("le", bound)]);
             counter!(part("bucket"), labels.collect::<Vec<_>>())
         };
         Seconds {
+            bounds,
             counts: [0; SECONDS_BUCKETS.len() + 1],
             sum: Duration::ZERO,
-            buckets: std::array::from_fn(bucket),
+            buckets: (0..=bounds.len()).map(bucket).collect(),
             published_sum: gauge!(part("sum"), labels.clone()),
             published_count: counter!(part("count"), labels),
         }
@@ -44,7 +58,7 @@ impl Seconds {
     /// Counts one.
     pub fn record(&mut self, took: Duration) {
         let seconds = took.as_secs_f64();
-        let bucket = SECONDS_BUCKETS.partition_point(|bound| *bound < seconds);
+        let bucket = self.bounds.partition_point(|bound| *bound < seconds);
         self.counts[bucket] += 1;
         self.sum = self.sum.saturating_add(took);
     }

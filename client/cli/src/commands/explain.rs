@@ -10,11 +10,11 @@ use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ExplainCommand {
-    /// Say what would stop without the hosts of these nodes; exit with code 6 if anything would
+    /// Say what would stop without the hosts of these nodes or exports; exit with code 6 if anything would
     #[command(after_help = "Example:\n  cairn explain stop node-1 node-2")]
     Stop {
-        /// Their names or numbers
-        #[arg(required = true, value_name = "NODE")]
+        /// Their names, or the numbers of nodes
+        #[arg(required = true, value_name = "NAME")]
         nodes: Vec<String>,
         /// Name further nodes that may stop together with these
         #[arg(long)]
@@ -87,11 +87,16 @@ fn describe_heal(answer: &admin::ExplainHealResponse) -> String {
 
 fn stop(global: &Global, nodes: &[String], more: bool) -> Result<(), Failure> {
     let known = node::all(global)?.nodes;
-    let ids = nodes.iter().map(|name| node::find(&known, name).map(|node| node.id));
-    let request = admin::ExplainStopRequest {
+    let mut request = admin::ExplainStopRequest {
         more,
-        ..of_nodes(ids.collect::<Result<_, _>>()?)
+        ..Default::default()
     };
+    for name in nodes {
+        match node::find(&known, name) {
+            Ok(node) => request.node_ids.push(node.id),
+            Err(_) => request.exports.push(name.clone()),
+        }
+    }
     let answer = call(global, DOING, async |meta| {
         status::known(meta).await?;
         meta.explain_stop(request).await
@@ -99,7 +104,14 @@ fn stop(global: &Global, nodes: &[String], more: bool) -> Result<(), Failure> {
     let answer = answer?;
     output::show(global.json, &Json(&answer), || describe(&answer, more))?;
     let what = match (answer.stopped.map_or(0, |it| it.count), answer.metadata_stops) {
-        (0, false) => return Ok(()),
+        (0, false) if answer.guest_count == 0 => return Ok(()),
+        (0, false) => {
+            let what = format!(
+                "the guests of {} would stop",
+                output::count(answer.guest_count, "volume")
+            );
+            return Err(Failure::new(Kind::Refused, what).hint("Migrate them to other hosts, or shut them down."));
+        }
         (0, true) => "the metadata servers".to_string(),
         (count, _) => output::count(count, "volume"),
     };
@@ -152,6 +164,24 @@ fn describe(answer: &admin::ExplainStopResponse, more: bool) -> String {
     let mut table = Table::pairs();
     table.row(["volumes that would stop", &volumes(&answer.stopped)]);
     table.row(["volumes with one replica left", &volumes(&answer.one_replica_left)]);
+    let guests = answer
+        .guests
+        .iter()
+        .map(|it| format!("{}: {}", it.volume, it.guest.as_deref().unwrap_or("its guests")));
+    let rest = answer.guest_count.saturating_sub(answer.guests.len() as u64);
+    for (index, guest) in guests
+        .chain((rest > 0).then(|| format!("those of {}", output::count(rest, "other volume"))))
+        .enumerate()
+    {
+        table.row([
+            if index == 0 {
+                "guests that stop with the host"
+            } else {
+                ""
+            },
+            &guest,
+        ]);
+    }
     if !answer.member_ids.is_empty() {
         let ids = Vec::from_iter(answer.member_ids.iter().map(u64::to_string));
         let rest = if answer.metadata_stops { "NO" } else { "a" };

@@ -189,7 +189,7 @@ pub(crate) fn run(global: &Global, command: &MetaCommand) -> Result<(), Failure>
 }
 
 pub(super) fn table(status: &ClusterStatus) -> String {
-    let mut table = Table::new(&["META", "ADDRESS", "STATE"]);
+    let mut table = Table::new(&["META", "ADDRESS", "STATE", "VERSION"]);
     for member in &status.members {
         let leads = member.state() == State::Up && status.leader_id == Some(member.id);
         let state = if leads {
@@ -197,7 +197,12 @@ pub(super) fn table(status: &ClusterStatus) -> String {
         } else {
             health::state(member.state())
         };
-        table.row([member.id.to_string(), member.address.clone(), state]);
+        table.row([
+            member.id.to_string(),
+            member.address.clone(),
+            state,
+            super::or_dash(&member.version).to_string(),
+        ]);
     }
     table.render()
 }

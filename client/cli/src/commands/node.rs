@@ -301,8 +301,10 @@ fn table(nodes: &[Node]) -> String {
     if nodes.is_empty() {
         return "there is no storage node: `cairn serve node --help` tells how to start one\n".to_string();
     }
-    let mut table =
-        Table::new(&["NAME", "STATE", "DEVICES", "SIZE", "USED", "GROUPS", "LOCATION"]).right(&[2, 3, 4, 5]);
+    let mut table = Table::new(&[
+        "NAME", "STATE", "DEVICES", "SIZE", "USED", "GROUPS", "LOCATION", "VERSION",
+    ])
+    .right(&[2, 3, 4, 5]);
     for node in nodes {
         let sum = |of: fn(&Device) -> u64| in_use(node).map(of).sum::<u64>();
         table.row([
@@ -313,6 +315,7 @@ fn table(nodes: &[Node]) -> String {
             percent(sum(|it| it.used_bytes), sum(|it| it.capacity_bytes)),
             sum(|it| it.groups).to_string(),
             location(&node.location),
+            node.version.clone(),
         ]);
     }
     table.render()
@@ -417,9 +420,9 @@ mod tests {
     #[test]
     fn nodes_are_a_table_for_people() {
         insta::assert_snapshot!(table(&[node(1, "node-1", State::Up), node(2, "node-2", State::Down)]), @"
-        NAME    STATE           DEVICES   SIZE  USED  GROUPS  LOCATION
-        node-1  up                    1  8 GiB  25 %       5  r1/node-1
-        node-2  down for 6 min        1  8 GiB  25 %       5  r1/node-2
+        NAME    STATE           DEVICES   SIZE  USED  GROUPS  LOCATION   VERSION
+        node-1  up                    1  8 GiB  25 %       5  r1/node-1  0.1.0
+        node-2  down for 6 min        1  8 GiB  25 %       5  r1/node-2  0.1.0
         ");
     }
 

@@ -234,10 +234,10 @@ pub(super) mod tests {
         problems:
           warning   meta-down: meta 3 is down
 
-        META  ADDRESS         STATE
-        1     127.0.0.1:7401  up
-        2     127.0.0.1:7402  leads
-        3     127.0.0.1:7403  down
+        META  ADDRESS         STATE  VERSION
+        1     127.0.0.1:7401  up     -
+        2     127.0.0.1:7402  leads  -
+        3     127.0.0.1:7403  down   -
         ");
         let text = describe(&ClusterStatus::default());
         assert!(
@@ -308,7 +308,7 @@ pub(super) mod tests {
     fn the_state_of_the_cluster_has_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&status())), @"
         answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable leader_address leader_id maintenance members mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings state term unhealthy used_bytes version volumes volumes_unhealthy waits
-        address directory id matched_index state
+        address directory id matched_index state version
         code extent message mute severity since_unix_ms subject
         ");
     }

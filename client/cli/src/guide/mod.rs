@@ -16,7 +16,7 @@ const OLD_WORDS: &[&str] = &[
     "--copies", "copies_in", "copies_wanted", "three copies", "its copies", "the copies", "single-copy", "single_copy",
     "min_copies", "not whole", "below_quorum", "below-quorum", "silent", "alive", "not_known_yet", "not-known-yet",
     "holder", "holders", "given back", "mark", "marks", "--spread", "verification", "mended", "move_rate",
-    "moved_blocks", "trouble", "lacking_bytes", "device-forgot", "cairn export", "node inspect", "node format",
+    "moved_blocks", "trouble", "lacking_bytes", "device-forgot", "cairn export --nbd", "node inspect", "node format",
     "volume grow", "snapshot clone", "scrub_interval_days", "busy_poll_us", "blocks_total", "microseconds_total",
     "meta_refused", "meta_refusals", "founds", "founded", "processor", "stranger", "strangers", "door", "doors",
 ];

@@ -1,10 +1,14 @@
 //! `cairn serve export`: flags and configuration become an export.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
+use std::time::Duration;
 
 use cairn_api::MetaClient;
+use cairn_api::internal::ReportExportRequest;
+use cairn_api::limits::EXPORT_REPORT_MS;
 use cairn_cli::config::{Config, ExportSection, SocketMode};
 use cairn_client::accounts::{group_id, user_id};
 use cairn_client::driver::StartError;
@@ -17,6 +21,7 @@ use super::reload::Reloader;
 use super::{Settings, Shutdown, credential, shutdown_requested};
 use crate::args::Global;
 use crate::context::{self, named_config};
+use crate::limits::EXPORT_REPORT_DEADLINE;
 use crate::serve::args::{Export, Socket};
 
 pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), Failure> {
@@ -61,7 +66,7 @@ async fn serve(
     };
     let plain_tcp = config.access.plain_tcp;
     let server = tokio::select! {
-        server = ExportServer::start(meta, config) => server.map_err(start_failure)?,
+        server = ExportServer::start(meta.clone(), config) => server.map_err(start_failure)?,
         () = shutdown_requested(shutdown.clone()) => return Ok(()),
     };
     for place in server.places() {
@@ -76,11 +81,42 @@ async fn serve(
             let ended = ended.map_err(died)?;
             return Err(Failure::failed(format!("the export has ended by itself: {ended:?}")));
         }
+        never = report(meta, &server) => match never {},
         () = shutdown_requested(shutdown) => (),
     }
     let ended = server.shut_down().await.map_err(died)?;
     tracing::info!("stopped: {ended:?}");
     Ok(())
+}
+
+/// Tells the leader each second that this export runs. No guest depends on the answer.
+async fn report(meta: MetaClient, server: &ExportServer) -> Infallible {
+    let mut request = ReportExportRequest {
+        host: super::host_name(),
+        listen: match &server.places()[0] {
+            Listen::Unix(path) => std::path::absolute(path).as_ref().unwrap_or(path).display().to_string(),
+            Listen::Tcp(address) => address.to_string(),
+        },
+        version: crate::VERSION.to_string(),
+        ids: server.ids().iter().map(Vec::from).collect(),
+        first: true,
+    };
+    let name = tokio::sync::watch::Sender::default();
+    super::diagnostics::answer_as(meta.clone(), name.subscribe());
+    let (meta, mut has_failed) = (meta.with_patience(EXPORT_REPORT_DEADLINE), false);
+    loop {
+        let answer = meta.report_export(request.clone()).await;
+        match &answer {
+            Ok(answer) => {
+                request.first = false;
+                name.send_replace(format!("export/{}", answer.name));
+            }
+            Err(error) if !has_failed => tracing::warn!("can't report to the metadata servers: {}", error.message),
+            Err(_) => {}
+        }
+        has_failed = answer.is_err();
+        tokio::time::sleep(Duration::from_millis(EXPORT_REPORT_MS)).await;
+    }
 }
 
 fn start_failure(error: ExportError) -> Failure {

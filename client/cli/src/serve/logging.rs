@@ -15,6 +15,8 @@ use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Registry, reload};
 
+use super::diagnostics::RecentLog;
+
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 static FILE: OnceLock<(PathBuf, Mutex<File>)> = OnceLock::new();
 
@@ -83,7 +85,15 @@ pub(crate) fn init(filter: &str, file: Option<&Path>) -> Result<(), Failure> {
         .fmt_fields(EscapedFields)
         .with_ansi(file.is_none() && io::stderr().is_terminal())
         .with_writer(writer);
-    let installed = tracing_subscriber::registry().with(filter).with(lines).try_init();
+    let recent = tracing_subscriber::fmt::layer()
+        .fmt_fields(EscapedFields)
+        .with_ansi(false)
+        .with_writer((|| RecentLog).with_filter(RecentLog::keeps));
+    let installed = tracing_subscriber::registry()
+        .with(filter)
+        .with(lines)
+        .with(recent)
+        .try_init();
     installed.map_err(|error| Failure::failed(format!("can't start logging: {error}")))?;
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

@@ -6,6 +6,7 @@
 pub(crate) mod args;
 mod credential;
 mod descriptors;
+pub(crate) mod diagnostics;
 pub(crate) mod export;
 mod logging;
 pub(crate) mod meta;
@@ -89,6 +90,7 @@ where
     parent::follow()?;
     logging::init(&settings.log, settings.log_file.as_deref())?;
     descriptors::raise_limit();
+    cairn_http::record_metrics(name, crate::VERSION).map_err(metrics_failure)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKER_THREADS)
         .thread_name(name)

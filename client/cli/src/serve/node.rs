@@ -57,6 +57,7 @@ async fn serve(
 ) -> Result<(), Failure> {
     config.limits.store.planted = planted::chosen();
     let (meta, name) = (config.meta.clone(), config.name.clone());
+    super::diagnostics::answer_as(meta.clone(), watch::channel(format!("node/{name}")).1);
     let mut node = Node::start(config).await.map_err(|error| failure(&error))?;
     node.follow(changes);
     let mut repair_tasks = node.repair_tasks();

@@ -10,7 +10,7 @@ use cairn_ops::Failure;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::credential::Follower;
-use super::{Settings, logging};
+use super::{Settings, diagnostics, logging};
 use crate::args::{Global, host_port};
 use crate::context;
 use crate::limits::CREDENTIAL_INTERVAL;
@@ -47,6 +47,7 @@ pub(super) struct Reloader {
 impl Reloader {
     /// Obeys SIGHUP and follows the credential file, until the runtime ends.
     pub(super) fn spawn(mut self) {
+        diagnostics::note_config(&self.started);
         let mut hangup = signal(SignalKind::hangup()).expect("the process listens for this signal already");
         let mut key = self.credential.identity().watch_key();
         tokio::spawn(async move {
@@ -72,7 +73,9 @@ impl Reloader {
             }
             match self.reload() {
                 Ok(()) => tracing::info!("SIGHUP: the configuration was read again"),
-                Err(failure) => tracing::error!("SIGHUP: nothing was changed: {failure}"),
+                Err(failure) => {
+                    tracing::error!(target: diagnostics::PRIVATE_LOG, "SIGHUP: nothing was changed: {failure}")
+                }
             }
         }
         self.credential.step();
@@ -97,6 +100,7 @@ impl Reloader {
         (self.part)(&live, &settings)?;
 
         logging::set_filter(filter);
+        diagnostics::note_config(&config);
         if let Some((own, new)) = self.http.as_ref().zip(http) {
             own.take_token(&new);
         }

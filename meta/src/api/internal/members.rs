@@ -127,6 +127,7 @@ impl Members for Calls {
                     address,
                     directory,
                     unix_ms: piece.unix_ms,
+                    version: piece.version,
                     root_step: cairn_trust::RootStep(piece.root_step),
                     bytes,
                 }) {

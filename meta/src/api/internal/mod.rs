@@ -4,6 +4,7 @@ mod advice;
 mod clients;
 mod members;
 mod nodes;
+pub(crate) mod processes;
 mod readers;
 pub(crate) mod relay;
 mod revoked;

@@ -157,6 +157,7 @@ pub(crate) async fn watch(call: Call, request: WatchRequest) -> Result<Notices, 
         loop {
             let sent = next.as_ref().ok().map(|notice| Notice {
                 revoked: Vec::new(),
+                diagnostics_wanted: Vec::new(),
                 ..notice.clone()
             });
             let (Ok(()), Some(last)) = (sender.send(next).await, sent) else {
@@ -192,7 +193,7 @@ async fn notice(calls: &Calls, call: &Call, known: u32) -> Result<Notice, Status
     calls.succession().check()?;
     let incarnation = calls.succession().card_bytes();
     let identity = calls.identity().clone();
-    let look = call.look(move |world, _| {
+    let look = call.look(move |world, access| {
         world.check_leads()?;
         let (before, rest) = world.state.revoked_after(known as usize);
         let count = rest.len().min(PAGE_MAX);
@@ -204,6 +205,7 @@ async fn notice(calls: &Calls, call: &Call, known: u32) -> Result<Notice, Status
             root_step: identity.key().step.0,
             root_term: world.state.root_step().map_or(0, |_| world.status.term),
             tasks: Vec::new(),
+            diagnostics_wanted: world.soft.collections.wanted_of(&access.name),
             members: convert::addresses(world),
         })
     });

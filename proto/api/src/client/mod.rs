@@ -79,6 +79,7 @@ struct Shared {
     first: Mutex<Vec<String>>,
     endpoints: Mutex<Vec<String>>,
     state: Mutex<State>,
+    wanted_diagnostics: tokio::sync::watch::Sender<Vec<String>>,
 }
 
 #[derive(Default)]
@@ -120,6 +121,7 @@ impl MetaClient {
                 first: Mutex::new(endpoints.clone()),
                 endpoints: Mutex::new(endpoints),
                 state: Mutex::default(),
+                wanted_diagnostics: Default::default(),
             }),
             deadline: CALL_DEADLINE,
             attempt_timeout: ATTEMPT_TIMEOUT,

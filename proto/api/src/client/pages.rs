@@ -67,6 +67,12 @@ impl MetaClient {
     }
 
     all_pages! {
+        /// All exports, by name.
+        all_exports() -> ListExportsResponse = list_exports.exports, |last| ListExportsRequest {
+            after: last.map_or(String::new(), |it: &Export| it.name.clone()),
+        }
+    }
+    all_pages! {
         /// All devices, by UUID.
         all_devices() -> ListDevicesResponse = list_devices.devices, |last| ListDevicesRequest {
             after: last.map_or(String::new(), |it: &Device| it.uuid.clone()),

@@ -33,6 +33,11 @@ impl MetaClient {
         Box::pin(self.keep_listening(client.0.to_vec(), Some(tasks)))
     }
 
+    /// While this client [watches](Self::watch): the processes whose diagnostics the leader asks for.
+    pub fn wanted_diagnostics(&self) -> tokio::sync::watch::Receiver<Vec<String>> {
+        self.shared.wanted_diagnostics.subscribe()
+    }
+
     /// Tells the leader how far this process is with a new root, and takes the next step. `client_id` may be empty.
     pub async fn follow_root(&self, client_id: &[u8]) -> Result<(), ClientError> {
         let identity = self.identity();
@@ -113,6 +118,9 @@ impl MetaClient {
                         return Ok(());
                     }
                     self.set_endpoints(notice.members);
+                    if !notice.diagnostics_wanted.is_empty() {
+                        self.shared.wanted_diagnostics.send_replace(notice.diagnostics_wanted);
+                    }
                     if let Some(tasks) = tasks.filter(|_| !notice.tasks.is_empty()) {
                         // The leader repeats a task that finds no room. A task of a later version is left out.
                         let _ = tasks.try_send(notice.tasks.iter().filter_map(|task| task.try_into().ok()).collect());

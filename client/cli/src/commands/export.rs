@@ -1,0 +1,60 @@
+//! `cairn export`: the processes that serve volumes to guests.
+
+use cairn_api::Json;
+use cairn_api::admin::{Export, RemoveExportRequest, State};
+use cairn_ops::Failure;
+use clap::Subcommand;
+
+use super::{ago, call, health};
+use crate::args::Global;
+use crate::output::{self, Table};
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum ExportCommand {
+    /// List the exports, with their state and version
+    #[command(after_help = "Example:\n  cairn export list")]
+    List,
+    /// Forget an export whose host is gone for good; no volume changes
+    #[command(after_help = "Example:\n  cairn export remove host-3")]
+    Remove {
+        /// Its name
+        name: String,
+    },
+}
+
+pub(crate) fn run(global: &Global, command: &ExportCommand) -> Result<(), Failure> {
+    match command {
+        ExportCommand::List => {
+            let all = call(global, "list the exports", async |meta| meta.all_exports().await)?;
+            output::show(global.json, &Json(&all), || table(&all.exports))
+        }
+        ExportCommand::Remove { name } => {
+            let removed = call(global, &format!("remove export `{name}`"), async |meta| {
+                meta.remove_export(RemoveExportRequest { name: name.clone() }).await
+            })?;
+            output::show(global.json, &Json(&removed), || format!("removed export `{name}`\n"))
+        }
+    }
+}
+
+fn table(exports: &[Export]) -> String {
+    if exports.is_empty() {
+        return "there is no export: `cairn serve export --help` tells how to start one\n".to_string();
+    }
+    let mut table = Table::new(&["NAME", "STATE", "VOLUMES", "VERSION", "CREDENTIAL", "LISTEN"]).right(&[2]);
+    for it in exports {
+        let state = match (it.state(), it.heard_ms_ago) {
+            (State::Down, Some(ms)) => format!("down for {}", ago(ms)),
+            (state, _) => health::state(state),
+        };
+        table.row([
+            &it.name,
+            &state,
+            &it.volume_count.to_string(),
+            &it.version,
+            &it.principal,
+            &it.listen,
+        ]);
+    }
+    table.render()
+}

@@ -1,0 +1,213 @@
+//! `cairn support-bundle`. The cluster may be broken, so what can't be had is noted, and the rest is collected.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use cairn_api::admin::{ClusterStatus, ListEventsRequest, State};
+use cairn_api::internal::CollectDiagnosticsRequest;
+use cairn_api::{FreeText, Json, MetaClient};
+use cairn_ops::{Failure, Kind};
+use clap::Args;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use serde::Serialize;
+use tokio::task::JoinSet;
+
+use crate::args::Global;
+use crate::limits::{COLLECTED_AT_ONCE_MAX, DIAGNOSTICS_DEADLINE};
+use crate::serve::diagnostics::Diagnostics;
+use crate::{context, output};
+
+/// Collect status, events, logs, metrics and settings of all hosts for a bug report.
+///
+/// The bundle has no key, no token and no guest data. It has names, labels, paths and addresses.
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn support-bundle\n  cairn support-bundle slow.tar.gz --only host-1,host-2")]
+pub(crate) struct SupportBundle {
+    /// The file to write; it must not exist
+    #[arg(default_value = "cairn-support.tar.gz")]
+    file: PathBuf,
+    /// Ask only these nodes and exports, besides the metadata servers
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    only: Vec<String>,
+}
+
+/// What the command prints. The bundle has it too.
+#[derive(Default, Serialize)]
+struct Summary {
+    file: String,
+    version: &'static str,
+    unix_ms: u64,
+    processes: BTreeSet<String>,
+    missing: Vec<String>,
+}
+
+pub(crate) fn run(global: &Global, args: &SupportBundle) -> Result<(), Failure> {
+    let file = args.file.display().to_string();
+    if args.file.symlink_metadata().is_ok() {
+        return Err(Failure::new(Kind::Exists, format!("{file} exists")).hint("Name another file."));
+    }
+    let meta = context::meta_client(global)?;
+    let unwritable = |error: io::Error| Failure::unwritable(&args.file, &error);
+    let draft = tempfile::NamedTempFile::new_in(args.file.parent().unwrap_or(Path::new("."))).map_err(unwritable)?;
+    let bundle = Bundle {
+        archive: tar::Builder::new(GzEncoder::new(draft.as_file(), Compression::default())),
+        summary: Summary {
+            file,
+            version: crate::VERSION,
+            unix_ms: super::since(0),
+            ..Summary::default()
+        },
+    };
+    let summary = super::block_on(async {
+        let failed = |error| Failure::of_meta("collect a support bundle", &meta.endpoints(), &error);
+        let status = meta.status().await.map_err(failed)?;
+        bundle.fill(&meta, &status, &args.only).await.map_err(unwritable)
+    })?;
+    draft
+        .persist_noclobber(&args.file)
+        .map_err(|error| unwritable(error.error))?;
+    output::show(global.json, &summary, || {
+        let missing = String::from_iter(summary.missing.iter().map(|what| format!("missing: {what}\n")));
+        let servers = output::count(summary.processes.len() as u64, "server");
+        format!(
+            "{missing}wrote {}, with the logs of {servers}\nIt names volumes, hosts and addresses: look at it before \
+             you publish it.\n",
+            summary.file
+        )
+    })
+}
+
+struct Bundle<'a> {
+    archive: tar::Builder<GzEncoder<&'a File>>,
+    summary: Summary,
+}
+
+impl Bundle<'_> {
+    async fn fill(mut self, meta: &MetaClient, status: &ClusterStatus, only: &[String]) -> io::Result<Summary> {
+        self.add_json("status", &Json(status))?;
+        let mut asked = Vec::new();
+        for member in &status.members {
+            let (process, address) = (format!("meta/{}", member.id), member.address.clone());
+            match meta.status_of(&address).await {
+                Ok(own) => {
+                    self.add_json(&format!("{process}/status"), &Json(&own))?;
+                    asked.push((process, MetaClient::new(vec![address], meta.identity().clone())));
+                }
+                Err(error) => self.miss(&process, error),
+            }
+        }
+        if status.is_from_leader() {
+            let processes = self.add_lists(meta, only).await?;
+            asked.extend(processes.into_iter().map(|process| (process, meta.clone())));
+        } else {
+            self.miss("events, lists, nodes and exports", "no metadata server leads");
+        }
+        self.add_processes(asked).await?;
+        let summary = serde_json::to_value(&self.summary)?;
+        self.add_json("bundle", &summary)?;
+        self.archive.into_inner()?.finish()?.sync_all()?;
+        Ok(self.summary)
+    }
+
+    /// Adds what the leader knows. [`Json`] leaves keys out. Returns the nodes and exports to ask.
+    async fn add_lists(&mut self, meta: &MetaClient, only: &[String]) -> io::Result<Vec<String>> {
+        macro_rules! add {
+            ($name:literal, $call:expr) => {{
+                let answer = $call.await;
+                match &answer {
+                    Ok(message) => self.add_json($name, &Json(message))?,
+                    Err(error) => self.miss($name, error),
+                }
+                answer.unwrap_or_default()
+            }};
+        }
+        add!(
+            "events",
+            meta.list_events(ListEventsRequest {
+                newest: true,
+                ..Default::default()
+            })
+        );
+        add!("volumes", meta.list_volumes(Default::default()));
+        add!("profiles", meta.list_profiles(Default::default()));
+        add!("tenants", meta.list_tenants(Default::default()));
+        add!("balance", meta.get_balance(Default::default()));
+        add!("explain-heal", meta.explain_heal(Default::default()));
+        let nodes = add!("nodes", meta.all_nodes()).nodes;
+        let exports = add!("exports", meta.all_exports()).exports;
+
+        let nodes = nodes.iter().map(|it| ("node", &it.name, it.state()));
+        let all = nodes.chain(exports.iter().map(|it| ("export", &it.name, it.state())));
+        for name in only
+            .iter()
+            .filter(|name| !all.clone().any(|(_, known, _)| known == *name))
+        {
+            self.miss(name, "there is no such node or export");
+        }
+        let mut processes = Vec::new();
+        for (kind, name, state) in all.filter(|(_, name, _)| only.is_empty() || only.contains(name)) {
+            let process = format!("{kind}/{name}");
+            match state {
+                State::Down => self.miss(
+                    &process,
+                    format!("it is down. Add `journalctl -u cairn-{kind}` of its host"),
+                ),
+                _ => processes.push(process),
+            }
+        }
+        Ok(processes)
+    }
+
+    async fn add_processes(&mut self, asked: Vec<(String, MetaClient)>) -> io::Result<()> {
+        let (mut asked, mut open) = (asked.into_iter(), JoinSet::new());
+        loop {
+            for (process, meta) in asked.by_ref().take(COLLECTED_AT_ONCE_MAX - open.len()) {
+                let request = CollectDiagnosticsRequest {
+                    process: process.clone(),
+                };
+                let meta = meta.with_patience(DIAGNOSTICS_DEADLINE);
+                open.spawn(async move { (process, meta.collect_diagnostics(request).await) });
+            }
+            let Some((process, answer)) = open.join_next().await.transpose()? else {
+                return Ok(());
+            };
+            match answer
+                .map_err(|error| io::Error::other(error.message))
+                .and_then(|it| Diagnostics::unpack(&it.data))
+            {
+                Ok(it) => {
+                    let names = ["process.txt", "config.toml", "log.txt", "metrics.txt"];
+                    for (name, text) in names.into_iter().zip([it.process, it.config, it.log, it.metrics]) {
+                        self.add(&format!("{process}/{name}"), &text)?;
+                    }
+                    self.summary.processes.insert(process);
+                }
+                Err(error) => self.miss(&process, error),
+            }
+        }
+    }
+
+    fn miss(&mut self, what: &str, why: impl Display) {
+        self.summary.missing.push(format!("{what}: {why}"));
+    }
+
+    fn add_json(&mut self, name: &str, value: &impl Serialize) -> io::Result<()> {
+        self.add(&format!("{name}.json"), &(serde_json::to_string_pretty(value)? + "\n"))
+    }
+
+    /// A host chooses its name and its texts. Neither may lead out of its directory, or steer a terminal.
+    fn add(&mut self, path: &str, text: &str) -> io::Result<()> {
+        let (text, mut header) = (FreeText(text).escaped(), tar::Header::new_gnu());
+        header.set_size(text.len() as u64);
+        header.set_mode(0o600);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mtime(self.summary.unix_ms / 1000);
+        let path = format!("cairn-support/{}", path.replace("/.", "/_"));
+        self.archive.append_data(&mut header, path, text.as_bytes())
+    }
+}

@@ -1,0 +1,148 @@
+//! The service `Exports`, and what `status` says about exports.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+use std::time::Duration;
+
+use cairn_api::admin::*;
+use cairn_api::{Code, ProblemCode};
+use cairn_proto::ids::VolumeId;
+use tonic::Status;
+
+use super::call::Call;
+use crate::limits::{EXPORT_PAGE_MAX, EXPORT_SILENCE_MS, UNHEALTHY_MAX};
+use crate::server::driver::World;
+use crate::state::access::{Access, Rpc};
+use crate::state::{Refusal, exports};
+
+service! {
+    exports_server::Exports {
+        ListExports: list_exports(ListExportsRequest) -> ListExportsResponse;
+        RemoveExport: remove_export(RemoveExportRequest) -> RemoveExportResponse;
+    }
+}
+
+impl World<'_> {
+    pub(super) fn export_state(&self, name: &str) -> State {
+        let is_recent = |at| self.now.saturating_since(at) < Duration::from_millis(EXPORT_SILENCE_MS);
+        match self.soft.exports.get(name) {
+            Some(heard) if is_recent(*heard) => State::Up,
+            None if is_recent(self.soft.heal.leader_since) => State::Unknown,
+            _ => State::Down,
+        }
+    }
+
+    /// The exports in this state that guests depend on. Nobody waits for a revoked one.
+    pub(crate) fn needed_exports(&self, wanted: State) -> impl Iterator<Item = (&String, &exports::Export)> {
+        self.state.exports.iter().filter(move |(name, export)| {
+            self.export_state(name) == wanted
+                && self.state.principals.contains_key(&export.principal)
+                && self.state.has_guests(export)
+        })
+    }
+}
+
+/// The first of these volumes that the caller may look at, with their guests.
+pub(super) fn guests(world: &World<'_>, access: &Access, volumes: &BTreeSet<VolumeId>) -> Vec<ExportGuest> {
+    let visible = volumes.iter().filter(|id| world.reaches(access, Rpc::GetVolume, **id));
+    let shown = visible.take(UNHEALTHY_MAX).map(|id| &world.state.volumes()[id]);
+    Vec::from_iter(shown.map(|volume| ExportGuest {
+        volume: volume.name.clone(),
+        guest: volume.guests.guest.as_ref().map(|owner| owner.guest.words.clone()),
+    }))
+}
+
+fn to_export(world: &World<'_>, access: &Access, (name, export): (&String, &exports::Export)) -> Export {
+    let (volumes, heard) = (world.state.volumes_of_export(export), world.soft.exports.get(name));
+    Export {
+        name: name.clone(),
+        host: export.host.clone(),
+        listen: export.listen.clone(),
+        state: world.export_state(name).into(),
+        heard_ms_ago: heard.map(|at| world.now.saturating_since(*at).as_millis() as u64),
+        principal: export.principal.clone(),
+        version: export.version.clone(),
+        volume_count: volumes.len() as u64,
+        guests: guests(world, access, &volumes),
+    }
+}
+
+async fn list_exports(call: Call, request: ListExportsRequest) -> Result<ListExportsResponse, Status> {
+    let read = call.read(move |world, access| {
+        world.check_leads()?;
+        let mut rest = world
+            .state
+            .exports
+            .range((Bound::Excluded(request.after), Bound::Unbounded))
+            .fuse();
+        Ok(ListExportsResponse {
+            exports: rest
+                .by_ref()
+                .take(EXPORT_PAGE_MAX)
+                .map(|it| to_export(world, access, it))
+                .collect(),
+            more: rest.next().is_some(),
+        })
+    });
+    read.await
+}
+
+async fn remove_export(call: Call, request: RemoveExportRequest) -> Result<RemoveExportResponse, Status> {
+    let name = request.name.clone();
+    let removed = call.propose(
+        move |world, _| {
+            world.check_leads()?;
+            world.state.export(&name)?;
+            match world.export_state(&name) {
+                State::Down => Ok(exports::RemoveExport { name }.into()),
+                State::Up => {
+                    let words = format!("export `{name}` is up: stop it, and wait until `cairn export list` says so");
+                    Err(Refusal::new(Code::ExportUp, words))
+                }
+                _ => Err(Refusal::new(
+                    Code::Busy,
+                    "a new leader has not heard all exports yet: try again",
+                )),
+            }
+        },
+        move |_, world| {
+            world.soft.exports.remove(&request.name);
+            RemoveExportResponse { name: request.name }
+        },
+    );
+    removed.await
+}
+
+/// An export without guests may be down: its host may be off to save power.
+pub(super) fn problems(world: &World<'_>, access: &Access) -> Vec<Problem> {
+    let down = world.needed_exports(State::Down).take(UNHEALTHY_MAX);
+    Vec::from_iter(down.map(|export| {
+        let Export {
+            name,
+            volume_count,
+            guests,
+            ..
+        } = to_export(world, access, export);
+        let volumes = match (guests.first(), volume_count) {
+            (None, _) => "volumes of other tenants".to_string(),
+            (Some(only), 1) => format!("`{}`", only.volume),
+            (Some(first), count) => format!("`{}` and {} more", first.volume, count - 1),
+        };
+        let message = format!(
+            "export `{name}` is down, so guests can't reach {volumes}. Start it. If its host is gone for good, start \
+             the guests elsewhere, and run `cairn export remove {name}`"
+        );
+        Problem::new(ProblemCode::ExportDown, message).about(name)
+    }))
+}
+
+pub(super) fn gauge(world: &World<'_>) {
+    for (state, label) in [(State::Up, "up"), (State::Down, "down")] {
+        let names = world
+            .state
+            .exports
+            .keys()
+            .filter(|name| world.leads && world.export_state(name) == state);
+        metrics::gauge!("cairn_meta_exports", "state" => label).set(names.count() as f64);
+    }
+}

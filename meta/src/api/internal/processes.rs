@@ -1,0 +1,183 @@
+//! The service `Processes`: reports of exports, and the parts of a support bundle.
+
+use std::time::Duration;
+
+use cairn_api::admin::State;
+use cairn_api::internal::*;
+use cairn_api::limits::DIAGNOSTICS_WAIT_MS;
+use cairn_api::{Code, FreeText, Program};
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use crate::api::call::{Call, refuse};
+use crate::api::convert::invalid;
+use crate::limits::{COLLECTIONS_MAX, EXPORT_IDS_MAX, TEXT_BYTES_MAX};
+use crate::server::driver::World;
+use crate::state::Refusal;
+use crate::state::exports::{Export, RegisterExport};
+
+service! {
+    processes_server::Processes {
+        ReportExport: report_export(ReportExportRequest) -> ReportExportResponse;
+        CollectDiagnostics: collect_diagnostics(CollectDiagnosticsRequest) -> Diagnostics;
+        ReportDiagnostics: report_diagnostics(Diagnostics) -> ReportDiagnosticsResponse;
+    }
+}
+
+fn export_of(call: &Call, request: &ReportExportRequest) -> Option<Export> {
+    let text = |text: &str| {
+        (1..=TEXT_BYTES_MAX)
+            .contains(&text.len())
+            .then(|| FreeText(text).to_line())
+    };
+    let ids = request.ids.iter().map(|id| <[u8; 16]>::try_from(&id[..]).ok());
+    Some(Export {
+        principal: call.caller.name.clone(),
+        // Operators paste the name into a shell.
+        host: text(&request.host)?.replace(|c: char| !c.is_ascii_alphanumeric() && !".-".contains(c), "_"),
+        listen: text(&request.listen)?,
+        from: call.caller.from.clone(),
+        version: text(&request.version)?,
+        ids: ids
+            .collect::<Option<Vec<_>>>()
+            .filter(|ids| ids.len() <= EXPORT_IDS_MAX)?,
+    })
+}
+
+/// Notes the report, and returns the export's name. `None` if this run must be registered first.
+fn hear(world: &mut World<'_>, export: &Export, is_first: bool) -> Option<String> {
+    let name = world.state.name_of_export(export)?.clone();
+    if world.state.exports.get(&name)?.ids == export.ids {
+        world.soft.exports.insert(name.clone(), world.now);
+        return Some(name);
+    }
+    // Two runs with one identity must not take the record from each other each second. The newer one keeps it.
+    (!is_first && world.export_state(&name) != State::Down).then_some(name)
+}
+
+fn registration(world: &mut World<'_>, export: Export) -> Result<RegisterExport, Refusal> {
+    let (state, mut evict) = (world.state, None);
+    if let (None, Err(full)) = (
+        state.name_of_export(&export),
+        state.check_room_for_export(&export.principal),
+    ) {
+        let is_idle = |name: &str| state.export(name).is_ok_and(|it| !state.has_guests(it));
+        let mut own = state.lookup().exports_by_principal.of(&export.principal);
+        let name = own
+            .find(|name| world.export_state(name) == State::Down && is_idle(name))
+            .ok_or(full)?;
+        world.soft.exports.remove(name);
+        evict = Some(name.clone());
+    }
+    Ok(RegisterExport { export, evict })
+}
+
+async fn report_export(call: Call, request: ReportExportRequest) -> Result<ReportExportResponse, Status> {
+    let export = export_of(&call, &request).ok_or_else(|| {
+        refuse(invalid(format!(
+            "an export reports texts of 1 to {TEXT_BYTES_MAX} bytes, and at most {EXPORT_IDS_MAX} ids"
+        )))
+    })?;
+    let reported = export.clone();
+    let heard = call.look(move |world, _| world.check_leads().map(|()| hear(world, &reported, request.first)));
+    if let Some(name) = heard.await? {
+        return Ok(ReportExportResponse { name });
+    }
+    let reported = export.clone();
+    let registered = call.propose(
+        move |world, _| Ok(registration(world, reported)?.into()),
+        move |_, world| ReportExportResponse {
+            name: hear(world, &export, false).unwrap_or_default(),
+        },
+    );
+    registered.await
+}
+
+/// The callers that wait for the diagnostics of a process. The leader passes these on, and keeps none.
+#[derive(Debug, Default)]
+pub(crate) struct Collections(Vec<Collection>);
+
+#[derive(Debug)]
+struct Collection {
+    process: String,
+    /// Only this principal may answer.
+    principal: String,
+    caller: oneshot::Sender<Diagnostics>,
+}
+
+impl Collections {
+    /// The processes of this principal that somebody waits for.
+    pub(crate) fn wanted_of(&self, principal: &str) -> Vec<String> {
+        let open = self
+            .0
+            .iter()
+            .filter(|it| it.principal == principal && !it.caller.is_closed());
+        open.map(|it| it.process.clone()).collect()
+    }
+}
+
+fn ask(world: &mut World<'_>, process: String) -> Result<oneshot::Receiver<Diagnostics>, Refusal> {
+    world.check_leads()?;
+    let state = world.state;
+    let principal = match process.split_once('/') {
+        Some(("export", name)) => Some(&state.export(name)?.principal),
+        Some(("node", name)) => state
+            .lookup()
+            .nodes_by_name
+            .of(name)
+            .next()
+            .map(|id| &state.nodes()[id].principal),
+        _ => None,
+    };
+    let principal = principal
+        .ok_or_else(|| invalid("this server knows no such process"))?
+        .clone();
+    let open = &mut world.soft.collections.0;
+    open.retain(|it| !it.caller.is_closed());
+    if open.len() >= COLLECTIONS_MAX {
+        return Err(Refusal::new(
+            Code::Busy,
+            "other support bundles are being collected: try again",
+        ));
+    }
+    let (caller, answer) = oneshot::channel();
+    open.push(Collection {
+        process,
+        principal,
+        caller,
+    });
+    Ok(answer)
+}
+
+async fn collect_diagnostics(call: Call, request: CollectDiagnosticsRequest) -> Result<Diagnostics, Status> {
+    let process = request.process;
+    let answer = if process == format!("meta/{}", call.calls.id) {
+        // The state judges the caller.
+        call.look(|_, _| Ok(())).await?;
+        let data = tokio::task::spawn_blocking(Program::current().diagnostics).await;
+        data.ok().map(|data| Diagnostics { process, data })
+    } else {
+        let answer = call.look(move |world, _| ask(world, process)).await?;
+        let waited = tokio::time::timeout(Duration::from_millis(DIAGNOSTICS_WAIT_MS), answer).await;
+        waited.ok().and_then(Result::ok)
+    };
+    answer.ok_or_else(|| {
+        refuse(Refusal::new(
+            Code::Unreachable,
+            "the process has not answered: check its host",
+        ))
+    })
+}
+
+async fn report_diagnostics(call: Call, report: Diagnostics) -> Result<ReportDiagnosticsResponse, Status> {
+    let passed_on = call.look(move |world, access| {
+        world.check_leads()?;
+        let is_answered = |it: &mut Collection| it.process == report.process && it.principal == access.name;
+        for collection in world.soft.collections.0.extract_if(.., is_answered) {
+            // The caller may have given up.
+            let _ = collection.caller.send(report.clone());
+        }
+        Ok(ReportDiagnosticsResponse {})
+    });
+    passed_on.await
+}

@@ -1,0 +1,187 @@
+//! The exports that have reported. The list only informs operators: no right to a volume depends on it.
+//!
+//! *Why it is in the state:* 1. An export dies under a guest. 2. The leader changes. 3. The new one never hears of the
+//! export, and says that all is well.
+
+use std::collections::BTreeSet;
+
+use cairn_api::Code;
+use cairn_proto::ids::{ClientId, VolumeId};
+
+use super::codec::record;
+use super::events::{Event, EventKind};
+use super::{Outcome, Refusal, State};
+use crate::limits::{EXPORTS_MAX, EXPORTS_PER_PRINCIPAL_MAX};
+
+record! {
+    /// An export is the same across its restarts while principal, host and `listen` are.
+    pub struct Export {
+        /// The principal that runs it.
+        pub principal: String,
+        /// The name of its host.
+        pub host: String,
+        /// Its NBD socket, or its TCP address.
+        pub listen: String,
+        /// `host:port`, from where it has registered.
+        pub from: String,
+        /// The version of its program.
+        pub version: String,
+        /// The client ids of its last run, and its export id. Holders and guests name these.
+        pub ids: Vec<[u8; 16]>,
+    }
+}
+
+record! {
+    /// Notes a new run of an export.
+    pub struct RegisterExport {
+        /// The leader has filled in the caller's principal.
+        pub export: Export,
+        /// An export that is down and has no guests. It makes room, if the principal has none left.
+        pub evict: Option<String>,
+    }
+}
+
+record! {
+    /// Forgets an export.
+    pub struct RemoveExport {
+        /// Its name.
+        pub name: String,
+    }
+}
+
+impl Export {
+    pub(super) fn identity(&self) -> [String; 3] {
+        [&self.principal, &self.host, &self.listen].map(String::clone)
+    }
+}
+
+impl State {
+    pub(crate) fn export(&self, name: &str) -> Result<&Export, Refusal> {
+        self.exports.get(name).ok_or_else(|| {
+            let words = format!("there is no export `{name}`: `cairn export list` shows those that exist");
+            Refusal::new(Code::ExportNotFound, words)
+        })
+    }
+
+    /// The name under which some run of this export is registered.
+    pub(crate) fn name_of_export(&self, export: &Export) -> Option<&String> {
+        self.lookup().exports_by_identity.of(export.identity()).next()
+    }
+
+    /// What the export holds, and what its guests have not said goodbye to (D2). A volume may come more than once.
+    fn served_by<'a>(&'a self, export: &'a Export) -> impl Iterator<Item = &'a VolumeId> {
+        export.ids.iter().flat_map(move |id| {
+            let held = self.watchlist().clients.get(&(ClientId(*id), export.principal.clone()));
+            held.into_iter()
+                .flat_map(|held| &held.volumes)
+                .chain(self.lookup().volumes_by_export.of(*id))
+        })
+    }
+
+    pub(crate) fn has_guests(&self, export: &Export) -> bool {
+        self.served_by(export).next().is_some()
+    }
+
+    pub(crate) fn volumes_of_export(&self, export: &Export) -> BTreeSet<VolumeId> {
+        self.served_by(export).copied().collect()
+    }
+
+    /// Refuses if one more export of this principal would be too many.
+    pub(crate) fn check_room_for_export(&self, principal: &str) -> Result<(), Refusal> {
+        let own = self.lookup().exports_by_principal.of(principal).count();
+        if own < EXPORTS_PER_PRINCIPAL_MAX && self.exports.len() < EXPORTS_MAX {
+            return Ok(());
+        }
+        let words = format!(
+            "a credential may run {EXPORTS_PER_PRINCIPAL_MAX} exports, and a cluster {EXPORTS_MAX}: give each host its \
+             own credential, or use `cairn export remove`"
+        );
+        Err(Refusal::new(Code::TooMany, words))
+    }
+
+    pub(super) fn register_export(&mut self, time_ms: u64, command: &RegisterExport) -> Result<Outcome, Refusal> {
+        let export = &command.export;
+        let name = match self.name_of_export(export).cloned() {
+            Some(name) => name,
+            None => {
+                if command
+                    .evict
+                    .as_ref()
+                    .and_then(|name| self.exports.remove(name))
+                    .is_none()
+                {
+                    self.check_room_for_export(&export.principal)?;
+                }
+                let numbered = (2..=EXPORTS_MAX).map(|number| format!("{}:{number}", export.host));
+                let mut names = std::iter::once(export.host.clone()).chain(numbered);
+                names
+                    .find(|name| !self.exports.contains_key(name))
+                    .expect("there is room for one more")
+            }
+        };
+        let old = self.exports.insert(name.clone(), export.clone());
+        // An export that restarts in a loop must not push other events out.
+        if old.is_none_or(|old| old.version != export.version) {
+            let message = format!("export `{name}` has registered with version {}", export.version);
+            self.note(Event::new(time_ms, EventKind::ExportRegistered, message));
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn remove_export(
+        &mut self,
+        time_ms: u64,
+        RemoveExport { name }: &RemoveExport,
+    ) -> Result<Outcome, Refusal> {
+        self.export(name)?;
+        self.exports.remove(name);
+        self.note(Event::new(
+            time_ms,
+            EventKind::ExportRemoved,
+            format!("export `{name}` was removed"),
+        ));
+        Ok(Outcome::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn register(state: &mut State, principal: &str, listen: usize, evict: Option<&str>) -> Result<String, Code> {
+        let export = Export {
+            principal: principal.into(),
+            host: "h".into(),
+            listen: listen.to_string(),
+            from: String::new(),
+            version: "1".into(),
+            ids: vec![[1; 16]],
+        };
+        let command = RegisterExport {
+            export,
+            evict: evict.map(String::from),
+        };
+        state.register_export(0, &command).map_err(|refusal| refusal.code)?;
+        state.follow_changes();
+        Ok(state.name_of_export(&command.export).unwrap().clone())
+    }
+
+    #[test]
+    fn an_export_keeps_its_name_and_a_principal_has_only_its_share() {
+        let state = &mut State::default();
+        assert_eq!(register(state, "a", 0, None).unwrap(), "h");
+        assert_eq!(
+            register(state, "b", 0, None).unwrap(),
+            "h:2",
+            "another principal can't pose as it"
+        );
+        for listen in 1..EXPORTS_PER_PRINCIPAL_MAX {
+            register(state, "a", listen, None).unwrap();
+        }
+        assert_eq!(register(state, "a", 0, None).unwrap(), "h");
+        assert_eq!(register(state, "a", 9999, Some("gone")), Err(Code::TooMany));
+        assert_eq!(register(state, "a", 9999, Some("h:3")).unwrap(), "h:3");
+        register(state, "b", 1, None).unwrap();
+        assert_eq!(State::decode(&state.encode()).unwrap().exports, state.exports);
+    }
+}

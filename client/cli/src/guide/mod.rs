@@ -97,15 +97,40 @@ fn each_page_is_in_the_index() {
 }
 
 #[test]
-fn each_problem_has_its_meaning_its_risk_and_what_to_do() {
+fn each_problem_has_a_section_an_alert_and_tests_of_both() {
     let page = read("client/guide/operate/troubleshooting.md");
-    let sections = page.split("\n### ").skip(1).map(|it| it.split_once('\n').unwrap());
-    let mut codes = BTreeSet::new();
-    for (code, text) in sections {
-        assert!(text.contains("**Risk:**") && text.contains("**Do:**"), "{code}");
-        codes.insert(code);
+    let [rules, rule_tests] =
+        ["yml", "test.yml"].map(|end| read(format!("client/deploy/prometheus/cairn.rules.{end}")));
+    let tests = files("client/cli/tests", "rs").into_iter().map(read);
+    let tests = String::from_iter(tests.filter(|text| text.contains("Runbook::")));
+    let codes = BTreeSet::from_iter(ProblemCode::ALL.iter().map(|code| code.as_str()));
+    for (what, text, before, after) in [
+        ("sections", &page, "\n### ", '\n'),
+        ("alerts", &rules, " labels: {code: ", ','),
+        ("tests of alerts", &rule_tests, ", code: ", ','),
+        ("tests of sections", &tests, ".sees(\"", '"'),
+    ] {
+        let found = BTreeSet::from_iter(text.split(before).skip(1).map(|rest| rest.split_once(after).unwrap().0));
+        assert!(found == codes, "the {what} differ in {:?}", &found ^ &codes);
     }
-    assert_eq!(codes, ProblemCode::ALL.iter().map(|code| code.as_str()).collect());
+    for (code, text) in page.split("\n### ").skip(1).map(|it| it.split_once("\n\n").unwrap()) {
+        let severity = ProblemCode::parse(code).unwrap().severity().as_str();
+        assert!(text.to_lowercase().starts_with(severity), "{code} is {severity}");
+        assert!(
+            rules.contains(&format!("{{code: {code}, severity: {severity}}}")),
+            "{code} is {severity}"
+        );
+        for part in [
+            "**Guests:**",
+            "**Risk:**",
+            "**Don't:**",
+            "**Look:**",
+            "**Do:**",
+            "```sh",
+        ] {
+            assert!(text.contains(part), "{code} lacks {part}");
+        }
+    }
 }
 
 /// The names of metrics that follow this quotation mark.

@@ -11,6 +11,7 @@ use cairn_testkit::wait::wait_until;
 use serde_json::Value;
 
 use crate::support::cluster::{ends, events, json, metric, says, settled_hosts, wait_healthy};
+use crate::support::runbook::Runbook;
 use crate::support::{cairn, start_with};
 
 const MIB: u64 = 1 << 20;
@@ -19,7 +20,7 @@ const BALANCE_BOUND: Duration = Duration::from_secs(400);
 /// Each question starts a process.
 const ASK_PAUSE: Duration = Duration::from_millis(500);
 
-fn grow(dev: &Dev, nodes: u8, size: &str) {
+pub(crate) fn grow(dev: &Dev, nodes: u8, size: &str) {
     ends(
         dev,
         0,
@@ -284,6 +285,12 @@ fn replicas_follow_their_profile_and_bad_input_is_refused() {
     wait(&dev, || is_on(["node-2", "node-3", "node-4"]));
     wait_healthy(&dev);
     blocks.check(&mut Connection::open(&dev.socket(), "v").unwrap());
+    ends(&dev, 0, "node set node-2 --remove-label tier");
+    Runbook::of(&dev)
+        .sees("replicas-misplaced")
+        .with("NODE", "node-2")
+        .with("LABEL", "tier=gold")
+        .follow(|| ());
     says(&dev, 0, "volume resize v 6G --force", "warning");
     ends(&dev, 0, "volume set v --no-profile");
     ends(&dev, 0, "profile delete gold");

@@ -20,7 +20,7 @@ const BLOCK: usize = 4096;
 const BLOCKS: usize = 2048;
 
 /// Flips a bit in each of these blocks of content, wherever the device has it.
-fn rot(device: &Path, contents: &[&[u8]]) {
+pub(crate) fn rot(device: &Path, contents: &[&[u8]]) {
     let file = std::fs::File::options().read(true).write(true).open(device).unwrap();
     let mut wanted: Vec<&[u8]> = contents.to_vec();
     let mut piece = vec![0; 256 * BLOCK];

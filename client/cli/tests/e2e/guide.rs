@@ -110,7 +110,8 @@ fn run_pages(is_chosen: fn(&Path) -> bool, nodes: &str) {
     }
     for page in pages().filter(|page| is_chosen(page)) {
         let (script, _) = parse(&page);
-        if !script.is_empty() {
+        // The commands of the runbook need their problems: see `support/runbook.rs`.
+        if !script.is_empty() && !page.ends_with("troubleshooting.md") {
             run_page(&page, &script, nodes);
         }
     }

@@ -47,6 +47,7 @@ mod recover;
 mod refusals;
 mod reload;
 mod root;
+mod runbook;
 mod shared_connection;
 mod stand_in;
 mod support;

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::support::cluster::{
     WHOLE_BOUND, device_file, ends, events, json, log_of, says, settled_hosts, wait_healthy,
 };
+use crate::support::runbook::Runbook;
 use crate::support::{cairn, start, start_with, start_with_one_group};
 
 /// Waits for a status of which `holds` is true.
@@ -232,5 +233,6 @@ fn a_blank_disk_at_the_path_of_a_pulled_one_is_found_and_the_hints_for_a_lost_on
     });
     ends(&dev, 0, &format!("device remove {} --yes", last.as_str().unwrap()));
     says(&dev, 8, "status --check", "node-without-device");
+    Runbook::of(&dev).sees("node-without-device").on(&a).follow(|| ());
     assert_eq!(guest.read(0, 8192), [7; 8192]);
 }

@@ -19,6 +19,7 @@ use cairn_trust::Credential;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{held_on, metric};
+use crate::support::runbook::Runbook;
 use crate::support::{cairn, start_with};
 
 const BOUND: Duration = Duration::from_secs(60);
@@ -207,15 +208,13 @@ fn yesterdays_metadata_gives_no_new_volume_the_data_of_another() {
     fs::remove_dir_all(&live).unwrap();
     copy(&yesterday, &live);
     dev.restart("meta-1", &line);
-    wait_for(&dev, "status", |said| {
-        said["problems"].to_string().contains("metadata-behind")
-    });
+    let behind = Runbook::of(&dev).sees("metadata-behind");
     refused(&dev, "volume create next 8M", "cairn meta recover");
 
-    recover(&mut dev, "--from-dir yesterday");
+    behind.on("meta-1").follow(|| ());
     wait_heard(&dev, 3);
     refused(&dev, "node remove node-1 --yes", "being recovered");
-    ask(&dev, "meta recover finish");
+    Runbook::of(&dev).sees("recovering").follow(|| ());
     ask(&dev, "volume create next 8M");
     assert_eq!(disk(&dev, "next").read(0, 4096), [0; 4096]);
     guest.write(4096, &[7; 4096]);
@@ -300,12 +299,15 @@ fn volumes_on_lost_devices_wait_for_the_operator() {
         dev.restart(node, line);
     }
     wait_heard(&dev, 3);
-    ask(&dev, "volume adopt demo");
-    assert_eq!(
-        ask(&dev, "meta recover discard gone --yes")["volumes"][0]["state"],
-        "newer_replica"
-    );
-    ask(&dev, "meta recover discard other --yes");
+    Runbook::of(&dev)
+        .sees("volumes-not-served")
+        .with("VOLUME", "demo")
+        .follow(|| drop(ask(&dev, "meta recover discard gone --yes")));
+    assert_eq!(ask(&dev, "meta recover status")["volumes"][0]["state"], "newer_replica");
+    Runbook::of(&dev)
+        .sees("newer-replica")
+        .with("VOLUME", "other")
+        .follow(|| ());
     let _guests = ["demo", "other"].map(|volume| {
         let mut disk = disk(&dev, volume);
         disk.write(4096, &[3; 4096]);

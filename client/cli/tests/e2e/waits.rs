@@ -5,6 +5,7 @@ use cairn_testkit::process::run;
 use cairn_testkit::wait::wait_until;
 
 use crate::support::cluster::{WHOLE_BOUND, events, json, metric, wait_healthy};
+use crate::support::runbook::Runbook;
 use crate::support::start;
 
 #[test]
@@ -12,7 +13,9 @@ fn status_names_the_volume_of_a_guest_that_waits_until_it_is_answered() {
     let mut dev = start(&["stuck:8M", "idle:8M"]);
     let mut nbd = Connection::open(&dev.socket(), "stuck").unwrap();
     nbd.write(0, &[1; 4096]);
-    let lines = ["node-2", "node-3"].map(|node| (node, dev.kill(node)));
+    for node in ["node-2", "node-3"] {
+        dev.kill(node);
+    }
     let guest = std::thread::spawn(move || nbd.write(0, &[2; 4096]));
 
     assert!(wait_until(WHOLE_BOUND, || json(&dev, &["status"])["waits"][0].is_object()));
@@ -38,9 +41,7 @@ fn status_names_the_volume_of_a_guest_that_waits_until_it_is_answered() {
     let waiting = || ["meta-1", "meta-2", "meta-3"].into_iter().map(waiting).sum::<f64>();
     assert!(wait_until(WHOLE_BOUND, || waiting() == 1.0));
 
-    for (node, line) in lines {
-        dev.restart(node, &line);
-    }
+    Runbook::of(&dev).sees("guest-waits").on("node-2 node-3").follow(|| ());
     guest.join().unwrap();
     wait_healthy(&dev);
     assert!(json(&dev, &["status"])["waits"][0].is_null());

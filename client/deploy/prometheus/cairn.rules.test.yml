@@ -1,0 +1,528 @@
+# promtool test rules cairn.rules.test.yml
+# Each alert waits for its time, fires, and ends with its problem.
+rule_files: [cairn.rules.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="no-leader"}', values: 1 1 1 1}
+      - {series: 'cairn_meta_leader{job="cairn"}', values: 1 0 0 1}
+    alert_rule_test:
+      - {alertname: CairnNoLeader, eval_time: 1m}
+      - {alertname: CairnNoLeader, eval_time: 3m}
+      - alertname: CairnNoLeader
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: no-leader, severity: critical}
+            exp_annotations:
+              summary: No majority of the metadata servers runs, or they can't reach each other
+              runbook: operate/troubleshooting.md#no-leader
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="no-leader"}', values: 0 stale _ 0}
+      - {series: 'cairn_meta_leader{job="cairn"}', values: 1 stale _ 1}
+    alert_rule_test:
+      - {alertname: CairnNoLeader, eval_time: 1m}
+      - {alertname: CairnNoLeader, eval_time: 3m}
+      - alertname: CairnNoLeader
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: no-leader, severity: critical}
+            exp_annotations:
+              summary: No majority of the metadata servers runs, or they can't reach each other
+              runbook: operate/troubleshooting.md#no-leader
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="health-unknown"}', values: 0 1x5 0}
+    alert_rule_test:
+      - {alertname: CairnHealthUnknown, eval_time: 5m}
+      - {alertname: CairnHealthUnknown, eval_time: 7m}
+      - alertname: CairnHealthUnknown
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: health-unknown, severity: warning}
+            exp_annotations:
+              summary: A new leader has not heard everybody yet, or the leader does not answer
+              runbook: operate/troubleshooting.md#health-unknown
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_node_wrong_cluster{job="cairn"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnWrongCluster, eval_time: 1m}
+      - {alertname: CairnWrongCluster, eval_time: 3m}
+      - alertname: CairnWrongCluster
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: wrong-cluster, severity: critical}
+            exp_annotations:
+              summary: The metadata servers belong to another cluster than the nodes and exports, or to an older incarnation
+              runbook: operate/troubleshooting.md#wrong-cluster
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_client_wrong_cluster{job="cairn"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnWrongCluster, eval_time: 1m}
+      - {alertname: CairnWrongCluster, eval_time: 3m}
+      - alertname: CairnWrongCluster
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: wrong-cluster, severity: critical}
+            exp_annotations:
+              summary: The metadata servers belong to another cluster than the nodes and exports, or to an older incarnation
+              runbook: operate/troubleshooting.md#wrong-cluster
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="meta-down"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnMetaDown, eval_time: 1m}
+      - {alertname: CairnMetaDown, eval_time: 3m}
+      - alertname: CairnMetaDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: meta-down, severity: warning}
+            exp_annotations:
+              summary: A metadata server does not answer the leader
+              runbook: operate/troubleshooting.md#meta-down
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="meta-few"}', values: 0 1x30 0}
+    alert_rule_test:
+      - {alertname: CairnMetaFew, eval_time: 30m}
+      - {alertname: CairnMetaFew, eval_time: 32m}
+      - alertname: CairnMetaFew
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: meta-few, severity: warning}
+            exp_annotations:
+              summary: The cluster has fewer than three metadata servers
+              runbook: operate/troubleshooting.md#meta-few
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="meta-slow"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnMetaSlow, eval_time: 1m}
+      - {alertname: CairnMetaSlow, eval_time: 3m}
+      - alertname: CairnMetaSlow
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: meta-slow, severity: warning}
+            exp_annotations:
+              summary: Each recent change of the metadata took over 0.5 s
+              runbook: operate/troubleshooting.md#meta-slow
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="clock-wrong"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnClockWrong, eval_time: 1m}
+      - {alertname: CairnClockWrong, eval_time: 3m}
+      - alertname: CairnClockWrong
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: clock-wrong, severity: warning}
+            exp_annotations:
+              summary: The clock of a metadata server differs from the others
+              runbook: operate/troubleshooting.md#clock-wrong
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="backup-old"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnBackupOld, eval_time: 1m}
+      - {alertname: CairnBackupOld, eval_time: 3m}
+      - alertname: CairnBackupOld
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: backup-old, severity: warning}
+            exp_annotations:
+              summary: The leader has written no backup of the metadata for 26 hours
+              runbook: operate/troubleshooting.md#backup-old
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="node-down"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnNodeDown, eval_time: 1m}
+      - {alertname: CairnNodeDown, eval_time: 3m}
+      - alertname: CairnNodeDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: node-down, severity: warning}
+            exp_annotations:
+              summary: A storage node sends no heartbeat
+              runbook: operate/troubleshooting.md#node-down
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="node-without-device"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnNodeWithoutDevice, eval_time: 1m}
+      - {alertname: CairnNodeWithoutDevice, eval_time: 3m}
+      - alertname: CairnNodeWithoutDevice
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: node-without-device, severity: warning}
+            exp_annotations:
+              summary: A node runs, but has no device in use
+              runbook: operate/troubleshooting.md#node-without-device
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="device-down"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnDeviceDown, eval_time: 1m}
+      - {alertname: CairnDeviceDown, eval_time: 3m}
+      - alertname: CairnDeviceDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: device-down, severity: warning}
+            exp_annotations:
+              summary: A node is up, but does not serve one of its devices
+              runbook: operate/troubleshooting.md#device-down
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="device-failed"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnDeviceFailed, eval_time: 1m}
+      - {alertname: CairnDeviceFailed, eval_time: 3m}
+      - alertname: CairnDeviceFailed
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: device-failed, severity: warning}
+            exp_annotations:
+              summary: A device can't acknowledge writes, or has not answered for 60 s
+              runbook: operate/troubleshooting.md#device-failed
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="device-lost-writes"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnDeviceLostWrites, eval_time: 1m}
+      - {alertname: CairnDeviceLostWrites, eval_time: 3m}
+      - alertname: CairnDeviceLostWrites
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: device-lost-writes, severity: critical}
+            exp_annotations:
+              summary: A device came back without writes that it had acknowledged
+              runbook: operate/troubleshooting.md#device-lost-writes
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="device-revoked"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnDeviceRevoked, eval_time: 1m}
+      - {alertname: CairnDeviceRevoked, eval_time: 3m}
+      - alertname: CairnDeviceRevoked
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: device-revoked, severity: warning}
+            exp_annotations:
+              summary: The credential of a device's node was revoked, and the device still has replicas
+              runbook: operate/troubleshooting.md#device-revoked
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="device-damaged"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnDeviceDamaged, eval_time: 1m}
+      - {alertname: CairnDeviceDamaged, eval_time: 3m}
+      - alertname: CairnDeviceDamaged
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: device-damaged, severity: warning}
+            exp_annotations:
+              summary: A device has blocks, or parts of its own metadata, that can't be read as they were written
+              runbook: operate/troubleshooting.md#device-damaged
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="nearly-full"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnNearlyFull, eval_time: 1m}
+      - {alertname: CairnNearlyFull, eval_time: 3m}
+      - alertname: CairnNearlyFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: nearly-full, severity: warning}
+            exp_annotations:
+              summary: A device is at least 80 % full, or the devices of a medium will be full within 14 days
+              runbook: operate/troubleshooting.md#nearly-full
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="pool-full"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnPoolFull, eval_time: 1m}
+      - {alertname: CairnPoolFull, eval_time: 3m}
+      - alertname: CairnPoolFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: pool-full, severity: critical}
+            exp_annotations:
+              summary: A device is 95 % full, or too few devices of a medium are below 90 % to take a new volume
+              runbook: operate/troubleshooting.md#pool-full
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="replicas-misplaced"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnReplicasMisplaced, eval_time: 1m}
+      - {alertname: CairnReplicasMisplaced, eval_time: 3m}
+      - alertname: CairnReplicasMisplaced
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: replicas-misplaced, severity: warning}
+            exp_annotations:
+              summary: A profile, a label or a medium has changed, and no device can take the replicas that do not fit any more
+              runbook: operate/troubleshooting.md#replicas-misplaced
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="scrub-overdue"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnScrubOverdue, eval_time: 1m}
+      - {alertname: CairnScrubOverdue, eval_time: 3m}
+      - alertname: CairnScrubOverdue
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: scrub-overdue, severity: warning}
+            exp_annotations:
+              summary: A scrub has not ended within scrub_interval
+              runbook: operate/troubleshooting.md#scrub-overdue
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="volumes-unavailable"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnVolumesUnavailable, eval_time: 1m}
+      - {alertname: CairnVolumesUnavailable, eval_time: 3m}
+      - alertname: CairnVolumesUnavailable
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: volumes-unavailable, severity: critical}
+            exp_annotations:
+              summary: Too few replicas of a volume can be reached for a write quorum
+              runbook: operate/troubleshooting.md#volumes-unavailable
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="one-replica-left"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnOneReplicaLeft, eval_time: 1m}
+      - {alertname: CairnOneReplicaLeft, eval_time: 3m}
+      - alertname: CairnOneReplicaLeft
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: one-replica-left, severity: critical}
+            exp_annotations:
+              summary: A volume should have several replicas, and only one is in sync and within reach
+              runbook: operate/troubleshooting.md#one-replica-left
+  # The leader changes meanwhile.
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",instance="a",code="volumes-degraded"}', values: 0 1x14 0x16}
+      - {series: 'cairn_meta_problem{job="cairn",instance="b",code="volumes-degraded"}', values: 0x15 1x15 0}
+    alert_rule_test:
+      - {alertname: CairnVolumesDegraded, eval_time: 30m}
+      - {alertname: CairnVolumesDegraded, eval_time: 32m}
+      - alertname: CairnVolumesDegraded
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: volumes-degraded, severity: warning}
+            exp_annotations:
+              summary: A volume has fewer replicas in sync than it should
+              runbook: operate/troubleshooting.md#volumes-degraded
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="no-spare"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnNoSpare, eval_time: 1m}
+      - {alertname: CairnNoSpare, eval_time: 3m}
+      - alertname: CairnNoSpare
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: no-spare, severity: warning}
+            exp_annotations:
+              summary: A replica is lost, and no device in another failure domain has room for it
+              runbook: operate/troubleshooting.md#no-spare
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="volumes-damaged"}', values: 0 1x10 0}
+    alert_rule_test:
+      - {alertname: CairnVolumesDamaged, eval_time: 10m}
+      - {alertname: CairnVolumesDamaged, eval_time: 12m}
+      - alertname: CairnVolumesDamaged
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: volumes-damaged, severity: warning}
+            exp_annotations:
+              summary: Blocks of a volume are damaged on some device, and are not repaired yet
+              runbook: operate/troubleshooting.md#volumes-damaged
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="repair-worker-at-work"}', values: 0 1x30 0}
+    alert_rule_test:
+      - {alertname: CairnRepairWorkerAtWork, eval_time: 30m}
+      - {alertname: CairnRepairWorkerAtWork, eval_time: 32m}
+      - alertname: CairnRepairWorkerAtWork
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: repair-worker-at-work, severity: notice}
+            exp_annotations:
+              summary: A storage node repairs a volume that no guest uses
+              runbook: operate/troubleshooting.md#repair-worker-at-work
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="guest-waits"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnGuestWaits, eval_time: 1m}
+      - {alertname: CairnGuestWaits, eval_time: 3m}
+      - alertname: CairnGuestWaits
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: guest-waits, severity: critical}
+            exp_annotations:
+              summary: A guest has waited for over 5 s
+              runbook: operate/troubleshooting.md#guest-waits
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="origin-unreachable"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnOriginUnreachable, eval_time: 1m}
+      - {alertname: CairnOriginUnreachable, eval_time: 3m}
+      - alertname: CairnOriginUnreachable
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: origin-unreachable, severity: critical}
+            exp_annotations:
+              summary: No replica of a clone's origin can be reached
+              runbook: operate/troubleshooting.md#origin-unreachable
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="schedule-failing"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnScheduleFailing, eval_time: 1m}
+      - {alertname: CairnScheduleFailing, eval_time: 3m}
+      - alertname: CairnScheduleFailing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: schedule-failing, severity: warning}
+            exp_annotations:
+              summary: A scheduled snapshot was not taken
+              runbook: operate/troubleshooting.md#schedule-failing
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="tenant-full"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnTenantFull, eval_time: 1m}
+      - {alertname: CairnTenantFull, eval_time: 3m}
+      - alertname: CairnTenantFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: tenant-full, severity: notice}
+            exp_annotations:
+              summary: A tenant has reached a quota
+              runbook: operate/troubleshooting.md#tenant-full
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="volume-unfinished"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnVolumeUnfinished, eval_time: 1m}
+      - {alertname: CairnVolumeUnfinished, eval_time: 3m}
+      - alertname: CairnVolumeUnfinished
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: volume-unfinished, severity: warning}
+            exp_annotations:
+              summary: An import or a cairn volume copy was interrupted
+              runbook: operate/troubleshooting.md#volume-unfinished
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="recovering"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnRecovering, eval_time: 1m}
+      - {alertname: CairnRecovering, eval_time: 3m}
+      - alertname: CairnRecovering
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: recovering, severity: critical}
+            exp_annotations:
+              summary: A recovery has begun, and is not finished
+              runbook: operate/troubleshooting.md#recovering
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="metadata-behind"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnMetadataBehind, eval_time: 1m}
+      - {alertname: CairnMetadataBehind, eval_time: 3m}
+      - alertname: CairnMetadataBehind
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: metadata-behind, severity: critical}
+            exp_annotations:
+              summary: The metadata servers run on an old copy of their directories
+              runbook: operate/troubleshooting.md#metadata-behind
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="volumes-not-served"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnVolumesNotServed, eval_time: 1m}
+      - {alertname: CairnVolumesNotServed, eval_time: 3m}
+      - alertname: CairnVolumesNotServed
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: volumes-not-served, severity: warning}
+            exp_annotations:
+              summary: The recovery has not found enough replicas of some volumes
+              runbook: operate/troubleshooting.md#volumes-not-served
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="newer-replica"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnNewerReplica, eval_time: 1m}
+      - {alertname: CairnNewerReplica, eval_time: 3m}
+      - alertname: CairnNewerReplica
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: newer-replica, severity: warning}
+            exp_annotations:
+              summary: A device came back after the recovery, and may have newer data than what is served
+              runbook: operate/troubleshooting.md#newer-replica
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="origin-missing"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnOriginMissing, eval_time: 1m}
+      - {alertname: CairnOriginMissing, eval_time: 3m}
+      - alertname: CairnOriginMissing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: origin-missing, severity: warning}
+            exp_annotations:
+              summary: The recovery has not brought back the origin of a clone
+              runbook: operate/troubleshooting.md#origin-missing
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="attachment-unknown"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnAttachmentUnknown, eval_time: 1m}
+      - {alertname: CairnAttachmentUnknown, eval_time: 3m}
+      - alertname: CairnAttachmentUnknown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: attachment-unknown, severity: warning}
+            exp_annotations:
+              summary: A client uses a volume, but has not reported since the recovery
+              runbook: operate/troubleshooting.md#attachment-unknown
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="device-slow"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnDeviceSlow, eval_time: 1m}
+      - {alertname: CairnDeviceSlow, eval_time: 3m}
+      - alertname: CairnDeviceSlow
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: device-slow, severity: warning}
+            exp_annotations:
+              summary: A device is much slower than its peers, or than its own past
+              runbook: operate/troubleshooting.md#device-slow
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="export-down"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnExportDown, eval_time: 1m}
+      - {alertname: CairnExportDown, eval_time: 3m}
+      - alertname: CairnExportDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: export-down, severity: critical}
+            exp_annotations:
+              summary: An export with guests does not report
+              runbook: operate/troubleshooting.md#export-down

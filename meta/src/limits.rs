@@ -518,6 +518,14 @@ pub const MARK_POLL_MS: u64 = 50;
 pub const HOLDER_WANTED_MS: u64 = 10_000;
 /// After this long without a report the snapshots of a process count as closed.
 pub const READER_SILENCE_MS: u64 = 15_000;
+/// How long an export's report of its guests counts.
+pub const GUEST_REPORT_SILENCE_MS: u64 = 15_000;
+/// Exports of one principal that are heard, and those whose plugged and dead guests are kept.
+pub const GUEST_REPORTS_MAX: (usize, usize) = (8192, 128);
+/// Names of volumes that an export gets in one answer, to keep sockets ready for hot-plugging.
+pub const OFFERED_VOLUMES_MAX: usize = 2000;
+/// How long a snapshot waits for a host to freeze its guest, and again to thaw it.
+pub const FREEZE_ANSWER_MS: u64 = 15_000;
 /// Open snapshots of one principal that the leader remembers at the most.
 pub const OPEN_SNAPSHOTS_MAX: usize = 4096;
 

@@ -83,8 +83,26 @@ async fn read_line(stream: &mut UnixStream) -> io::Result<Value> {
 /// A message to the vhost-user sockets.
 pub(crate) struct Request {
     pub(crate) name: String,
-    pub(crate) is_attach: bool,
+    pub(crate) verb: Verb,
     pub(crate) reply: oneshot::Sender<Result<PathBuf, AttachError>>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Verb {
+    Attach,
+    /// Makes the socket also for a disk that is not served here. QEMU is then refused, and does not wait for ever.
+    Offer,
+    Detach,
+}
+
+pub(crate) fn ask_sockets(
+    sockets: &Address,
+    name: String,
+    verb: Verb,
+) -> oneshot::Receiver<Result<PathBuf, AttachError>> {
+    let (reply, result) = oneshot::channel();
+    sockets.send(Request { name, verb, reply });
+    result
 }
 
 /// Answers one caller after the other, for ever.
@@ -104,18 +122,15 @@ async fn answer(mut stream: UnixStream, sockets: &Address) -> io::Result<()> {
         return Ok(());
     }
     let request = read_line(&mut stream).await?;
-    let send = |name, is_attach| {
-        let (reply, result) = oneshot::channel();
-        sockets.send(Request { name, is_attach, reply });
-        result
-    };
     let refused = |message: &str| Err(AttachError::Refused(message.to_string()));
     // Without an answer the drain has begun, and the export serves no socket any more.
     let result = match ["attach", "detach"].map(|verb| request[verb].as_str().map(str::to_string)) {
-        [Some(name), None] => send(name, true)
+        [Some(name), None] => ask_sockets(sockets, name, Verb::Attach)
             .await
             .unwrap_or_else(|_| refused("the export is shutting down: try again")),
-        [None, Some(name)] => send(name, false).await.unwrap_or(Err(AttachError::NotAttached)),
+        [None, Some(name)] => ask_sockets(sockets, name, Verb::Detach)
+            .await
+            .unwrap_or(Err(AttachError::NotAttached)),
         _ => refused("the export does not know this request"),
     };
     let answer = match result {

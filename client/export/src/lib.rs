@@ -4,7 +4,7 @@
 //! `cairn-client`. `DESIGN.md` has the invariants, and says how to add a frontend.
 //!
 //! Reading order: `server` (what is started), then [`nbd`] or [`vhost`]. `access` says who may open a volume, `listen`
-//! makes sockets, and `control` answers `cairn attach`.
+//! makes sockets, and `control` answers `cairn attach`. `guests` looks after the VMs of libvirt.
 
 pub mod limits;
 pub mod nbd;
@@ -12,6 +12,7 @@ pub mod vhost;
 
 mod access;
 mod control;
+mod guests;
 mod listen;
 mod server;
 mod shared;
@@ -21,5 +22,6 @@ mod tests;
 pub use access::{Access, SocketAccess};
 pub use cairn_client::driver::{Died, Ended};
 pub use control::{AttachError, CONTROL_SOCKET, attach, detach};
+pub use guests::Libvirt;
 pub use listen::{Listen, ListenError};
 pub use server::{ExportConfig, ExportError, ExportServer};

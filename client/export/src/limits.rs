@@ -49,6 +49,28 @@ pub const BITMAPS_DEADLINE: Duration = Duration::from_secs(3);
 
 /// vhost-user sockets of one export. Each has one connection at a time.
 pub const VHOST_SOCKETS_MAX: usize = 4096;
+/// With libvirt, a socket that nobody has wanted for so long may give its place to another.
+pub const SOCKET_KEPT: Duration = Duration::from_secs(60);
+/// Sockets whose files are checked in one tick.
+pub const SOCKETS_CHECKED_PER_TICK: usize = 16;
+/// Sockets that one QEMU gets by naming them.
+pub const SOCKETS_PER_PROCESS_MAX: usize = 256;
+/// The pause between two looks for new QEMU processes.
+pub const PROCESS_LOOK_PAUSE: Duration = Duration::from_secs(1);
+/// One of so many looks covers all processes.
+pub const FULL_LOOK_EVERY: usize = 10;
+/// How often the export asks for all names of volumes, and not only for the new ones.
+pub const OFFER_AGAIN: Duration = Duration::from_secs(600);
+/// The pause between two reports of the guests: while there is news, and otherwise.
+pub const GUEST_REPORT_PAUSE: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
+/// How long one such report may take.
+pub const GUEST_REPORT_DEADLINE: Duration = Duration::from_secs(5);
+/// Guests, and sizes of disks, that are remembered over a reboot.
+pub const REMEMBERED_MAX: usize = 4096;
+/// After so long a silence of meta, a starting VM gets the size that its disk had last.
+pub const SIZE_GUESSED_AFTER: Duration = Duration::from_secs(5);
+/// After so long a silence, a VM whose disk is not known here fails to start.
+pub const START_REFUSED_AFTER: Duration = Duration::from_secs(30);
 /// Signals to guests whose completions are collected with one call.
 pub const SIGNALS_UNCOLLECTED_MAX: usize = 256;
 /// Requests taken from one disk's rings before the others have their turn.

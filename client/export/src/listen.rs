@@ -99,10 +99,39 @@ impl Listener {
 
     /// A unix socket whose file stays when the process ends.
     pub(crate) fn lasting(path: &Path, access: SocketAccess) -> Result<Listener, ListenError> {
-        Listener::new(&Listen::Unix(path.to_path_buf()), access, true)
+        let replaces = match is_stale(path) {
+            // libvirt gives a socket to root when it takes it for an image.
+            Err(ListenError::Io(_, error)) if error.kind() == io::ErrorKind::PermissionDenied => true,
+            found => found?,
+        };
+        Listener::in_place(path, access, replaces)
     }
 
-    fn new(listen: &Listen, access: SocketAccess, is_lasting: bool) -> Result<Listener, ListenError> {
+    /// The new socket replaces the old one in one step, so the name is never missing.
+    fn in_place(path: &Path, access: SocketAccess, replaces: bool) -> Result<Listener, ListenError> {
+        let mut listener = Listener::new(&Listen::Unix(path.to_path_buf()), access, replaces)?;
+        listener.is_lasting = true;
+        Ok(listener)
+    }
+
+    /// A successor for a lasting socket whose file somebody has removed, or has given another owner or mode.
+    pub(crate) fn mended(&self, access: SocketAccess) -> Result<Option<Listener>, ListenError> {
+        let Socket::Unix { path, inode, .. } = &self.socket else {
+            return Ok(None);
+        };
+        let Some(found) = fs::symlink_metadata(path)
+            .ok()
+            .filter(|found| Some(found.ino()) == *inode)
+        else {
+            return Listener::lasting(path, access).map(Some);
+        };
+        let is_intact = found.uid() == rustix::process::geteuid().as_raw()
+            && access.group.is_none_or(|group| group == found.gid())
+            && found.mode() & 0o7777 == access.mode;
+        (!is_intact).then(|| Listener::in_place(path, access, true)).transpose()
+    }
+
+    fn new(listen: &Listen, access: SocketAccess, replaces: bool) -> Result<Listener, ListenError> {
         let failed = |error: io::Error| match error.kind() {
             io::ErrorKind::AddrInUse | io::ErrorKind::AlreadyExists => ListenError::InUse(listen.clone()),
             _ => ListenError::Io(listen.clone(), error),
@@ -114,8 +143,7 @@ impl Listener {
                 (Socket::Tcp(socket), Listen::Tcp(address))
             }
             Listen::Unix(path) => {
-                // The new socket replaces a stale one in one step, so the name is never missing.
-                let socket = bind_unix(path, access, is_stale(path)? && is_lasting).map_err(failed)?;
+                let socket = bind_unix(path, access, replaces).map_err(failed)?;
                 let (path, inode) = (path.clone(), inode_of(path));
                 (Socket::Unix { socket, path, inode }, listen.clone())
             }
@@ -123,7 +151,7 @@ impl Listener {
         Ok(Listener {
             socket,
             listen,
-            is_lasting,
+            is_lasting: false,
         })
     }
 

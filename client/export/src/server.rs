@@ -14,6 +14,7 @@ use cairn_proto::units::ByteSize;
 
 use crate::access::{Access, SocketAccess};
 use crate::control::{self, CONTROL_SOCKET};
+use crate::guests::{self, Libvirt};
 use crate::limits::THREADS_DEFAULT_MAX;
 use crate::listen::{Listen, ListenError, Listener};
 use crate::shared::Shared;
@@ -26,6 +27,8 @@ pub struct ExportConfig {
     pub listen: Vec<Listen>,
     /// An existing directory for the control socket, and for the vhost-user sockets that [`attach`](crate::attach) makes.
     pub dir: Option<PathBuf>,
+    /// Makes the vhost-user sockets by itself, and freezes guests for snapshots.
+    pub libvirt: Option<Libvirt>,
     /// Names of the volumes that are served; every volume of the cluster if there is no list.
     pub only: Option<BTreeSet<String>>,
     /// Who may open them.
@@ -81,7 +84,22 @@ impl ExportServer {
     /// A place is taken, the number of threads is wrong, or the metadata servers refuse the credential.
     pub async fn start(meta: MetaClient, config: ExportConfig) -> Result<ExportServer, ExportError> {
         let parts = Parts::bind(config)?;
-        let running = Running::start(meta, &parts.export.config.words, parts.settings, parts.frontends).await?;
+        let running = Running::start(
+            meta.clone(),
+            &parts.export.config.words,
+            parts.settings,
+            parts.frontends,
+        )
+        .await?;
+        if let Some(id) = running.export_id() {
+            let (ended, tending) = (running.ended(), guests::tend(parts.export.clone(), meta.clone(), id));
+            tokio::spawn(async move {
+                tokio::select! {
+                    _ = ended => {}
+                    () = tending => {}
+                }
+            });
+        }
         if let Some((socket, sockets)) = parts.control.zip(parts.export.vhost_sockets.get()) {
             let serving = control::serve(socket.for_tokio().map_err(StartError::System)?, sockets.clone());
             let ended = running.ended();

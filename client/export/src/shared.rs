@@ -1,6 +1,6 @@
 //! What the frontends of one export have in common, on all its threads. No I/O of a guest takes its lock.
 
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use cairn_client::fencing::api::ClaimMode;
 use cairn_client::frontend::{Address, Context};
@@ -10,11 +10,14 @@ use metrics::{Counter, Gauge, counter, gauge};
 
 use crate::ExportConfig;
 use crate::access::volume_of;
+use crate::guests::Roster;
 use crate::nbd::Admission;
 
 pub(crate) struct Shared {
     pub(crate) config: ExportConfig,
     admission: Mutex<Admission>,
+    pub(crate) roster: Arc<Roster>,
+    pub(crate) freeze_failures: Counter,
     /// The frontend that has the vhost-user sockets.
     pub(crate) vhost_sockets: OnceLock<Address>,
     pub(crate) nbd_connections: Gauge,
@@ -26,6 +29,8 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn new(config: ExportConfig) -> Shared {
         Shared {
+            roster: Arc::new(Roster::new(config.libvirt.as_ref())),
+            freeze_failures: counter!("cairn_export_freeze_failures_total"),
             config,
             admission: Mutex::default(),
 
@@ -45,6 +50,16 @@ impl Shared {
     pub(crate) fn serves(&self, name: &str) -> bool {
         let only = self.config.only.as_ref();
         only.is_none_or(|only| only.contains(name) || only.contains(volume_of(name)))
+    }
+
+    /// The same, with words for a refusal.
+    pub(crate) fn check_serves(&self, name: &str) -> Result<(), String> {
+        match self.serves(name) {
+            true => Ok(()),
+            false => Err(format!(
+                "this export does not serve `{name}`: add it to `volumes` under [export]"
+            )),
+        }
     }
 
     /// Whether writes to this volume or snapshot are refused.

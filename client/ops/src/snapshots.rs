@@ -112,12 +112,13 @@ pub fn request_id() -> String {
     cairn_proto::ids::ClientId(*cairn_trust::random()).to_string()
 }
 
-/// Takes snapshots of one instant. They are deleted after `lifetime`.
+/// Takes snapshots of one instant. They are deleted after `lifetime`. `freeze` freezes the guests' file systems.
 pub async fn take(
     ops: &Ops,
     names: &[SnapshotName],
     labels: BTreeMap<String, String>,
     lifetime: Option<Duration>,
+    freeze: bool,
     timeout: Duration,
 ) -> Result<Vec<admin::Snapshot>, Failure> {
     for name in names {
@@ -127,6 +128,7 @@ pub async fn take(
         snapshots: names.iter().map(named).collect(),
         id: request_id(),
         labels,
+        freeze,
         lifetime_ms: lifetime.map(|it| it.as_millis().try_into().unwrap_or(u64::MAX)),
     };
     let answer = explained(ops, ops.meta.take_snapshots(request, timeout)).await;
@@ -146,7 +148,7 @@ pub(crate) async fn take_temporary(
         volume: volume.to_string(),
         name: format!("{prefix}-{:08x}", u32::from_le_bytes(*cairn_trust::random())),
     };
-    let taken = take(ops, &[name], labels, Some(COPY_SNAPSHOT_LIFETIME), COPY_IO_BOUND)
+    let taken = take(ops, &[name], labels, Some(COPY_SNAPSHOT_LIFETIME), false, COPY_IO_BOUND)
         .await?
         .pop();
     taken.ok_or_else(|| Failure::failed("the metadata server's answer lacks the snapshot"))

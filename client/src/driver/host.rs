@@ -4,15 +4,17 @@
 //! and that meta does not know it (D5). It needs no flush: the process does not outlive the host.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::{fs, io};
 
 use cairn_proto::ids::{ExportId, GuestName, VolumeId};
 use rustix::process::{Pid, geteuid, test_kill_process};
 
-use super::limits::WATCHED_MAX;
+use super::limits::{COMMAND_LINE_BYTES_MAX, GUEST_ID_SHOWN_MAX, WATCHED_MAX};
 
 /// A process as the guest of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -81,6 +83,47 @@ pub fn has_ended(holder_process: &str) -> Option<bool> {
     })
 }
 
+/// Whether the process of a guest of this host has ended for sure, also by a reboot. One that is only hidden has not.
+pub fn has_guest_ended(name: GuestName, process: u32) -> bool {
+    match (boot_id(), Stat::of(process)) {
+        (Some(boot_id), Some(stat)) => {
+            stat.is_defunct || GuestName::of_process(boot_id, process, stat.start_ticks) != name
+        }
+        _ => is_gone(process),
+    }
+}
+
+fn boot_id() -> Option<&'static str> {
+    static ID: LazyLock<Option<String>> = LazyLock::new(|| fs::read_to_string("/proc/sys/kernel/random/boot_id").ok());
+    ID.as_deref()
+}
+
+/// The values of `key` in each `FLAG key=value,…` of a QEMU process. Other programs have none. A process can lie here.
+pub fn qemu_options(process: u32, flag: &str, key: &str) -> Vec<String> {
+    let program = fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();
+    let mut line = Vec::new();
+    if (program.starts_with("qemu-system") || matches!(program.trim(), "qemu-kvm" | "kvm"))
+        && let Ok(file) = fs::File::open(format!("/proc/{process}/cmdline"))
+    {
+        // The process may end meanwhile.
+        let _ = file.take(COMMAND_LINE_BYTES_MAX).read_to_end(&mut line);
+    }
+    let line = String::from_utf8_lossy(&line);
+    let lists = line
+        .split('\0')
+        .zip(line.split('\0').skip(1))
+        .filter(|(word, _)| *word == flag);
+    let value = |list: &str| {
+        // Two commas stand for one.
+        let list = list.replace(",,", "\0");
+        let value = list
+            .split(',')
+            .find_map(|option| option.strip_prefix(key)?.strip_prefix('='));
+        value.map(|value| value.replace('\0', ","))
+    };
+    lists.filter_map(|(_, list)| value(list)).collect()
+}
+
 /// Names the set of processes in which an id has one meaning: the boot, and the namespace.
 fn process_space() -> Option<String> {
     let is_own_proc = fs::read_link("/proc/self").ok()? == Path::new(&std::process::id().to_string());
@@ -129,7 +172,7 @@ impl Host {
         let mut path = fs::canonicalize(socket)
             .unwrap_or_else(|_| socket.to_path_buf())
             .into_os_string();
-        let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
+        let boot_id = boot_id().map(str::to_string);
         let export = match &boot_id {
             Some(boot_id) => ExportId::of_socket(boot_id, path.as_bytes()),
             None => ExportId(*cairn_trust::random()),
@@ -151,20 +194,18 @@ impl Host {
         Ok(host)
     }
 
-    /// The name of a process and that of its program, if the export can see the process.
+    /// The name of a process and that of its domain or program, if the export can see the process.
     pub(super) fn name_of(&self, process: u32) -> Option<(GuestName, String)> {
         let (boot_id, stat) = (self.boot_id.as_ref()?, Stat::of(process)?);
-        Some((GuestName::of_process(boot_id, process, stat.start_ticks), stat.program))
-    }
-
-    /// Whether the process has ended for sure. A process that is only hidden has not.
-    fn has_ended(&self, guest: LocalGuest) -> bool {
-        match (&self.boot_id, Stat::of(guest.process)) {
-            (Some(boot_id), Some(stat)) => {
-                stat.is_defunct || GuestName::of_process(boot_id, guest.process, stat.start_ticks) != guest.name
-            }
-            _ => is_gone(guest.process),
-        }
+        let shown = qemu_options(process, "-name", "guest")
+            .pop()
+            .map_or(stat.program, |domain| {
+                format!(
+                    "domain {}",
+                    String::from_iter(domain.escape_debug().take(GUEST_ID_SHOWN_MAX))
+                )
+            });
+        Some((GuestName::of_process(boot_id, process, stat.start_ticks), shown))
     }
 
     /// Looks at this process first in [`ended`](Self::ended).
@@ -177,7 +218,9 @@ impl Host {
     /// Looks at the next `count` watched processes. Returns those that have ended, and forgets them.
     pub(super) fn ended(&mut self, count: usize) -> Vec<LocalGuest> {
         let next: Vec<LocalGuest> = self.watched.drain(..count.min(self.watched.len())).collect();
-        let (ended, alive): (Vec<_>, Vec<_>) = next.into_iter().partition(|guest| self.has_ended(*guest));
+        let (ended, alive): (Vec<_>, Vec<_>) = next
+            .into_iter()
+            .partition(|guest| has_guest_ended(guest.name, guest.process));
         self.watched.extend(alive);
         ended.iter().for_each(|guest| self.unmark(guest.volume, guest.name));
         ended

@@ -25,6 +25,8 @@ pub const ATTACH_TRIES: u32 = 4;
 pub const CLAIM_DEADLINE: Duration = Duration::from_secs(5);
 /// Processes whose end the export looks for, and marks of readers.
 pub const WATCHED_MAX: usize = 2048;
+/// Bytes of a QEMU's command line that are read.
+pub const COMMAND_LINE_BYTES_MAX: u64 = 256 << 10;
 /// Watched processes that it looks at in one [`DEADLINE_CHECK`].
 pub const WATCHED_PER_CHECK: usize = 8;
 /// Characters of a guest's ID in logs and events.

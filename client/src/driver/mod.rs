@@ -36,8 +36,8 @@ mod unlock;
 pub(crate) mod volumes;
 
 use cairn_proto::time::Time;
-pub use host::has_ended;
 use host::own_process;
+pub use host::{has_ended, has_guest_ended, qemu_options};
 pub(crate) use mailbox::RepairEnded;
 pub use meta::OpenError;
 pub(crate) use meta::describe_id;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use cairn_api::{ClientError, Code, MetaClient};
-use cairn_proto::ids::ClientId;
+use cairn_proto::ids::{ClientId, ExportId};
 use cairn_proto::units::ByteSize;
 use mio::{Poll, Waker};
 use tokio::sync::{oneshot, watch};
@@ -109,6 +109,7 @@ impl Drop for End {
 pub struct Running {
     pub(super) identity: cairn_trust::Identity,
     ids: Vec<[u8; 16]>,
+    export: ExportId,
     /// Of the first thread.
     mailbox: Arc<Mailbox>,
     threads: Vec<JoinHandle<()>>,
@@ -157,6 +158,7 @@ pub(crate) fn spawn<C: Core>(
     let mut running = Running {
         identity,
         ids: Vec::from_iter(settings.socket.is_some().then_some(host.export.0)),
+        export: host.export,
         mailbox: mailboxes[0].clone(),
         threads: Vec::new(),
         ends,
@@ -276,6 +278,11 @@ impl Running {
     /// What meta knows its guests and attachments by: its export id if it has one, and the client id of each thread.
     pub fn ids(&self) -> &[[u8; 16]] {
         &self.ids
+    }
+
+    /// What meta knows as the export of this client's guests, if it has a Unix socket.
+    pub fn export_id(&self) -> Option<ExportId> {
+        Some(self.export).filter(|id| *id != ExportId::default())
     }
 
     /// Whether the threads have ended.

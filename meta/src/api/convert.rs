@@ -315,6 +315,7 @@ pub(crate) fn to_schedule(name: &str, schedule: &labels::Schedule) -> admin::Sch
         every_ms: schedule.every_ms,
         keep: schedule.keep,
         lock_ms: schedule.lock_ms,
+        freeze: schedule.freeze,
         ..Default::default()
     }
 }

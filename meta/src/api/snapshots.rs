@@ -87,6 +87,8 @@ pub(crate) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Opti
         expires_unix_ms: snapshot.expires_ms,
         locked_until_unix_ms: snapshot.lock.map(|lock| lock.until_ms),
         public: snapshot.public,
+        frozen: snapshot.is_frozen,
+        freeze_failure: snapshot.freeze_failure.clone(),
         labels: snapshot.labels.clone(),
         creator: present(&snapshot.creator),
         bookmark: snapshot.kind == Kind::Mark,
@@ -134,8 +136,8 @@ async fn create_snapshots(call: Call, request: CreateSnapshotsRequest) -> Result
             }),
             labels: request.labels,
             lifetime_ms: request.lifetime_ms,
-            lock_ms: None,
-            schedule: String::new(),
+            freeze: request.freeze,
+            ..Details::default()
         };
         Ok((names, details))
     });

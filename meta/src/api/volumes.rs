@@ -325,11 +325,15 @@ fn page_of(world: &World<'_>, ids: impl Iterator<Item = VolumeId>, limit: usize)
 
 /// A volume that exists, with what the nodes have reported of it.
 pub(crate) fn with_usage(world: &World<'_>, id: VolumeId) -> Volume {
+    let mut volume = to_volume(id, &world.state.volumes()[&id]);
+    if let Some(guest) = &mut volume.guest {
+        guest.set_state(world.guest_state(id));
+    }
     Volume {
         used_bytes: world.soft.heal.usage.of_volume(world.state, id),
         medium: world.state.medium_of(id).map(|medium| medium.to_string()),
         failure_domain: to_failure_domain(world.state.spread_of(&world.state.volumes()[&id])).into(),
-        ..to_volume(id, &world.state.volumes()[&id])
+        ..volume
     }
 }
 
@@ -363,7 +367,13 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
             request.remove_schedules,
         ),
     };
-    change_volume(&call, update).await
+    let make = move |world: &mut World<'_>, _: &Access| {
+        if update.name.is_some() && !update.force {
+            world.check_unplugged(&update.volume)?;
+        }
+        Ok(update.into())
+    };
+    call.propose(make, |outcome, _| volume_of(outcome)).await
 }
 
 /// A guest must not see half of a request, and the state changes `shared` in a command of its own.
@@ -397,7 +407,7 @@ async fn delete_volume(call: Call, request: DeleteVolumeRequest) -> Result<Volum
     .await
 }
 
-/// Proposes either of the two, unless somebody reads a snapshot of the volume.
+/// Proposes either of the two, unless somebody reads a snapshot of the volume, or has plugged it in.
 async fn remove(
     mut call: Call,
     volume: Option<VolumeSelector>,
@@ -415,6 +425,9 @@ async fn remove(
                     volume.name
                 );
                 return Err(Refusal::new(Code::SnapshotInUse, words));
+            }
+            if !force {
+                world.check_unplugged(&selector)?;
             }
             Ok(make(selector, force))
         },
@@ -485,6 +498,7 @@ fn schedule(
         every_ms,
         keep,
         lock_ms,
+        freeze,
         ..
     }: Schedule,
 ) -> (String, labels::Schedule) {
@@ -494,6 +508,7 @@ fn schedule(
             every_ms,
             keep,
             lock_ms,
+            freeze,
         },
     )
 }

@@ -99,6 +99,7 @@ fn due(moment: &Moment<'_>, id: VolumeId, volume: &Volume) -> Option<Wish> {
         id: RequestId(((u128::from(now_ms) << 64) | u128::from(scattered(id))).to_be_bytes()),
         schedule: schedule.to_string(),
         lock_ms: settings.lock_ms,
+        freeze: settings.freeze,
         ..Details::default()
     };
     Some(Wish::Snapshots {

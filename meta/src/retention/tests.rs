@@ -41,6 +41,7 @@ impl Leader {
                         every_ms: HOUR,
                         keep,
                         lock_ms: None,
+                        freeze: false,
                     }),
                 )]
                 .into()
@@ -274,6 +275,7 @@ fn a_lock_outlasts_the_schedule_short_space_and_the_trash_and_then_ends() {
             every_ms: HOUR,
             keep: 1,
             lock_ms: Some(hours * HOUR),
+            freeze: false,
         };
         update("v", |it| it.schedules = [("hourly".into(), Some(schedule))].into())
     };

@@ -6,6 +6,7 @@ pub(crate) mod bootstrap;
 pub(crate) mod clocks;
 pub(crate) mod disks;
 pub(crate) mod driver;
+pub(crate) mod guests;
 pub(crate) mod key_use;
 pub(crate) mod known;
 pub(crate) mod listener;

@@ -10,6 +10,7 @@ use cairn_proto::ids::{DeviceId, NodeId};
 use cairn_proto::time::Time;
 
 use super::disks::Disks;
+use super::guests::GuestReports;
 use super::key_use::KeyUse;
 use super::readers::Readers;
 use super::stale_state::Evidence;
@@ -109,6 +110,7 @@ pub(crate) struct Soft {
     /// When each export has reported last.
     pub(crate) exports: BTreeMap<String, Time>,
     pub(crate) collections: crate::api::internal::processes::Collections,
+    pub(crate) guests: GuestReports,
     pub(crate) disks: Disks,
 
     pub(crate) retention: Retention,

@@ -8,6 +8,7 @@ use cairn_proto::tasks::{Step, TaskAnswer};
 use cairn_proto::time::Time;
 
 use super::attempt::{Attempt, Next};
+use super::freeze::Freeze;
 use super::{Action, Progress, Proposal, Turn, Wish};
 use crate::limits::{HOLD_BACK_MS, RELEASE_GRACE_MS};
 use crate::state::access::Caller;
@@ -30,6 +31,7 @@ pub(super) struct Job {
     /// Without an attempt: when to look at the volumes again.
     due: Time,
     attempt: Option<Attempt>,
+    pub(super) freeze: Option<Freeze>,
     /// How many attempts have failed because a holder let go.
     missed_instants: usize,
     /// A volume that must come to rest, or get a holder.
@@ -49,6 +51,7 @@ impl Job {
             began: now,
             due: now,
             attempt: None,
+            freeze: None,
             missed_instants: 0,
             awaited: None,
             end: None,
@@ -69,7 +72,11 @@ impl Job {
         }
         let awaited = self.attempt.as_ref().map_or(self.awaited, Attempt::awaited);
         let Some(volume) = awaited.and_then(|id| state.volumes().get(&id)) else {
-            return Progress::Waiting("its turn".to_string());
+            let what = self
+                .freeze
+                .as_ref()
+                .map_or("its turn", |_| "the hosts that freeze the guests");
+            return Progress::Waiting(what.to_string());
         };
         Progress::Waiting(match volume.holder.as_ref().filter(|_| !volume.is_evicted()) {
             Some(holder) => format!("{}, which has attached volume `{}`", holder.address, volume.name),
@@ -100,6 +107,7 @@ impl Job {
 
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
         self.end_attempt(turn);
+        self.freeze = None;
         turn.actions.push(Action::Ended(self.wish.id()));
     }
 
@@ -107,6 +115,7 @@ impl Job {
         self.due = turn.next_repetition();
         if let Some(attempt) = self.attempt.take() {
             attempt.end(turn);
+            self.freeze.iter_mut().for_each(Freeze::attempt_ended);
         }
     }
 
@@ -128,7 +137,7 @@ impl Job {
             match self.wish.clone() {
                 Wish::Snapshots { names, details } => {
                     turn.state.check_snapshots(&names, &details)?;
-                    self.begin_attempt(turn, &names);
+                    self.begin_attempt(turn, &names, details.freeze);
                 }
                 Wish::RollBack(rollback) => self.roll_back(turn, rollback)?,
             }
@@ -136,7 +145,7 @@ impl Job {
         self.continue_attempt(turn).map(|()| false)
     }
 
-    fn begin_attempt(&mut self, turn: &mut Turn<'_>, names: &[(VolumeId, String)]) {
+    fn begin_attempt(&mut self, turn: &mut Turn<'_>, names: &[(VolumeId, String)], freezes: bool) {
         for (id, _) in names {
             let volume = &turn.state.volumes()[id];
             // No attempt begins beside a dead holder. *Why:* 1. Attempts keep the repair workers of the other volumes.
@@ -148,6 +157,10 @@ impl Job {
             }
         }
         if self.awaited.is_none() && names.iter().all(|(id, _)| !turn.busy.contains(id)) {
+            let begin = || Freeze::new(turn.state, turn.now, self.wish.id(), names);
+            if freezes && self.freeze.get_or_insert_with(begin).waits(turn.now) {
+                return;
+            }
             let hold = Duration::from_millis(HOLD_BACK_MS[self.missed_instants]);
             self.attempt = Some(Attempt::new(turn.state, names, hold));
             turn.busy.extend(self.attempted());
@@ -162,10 +175,14 @@ impl Job {
             Next::Wait => {}
             Next::Number(command) => self.proposal = Some(turn.propose(None, command)),
             Next::Commit(snapshots) => {
-                let command = CreateSnapshots {
-                    snapshots,
-                    details: details.clone(),
-                };
+                let mut details = details.clone();
+                if let Some(freeze) = &mut self.freeze {
+                    let Some(unfrozen) = freeze.thaw(turn.state, turn.now) else {
+                        return Ok(());
+                    };
+                    details.unfrozen = unfrozen;
+                }
+                let command = CreateSnapshots { snapshots, details };
                 (self.proposal, self.commits) = (Some(turn.propose(self.by.clone(), command)), true);
             }
             Next::StartOver => self.end_attempt(turn),

@@ -7,6 +7,7 @@
 //! 2. No holder hears [`Step::GoOn`] before all holders of the attempt have closed their heads.
 
 mod attempt;
+mod freeze;
 mod job;
 #[cfg(test)]
 mod tests;
@@ -15,9 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_api::Code;
-use cairn_proto::ids::{ClientId, VolumeId};
+use cairn_proto::ids::{ClientId, ExportId, VolumeId};
 use cairn_proto::tasks::{Step, Task, TaskAnswer};
 use cairn_proto::time::Time;
+pub(crate) use freeze::{FreezeNews, FreezeOrder};
 use job::Job;
 
 use crate::heal::View;
@@ -169,6 +171,17 @@ impl SnapshotJobs {
     /// Takes an answer. The caller has checked that it comes from the principal that holds the volume.
     pub fn heard(&mut self, answer: TaskAnswer) {
         self.jobs.values_mut().for_each(|job| job.heard(&answer));
+    }
+
+    /// The open orders to freeze guests of this export.
+    pub(crate) fn freeze_orders(
+        &mut self,
+        principal: &str,
+        export: ExportId,
+    ) -> impl Iterator<Item = &mut FreezeOrder> {
+        let freezes = self.jobs.values_mut().filter_map(|job| job.freeze.as_mut());
+        let orders = freezes.flat_map(|freeze| freeze.open_orders());
+        orders.filter(move |order| order.principal == principal && order.guest.export == export)
     }
 
     /// Takes the outcome of a proposal. An unknown outcome comes as its refusal.

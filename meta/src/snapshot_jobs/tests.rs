@@ -1,13 +1,15 @@
 //! The snapshot scheduler beside healing, with holders that the test plays.
 
-use cairn_proto::ids::{GroupIndex, NodeId, Version};
+use cairn_proto::guests::Guest;
+use cairn_proto::ids::{GroupIndex, GuestName, NodeId, Version};
 use cairn_proto::planted::{BUILT_IN, Planted};
 use cairn_proto::tasks::Reply;
 
 use super::*;
 use crate::heal::{HealSettings, decide};
-use crate::limits::{HOLD_BACK_MS, HOLDER_SILENCE_MS};
+use crate::limits::{FREEZE_ANSWER_MS, HOLD_BACK_MS, HOLDER_SILENCE_MS};
 use crate::state::command::{Attach, FlattenVolume};
+use crate::state::guests::Owner;
 use crate::state::history::tests::{V, W, clone};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device};
 
@@ -114,6 +116,82 @@ impl Story {
     fn is_refused(&self, code: Code) -> bool {
         matches!(&self.progress, Some(Progress::Refused(refusal)) if refusal.code == code)
     }
+}
+
+/// A story with `--freeze`.
+impl Story {
+    fn freezing() -> Story {
+        let mut story = Story::new(&[]);
+        let guest = Guest {
+            name: GuestName([1; 16]),
+            process: Some(7),
+            ..Guest::default()
+        };
+        let last = Default::default();
+        story.fixture.0.volumes.get_mut(&V).unwrap().guests.guest = Some(Owner { guest, last });
+        let details = Details {
+            freeze: true,
+            ..Details::default()
+        };
+        story.wish = Some(Wish::Snapshots {
+            names: vec![(V, "s".to_string())],
+            details,
+        });
+        story.pass(1);
+        assert!(story.tasks.is_empty(), "no cut before the freeze");
+        assert_eq!(
+            story
+                .snapshot_jobs
+                .freeze_orders("stranger", ExportId::default())
+                .count(),
+            0
+        );
+        story
+    }
+
+    fn host_says(&mut self, news: FreezeNews) {
+        let principal = &self.fixture.0.volumes()[&V].holder.as_ref().unwrap().principal;
+        for order in self.snapshot_jobs.freeze_orders(principal, ExportId::default()) {
+            order.heard(news.clone());
+        }
+        self.pass(1);
+    }
+
+    fn was_frozen(&self) -> Option<bool> {
+        let (_, snapshot) = self.fixture.0.volumes()[&V].history.named("s")?;
+        assert_eq!(snapshot.is_frozen, snapshot.freeze_failure.is_none());
+        Some(snapshot.is_frozen)
+    }
+}
+
+#[test]
+fn a_snapshot_is_frozen_only_if_the_host_confirms_that_after_the_cut() {
+    let too_late = FreezeNews::Failed("10 s have passed".to_string());
+    for (last, is_frozen) in [
+        (FreezeNews::Thawed, true),
+        (too_late, false),
+        (FreezeNews::Frozen, false),
+    ] {
+        let mut story = Story::freezing();
+        story.host_says(FreezeNews::Frozen);
+        story.host_says(FreezeNews::Thawed);
+        story.ready(V);
+        assert_eq!(story.was_frozen(), None);
+        story.host_says(last);
+        story.pass(FREEZE_ANSWER_MS / 1000);
+        assert_eq!(story.was_frozen(), Some(is_frozen));
+    }
+}
+
+#[test]
+fn a_cut_that_is_repeated_after_the_thaw_is_not_frozen() {
+    let mut story = Story::freezing();
+    story.host_says(FreezeNews::Frozen);
+    story.ready(V);
+    story.answer(&[V], Reply::GivenUp { group: None });
+    story.host_says(FreezeNews::Thawed);
+    story.ready(V);
+    assert_eq!(story.was_frozen(), Some(false));
 }
 
 #[test]

@@ -107,6 +107,7 @@ table! {
     FlattenVolume:     All      No       No         Own         No     No   No   "flatten clones";
     OpenSnapshot:      All      No       Own        No          Own    Task No   "read snapshots";
     ReportReading:     All      No       Own        No          Own    No   No   "read snapshots";
+    ReportGuests:      All      No       Own        No          No     No   No   "report guests";
     AnswerTask:        All      No       Own        No          No     Task No   "answer tasks";
     EndAttempt:        All      No       Own        No          No     Task No   "act for attachments";
     CloseSpans:        All      No       Own        No          No     Task No   "act for attachments";

@@ -43,6 +43,8 @@ record! {
         pub keep: u32,
         /// For how long each of them is locked.
         pub lock_ms: Option<u64>,
+        /// Whether the guest's file systems are frozen for each.
+        pub freeze: bool,
     }
 }
 
@@ -385,6 +387,7 @@ pub(crate) mod tests {
                     every_ms: 60_000,
                     keep: 101,
                     lock_ms: None,
+                    freeze: false,
                 }),
             )
         });
@@ -400,6 +403,7 @@ pub(crate) mod tests {
                         every_ms,
                         keep,
                         lock_ms: None,
+                        freeze: false,
                     }),
                 )]
                 .into()

@@ -14,6 +14,8 @@ pub const RELAY_ANSWER_MS: u64 = 1000;
 pub const RELAY_FALLBACK_MS: u64 = 2000;
 /// Heartbeats that it then sends to the leader.
 pub const RELAY_SHUNNED_HEARTBEATS: u32 = 30;
+/// Entries of each list in an export's report of its guests.
+pub const REPORTED_GUESTS_MAX: usize = 1024;
 /// Requests in work at one gRPC connection at the most.
 pub const RPCS_PER_CONNECTION_MAX: u32 = 48;
 /// The same with volumes that somebody waits for. Repairs may take hours.

@@ -178,6 +178,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
         counter("cairn_export_refused_total", "Connections of guests that were refused."),
         gauge("cairn_export_held_bytes", "Memory of guests' requests and answers."),
         counter("cairn_export_broken_rings_total", "vhost-user rings that broke the protocol."),
+        counter("cairn_export_freeze_failures_total", "Guests that could not be frozen for a snapshot."),
     ]),
     ("Every process.", &[
         gauge("cairn_build_info", "Always 1. The labels have the `service` and its `version`."),

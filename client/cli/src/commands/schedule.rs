@@ -39,6 +39,9 @@ Example:
         /// Lock each snapshot for this time, as 30d. Nobody can delete it earlier
         #[arg(long, value_name = "TIME")]
         lock: Option<Span>,
+        /// Freeze the guest's file systems for each snapshot, through libvirt and the guest agent
+        #[arg(long)]
+        freeze: bool,
     },
     /// List all schedules
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn schedule list")]
@@ -70,6 +73,7 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
             every,
             keep,
             lock,
+            freeze,
         } => {
             let set = [Schedule {
                 name: name.clone(),
@@ -77,6 +81,7 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
                 label: label.as_ref().map(|(key, value)| format!("{key}={value}")),
                 every_ms: every.as_ms(),
                 keep: *keep,
+                freeze: *freeze,
                 lock_ms: lock.as_ref().map(|it| it.as_ms()),
             }];
             change(global, volume.as_deref(), set.to_vec(), Vec::new())?;
@@ -133,16 +138,17 @@ fn table(schedules: &[Schedule]) -> String {
     if schedules.is_empty() {
         return "there is no schedule: `cairn schedule set` makes one\n".to_string();
     }
-    let mut table = Table::new(&["SCHEDULE", "VOLUME", "LABEL", "EVERY", "KEEP", "LOCK"]).right(&[3, 4, 5]);
+    let mut table = Table::new(&["SCHEDULE", "VOLUME", "LABEL", "EVERY", "KEEP", "LOCK", "FREEZE"]).right(&[3, 4, 5]);
     for it in schedules {
         let every = Span(Duration::from_millis(it.every_ms)).to_string();
         table.row([
-            &it.name,
+            it.name.as_str(),
             or_dash(&it.volume),
             or_dash(&it.label),
             &every,
             &it.keep.to_string(),
             or_dash(&it.lock_ms.map(|ms| Span(Duration::from_millis(ms)).to_string())),
+            if it.freeze { "yes" } else { "-" },
         ]);
     }
     table.render()

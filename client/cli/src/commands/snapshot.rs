@@ -91,6 +91,9 @@ pub(crate) struct CreateSnapshots {
     /// Delete it after this time, as 12h or 7d
     #[arg(long, value_name = "TIME")]
     pub(crate) expire: Option<Span>,
+    /// Freeze the guest's file systems meanwhile, through libvirt and the guest agent; at most for 10 s
+    #[arg(long)]
+    pub(crate) freeze: bool,
     /// A note for programs; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     pub(crate) labels: Vec<(String, String)>,
@@ -204,11 +207,25 @@ async fn create(global: &Global, ops: &Ops, args: &CreateSnapshots) -> Result<()
         &args.snapshots,
         args.labels.iter().cloned().collect(),
         args.expire.map(|it| it.0),
+        args.freeze,
         args.timeout.0,
     )
     .await?;
     let time = taken.first().map(|first| utc(first.taken_unix_ms)).unwrap_or_default();
-    show(global, &taken, format!("took {} at {time}\n", names(&taken)))
+    for snapshot in &taken {
+        if let Some(why) = &snapshot.freeze_failure {
+            output::say(format!(
+                "warning: {} is not frozen, but as a power cut would leave it: {why}",
+                name(snapshot)
+            ));
+        }
+    }
+    let how = if taken.iter().all(|it| it.frozen) {
+        ", frozen"
+    } else {
+        ""
+    };
+    show(global, &taken, format!("took {} at {time}{how}\n", names(&taken)))
 }
 
 fn table(snapshots: &[admin::Snapshot]) -> String {
@@ -227,6 +244,8 @@ fn table(snapshots: &[admin::Snapshot]) -> String {
                 .map_or(String::new(), |name| format!("schedule {name}")),
         };
         let notes = [
+            snapshot.frozen.then(|| "frozen".to_string()),
+            snapshot.freeze_failure.as_ref().map(|why| format!("not frozen: {why}")),
             snapshot.public.then(|| "public".to_string()),
             snapshot
                 .locked_until_unix_ms

@@ -493,7 +493,7 @@ fn table(volumes: &[Volume]) -> String {
     let mut table = Table::new(&["NAME", "SIZE", "DATA", "REPLICAS", "KEY", "USED BY"]).right(&[1, 2, 3]);
     for volume in volumes {
         // An export serves many guests, so the guest's name tells more.
-        let guest = volume.guest.as_ref().map(|guest| guest.description.as_str());
+        let guest = volume.guest.as_ref().map(guest_words);
         let client = volume.attachment.as_ref().map(|it| it.address.as_str());
         table.row([
             volume.name.as_str(),
@@ -501,10 +501,19 @@ fn table(volumes: &[Volume]) -> String {
             &size_if_known(volume.used_bytes),
             &volume.replicas.to_string(),
             volume.key.as_ref().map_or("-", |key| &key.kek),
-            guest.or(client).unwrap_or("-"),
+            guest.as_deref().or(client).unwrap_or("-"),
         ]);
     }
     table.render()
+}
+
+fn guest_words(guest: &Guest) -> String {
+    let state = match guest.state() {
+        GuestState::Dead => ": dead",
+        GuestState::Silent => ": silent",
+        GuestState::Served | GuestState::Unspecified => "",
+    };
+    format!("{}{state}", guest.description)
 }
 
 async fn show(global: &Global, meta: &MetaClient, args: &ShowVolume) -> Result<(), Failure> {
@@ -585,9 +594,11 @@ fn facts(volume: &Volume) -> Table {
     table.row(["created", &format!("{} ago", ago(since(volume.created_unix_ms)))]);
     let used = |it: &Attachment| format!("{} for {}", it.address, ago(since(it.since_unix_ms)));
     table.row(["used by", &volume.attachment.as_ref().map_or("nobody".into(), used)]);
-    match volume.guest.as_ref().map(|guest| &guest.description) {
-        Some(guest) if volume.attachment.is_none() => table.row(["guest", &format!("{guest}, which may come back")]),
-        Some(guest) => table.row(["guest", guest]),
+    match &volume.guest {
+        Some(guest) if volume.attachment.is_none() && guest.state() != GuestState::Dead => {
+            table.row(["guest", &format!("{}, which may come back", guest.description)])
+        }
+        Some(guest) => table.row(["guest", &guest_words(guest)]),
         None if volume.shared => table.row(["guest", "shared: all guests of one export may write"]),
         None => {}
     }

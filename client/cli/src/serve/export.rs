@@ -12,7 +12,7 @@ use cairn_api::limits::EXPORT_REPORT_MS;
 use cairn_cli::config::{Config, ExportSection, SocketMode};
 use cairn_client::accounts::{group_id, user_id};
 use cairn_client::driver::StartError;
-use cairn_export::{Access, ExportConfig, ExportError, ExportServer, Listen, ListenError, SocketAccess};
+use cairn_export::{Access, ExportConfig, ExportError, ExportServer, Libvirt, Listen, ListenError, SocketAccess};
 use cairn_http::{HttpPort, serve_metrics};
 use cairn_ops::{Failure, Kind};
 use cairn_trust::Role;
@@ -197,6 +197,11 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
     Ok(ExportConfig {
         listen,
         dir,
+        libvirt: section.libvirt.then(|| Libvirt {
+            // systemd sets it.
+            state_dir: std::env::var_os("STATE_DIRECTORY").map(Into::into),
+            freeze_socket: section.freeze_socket.unwrap_or_else(|| "/run/cairn-freeze.sock".into()),
+        }),
         only,
         access,
         default_export,

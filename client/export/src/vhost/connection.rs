@@ -26,6 +26,7 @@ use super::protocol::limits::RINGS_MAX;
 use super::protocol::{Action, Device, Header, Message, Token, Violation};
 use super::seat::{Seat, Sitting};
 use crate::access::Pass;
+use crate::guests::Plug;
 use crate::limits::{REMOVED_MEMORY_KEPT, RING_REQUESTS_PER_TURN};
 use crate::shared::{Counted, Shared, split_name};
 
@@ -47,6 +48,10 @@ pub(super) struct Connection {
     _counted: Counted,
     readiness: Readiness,
     sitting: Sitting,
+    /// Keeps the volume from being deleted, until the guest's claim does.
+    plug: Option<Plug>,
+    /// The size that the export remembers of the disk.
+    noted_bytes: u64,
     /// The name of its socket, with and without the ID.
     name: String,
     disk_name: String,
@@ -153,6 +158,7 @@ impl Connection {
             return Err(format!("{client} uses the socket"));
         }
         let (disk_name, id) = split_name(name);
+        export.check_serves(&disk_name)?;
         let user = cairn_wire::local::peer_user(&stream).map_err(|error| error.to_string())?;
         let own_user = rustix::process::geteuid().as_raw();
         let pass = Pass::of_user(&export.config.access, own_user, user)?;
@@ -172,6 +178,12 @@ impl Connection {
             readiness: Readiness::default(),
             sitting: sitting.map_err(|error| error.to_string())?,
 
+            plug: (!export.is_read_only(&disk_name)).then(|| {
+                export
+                    .roster
+                    .plug(&disk_name, format!("{} at {}", guest.words, export.config.words))
+            }),
+            noted_bytes: 0,
             name: name.to_string(),
             channel: Channel::new(stream),
             // These two users can end the export anyway.
@@ -203,7 +215,7 @@ impl Connection {
                 cx.keep_polling();
                 return self.drive(cx, true);
             }
-            Event::Tick => self.tick(cx),
+            Event::Tick => self.tick(cx)?,
             // Nobody reads the eventfds. So a new thread hears at once of each ring that was ever kicked.
             Event::Described(Ok(volume)) => {
                 cx.open(volume);

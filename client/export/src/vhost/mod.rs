@@ -13,4 +13,4 @@ mod mapping;
 mod seat;
 mod sockets;
 
-pub(crate) use sockets::Sockets;
+pub(crate) use sockets::{Sockets, socket_name};

@@ -9,12 +9,13 @@ use std::{fs, io};
 
 use cairn_client::driver::limits::ROUNDS_MAX;
 use cairn_client::frontend::{Context, Event, FileEvent, Flow, Frontend, Interest};
+use cairn_proto::time::Time;
 use slab::Slab;
 
 use super::connection::Connection;
 use super::seat::Seat;
-use crate::control::{AttachError, Request, is_socket_name};
-use crate::limits::VHOST_SOCKETS_MAX;
+use crate::control::{AttachError, Request, Verb, is_socket_name};
+use crate::limits::{SOCKET_KEPT, SOCKETS_CHECKED_PER_TICK, VHOST_SOCKETS_MAX};
 use crate::listen::Listener;
 use crate::shared::{Shared, split_name};
 
@@ -29,6 +30,8 @@ pub(crate) struct Sockets {
     sockets: Slab<Socket>,
     /// Those at which a hypervisor may wait.
     ready: BTreeSet<usize>,
+    /// The one whose file was checked last.
+    checked: usize,
 }
 
 /// The socket of one disk.
@@ -37,6 +40,8 @@ struct Socket {
     /// `VOLUME`, `VOLUME@SNAPSHOT`, or either with `:ID`.
     name: String,
     seat: Seat,
+    /// When somebody has asked for it last, or was seen to use it.
+    wanted: Time,
 }
 
 impl Frontend for Sockets {
@@ -55,12 +60,22 @@ impl Frontend for Sockets {
     fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
         match event {
             _ if cx.is_draining() => Flow::Close,
+            Event::Tick if self.export.config.libvirt.is_some() => {
+                self.check_some(cx);
+                self.accept(cx)
+            }
             Event::Turn | Event::Tick => self.accept(cx),
             Event::Message(message) => {
-                let request: Request = *message.downcast().expect("only the control socket has its address");
-                drop(request.reply.send(match request.is_attach {
-                    true => self.attach(cx, &request.name),
-                    false => self.detach(cx, &request.name),
+                let Request { name, verb, reply } =
+                    *message.downcast().expect("only the control socket has its address");
+                drop(reply.send(match verb {
+                    Verb::Attach => self.attach(cx, &name),
+                    Verb::Offer => self.listen(cx, &name).inspect_err(|error| {
+                        if cx.may_log() {
+                            tracing::warn!(socket = name, "can't make a vhost-user socket: {error}");
+                        }
+                    }),
+                    Verb::Detach => self.detach(cx, &name),
                 }));
                 Flow::Wait
             }
@@ -80,38 +95,88 @@ impl Sockets {
             dir,
             sockets: Slab::new(),
             ready: BTreeSet::new(),
+            checked: 0,
         }
     }
 
     /// Serves a socket of this name, unless it is served already. Returns its path.
     fn attach(&mut self, cx: &mut Context<'_>, name: &str) -> Result<PathBuf, AttachError> {
+        if is_socket_name(name) {
+            self.export
+                .check_serves(&split_name(name).0)
+                .map_err(AttachError::Refused)?;
+        }
+        self.listen(cx, name)
+    }
+
+    fn listen(&mut self, cx: &mut Context<'_>, name: &str) -> Result<PathBuf, AttachError> {
         let refused = |message: String| Err(AttachError::Refused(message));
         if !is_socket_name(name) {
             return refused("write NAME or NAME@SNAPSHOT; an ID has letters, digits, `-`, `_` and `.`".to_string());
         }
-        if !self.export.serves(&split_name(name).0) {
-            return refused(format!(
-                "this export does not serve `{name}`: add it to `volumes` under [export]"
-            ));
-        }
         let path = self.dir.join(name.replace('/', SLASH) + SUFFIX);
-        if self.key_of(name).is_some() {
-            if path.exists() {
-                return Ok(path);
-            }
-            // Somebody has removed the file.
-            self.remove(cx, name)?;
+        if let Some(key) = self.key_of(name) {
+            self.sockets[key].wanted = cx.now();
+            return self.mend(cx, key).map(|()| path);
+        }
+        if self.sockets.len() >= VHOST_SOCKETS_MAX && self.export.config.libvirt.is_some() {
+            self.make_room(cx);
         }
         if self.sockets.len() >= VHOST_SOCKETS_MAX {
             return refused(format!("this export has {VHOST_SOCKETS_MAX} sockets: detach some"));
         }
-        let failed = |error: &dyn std::error::Error| AttachError::Refused(error.to_string());
         let listener = Listener::lasting(&path, self.export.config.access.socket).map_err(|error| failed(&error))?;
         let watched = cx.watch(self.sockets.vacant_key(), &listener, Interest::READABLE);
         watched.map_err(|error| failed(&error))?;
         let (name, seat) = (name.to_string(), Seat::default());
-        self.sockets.insert(Socket { listener, name, seat });
+        self.sockets.insert(Socket {
+            listener,
+            name,
+            seat,
+            wanted: cx.now(),
+        });
         Ok(path)
+    }
+
+    /// Gives the socket its file, owner and mode again. Its client stays connected.
+    fn mend(&mut self, cx: &mut Context<'_>, key: usize) -> Result<(), AttachError> {
+        let listener = &mut self.sockets[key].listener;
+        let mended = listener.mended(self.export.config.access.socket);
+        let Some(mended) = mended.map_err(|error| failed(&error))? else {
+            return Ok(());
+        };
+        cx.unwatch(key);
+        *listener = mended;
+        cx.watch(key, &*listener, Interest::READABLE)
+            .map_err(|error| failed(&error))
+    }
+
+    /// Nothing announces a hot-plug, so each socket must be ready for it.
+    fn check_some(&mut self, cx: &mut Context<'_>) {
+        for _ in 0..SOCKETS_CHECKED_PER_TICK.min(self.sockets.capacity()) {
+            self.checked = (self.checked + 1) % self.sockets.capacity();
+            let Some(socket) = self.sockets.get_mut(self.checked) else {
+                continue;
+            };
+            if socket.seat.client().is_some() {
+                socket.wanted = cx.now();
+            }
+            if let Err(error) = self.mend(cx, self.checked)
+                && cx.may_log()
+            {
+                tracing::warn!("can't mend a vhost-user socket: {error}");
+            }
+        }
+    }
+
+    /// Removes the socket that was not wanted for longest. One with an ID stays: its end would be a goodbye.
+    fn make_room(&mut self, cx: &mut Context<'_>) {
+        let is_spare =
+            |it: &&Socket| it.wanted + SOCKET_KEPT <= cx.now() && !it.name.contains(':') && it.seat.client().is_none();
+        let spare = self.sockets.iter().map(|(_, socket)| socket).filter(is_spare);
+        if let Some(name) = spare.min_by_key(|it| it.wanted).map(|it| it.name.clone()) {
+            let _ = self.detach(cx, &name);
+        }
     }
 
     /// Removes a socket that has no client. That is the goodbye of its last guest (D2).
@@ -142,7 +207,9 @@ impl Sockets {
     fn accept(&mut self, cx: &mut Context<'_>) -> Flow {
         let mut flow = Flow::Wait;
         self.ready.retain(|key| {
-            let Socket { listener, name, seat } = &self.sockets[*key];
+            let Socket {
+                listener, name, seat, ..
+            } = &self.sockets[*key];
             for _ in 0..ROUNDS_MAX {
                 let connection = match listener.accept() {
                     Ok(Some(stream)) => Connection::new(cx, &self.export, seat, name, stream),
@@ -165,6 +232,15 @@ impl Sockets {
     }
 }
 
+fn failed(error: &dyn std::error::Error) -> AttachError {
+    AttachError::Refused(error.to_string())
+}
+
+/// The name of the socket that has this file.
+pub(crate) fn socket_name(file: &str) -> Option<String> {
+    file.strip_suffix(SUFFIX).map(|name| name.replace(SLASH, "/"))
+}
+
 /// The names of the sockets in the directory, which is made if it is missing.
 fn left_names(dir: &Path) -> io::Result<Vec<String>> {
     // The mode of each socket says who may connect.
@@ -178,10 +254,7 @@ fn left_names(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let name = entry
-            .file_name()
-            .to_str()
-            .and_then(|name| name.strip_suffix(SUFFIX).map(|name| name.replace(SLASH, "/")));
+        let name = entry.file_name().to_str().and_then(socket_name);
         names.extend(name.filter(|_| entry.file_type().is_ok_and(|kind| kind.is_socket())));
     }
     Ok(names)

@@ -13,6 +13,7 @@ use cairn_proto::message::Holder;
 use cairn_proto::tasks;
 use tonic::Status;
 
+use super::guests::report_guests;
 use super::readers::{end_origin, note_read, open_snapshot, report_reading};
 use super::tasks::{Notices, answer_task, close_spans, end_attempt, watch};
 use crate::api::call::{Call, Calls, refuse};
@@ -40,6 +41,7 @@ service! {
         ReportAttachments: report_attachments(ReportAttachmentsRequest) -> ReportAttachmentsResponse;
         OpenSnapshot: open_snapshot(OpenSnapshotRequest) -> OpenSnapshotResponse;
         ReportReading: report_reading(ReportReadingRequest) -> ReportReadingResponse;
+        ReportGuests: report_guests(ReportGuestsRequest) -> ReportGuestsResponse;
         Watch: watch(WatchRequest) -> Notices;
         AnswerTask: answer_task(AnswerTaskRequest) -> AnswerTaskResponse;
         EndAttempt: end_attempt(EndAttemptRequest) -> VolumeViews;

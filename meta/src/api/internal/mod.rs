@@ -2,6 +2,7 @@
 
 mod advice;
 mod clients;
+mod guests;
 mod members;
 mod nodes;
 pub(crate) mod processes;

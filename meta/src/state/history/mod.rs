@@ -109,6 +109,10 @@ record! {
         pub request: RequestId,
         /// Whether that request named several volumes.
         pub is_of_several: bool,
+        /// The guest's file systems were frozen at the cut.
+        pub is_frozen: bool,
+        /// Why they were not, if that was asked for.
+        pub freeze_failure: Option<String>,
         /// The view that has its layer. `None` for a mark on a deleted line.
         pub view: Option<Layer>,
         /// It has the newest version of each block up to this one.
@@ -145,6 +149,8 @@ impl Snapshot {
             kind: Kind::Kept,
             request: RequestId::default(),
             is_of_several: false,
+            is_frozen: false,
+            freeze_failure: None,
             view: Some(view),
             cut,
             size_bytes,

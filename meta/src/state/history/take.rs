@@ -52,6 +52,10 @@ record! {
         pub lock_ms: Option<u64>,
         /// The schedule that asks; empty for none.
         pub schedule: String,
+        /// Whether the guests' file systems are to be frozen.
+        pub freeze: bool,
+        /// At the commit: the volumes for which that has failed, and why.
+        pub unfrozen: BTreeMap<VolumeId, String>,
     }
 }
 
@@ -238,6 +242,8 @@ impl State {
                 schedule: details.schedule.clone(),
                 labels: details.labels.clone(),
                 creator: by.to_string(),
+                is_frozen: details.freeze && !details.unfrozen.contains_key(&new.volume),
+                freeze_failure: details.unfrozen.get(&new.volume).cloned(),
                 ..Snapshot::new(new.name.clone(), volume.layer, cut, size_bytes, time_ms)
             };
             volume.history.snapshots.insert(volume.layer, snapshot);
@@ -249,7 +255,12 @@ impl State {
         }
         self.volumes.extend(changed);
         for (id, name) in names {
-            let message = format!("snapshot `{}@{name}` was taken", self.volumes[&id].name);
+            let how = match details.unfrozen.get(&id) {
+                Some(why) => format!(", but not frozen: {why}"),
+                None if details.freeze => " of a frozen guest".to_string(),
+                None => String::new(),
+            };
+            let message = format!("snapshot `{}@{name}` was taken{how}", self.volumes[&id].name);
             self.note_of(id, time_ms, EventKind::SnapshotTaken, message);
         }
         Ok(Outcome::Done)

@@ -12,6 +12,7 @@ impl From<Guest> for admin::Guest {
             export_id: guest.export.to_string(),
             process: guest.process,
             description: guest.words,
+            state: admin::GuestState::Unspecified.into(),
         }
     }
 }

@@ -2,4 +2,5 @@
 
 mod commands;
 mod guest;
+mod libvirt;
 mod model;

@@ -174,6 +174,7 @@ impl Connection {
             let who = &guest.words;
             tracing::warn!("{who} has connected, and can take back a disk that it has lost: let it open `{name}:ID`");
         }
+        self.export.roster.note_guest(volume.id, &guest);
         cx.begin_session(guest, mode, None);
         let negotiated = self.chosen.take().expect("a volume is opened when it is chosen");
         let rest = std::mem::take(self.handshake()).into_rest();

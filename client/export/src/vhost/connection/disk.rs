@@ -63,11 +63,12 @@ impl Connection {
                     volume: volume.id,
                     bytes: volume.size.0,
                 });
+                self.export.roster.note_guest(volume.id, &self.guest);
                 (self.opened, self.disk) = (Some(disk_id(&volume)), Disk::Open(volume.id));
             }
             Err(error @ OpenError::NotFound(_)) if is_running && self.device.wants_message() => {
                 tracing::warn!(socket = self.name, "the guest gets I/O errors: {error}");
-                self.disk = Disk::Gone;
+                (self.disk, self.plug) = (Disk::Gone, None);
             }
             Err(error) if matches!(error, OpenError::Unreachable(_)) || (is_running && self.device.wants_message()) => {
                 if cx.may_log() {
@@ -114,7 +115,7 @@ impl Connection {
     }
 
     pub(super) fn serve(&mut self) {
-        self.session = Session::Serving;
+        (self.session, self.plug) = (Session::Serving, None);
         self.device.serve();
     }
 
@@ -163,7 +164,7 @@ impl Connection {
     }
 
     /// Does what is due, and follows the volume's size.
-    pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn tick(&mut self, cx: &mut Context<'_>) -> Result<(), Over> {
         if matches!(self.session, Session::HandingOver(until) if until <= cx.now()) {
             let socket = &self.name;
             tracing::warn!(
@@ -177,8 +178,19 @@ impl Connection {
         }
         match (self.disk, cx.size()) {
             (Disk::Opening(Some(at)), _) if at <= cx.now() => self.open_disk(cx),
-            (Disk::Open(volume), Some(bytes)) => self.device.set_disk(protocol::Disk { volume, bytes }),
+            (Disk::Open(volume), Some(bytes)) => {
+                self.device.set_disk(protocol::Disk { volume, bytes });
+                if std::mem::replace(&mut self.noted_bytes, bytes) != bytes {
+                    self.export.roster.note_size(&self.disk_name, bytes);
+                }
+            }
             _ => {}
         }
+        if self.device.awaits_size()
+            && let Some(bytes) = self.export.roster.guess_size(&self.disk_name).map_err(Over::Refused)?
+        {
+            self.device.guess_size(bytes);
+        }
+        Ok(())
     }
 }

@@ -323,6 +323,20 @@ impl<M: Memory> Device<M> {
         self.advance();
     }
 
+    /// Whether the hypervisor waits for the size of the disk.
+    pub fn awaits_size(&self) -> bool {
+        matches!(self.awaited, Some((_, Awaited::Config { .. })))
+    }
+
+    /// Lets it go on with a size that may be old. Requests still wait for the disk, and the guest hears the true size then.
+    pub fn guess_size(&mut self, bytes: u64) {
+        // The configuration does not name the volume.
+        self.reply_config(Disk {
+            volume: VolumeId::default(),
+            bytes,
+        });
+    }
+
     /// The guest has the disk, or never gets it: its requests may begin. Does nothing if the run has ended.
     pub fn serve(&mut self) {
         if self.run == Run::Starting {
@@ -347,12 +361,7 @@ impl<M: Memory> Device<M> {
             self.actions.push_back(Action::Started(self.position()));
         }
         match (self.awaited, self.disk) {
-            (Some((header, Awaited::Config { offset, bytes })), Some(disk)) => {
-                let mut payload = [offset as u32, bytes as u32, 0].map(u32::to_le_bytes).concat();
-                payload.extend_from_slice(&disk.config()[offset..][..bytes]);
-                (self.awaited, self.announced_bytes) = (None, Some(disk.bytes));
-                self.actions.push_back(Action::Reply(header.reply(&payload)));
-            }
+            (Some((_, Awaited::Config { .. })), Some(disk)) => self.reply_config(disk),
             (Some((header, Awaited::Stop(number))), _) => self.stop_ring(header, number),
             _ => {}
         }
@@ -388,6 +397,15 @@ impl<M: Memory> Device<M> {
             }
         }
         self.reply_stopped(header, number);
+    }
+
+    fn reply_config(&mut self, disk: Disk) {
+        if let Some((header, Awaited::Config { offset, bytes })) = self.awaited {
+            let mut payload = [offset as u32, bytes as u32, 0].map(u32::to_le_bytes).concat();
+            payload.extend_from_slice(&disk.config()[offset..][..bytes]);
+            (self.awaited, self.announced_bytes) = (None, Some(disk.bytes));
+            self.actions.push_back(Action::Reply(header.reply(&payload)));
+        }
     }
 
     fn reply_stopped(&mut self, header: Header, number: usize) {

@@ -1,0 +1,115 @@
+//! Passes the leader's orders to the service `cairn-freeze`, which has the right to use libvirt.
+//!
+//! A connection carries lines. The export sends the guest's process id, and hears `frozen`. It sends `thaw`, and hears
+//! `thawed`. Any other line says what has failed. The service thaws when the connection ends, and after 10 s.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use cairn_api::internal::{FreezeAnswer, FreezeOrder};
+use cairn_client::driver::has_guest_ended;
+use cairn_proto::guests::Guest;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::sync::{Notify, watch};
+
+use crate::limits::CONTROL_BYTES_MAX;
+use crate::shared::Shared;
+
+/// The open orders, by their ids.
+#[derive(Default)]
+pub(super) struct Freezes(BTreeMap<String, Freeze>);
+
+/// Dropping it ends the connection.
+struct Freeze {
+    thaw: Arc<Notify>,
+    answer: watch::Receiver<Option<FreezeAnswer>>,
+}
+
+impl Freezes {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn answers(&self) -> Vec<FreezeAnswer> {
+        self.0
+            .values()
+            .filter_map(|freeze| freeze.answer.borrow().clone())
+            .collect()
+    }
+
+    /// Takes all open orders of the leader.
+    pub(super) fn follow(&mut self, export: &Arc<Shared>, orders: Vec<FreezeOrder>) {
+        let mut former = std::mem::take(&mut self.0);
+        for order in orders {
+            let freeze = former
+                .remove(&order.id)
+                .unwrap_or_else(|| Freeze::begin(export.clone(), order.clone()));
+            if order.thaw {
+                freeze.thaw.notify_one();
+            }
+            self.0.insert(order.id, freeze);
+        }
+    }
+}
+
+impl Freeze {
+    fn begin(export: Arc<Shared>, order: FreezeOrder) -> Freeze {
+        let ((sender, answer), thaw) = (watch::channel(None), Arc::new(Notify::new()));
+        let freeze = Freeze {
+            thaw: thaw.clone(),
+            answer,
+        };
+        tokio::spawn(async move {
+            let guest = order.guest.and_then(|guest| guest.known()).unwrap_or_default();
+            let say = |thawed, failure| {
+                drop(sender.send(Some(FreezeAnswer {
+                    id: order.id.clone(),
+                    thawed,
+                    failure,
+                })))
+            };
+            let held = match order.resumes {
+                true => Err(io::Error::other("the export has restarted meanwhile")),
+                false => tokio::select! {
+                    held = hold(&export, &guest, &thaw, || say(false, None)) => held,
+                    () = sender.closed() => Err(io::Error::other("the leader has given up")),
+                },
+            };
+            if let Err(why) = &held {
+                export.freeze_failures.increment(1);
+                tracing::warn!("{} is not frozen for its snapshot: {why}", guest.words);
+            }
+            say(held.is_ok(), held.err().map(|why| why.to_string()));
+        });
+        freeze
+    }
+}
+
+/// Succeeds if the guest was frozen from the call of `frozen` until `thaw`.
+async fn hold(export: &Shared, guest: &Guest, thaw: &Notify, frozen: impl FnOnce()) -> io::Result<()> {
+    let libvirt = export.config.libvirt.as_ref();
+    let libvirt = libvirt.ok_or_else(|| io::Error::other("its host lacks `libvirt = true` under [export]"))?;
+    let process = guest.process.filter(|process| !has_guest_ended(guest.name, *process));
+    let process = process.ok_or_else(|| io::Error::other("the guest has ended"))?;
+    let stream = UnixStream::connect(&libvirt.freeze_socket).await;
+    let mut stream =
+        stream.map_err(|error| io::Error::other(format!("start cairn-freeze.socket on its host: {error}")))?;
+    let (reader, mut writer) = stream.split();
+    let mut lines = BufReader::new(reader.take(CONTROL_BYTES_MAX)).lines();
+    let failure = |line: Option<String>| io::Error::other(line.unwrap_or_else(|| "cairn-freeze has ended".to_string()));
+    let expect = |word: &str, line: Option<String>| match line.as_deref() == Some(word) {
+        true => Ok(()),
+        false => Err(failure(line)),
+    };
+    writer.write_all(format!("{process}\n").as_bytes()).await?;
+    expect("frozen", lines.next_line().await?)?;
+    frozen();
+    tokio::select! {
+        () = thaw.notified() => {}
+        line = lines.next_line() => return Err(failure(line?)),
+    }
+    writer.write_all(b"thaw\n").await?;
+    expect("thawed", lines.next_line().await?)
+}

@@ -1,0 +1,148 @@
+//! The leader's talk with each export about the VMs of its host.
+
+use std::ops::Bound::Unbounded;
+use std::time::Duration;
+
+use cairn_api::admin::GuestState;
+use cairn_api::internal::*;
+use cairn_api::limits::REPORTED_GUESTS_MAX;
+use cairn_api::{Code, FreeText};
+use cairn_proto::ids::{ExportId, VolumeId};
+use cairn_proto::limits::GUEST_MESSAGE_BYTES_MAX;
+use tonic::Status;
+
+use crate::api::call::Call;
+use crate::api::convert::{invalid, parse};
+use crate::limits::{GUEST_REPORT_SILENCE_MS, OFFERED_VOLUMES_MAX};
+use crate::server::driver::World;
+use crate::server::guests::GuestReport;
+use crate::snapshot_jobs::FreezeNews;
+use crate::state::Refusal;
+use crate::state::access::{Access, Rpc};
+use crate::state::command::Selector;
+use crate::state::events::EventKind;
+
+pub(super) async fn report_guests(call: Call, request: ReportGuestsRequest) -> Result<ReportGuestsResponse, Status> {
+    let heard = call.look(move |world, access| {
+        world.check_leads()?;
+        if request.plugged.len().max(request.dead.len()).max(request.freezes.len()) > REPORTED_GUESTS_MAX {
+            return Err(invalid(format!(
+                "report at most {REPORTED_GUESTS_MAX} guests at a time"
+            )));
+        }
+        let export = parse(&request.export_id, "the export's id")?;
+        let (mut report, mut answer) = (GuestReport::default(), ReportGuestsResponse::default());
+        for (name, guest) in &request.plugged {
+            let id = world.state.names().get(name).copied();
+            let id = id.filter(|id| world.reaches(access, Rpc::ReportGuests, *id));
+            report.plugged.extend(id.map(|id| (id, line(guest))));
+        }
+        for dead in request.dead {
+            let (id, name) = (VolumeId(dead.volume_id), parse(&dead.guest_id, "the guest's id")?);
+            if world.reaches(access, Rpc::ReportGuests, id) && world.state.volumes()[&id].guests.name() == Some(name) {
+                report.dead.insert((id, name));
+            } else {
+                answer.forgotten.push(dead);
+            }
+        }
+        world.soft.guests.hear(&access.name, export, report, world.now);
+        answer.freezes = freeze_orders(world, access, export, &request.freezes);
+        if let Some(event) = request.volumes_after_event {
+            (answer.volumes, answer.last_event) = volumes_after(world, access, event);
+        }
+        Ok(answer)
+    });
+    heard.await
+}
+
+fn line(text: &str) -> String {
+    let fitting = text
+        .char_indices()
+        .take_while(|(at, c)| at + c.len_utf8() <= GUEST_MESSAGE_BYTES_MAX);
+    FreeText(&String::from_iter(fitting.map(|(_, c)| c))).to_line()
+}
+
+/// Hears the answers, and returns the orders that are still open.
+fn freeze_orders(
+    world: &mut World<'_>,
+    access: &Access,
+    export: ExportId,
+    answers: &[FreezeAnswer],
+) -> Vec<FreezeOrder> {
+    let jobs = &mut world.soft.snapshot_jobs;
+    for order in jobs.freeze_orders(&access.name, export) {
+        if let Some(answer) = answers.iter().find(|answer| answer.id == order.id) {
+            order.heard(match &answer.failure {
+                Some(why) => FreezeNews::Failed(line(why)),
+                None if answer.thawed => FreezeNews::Thawed,
+                None => FreezeNews::Frozen,
+            });
+        }
+    }
+    let open = jobs.freeze_orders(&access.name, export).map(|order| FreezeOrder {
+        id: order.id.clone(),
+        guest: Some(order.guest.clone().into()),
+        thaw: order.thaws,
+        resumes: order.news.is_some(),
+    });
+    open.take(REPORTED_GUESTS_MAX).collect()
+}
+
+/// The names that have appeared after this event, or the first of all names; and the event to go on from.
+fn volumes_after(world: &World<'_>, access: &Access, mut last: u64) -> (Vec<String>, u64) {
+    use EventKind::{VolumeAdopted, VolumeCloned, VolumeCreated, VolumeRenamed, VolumeRestored};
+    let (state, mut names) = (world.state, Vec::new());
+    if last == 0 || last > state.last_event() {
+        let live = &state.lookup().listings.live;
+        return (
+            world.listed(access, Rpc::ReportGuests, live, Unbounded, OFFERED_VOLUMES_MAX),
+            state.last_event(),
+        );
+    }
+    for (number, event) in state.events_after(last).take(OFFERED_VOLUMES_MAX) {
+        last = number;
+        if matches!(
+            event.kind,
+            VolumeCreated | VolumeCloned | VolumeRenamed | VolumeRestored | VolumeAdopted
+        ) {
+            let id = event.volume.filter(|id| world.reaches(access, Rpc::ReportGuests, *id));
+            names.extend(id.map(|id| state.volumes()[&id].name.clone()));
+        }
+    }
+    (names, last)
+}
+
+impl World<'_> {
+    /// Refuses while a VM has the volume plugged in. The state knows only of guests that have used their disk.
+    pub(crate) fn check_unplugged(&self, selector: &Selector) -> Result<(), Refusal> {
+        let (id, volume) = self.state.find(selector)?;
+        let Some(guest) = self.soft.guests.plugged_into(id, self.now) else {
+            return Ok(());
+        };
+        let words = format!(
+            "volume `{}` is in use by {guest}: unplug it there first, or say --force",
+            volume.name
+        );
+        Err(Refusal::new(Code::VolumeAttached, words))
+    }
+
+    /// How the guest of an existing volume is.
+    pub(crate) fn guest_state(&self, id: VolumeId) -> GuestState {
+        let (volume, reports) = (&self.state.volumes()[&id], &self.soft.guests);
+        let Some(guest) = volume
+            .guests
+            .named()
+            .filter(|guest| self.leads && guest.process.is_some())
+        else {
+            return GuestState::Unspecified;
+        };
+        let holder = volume.holder.as_ref().filter(|_| volume.is_held_for_guest());
+        let has_listened = self.now >= self.soft.heal.leader_since + Duration::from_millis(GUEST_REPORT_SILENCE_MS);
+        match holder {
+            _ if reports.is_dead(id, guest.name) => GuestState::Dead,
+            Some(holder) if reports.is_heard(&holder.principal, guest.export, self.now) => GuestState::Served,
+            Some(_) if !has_listened => GuestState::Unspecified,
+            _ => GuestState::Silent,
+        }
+    }
+}

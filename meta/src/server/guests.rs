@@ -1,0 +1,74 @@
+//! What exports have told the leader of their guests. It informs people and guards against mistakes, and is no lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_proto::ids::{ExportId, GuestName, VolumeId};
+use cairn_proto::time::Time;
+
+use crate::limits::{GUEST_REPORT_SILENCE_MS, GUEST_REPORTS_MAX};
+
+/// The last word of one export.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct GuestReport {
+    /// Volumes that a VM has plugged in and not claimed, with words for that VM.
+    pub(crate) plugged: BTreeMap<VolumeId, String>,
+    /// Guests that have ended without a goodbye.
+    pub(crate) dead: BTreeSet<(VolumeId, GuestName)>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct GuestReports {
+    /// When each export was heard, by principal.
+    heard: BTreeMap<String, BTreeMap<ExportId, Time>>,
+    /// Only those that are not empty, which are few.
+    reports: BTreeMap<(String, ExportId), GuestReport>,
+    prune_at: Time,
+}
+
+const SILENCE: Duration = Duration::from_millis(GUEST_REPORT_SILENCE_MS);
+
+impl GuestReports {
+    pub(crate) fn hear(&mut self, principal: &str, export: ExportId, report: GuestReport, now: Time) {
+        if now >= self.prune_at {
+            self.prune_at = now + SILENCE;
+            self.heard.retain(|_, exports| {
+                exports.retain(|_, at| now < *at + SILENCE);
+                !exports.is_empty()
+            });
+            let heard = &self.heard;
+            self.reports
+                .retain(|(name, export), _| heard.get(name).is_some_and(|own| own.contains_key(export)));
+        }
+        let own = self.heard.entry(principal.to_string()).or_default();
+        if own.len() >= GUEST_REPORTS_MAX.0 && !own.contains_key(&export) {
+            return;
+        }
+        own.insert(export, now);
+        let key = (principal.to_string(), export);
+        self.reports.remove(&key);
+        let own = self.reports.range((key.0.clone(), ExportId::default())..);
+        if report != GuestReport::default()
+            && own.take_while(|(other, _)| other.0 == principal).count() < GUEST_REPORTS_MAX.1
+        {
+            self.reports.insert(key, report);
+        }
+    }
+
+    pub(crate) fn is_heard(&self, principal: &str, export: ExportId, now: Time) -> bool {
+        let at = self.heard.get(principal).and_then(|own| own.get(&export));
+        at.is_some_and(|at| now < *at + SILENCE)
+    }
+
+    /// The VM that has plugged the volume in.
+    pub(crate) fn plugged_into(&self, volume: VolumeId, now: Time) -> Option<&String> {
+        let mut all = self.reports.iter();
+        all.find_map(|((name, export), it)| it.plugged.get(&volume).filter(|_| self.is_heard(name, *export, now)))
+    }
+
+    pub(crate) fn is_dead(&self, volume: VolumeId, guest: GuestName) -> bool {
+        self.reports
+            .values()
+            .any(|report| report.dead.contains(&(volume, guest)))
+    }
+}

@@ -1,0 +1,149 @@
+//! Has the hosts freeze their guests' file systems around an attempt.
+//!
+//! 1. The leader never has to thaw. A host thaws when its order is gone, and by itself after 10 s.
+//! 2. A snapshot counts as frozen only if the host confirms, after the cut, that the guest was still frozen. *Why:*
+//!    The guest is frozen. The cut is late. The host thaws by itself, and the guest writes before the cut.
+//! 3. A guest that can't be frozen still gets its snapshot, which says why.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_proto::guests::Guest;
+use cairn_proto::ids::{GuestTurn, VolumeId};
+use cairn_proto::time::Time;
+
+use crate::limits::FREEZE_ANSWER_MS;
+use crate::state::State;
+use crate::state::history::RequestId;
+
+/// What a host says of an order.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum FreezeNews {
+    Frozen,
+    /// The guest was frozen until the order to thaw it.
+    Thawed,
+    Failed(String),
+}
+
+/// The order for one guest.
+#[derive(Debug)]
+pub(crate) struct FreezeOrder {
+    /// A new leader makes another one for the same request, so no old answer counts.
+    pub(crate) id: String,
+    /// Of the holder. Nobody else hears of the order, or answers it.
+    pub(crate) principal: String,
+    pub(crate) guest: Guest,
+    pub(crate) thaws: bool,
+    volumes: Vec<(VolumeId, GuestTurn)>,
+    pub(crate) news: Option<FreezeNews>,
+}
+
+impl FreezeOrder {
+    fn is_open(&self) -> bool {
+        matches!(self.news, None | Some(FreezeNews::Frozen))
+    }
+
+    fn fail(&mut self, why: &str) {
+        self.news = Some(FreezeNews::Failed(why.to_string()));
+    }
+
+    pub(crate) fn heard(&mut self, news: FreezeNews) {
+        if self.is_open() && (self.thaws || news != FreezeNews::Thawed) {
+            self.news = Some(news);
+        }
+    }
+}
+
+/// The orders of one wish. A guest is frozen once, however many attempts follow.
+#[derive(Debug)]
+pub(super) struct Freeze {
+    orders: Vec<FreezeOrder>,
+    without_order: BTreeMap<VolumeId, String>,
+    /// Until when the hosts may answer.
+    until: Time,
+}
+
+impl Freeze {
+    pub(super) fn new(state: &State, now: Time, request: RequestId, names: &[(VolumeId, String)]) -> Freeze {
+        let (mut orders, mut without_order) = (BTreeMap::new(), BTreeMap::new());
+        let (request, nanos) = (
+            u128::from_be_bytes(request.0),
+            now.saturating_since(Time::ZERO).as_nanos(),
+        );
+        for (id, _) in names {
+            let volume = &state.volumes()[id];
+            let holder = volume.holder.as_ref().filter(|_| volume.is_held_for_guest());
+            let guest = volume.guests.named().filter(|guest| guest.process.is_some());
+            let Some((holder, guest)) = holder.zip(guest) else {
+                let why = holder.map_or(
+                    "no guest uses the volume",
+                    |_| "Cairn does not know its guest's process",
+                );
+                without_order.insert(*id, why.to_string());
+                continue;
+            };
+            let order = orders
+                .entry((&holder.principal, guest.name))
+                .or_insert_with(|| FreezeOrder {
+                    id: format!("{request:x}-{id}-{nanos:x}"),
+                    principal: holder.principal.clone(),
+                    guest: guest.clone(),
+                    thaws: false,
+                    volumes: Vec::new(),
+                    news: None,
+                });
+            order.volumes.push((*id, volume.guests.turn));
+        }
+        Freeze {
+            orders: orders.into_values().collect(),
+            without_order,
+            until: now + Duration::from_millis(FREEZE_ANSWER_MS),
+        }
+    }
+
+    pub(super) fn open_orders(&mut self) -> impl Iterator<Item = &mut FreezeOrder> {
+        self.orders.iter_mut().filter(|order| order.is_open())
+    }
+
+    /// Whether an answer is missing, and may still come.
+    pub(super) fn waits(&mut self, now: Time) -> bool {
+        let is_late = now >= self.until;
+        let mut silent = self.open_orders().filter(|order| order.news.is_none() || order.thaws);
+        if is_late {
+            silent
+                .by_ref()
+                .for_each(|order| order.fail("the guest or its host did not answer in time"));
+        }
+        silent.next().is_some()
+    }
+
+    /// All cuts are made. Once the hosts have answered, returns the volumes that were not frozen, and why.
+    pub(super) fn thaw(&mut self, state: &State, now: Time) -> Option<BTreeMap<VolumeId, String>> {
+        for order in self.orders.iter_mut().filter(|order| !order.thaws) {
+            (order.thaws, self.until) = (true, now + Duration::from_millis(FREEZE_ANSWER_MS));
+        }
+        if self.waits(now) {
+            return None;
+        }
+        let mut unfrozen = self.without_order.clone();
+        for order in &self.orders {
+            for (id, turn) in &order.volumes {
+                if let Some(FreezeNews::Failed(why)) = &order.news {
+                    unfrozen.insert(*id, why.clone());
+                } else if state.volumes().get(id).is_none_or(|volume| volume.guests.turn != *turn) {
+                    unfrozen.insert(*id, "a guest has taken the volume meanwhile".to_string());
+                }
+            }
+        }
+        Some(unfrozen)
+    }
+
+    /// The attempt has failed. The next one makes its cuts anew.
+    pub(super) fn attempt_ended(&mut self) {
+        for order in &mut self.orders {
+            if order.thaws && !matches!(order.news, Some(FreezeNews::Failed(_))) {
+                order.fail("the snapshot had to be repeated after the thaw");
+            }
+        }
+    }
+}

@@ -230,6 +230,10 @@ pub const ROOM_REPLICAS_MAX: usize = 4096;
 pub const NODE_SILENCE_MS: u64 = 5000;
 /// After this long without a message a metadata server no longer seems alive.
 pub const MEMBER_SILENCE_MS: u64 = 3000;
+/// How long a host that may shut down counts as stopped. By then its node and its metadata server are silent.
+pub const LEAVING_MS: u64 = 30_000;
+/// How long the leader tries to connect to a host that asks for that.
+pub const CONNECT_BACK_MS: u64 = 1000;
 /// An export that has not reported for so long is down.
 pub const EXPORT_SILENCE_MS: u64 = NODE_SILENCE_MS;
 /// Exports of one cluster at the most.

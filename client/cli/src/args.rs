@@ -29,7 +29,7 @@ use crate::serve::args::ServeCommand;
 
 const AFTER_HELP: &str = "\
 The credential, in this order: --credential, CAIRN_CREDENTIAL, the configuration, ~/.config/cairn/credential,
-/etc/cairn/meta.cairn, /etc/cairn/credential.
+then in /etc/cairn: meta.cairn, credential, export.cairn, node.cairn.
 The configuration: --config, CAIRN_CONFIG, ./cairn-data/cairn.toml (which `cairn dev` makes), /etc/cairn/cairn.toml.
 
 Exit codes:
@@ -88,6 +88,10 @@ pub(crate) struct Global {
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     Dev(Dev),
+    /// Make this host a part of a cluster
+    #[command(subcommand)]
+    Setup(crate::setup::SetupCommand),
+    Doctor(crate::setup::Doctor),
     /// Create, list, show, change, clone, import, export and delete volumes
     #[command(subcommand)]
     Volume(VolumeCommand),

@@ -19,7 +19,12 @@ pub(crate) const CREDENTIAL_VARIABLE: &str = "CAIRN_CREDENTIAL";
 /// Where a configuration file is looked for when none is named: what `cairn dev` makes, then the machine's.
 const DEFAULT_FILES: [&str; 2] = ["cairn-data/cairn.toml", "/etc/cairn/cairn.toml"];
 /// Where a credential is looked for when none is named, after `~/.config/cairn/credential`.
-const HOST_CREDENTIALS: [&str; 2] = ["/etc/cairn/meta.cairn", "/etc/cairn/credential"];
+const HOST_CREDENTIALS: [&str; 4] = [
+    "/etc/cairn/meta.cairn",
+    "/etc/cairn/credential",
+    "/etc/cairn/export.cairn",
+    "/etc/cairn/node.cairn",
+];
 
 fn variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name)
@@ -83,6 +88,8 @@ pub(crate) fn credential(global: &Global, config: &Config) -> Result<Found, Fail
         .find(|told| !told.is_empty());
     if let Some(told) = told {
         credential.meta.clone_from(told);
+    } else if let Some(dir) = &config.cluster.state_dir {
+        crate::members::recall(dir, &mut credential);
     }
     if credential.meta.is_empty() {
         return Err(Failure::usage(format!("{} names no metadata server", path.display()))
@@ -91,7 +98,7 @@ pub(crate) fn credential(global: &Global, config: &Config) -> Result<Found, Fail
     Ok(Found {
         path,
         credential,
-        has_own_addresses: told.is_none(),
+        has_own_addresses: told.is_none() && config.cluster.state_dir.is_none(),
     })
 }
 

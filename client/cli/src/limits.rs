@@ -37,6 +37,28 @@ pub(crate) const DEV_MEMORY: ByteSize = ByteSize(512 << 20);
 pub(crate) const DEV_METAS_MAX: u32 = 5;
 /// How long a process may take to stop in good order. `cairn dev` waits longer than this before it kills.
 pub(crate) const SHUTDOWN_BOUND: Duration = Duration::from_secs(8);
+/// How often a server looks at its threads within the time of systemd's watchdog.
+pub(crate) const WATCHDOG_LOOKS: u32 = 8;
+/// How long a host that shuts down looks for a leader.
+pub(crate) const LINGER_LEADERLESS: Duration = Duration::from_secs(15);
+/// The shortest and the longest pause before it asks the leader again.
+pub(crate) const LINGER_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+/// The pause is so many times as long as the answer took, so that many hosts do not keep the leader busy.
+pub(crate) const LINGER_PAUSE_FACTOR: u32 = 10;
+/// What is read of a file with the addresses of the metadata servers.
+pub(crate) const MEMBERS_FILE_BYTES_MAX: u64 = 4096;
+/// How long `cairn setup` waits until the cluster hears the host.
+pub(crate) const SETUP_BOUND: Duration = Duration::from_secs(120);
+/// The longest name of a host. With `-export` it must be the name of a credential.
+pub(crate) const HOST_NAME_BYTES_MAX: usize = 57;
+/// How far the clock of a host may be off.
+pub(crate) const CLOCK_OFF_MS_MAX: u64 = 1000;
+/// What a host needs free for metadata, backups and logs.
+pub(crate) const STATE_FREE_MIN: ByteSize = ByteSize(2 << 30);
+/// A tenth of the index of a TiB that was written in large requests.
+pub(crate) const INDEX_MIN_PER_TIB: ByteSize = ByteSize(150 << 20);
+/// What a node needs beside its indexes: once, and for each device.
+pub(crate) const NODE_MEMORY_BESIDE: (ByteSize, ByteSize) = (ByteSize(64 << 20), ByteSize(192 << 20));
 /// Threads of a process's control plane. The data paths have threads of their own.
 pub(crate) const WORKER_THREADS: usize = 2;
 /// How long `cairn dev` waits for processes that it asked to stop before it kills them.

@@ -14,8 +14,10 @@ mod dev;
 #[cfg(test)]
 mod guide;
 mod limits;
+mod members;
 mod output;
 mod serve;
+mod setup;
 
 use std::process::ExitCode;
 
@@ -53,6 +55,8 @@ fn main() -> ExitCode {
         Err(failure) => {
             if cli.global.json {
                 output::say(failure.to_json());
+            } else if let Some(journal) = serve::systemd::Journal::connected() {
+                output::say(journal.lines(&failure.to_string()));
             } else {
                 output::say(&failure);
             }
@@ -94,10 +98,13 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Key(command) => commands::key::run(global, command),
         Command::SupportBundle(args) => commands::support::run(global, args),
         Command::Completion(args) => commands::completion::run(args),
+        Command::Setup(command) => setup::run(global, command),
+        Command::Doctor(args) => setup::doctor(global, args),
         Command::Dev(args) => dev::run(global, args),
         Command::Man(args) => commands::completion::man(args),
         Command::Meta(command) => commands::meta::run(global, command),
         Command::Serve(ServeCommand::Meta(args)) => serve::meta::run(global, args),
+        Command::Serve(ServeCommand::Linger(args)) => serve::linger::run(global, args),
         Command::Serve(ServeCommand::Node(args)) => serve::node::run(global, args),
         Command::Serve(ServeCommand::Export(args)) => serve::export::run(global, args),
     }

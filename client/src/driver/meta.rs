@@ -731,8 +731,10 @@ fn group_config(group: &internal::GroupConfig) -> Result<GroupConfig, MetaError>
 
 fn devices(devices: &[internal::DeviceRoute]) -> Result<Vec<DeviceEntry>, MetaError> {
     let entry = |device: &internal::DeviceRoute| {
+        let id = device_id(device.id.as_ref().ok_or_else(|| nonsense("device"))?)?;
+        cairn_wire::device_names::learn(id.uuid, &device.name);
         Ok(DeviceEntry {
-            device: device_id(device.id.as_ref().ok_or_else(|| nonsense("device"))?)?,
+            device: id,
             addresses: device.addresses.iter().take(ADDRESSES_MAX).cloned().collect(),
             keys: device
                 .keys

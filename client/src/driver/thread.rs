@@ -181,6 +181,7 @@ impl Driver {
     /// Runs until it was told to end and has.
     pub(super) fn run(mut self) -> io::Result<Ended> {
         let mut events = Events::with_capacity(EVENTS_MAX);
+        let pulse = cairn_wire::pulse::Pulse::vital();
         loop {
             let turn_began = std::mem::replace(&mut self.now, clock::now());
             self.metrics.busy += self.now.saturating_since(turn_began);
@@ -197,6 +198,7 @@ impl Driver {
             }
             if self.next_check <= self.now {
                 self.next_check = self.now + DEADLINE_CHECK;
+                pulse.beat();
                 self.check_deadlines();
             }
             for _ in 0..self.ready.len() {

@@ -480,7 +480,9 @@ pub(crate) fn routes_of<'a>(groups: impl Iterator<Item = &'a Group>, world: &Wor
             .get(&device.principal)
             .into_iter()
             .flat_map(Principal::keys);
+        let node = world.state.nodes().get(&device.node).map_or("", |node| &node.name);
         Some(internal::DeviceRoute {
+            name: cairn_wire::device_names::name(node, &device.life.hardware.path),
             id: Some(id.into()),
             addresses: device.addresses.clone(),
             keys: keys.map(|key| key.0.to_vec()).collect(),

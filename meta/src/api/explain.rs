@@ -148,7 +148,7 @@ fn hosts_of_node(state: &State, id: NodeId) -> impl Iterator<Item = &str> {
 }
 
 /// A clone stops too if a group of an origin has no replica left.
-fn with_clones(
+pub(super) fn with_clones(
     world: &World<'_>,
     stopped: &BTreeSet<VolumeId>,
     stops: impl Fn(&DeviceId) -> bool,

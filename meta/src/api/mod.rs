@@ -51,6 +51,7 @@ use cairn_api::admin::space_server::SpaceServer;
 use cairn_api::admin::tenants_server::TenantsServer;
 use cairn_api::admin::volumes_server::VolumesServer;
 use cairn_api::internal::clients_server::ClientsServer;
+use cairn_api::internal::hosts_server::HostsServer;
 use cairn_api::internal::members_server::MembersServer;
 use cairn_api::internal::processes_server::ProcessesServer;
 use cairn_api::internal::storage_nodes_server::StorageNodesServer;
@@ -81,6 +82,7 @@ fn routes(calls: &Calls) -> Routes {
         ClientsServer: GetStatus, REQUEST_BYTES_MAX;
         ExportsServer: GetStatus, REQUEST_BYTES_MAX;
         ProcessesServer: GetStatus, REQUEST_BYTES_MAX;
+        HostsServer: GetStatus, REQUEST_BYTES_MAX;
         StorageNodesServer: RegisterNode, REQUEST_BYTES_MAX;
         MembersServer: AddMember, MEMBER_BYTES_MAX;
     }

@@ -153,6 +153,11 @@ impl Bootstrap {
         Ok(())
     }
 
+    /// Whether the directory belongs to a server already.
+    pub fn is_stored(dir: &Path) -> bool {
+        is_used(dir)
+    }
+
     /// The state that [`store`](Self::store) writes.
     pub fn state(&self) -> &State {
         &self.state

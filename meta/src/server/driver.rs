@@ -414,8 +414,10 @@ impl Driver {
     /// Runs until something ends it.
     pub(crate) fn run(mut self) -> End {
         self.node.tick(self.now());
+        let pulse = cairn_wire::pulse::Pulse::vital();
         let mut own_work = Duration::ZERO;
         loop {
+            pulse.beat();
             let timeout = self
                 .node
                 .poll_timeout()

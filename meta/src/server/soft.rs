@@ -114,6 +114,7 @@ pub(crate) struct Soft {
     pub(crate) disks: Disks,
 
     pub(crate) retention: Retention,
+    pub(crate) hosts: crate::api::internal::hosts::Told,
     pub(crate) keys: KeyUse,
     pub(crate) root_steps: super::root_steps::RootSteps,
     pub(crate) waits: Waits,

@@ -145,6 +145,8 @@ table! {
     Deliver:           No       No       No         No          No     No   All  "send Raft messages";
     Relay:             No       No       No         No          No     No   All  "relay heartbeats";
     FetchSnapshot:     No       No       No         No          No     No   All  "fetch a Raft snapshot";
+    CheckHost:         All      No       All        No          No     All  No   "check a host";
+    Leave:             All      No       No         No          No     All  No   "speak for a storage host";
     RegisterNode:      No       No       No         No          No     All  No   "serve devices";
     Heartbeat:         No       No       No         No          No     All  No   "send heartbeats";
     ReportInventory:   No       No       No         No          No     All  No   "report inventories";

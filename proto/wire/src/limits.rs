@@ -15,3 +15,7 @@ pub const RECEIVE_BYTES_MAX: usize = 128 << 10;
 pub const RECORDS_PER_KEY: usize = 1 << 10;
 
 const _: () = assert!(SEAL_BYTES_MAX <= SEALED_BYTES_MAX);
+/// Devices whose names a process keeps for its log.
+pub const DEVICE_NAMES_MAX: usize = 65_536;
+/// The longest such name.
+pub const DEVICE_NAME_CHARS_MAX: usize = 120;

@@ -36,4 +36,4 @@ pub use port::Port;
 pub use reader::DeviceReader;
 #[cfg(test)]
 pub(crate) use ring::replace_file;
-pub use thread::{DeviceThread, DriverError, Opened, ThreadConfig};
+pub use thread::{DeviceThread, DriverError, Opened, ThreadConfig, check_io_uring};

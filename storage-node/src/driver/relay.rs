@@ -113,8 +113,10 @@ impl Relay {
     fn run(mut self, event: &Rc<OwnedFd>) -> io::Result<()> {
         let mut ring = Ring::new()?;
         let (mut busy_poll, mut next_sweep) = (BusyPoll::up_to(self.network.limits.busy_poll), Time::ZERO);
+        let pulse = cairn_wire::pulse::Pulse::vital();
         ring.wait_for(event);
         loop {
+            pulse.beat();
             self.network.now = clock::now();
             while let Some(completion) = ring.completion() {
                 match completion {

@@ -111,8 +111,10 @@ impl Serving {
 
     /// Serves until it is asked to end, or has failed and can be opened anew.
     pub(super) fn run(mut self) -> Result<(), DriverError> {
+        let pulse = cairn_wire::pulse::Pulse::of_device();
         self.ring.wait_for(&self.event);
         loop {
+            pulse.beat();
             self.now = clock::now();
             self.network.now = self.now;
             while let Some(completion) = self.ring.completion() {

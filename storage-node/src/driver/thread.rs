@@ -234,9 +234,18 @@ impl Drop for DeviceThread {
     }
 }
 
+/// Checks that this process may use io_uring.
+///
+/// # Errors
+/// It may not. The words name the usual causes.
+pub fn check_io_uring() -> Result<(), DriverError> {
+    Ring::new().map(drop).map_err(no_ring)
+}
+
 pub(super) fn no_ring(error: io::Error) -> DriverError {
     DriverError::Io {
-        doing: "making an io_uring (is it allowed here? see /proc/sys/kernel/io_uring_disabled)",
+        doing: "making an io_uring (`sysctl kernel.io_uring_disabled` must be 0; in a container, the seccomp profile \
+                must allow io_uring, and those of podman and Docker do not)",
         error,
     }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::ids::{ClusterId, DeviceUuid, Incarnation};
+use cairn_wire::device_names;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -285,6 +286,12 @@ fn start_thread(
     format: Option<FormatParams>,
     expect: Option<DeviceUuid>,
 ) -> Phase {
+    if let Some(uuid) = format.as_ref().map(|params| params.device).or(expect) {
+        device_names::learn(
+            uuid,
+            &device_names::name(&config.name, &device.path().to_string_lossy()),
+        );
+    }
     let store = config.store_limits(device.is_block_device());
     let started = DeviceThread::start(
         ThreadConfig {

@@ -34,7 +34,7 @@ pub fn check_change(old: &NodeConfig, new: &NodeConfig) -> Result<(), NodeError>
         }
         let can_be_made = || device.create_size.is_some() && path.parent().is_some_and(Path::exists);
         if find(&old.devices, path).is_none() && !path.exists() && !can_be_made() {
-            return refuse("does not exist: correct its path");
+            return refuse("does not exist: correct its path, or take it out");
         }
     }
     Ok(())

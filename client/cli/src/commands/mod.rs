@@ -99,7 +99,7 @@ fn ago(ms: u64) -> String {
 }
 
 /// Milliseconds between a point in time and now; 0 for the future.
-fn since(unix_ms: u64) -> u64 {
+pub(crate) fn since(unix_ms: u64) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     (now.as_millis() as u64).saturating_sub(unix_ms)
 }

@@ -141,6 +141,19 @@ impl Config {
         toml::from_str(text).map_err(invalid)
     }
 
+    /// `[process]` for the server with this section.
+    pub fn process_of(&self, section: &str) -> ProcessSection {
+        let own = match section {
+            "meta" => self.meta.as_ref().and_then(|it| it.metrics),
+            "node" => self.node.as_ref().and_then(|it| it.metrics),
+            _ => self.export.as_ref().and_then(|it| it.metrics),
+        };
+        ProcessSection {
+            metrics: own.or(self.process.metrics),
+            ..self.process.clone()
+        }
+    }
+
     /// As the text of a file, without comments.
     pub fn to_toml(&self) -> String {
         toml::to_string(self).expect("a configuration has string keys and no nesting that TOML can't write")
@@ -150,6 +163,7 @@ impl Config {
     fn resolve(&mut self, directory: &Path) {
         let resolve = |path: &mut PathBuf| *path = directory.join(&*path);
         self.cluster.credential.as_mut().map(resolve);
+        self.cluster.state_dir.as_mut().map(resolve);
         if let Some(meta) = &mut self.meta {
             meta.dir.as_mut().map(resolve);
             meta.audit_log.as_mut().map(resolve);

@@ -20,6 +20,9 @@ pub struct ClusterSection {
     pub credential: Option<PathBuf>,
     /// Addresses of metadata servers, `host:port`, to try instead of those in the credential.
     pub meta: Vec<String>,
+    /// Each server keeps the present addresses below this directory, instead of rewriting its credential.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state_dir: Option<PathBuf>,
 }
 
 /// `[meta]`: one metadata server.
@@ -44,6 +47,9 @@ pub struct MetaSection {
     /// A directory that gets a copy of each backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_to: Option<PathBuf>,
+    /// Where it serves metrics, instead of `metrics` under `[process]`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metrics: Option<SocketAddr>,
     /// With an empty directory the server joins the credential's cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub join: bool,
@@ -90,6 +96,9 @@ pub struct NodeSection {
     /// The room that the rack stands in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub room: Option<String>,
+    /// Where it serves metrics, instead of `metrics` under `[process]`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metrics: Option<SocketAddr>,
 }
 
 /// `[export]`: volumes served over NBD and vhost-user-blk.
@@ -120,6 +129,9 @@ pub struct ExportSection {
     /// The TCP address. Clients need TLS and a guest's certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nbd_tcp: Option<SocketAddr>,
+    /// Where it serves metrics, instead of `metrics` under `[process]`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metrics: Option<SocketAddr>,
     /// Whether TCP clients may do without TLS, and then open all volumes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub plain_tcp: bool,

@@ -51,6 +51,7 @@ pub(crate) struct Wishes {
 pub(crate) fn write_configs(layout: &Layout, memory: &Memory, parts: &[Part], wishes: &Wishes) -> Result<(), Failure> {
     let common = Config {
         cluster: ClusterSection {
+            state_dir: None,
             meta: memory.meta_addresses(),
             credential: Some(layout.credential(OPERATOR)),
         },

@@ -15,6 +15,7 @@ pub(crate) enum ServeCommand {
     Meta(Meta),
     Node(Node),
     Export(Export),
+    Linger(super::linger::Linger),
 }
 
 /// Run a metadata server.
@@ -143,6 +144,9 @@ pub(crate) struct Process {
     /// Write the process id here while it runs
     #[arg(long, value_name = "FILE")]
     pub(crate) pid_file: Option<PathBuf>,
+    /// Only check the configuration and the credential, as SIGHUP would
+    #[arg(long)]
+    pub(crate) check: bool,
 }
 
 /// Who can connect to the Unix socket of an export.

@@ -115,8 +115,12 @@ impl Follower {
     }
 
     /// Reads the file once. It may block.
-    pub(super) fn step(&mut self) {
-        let complaint = self.read().err();
+    pub(super) fn step(&mut self, state_dir: Option<&Path>, service: &str) {
+        let unkept = state_dir.and_then(|dir| {
+            let error = crate::members::remember(dir, service, &self.client).err()?;
+            Some(format!("can't write to {}/{service}: {error}", dir.display()))
+        });
+        let complaint = self.read().err().or(unkept);
         if let Some(words) = complaint.as_ref().filter(|_| complaint != self.complaint) {
             tracing::warn!("{words}; the process goes on with what it has");
         }

@@ -26,7 +26,7 @@ use crate::serve::args::{Export, Socket};
 
 pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), Failure> {
     let config = named_config(global)?;
-    let settings = Settings::new(global.log.as_deref(), &args.process, &config.process);
+    let settings = Settings::new(global.log.as_deref(), &args.process, &config.process_of("export"));
     let export = export_config(args, &config, &settings)?;
     if let Some(dir) = &export.dir {
         let made = DirBuilder::new().recursive(true).mode(0o755).create(dir);
@@ -44,6 +44,9 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
         credential: credential::Follower::new(found, meta.clone()),
         part: Box::new(move |config, settings| export_config(args, config, settings).map(drop)),
     };
+    if args.process.check {
+        return reloader.check();
+    }
     super::run("export", &settings, |shutdown| {
         reloader.spawn();
         serve(meta, export, metrics, shutdown)
@@ -75,6 +78,7 @@ async fn serve(
             tracing::warn!("plain_tcp is set: everybody who reaches {place} can read and write the volumes");
         }
     }
+    super::systemd::ready();
     let died = |error| Failure::failed(format!("the export has ended by itself: {error}"));
     tokio::select! {
         ended = server.ended() => {

@@ -11,6 +11,7 @@ use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::MakeWriter as _;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Registry, reload};
@@ -62,6 +63,7 @@ impl<'w> FormatFields<'w> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, mut out: Writer<'w>, fields: R) -> std::fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        let text = cairn_wire::device_names::apply(&text).unwrap_or(text);
         out.write_str(&FreeText(&text).escaped().replace('\n', "\n  "))
     }
 }
@@ -70,13 +72,21 @@ impl<'w> FormatFields<'w> for EscapedFields {
 pub(crate) fn init(filter: &str, file: Option<&Path>) -> Result<(), Failure> {
     let (filter, handle) = reload::Layer::new(parse_filter(filter)?);
     FILTER.get_or_init(|| handle);
+    let journal = super::systemd::Journal::connected().filter(|_| file.is_none());
+    // The journal has a time and a priority for each line.
+    let is_plain = journal.is_none();
+    let timer: fn(&mut Writer<'_>) -> std::fmt::Result = if is_plain {
+        |out| SystemTime.format_time(out)
+    } else {
+        |_| Ok(())
+    };
     let writer = match file {
         Some(path) => {
             let opened = Mutex::new(open(path)?);
             let (_, file) = FILE.get_or_init(|| (path.to_path_buf(), opened));
             BoxMakeWriter::new(move || file.make_writer())
         }
-        None => BoxMakeWriter::new(io::stderr),
+        None => journal.map_or_else(|| BoxMakeWriter::new(io::stderr), BoxMakeWriter::new),
     };
     let lines = tracing_subscriber::fmt::layer()
         // What can't be written, as on a full disk, is lost. To say so on standard error would panic where that is what
@@ -84,6 +94,8 @@ pub(crate) fn init(filter: &str, file: Option<&Path>) -> Result<(), Failure> {
         .log_internal_errors(false)
         .fmt_fields(EscapedFields)
         .with_ansi(file.is_none() && io::stderr().is_terminal())
+        .with_timer(timer)
+        .with_level(is_plain)
         .with_writer(writer);
     let recent = tracing_subscriber::fmt::layer()
         .fmt_fields(EscapedFields)

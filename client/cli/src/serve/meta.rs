@@ -15,11 +15,14 @@ use crate::serve::args::Meta;
 
 pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Failure> {
     let config = named_config(global)?;
-    let settings = Settings::new(global.log.as_deref(), &args.process, &config.process);
+    let settings = Settings::new(global.log.as_deref(), &args.process, &config.process_of("meta"));
     let found = context::credential(global, &config)?;
     let meta = meta_config(found.credential.clone(), args, &config, &settings)?;
     use_small_pages();
-    let (own, has_own_addresses) = (found.credential.clone(), found.has_own_addresses);
+    let (own, keeps_addresses) = (
+        found.credential.clone(),
+        found.has_own_addresses || config.cluster.state_dir.is_some(),
+    );
     let client = context::client_of(&own);
     let reloader = Reloader {
         global,
@@ -30,11 +33,15 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
         credential: credential::Follower::new(found, client.clone()),
         part: Box::new(move |config, settings| meta_config(own.clone(), args, config, settings).map(drop)),
     };
+    if args.process.check {
+        return reloader.check();
+    }
     super::run("meta", &settings, |shutdown| async move {
         let files = reloader.credential.files();
         reloader.spawn();
+        tokio::spawn(super::systemd::ready_with_thread());
         // Commands on this host use the same file, so it must list all servers.
-        if has_own_addresses {
+        if keeps_addresses {
             let client = client.clone();
             tokio::spawn(async move { client.watch().await });
         }

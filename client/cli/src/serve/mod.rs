@@ -8,6 +8,7 @@ mod credential;
 mod descriptors;
 pub(crate) mod diagnostics;
 pub(crate) mod export;
+pub(crate) mod linger;
 mod logging;
 pub(crate) mod meta;
 pub(crate) mod node;
@@ -15,6 +16,7 @@ mod parent;
 mod pid_file;
 pub(crate) mod reload;
 mod signals;
+pub(crate) mod systemd;
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -180,6 +182,7 @@ mod tests {
     #[test]
     fn flags_go_before_the_file_and_the_file_before_defaults() {
         let flags = |log_file: Option<&str>| Process {
+            check: false,
             metrics: None,
             http_token_file: None,
             log_file: log_file.map(PathBuf::from),

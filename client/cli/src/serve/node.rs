@@ -24,11 +24,15 @@ use crate::limits::{RATE_MIN, SCRUB_INTERVAL_MAX};
 
 pub(crate) fn run(global: &'static Global, args: &'static super::args::Node) -> Result<(), Failure> {
     let config = named_config(global)?;
-    let settings = Settings::new(global.log.as_deref(), &args.process, &config.process);
+    let settings = Settings::new(global.log.as_deref(), &args.process, &config.process_of("node"));
     let found = context::credential(global, &config)?;
     let meta = credential::client(&found, &[Role::Node], "serve devices")?;
     let node = node_config(meta.clone(), args, &config, &settings)?;
     let (tell, changes) = watch::channel(node.clone());
+    if args.process.check {
+        // Only the running node knows which devices are new, so all must exist.
+        tell.send_modify(|running| running.devices.clear());
+    }
     let reloader = Reloader {
         global,
         flags: &args.process,
@@ -43,6 +47,9 @@ pub(crate) fn run(global: &'static Global, args: &'static super::args::Node) -> 
             Ok(())
         }),
     };
+    if args.process.check {
+        return reloader.check();
+    }
     super::run("node", &settings, |shutdown| {
         reloader.spawn();
         serve(node, changes, shutdown)
@@ -58,8 +65,10 @@ async fn serve(
     config.limits.store.planted = planted::chosen();
     let (meta, name) = (config.meta.clone(), config.name.clone());
     super::diagnostics::answer_as(meta.clone(), watch::channel(format!("node/{name}")).1);
+    cairn_storage_node::driver::check_io_uring().map_err(|error| Failure::failed(error.to_string()))?;
     let mut node = Node::start(config).await.map_err(|error| failure(&error))?;
     node.follow(changes);
+    super::systemd::ready();
     let mut repair_tasks = node.repair_tasks();
     let (tell, tasks) = watch::channel(Tasks::default());
     let tell_all = async move {

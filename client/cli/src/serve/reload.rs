@@ -65,6 +65,11 @@ impl Reloader {
         });
     }
 
+    /// Fails if SIGHUP would refuse the files as they are now.
+    pub(super) fn check(mut self) -> Result<(), Failure> {
+        self.reload()
+    }
+
     fn step(mut self, is_hangup: bool) -> Reloader {
         if is_hangup {
             // The log is rotated whatever the configuration says.
@@ -78,7 +83,8 @@ impl Reloader {
                 }
             }
         }
-        self.credential.step();
+        self.credential
+            .step(self.started.cluster.state_dir.as_deref(), self.section);
         self
     }
 
@@ -89,7 +95,7 @@ impl Reloader {
         };
         let mut live = config.clone();
         live.cluster.credential = Some(self.credential.path().to_path_buf());
-        live.process.metrics = self.started.process.metrics;
+        live.process.metrics = self.started.process_of(self.section).metrics;
         let settings = Settings::new(self.global.log.as_deref(), self.flags, &live.process);
         let filter = logging::parse_filter(&settings.log)?;
         let http = settings.http_port()?;

@@ -48,6 +48,7 @@ mod refusals;
 mod reload;
 mod root;
 mod runbook;
+mod setup;
 mod shared_connection;
 mod stand_in;
 mod support;

@@ -3,6 +3,7 @@
 mod advice;
 mod clients;
 mod guests;
+pub(crate) mod hosts;
 mod members;
 mod nodes;
 pub(crate) mod processes;

@@ -1,0 +1,74 @@
+//! `cairn serve linger`.
+
+use std::time::Instant;
+
+use cairn_api::internal::LeaveRequest;
+use cairn_api::{ClientError, MetaClient};
+use cairn_cli::config::Span;
+use cairn_ops::{Failure, Kind};
+use clap::Args;
+
+use crate::args::Global;
+use crate::commands::block_on;
+use crate::limits::{LINGER_LEADERLESS, LINGER_PAUSE, LINGER_PAUSE_FACTOR};
+use crate::{context, output};
+
+/// Wait until guests can do without this host's node and metadata server.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+cairn-linger.service runs this at a shutdown. Stop node and metadata server right after it: other hosts count on that.
+It ends with code 6 if the time runs out.
+
+Example:
+  cairn serve linger --timeout 5m")]
+pub(crate) struct Linger {
+    /// How long to wait at the most
+    #[arg(long, value_name = "TIME", default_value = "5m")]
+    timeout: Span,
+}
+
+pub(crate) fn run(global: &Global, args: &Linger) -> Result<(), Failure> {
+    let mut config = context::command_config(global)?;
+    let own = if config.meta.is_some() {
+        "meta.cairn"
+    } else {
+        "node.cairn"
+    };
+    let own = config.path.as_ref().map(|path| path.with_file_name(own));
+    config.cluster.credential = config.cluster.credential.or(own.filter(|path| path.exists()));
+    let meta = context::client_of(&context::credential(global, &config)?.credential).with_deadline(LINGER_LEADERLESS);
+    let node = config.node.map(|node| node.name.unwrap_or_else(super::host_name));
+    let request = LeaveRequest {
+        node: node.unwrap_or_default(),
+        member_id: config.meta.map_or(0, |meta| meta.id.unwrap_or(1)),
+    };
+    let waited = block_on(async { tokio::time::timeout(args.timeout.0, wait(&meta, request)).await });
+    let Ok(answer) = waited else {
+        let what = format!("guests may still need this host after {}", args.timeout);
+        return Err(Failure::new(Kind::Refused, what).hint("If it stops, their I/O waits until it is back."));
+    };
+    let message = match answer.map_err(|error| Failure::of_meta("ask who needs this host", &meta.endpoints(), &error)) {
+        Ok(()) => "no guest needs this host",
+        // A majority of the metadata servers stays until the last guest has ended.
+        Err(failure) if failure.kind == Kind::Unreachable => "no leader answers: the cluster has stopped",
+        Err(failure) => return Err(failure),
+    };
+    output::show(global.json, &serde_json::json!({ "message": message }), || {
+        format!("{message}\n")
+    })
+}
+
+async fn wait(meta: &MetaClient, request: LeaveRequest) -> Result<(), ClientError> {
+    let mut told = String::new();
+    loop {
+        let asked = Instant::now();
+        let Some(needed) = meta.leave(request.clone()).await?.needed else {
+            return Ok(());
+        };
+        if needed != told {
+            output::say(format_args!("cairn: waiting: {needed}"));
+            told = needed;
+        }
+        tokio::time::sleep((asked.elapsed() * LINGER_PAUSE_FACTOR).clamp(LINGER_PAUSE.0, LINGER_PAUSE.1)).await;
+    }
+}

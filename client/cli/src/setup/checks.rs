@@ -1,0 +1,322 @@
+//! What can be wrong with a host. No check changes anything.
+
+use std::fs::{self, Metadata};
+use std::io::ErrorKind;
+use std::net::TcpListener;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use cairn_client::accounts::{group_id, user_id};
+use cairn_ops::{Failure, Kind};
+use cairn_proto::units::ByteSize;
+use cairn_storage_node::config::DEVICES_MAX;
+use cairn_storage_node::driver::{DeviceError, check_io_uring};
+use cairn_storage_node::process::format::{FormatPlan, Loss};
+use cairn_storage_node::process::{NodeError, memory};
+use serde::Serialize;
+
+use super::host::{Service, systemctl};
+use super::plan::{Plan, Port, has};
+use crate::limits::{INDEX_MIN_PER_TIB, NODE_MEMORY_BESIDE, STATE_FREE_MIN};
+use crate::output::{Table, count};
+
+/// What is well, or what is wrong and its cure.
+pub(super) type Finding = Result<String, Failure>;
+
+pub(super) fn wrong(what: impl Into<String>, cure: impl Into<String>) -> Finding {
+    Err(Failure::failed(what).hint(cure))
+}
+
+#[derive(Serialize)]
+pub(super) struct Check {
+    name: &'static str,
+    ok: bool,
+    message: String,
+    advice: Option<String>,
+}
+
+#[derive(Default)]
+pub(super) struct Report {
+    pub(super) checks: Vec<Check>,
+}
+
+impl Report {
+    pub(super) fn add(&mut self, name: &'static str, finding: Finding) {
+        let ok = finding.is_ok();
+        let (message, advice) = finding.map_or_else(|failure| (failure.what, failure.hint), |message| (message, None));
+        self.checks.push(Check {
+            name,
+            ok,
+            message,
+            advice,
+        });
+    }
+
+    pub(super) fn text(&self) -> String {
+        let mut table = Table::pairs();
+        for check in &self.checks {
+            let mut lines = check
+                .message
+                .lines()
+                .chain(check.advice.iter().flat_map(|advice| advice.lines()));
+            table.row([
+                if check.ok { "ok" } else { "WRONG" },
+                check.name,
+                lines.next().unwrap_or_default(),
+            ]);
+            lines.for_each(|line| table.row(["", "", line.trim()]));
+        }
+        table.render()
+    }
+
+    pub(super) fn verdict(&self, kind: Kind, so: &str) -> Result<(), Failure> {
+        let mut failed = Vec::from_iter(self.checks.iter().filter(|check| !check.ok).map(|check| check.name));
+        let checks = count(failed.len() as u64, "check");
+        failed.dedup();
+        match failed.is_empty() {
+            true => Ok(()),
+            false => Err(Failure::new(
+                kind,
+                format!("{checks} failed ({}): {so}", failed.join(", ")),
+            )),
+        }
+    }
+}
+
+/// `should_run`: the host is set up, so a service that does not run is wrong too.
+pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> Report {
+    let mut report = Report::default();
+    if plan.host.has_systemd {
+        plan.services()
+            .for_each(|service| report.add("unit", unit(plan, service, should_run)));
+    }
+    for service in plan.services() {
+        if let Err(failure) = files(plan, service, should_run) {
+            report.add("files", Err(failure));
+        }
+    }
+    if let Some(node) = &plan.config.node {
+        let ring = check_io_uring().map_err(|error| Failure::failed(error.to_string()));
+        report.add("io_uring", ring.map(|()| "allowed".to_string()));
+        let paths = plan.devices(&plan.config);
+        paths.iter().for_each(|path| report.add("device", device(plan, path)));
+        if paths.len() > DEVICES_MAX {
+            report.add(
+                "device",
+                wrong(format!("a node has at most {DEVICES_MAX} devices"), "Name fewer."),
+            );
+        }
+        let indexes = node.memory.unwrap_or_else(|| memory::by_default(paths.len()));
+        let sizes = Vec::from_iter(paths.iter().map(|path| bytes_of(path).unwrap_or(0)));
+        report.add("memory", enough_memory(&sizes, indexes, memory::of_host()));
+    }
+    report.add("space", space(&plan.meta_dir()));
+    // They stand in for the servers while the leader connects.
+    let mut listeners = Vec::new();
+    for port in plan.ports() {
+        report.add("port", listen(plan, &port, (!should_run).then_some(&mut listeners)));
+    }
+    if let Err(failure) = super::cluster::check(plan, &mut report, should_run).await {
+        report.add("cluster", Err(failure));
+    }
+    report
+        .checks
+        .retain(|check| !skip.iter().any(|name| name == check.name));
+    report
+}
+
+fn unit(plan: &Plan, service: Service, should_run: bool) -> Finding {
+    let unit = service.unit();
+    if !sd_notify::booted().unwrap_or(false) {
+        return wrong(
+            "systemd does not run here",
+            "Say --prefix DIR, and start the servers yourself.",
+        );
+    }
+    if systemctl(&["cat"], service).is_err() {
+        return wrong(format!("{unit}.service is not installed"), "Install Cairn's package.");
+    }
+    if let Err(what) = user_id(&unit).and(group_id(&unit)).and(group_id("cairn")) {
+        return wrong(what, "Run `systemd-sysusers`.");
+    }
+    match (
+        should_run,
+        plan.host.is("active", service),
+        plan.host.is("enabled", service),
+    ) {
+        (_, true, true) => Ok(format!("{unit} runs")),
+        (false, ..) => Ok(format!("{unit} is installed")),
+        (_, false, _) => wrong(
+            format!("{unit} does not run"),
+            format!("{} `systemctl start {unit}` starts it.", service.see_log()),
+        ),
+        (_, _, false) => wrong(
+            format!("{unit} does not start at boot"),
+            format!("Run `systemctl enable {unit}`."),
+        ),
+    }
+}
+
+/// Whether the service's user has these bits of `rwx`, as the owner or by one of these groups.
+fn may(service: Service, group: &str, bits: u32, file: &Metadata) -> bool {
+    let is_member = [group, &service.unit()]
+        .iter()
+        .any(|group| group_id(group) == Ok(file.gid()));
+    user_id(&service.unit()) == Ok(file.uid()) || (is_member && (file.mode() >> 3) & bits == bits)
+}
+
+fn files(plan: &Plan, service: Service, should_run: bool) -> Finding {
+    let (path, unit) = (plan.host.credential(service), service.unit());
+    let can_be_made = !should_run && (plan.founds || plan.credentials.contains_key(&Service::Meta));
+    if !plan.credentials.contains_key(&service) && !can_be_made {
+        let cure = format!(
+            "Put it back, or give `cairn setup join` a credential with role {}.",
+            service.role()
+        );
+        return wrong(format!("{} is missing", path.display()), cure);
+    }
+    let token = plan
+        .config
+        .process
+        .http_token_file
+        .as_ref()
+        .map(|token| (plan.host.etc().join(token), "cairn"));
+    for (path, group) in token.into_iter().chain([(path, unit.as_str())]) {
+        let is_closed = |file: Metadata| !may(service, group, 0o4, &file) || file.mode() & 0o037 != 0;
+        if plan.host.has_systemd && fs::metadata(&path).map_or(should_run, is_closed) {
+            let path = path.display();
+            return wrong(
+                format!("{unit} can't use {path}"),
+                format!("Run `chown root:{group} {path}; chmod 640 {path}`."),
+            );
+        }
+    }
+    let has_key = plan.host.staged_credential(service).exists() || plan.host.credential(service).exists();
+    if service == Service::Meta && plan.has_metadata() && !has_key && plan.before.meta.is_none() {
+        let what = format!("{} has the metadata of an earlier server", plan.meta_dir().display());
+        return wrong(what, "Put its files back into /etc/cairn, or move the directory away.");
+    }
+    Ok(String::new())
+}
+
+fn device(plan: &Plan, path: &Path) -> Finding {
+    let (name, is_listed) = (path.display(), plan.devices(&plan.before).iter().any(|own| own == path));
+    let is_own = |cluster| plan.credentials.values().any(|own| own.cluster == cluster);
+    let erase = format!("Choose another disk, or erase this one: `cairn device format {name} --blank`.");
+    let state = match FormatPlan::open(path, None).map(|opened| opened.loss().clone()) {
+        Ok(Loss::Nothing) => "is empty",
+        Ok(Loss::Device(found)) if is_own(found.cluster) => "belongs to this cluster",
+        Ok(Loss::Device(found)) => return wrong(format!("{name} belongs to cluster {}", found.cluster), erase),
+        Ok(Loss::Other { words }) => return wrong(format!("{name} is not empty: it holds {words}"), erase),
+        Err(NodeError::Device {
+            error: DeviceError::InUse,
+            ..
+        }) if is_listed => "is in use",
+        Err(error) => {
+            let what = if path.exists() {
+                error.to_string()
+            } else {
+                format!("{name} does not exist")
+            };
+            return match is_listed {
+                true => wrong(
+                    what,
+                    format!("If the disk is gone, take it out of {}.", plan.host.config().display()),
+                ),
+                false => wrong(what, "`lsblk` lists the disks, and what uses them."),
+            };
+        }
+    };
+    if let Some(found) = fs::metadata(path).ok().filter(|_| plan.host.has_systemd && !is_listed) {
+        let dir = plan.host.state().join("node");
+        if found.is_file() && !path.starts_with(&dir) {
+            return wrong(
+                format!("{name} is a file, and cairn-node can't write there"),
+                format!("Put it below {}.", dir.display()),
+            );
+        }
+        if !may(Service::Node, "disk", 0o6, &found) {
+            return wrong(
+                format!("cairn-node may not write {name}"),
+                "Give it the group disk and the mode 0660.",
+            );
+        }
+    }
+    Ok(format!("{name} ({}) {state}", ByteSize(bytes_of(path).unwrap_or(0))))
+}
+
+fn bytes_of(path: &Path) -> Option<u64> {
+    let found = fs::metadata(path).ok()?;
+    let (major, minor) = (rustix::fs::major(found.rdev()), rustix::fs::minor(found.rdev()));
+    match fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/size")) {
+        Ok(sectors) => Some(sectors.trim().parse::<u64>().ok()? * 512),
+        Err(_) => Some(found.len()),
+    }
+}
+
+fn enough_memory(sizes: &[u64], indexes: ByteSize, host: Option<ByteSize>) -> Finding {
+    let least = |size: &u64| (((size >> 30) * INDEX_MIN_PER_TIB.0) >> 10).max(memory::DEVICE_MEMORY_MIN.0);
+    let least = ByteSize(sizes.iter().map(least).sum());
+    let all = ByteSize(indexes.0 + NODE_MEMORY_BESIDE.0.0 + NODE_MEMORY_BESIDE.1.0 * sizes.len() as u64);
+    let cure = "Add RAM, or name fewer devices. Or say --skip memory, and set `memory` under [node].";
+    match host {
+        _ if indexes.0 < least.0 => wrong(
+            format!("the devices need {least} for their indexes, and get {indexes}"),
+            cure,
+        ),
+        Some(host) if host.0 < all.0 => wrong(format!("the node needs {all}, and this host has {host}"), cure),
+        _ => Ok(format!("the node takes up to {all}")),
+    }
+}
+
+fn space(dir: &Path) -> Finding {
+    let found = dir
+        .ancestors()
+        .find_map(|dir| Some((dir.display(), rustix::fs::statvfs(dir).ok()?)));
+    let (dir, found) = found.ok_or_else(|| Failure::failed(format!("can't look at {}", dir.display())))?;
+    let free = ByteSize(found.f_bavail.saturating_mul(found.f_frsize));
+    match free.0 < STATE_FREE_MIN.0 {
+        true => wrong(
+            format!("{dir} has only {free} free"),
+            format!("Make room for {STATE_FREE_MIN}."),
+        ),
+        false => Ok(format!("{dir} has {free} free")),
+    }
+}
+
+fn listen(plan: &Plan, Port { service, address, .. }: &Port, keep: Option<&mut Vec<TcpListener>>) -> Finding {
+    let is_own = || has(&plan.before, *service) && (!plan.host.has_systemd || plan.host.runs(*service));
+    match (TcpListener::bind(address), keep) {
+        (Ok(listener), Some(keep)) => {
+            // A server that is set up may be starting just now, and this command may have to ask it.
+            keep.extend((!has(&plan.before, *service)).then_some(listener));
+            Ok(format!("{address} is free"))
+        }
+        (Ok(_), None) => wrong(
+            format!("the {service} does not listen on {address}"),
+            "Start or restart it.",
+        ),
+        (Err(error), _) if error.kind() != ErrorKind::AddrInUse => wrong(
+            format!("can't listen on {address}: {error}"),
+            "`ip address` lists the addresses of this host.",
+        ),
+        _ if is_own() => Ok(format!("the {service} listens on {address}")),
+        _ => wrong(
+            format!("{address} is taken"),
+            format!("End what uses it: `ss -ltnp sport = {}` names that.", address.port()),
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_or_many_devices_need_more_memory() {
+        let with = |sizes: &[u64], gib: u64| enough_memory(sizes, ByteSize(gib << 28), Some(ByteSize(gib << 30)));
+        assert!(with(&[1 << 40], 1).is_ok() && with(&[16 << 40; 4], 64).is_ok());
+        assert!(with(&[16 << 40; 4], 16).unwrap_err().what.contains("for their indexes"));
+        assert!(with(&[1 << 30; 8], 1).unwrap_err().what.contains("this host has 1 GiB"));
+    }
+}

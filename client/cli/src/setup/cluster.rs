@@ -1,0 +1,222 @@
+//! The checks that ask the cluster.
+
+use std::net::ToSocketAddrs as _;
+use std::time::Instant;
+
+use cairn_api::admin::{Member, State};
+use cairn_api::internal::{CheckHostRequest, CheckHostResponse};
+use cairn_api::{ClientError, MetaClient};
+use cairn_ops::{Failure, Kind};
+
+use super::checks::{Finding, Report, wrong};
+use super::host::Service;
+use super::plan::{Plan, has};
+use crate::commands::since;
+use crate::limits::{ASK_INTERVAL, CLOCK_OFF_MS_MAX, META_DEADLINE, SETUP_BOUND};
+
+pub(super) fn failed(meta: &MetaClient) -> impl Fn(ClientError) -> Failure {
+    |error| match Failure::of_meta("ask the cluster", &meta.endpoints(), &error) {
+        failure if failure.kind == Kind::Unreachable => failure
+            .hint("Check that a majority of the metadata servers run, and that their firewalls let this host in."),
+        failure => failure,
+    }
+}
+
+async fn ask(meta: &MetaClient, plan: &Plan, wants_member_id: bool) -> Result<CheckHostResponse, Failure> {
+    let request = CheckHostRequest {
+        address: String::new(),
+        node: plan.config.node.as_ref().map(|_| plan.name.clone()).unwrap_or_default(),
+        wants_member_id,
+    };
+    meta.check_host(request).await.map_err(failed(meta))
+}
+
+/// Also gives a new metadata server its id.
+pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool) -> Result<(), Failure> {
+    let Some(meta) = plan.client() else { return Ok(()) };
+    // The cluster may have no leader until this host's own server runs.
+    let has_all = plan.services().all(|service| plan.credentials.contains_key(&service));
+    if !should_run && has_all && plan.has_metadata() && !plan.host.is("active", Service::Meta) {
+        return Ok(());
+    }
+    // The first call finds the leader, so that the second is quick enough to compare clocks.
+    let is_new_member = !should_run && plan.config.meta.is_some() && !plan.has_metadata();
+    let seen = ask(&meta, plan, is_new_member).await?;
+    let (before, theirs, after) = (since(0), ask(&meta, plan, false).await?.unix_ms, since(0));
+    report.add("clock", clock(before, theirs, after));
+    plan.devices_up = Some(seen.devices_up as usize);
+
+    for service in plan.services() {
+        report.add("credential", credential(&meta, plan, service).await);
+    }
+    let listens = |service: &Service| !has(&plan.before, *service) || should_run || plan.host.is("active", *service);
+    for address in plan
+        .services()
+        .filter(listens)
+        .filter_map(|service| plan.advertised(service))
+    {
+        report.add("route", route(&meta, &address).await);
+    }
+    if let Some(owner) = seen
+        .node_principal
+        .filter(|owner| *owner != plan.principal(Service::Node))
+    {
+        let what = format!(
+            "the cluster has a node `{}` already, with the credential `{owner}`",
+            plan.name
+        );
+        report.add("name", wrong(what, "Say another --name."));
+    }
+    if should_run {
+        report.add("cluster", presence(&meta, plan).await);
+    } else if is_new_member {
+        if let Some(Member { id, address, .. }) = member(&meta, plan).await? {
+            let what = format!("the cluster has metadata server {id} at {address}, but its directory is empty");
+            report.add(
+                "cluster",
+                wrong(
+                    what,
+                    format!("Mount its disk, or run `cairn meta remove {id}` on another host."),
+                ),
+            );
+        }
+        if let Some(section) = &mut plan.config.meta {
+            (section.id, section.join) = (seen.member_id, true);
+        }
+    }
+    Ok(())
+}
+
+/// The cluster has read its clock between two readings of this host's.
+fn clock(before_ms: u64, theirs_ms: u64, after_ms: u64) -> Finding {
+    let (off_ms, way) = match before_ms.checked_sub(theirs_ms) {
+        Some(off_ms) => (off_ms, "ahead of"),
+        None => (theirs_ms.saturating_sub(after_ms), "behind"),
+    };
+    if off_ms <= CLOCK_OFF_MS_MAX {
+        return Ok("agrees with the cluster's".to_string());
+    }
+    let what = format!(
+        "this host's clock is {:.1} s {way} the cluster's",
+        off_ms as f64 / 1000.0
+    );
+    wrong(what, "Run `timedatectl set-ntp true` on all hosts.")
+}
+
+async fn credential(meta: &MetaClient, plan: &Plan, service: Service) -> Finding {
+    let name = plan.principal(service);
+    let Some(own) = plan.credentials.get(&service) else {
+        let all = meta.all_principals().await.map_err(failed(meta))?.principals;
+        if all.iter().any(|other| other.name == name) && !plan.host.staged_key(service).exists() {
+            let cure = format!(
+                "If it was this host's, name the file of `cairn access rotate {name}` too. Else create another credential."
+            );
+            return wrong(format!("the cluster has a credential `{name}` already"), cure);
+        }
+        return Ok(format!("`{name}` is free for the {service}"));
+    };
+    let cure = format!(
+        "Delete {} if it is there, and give `cairn setup join` a new credential.",
+        plan.host.credential(service).display()
+    );
+    if service == Service::Meta {
+        // The cluster key works even if its file is revoked.
+        let all = meta.all_principals().await.map_err(failed(meta))?.principals;
+        if !all.iter().any(|other| other.name == name) {
+            return wrong(format!("`{name}` is revoked"), cure);
+        }
+    } else if let Err(error) = MetaClient::of(&plan.addressed(own))
+        .with_deadline(META_DEADLINE)
+        .status()
+        .await
+    {
+        return if error.is_about_access() {
+            wrong(error.message, cure)
+        } else {
+            Err(failed(meta)(error))
+        };
+    }
+    Ok(format!("`{name}` is valid for the {service}"))
+}
+
+async fn route(meta: &MetaClient, address: &str) -> Finding {
+    let Some(found) = address.to_socket_addrs().ok().and_then(|mut all| all.next()) else {
+        return wrong(
+            format!("can't resolve {address}"),
+            "Correct `advertise` in the configuration.",
+        );
+    };
+    let request = CheckHostRequest {
+        address: found.to_string(),
+        ..Default::default()
+    };
+    match meta.check_host(request).await.map_err(failed(meta))?.unreachable {
+        None => Ok(format!("the leader reaches {address}")),
+        Some(why) => wrong(
+            format!("the leader can't reach {address}: {why}"),
+            "Allow this port in the firewall, and check that other hosts have a route to this address.",
+        ),
+    }
+}
+
+async fn member(meta: &MetaClient, plan: &Plan) -> Result<Option<Member>, Failure> {
+    let (own, members) = (
+        plan.advertised(Service::Meta),
+        meta.status().await.map_err(failed(meta))?.members,
+    );
+    Ok(members.into_iter().find(|member| Some(&member.address) == own.as_ref()))
+}
+
+async fn presence(meta: &MetaClient, plan: &Plan) -> Finding {
+    let (up, all) = (
+        ask(meta, plan, false).await?.devices_up as usize,
+        plan.devices(&plan.config).len(),
+    );
+    if plan.config.meta.is_some() && member(meta, plan).await?.is_none_or(|own| own.state() != State::Up) {
+        return wrong(
+            "the cluster does not hear this host's metadata server",
+            Service::Meta.see_log(),
+        );
+    }
+    match up < all {
+        true => wrong(
+            format!("the cluster hears {up} of this host's {all} devices"),
+            Service::Node.see_log(),
+        ),
+        false => Ok("hears this host".to_string()),
+    }
+}
+
+/// Waits until the cluster hears all that was started.
+pub(super) async fn await_host(plan: &Plan) -> Result<(), Failure> {
+    let Some(meta) = plan.client().filter(|_| plan.host.has_systemd) else {
+        return Ok(());
+    };
+    let end = Instant::now() + SETUP_BOUND;
+    loop {
+        let found = presence(&meta, plan).await;
+        if let Some(service) = plan.services().find(|service| plan.host.is("failed", *service)) {
+            return Err(Failure::failed(format!("cairn-{service} has failed")).hint(service.see_log()));
+        }
+        if found.is_ok() || Instant::now() > end {
+            return found.map(drop);
+        }
+        tokio::time::sleep(ASK_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_answer_is_no_wrong_clock() {
+        assert!(
+            [9000, 15_000, 21_000]
+                .iter()
+                .all(|theirs| clock(10_000, *theirs, 20_000).is_ok())
+        );
+        assert!(clock(10_000, 8500, 20_000).unwrap_err().what.contains("1.5 s ahead"));
+        assert!(clock(10_000, 21_500, 20_000).unwrap_err().what.contains("1.5 s behind"));
+    }
+}

@@ -1,0 +1,140 @@
+//! The files, users and units of a host. `client/deploy/systemd/` names the same.
+
+use std::fmt;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use cairn_client::accounts::group_id;
+use cairn_ops::{Failure, Kind};
+use cairn_trust::{Role, whole_file};
+use rustix::fs::FlockOperation;
+
+use crate::args::Global;
+
+/// In the order in which they start.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Service {
+    Meta,
+    Node,
+    Export,
+}
+
+impl Service {
+    pub(super) const ALL: [Service; 3] = [Service::Meta, Service::Node, Service::Export];
+
+    pub(super) fn role(self) -> Role {
+        [Role::Meta, Role::Node, Role::Hypervisor][self as usize]
+    }
+
+    /// The name of its unit, user and group.
+    pub(super) fn unit(self) -> String {
+        format!("cairn-{self}")
+    }
+
+    /// How to find out why it fails.
+    pub(super) fn see_log(self) -> String {
+        format!("`journalctl -e -u cairn-{self}` says why.")
+    }
+}
+
+impl fmt::Display for Service {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(["meta", "node", "export"][*self as usize])
+    }
+}
+
+pub(super) struct Host {
+    pub(super) root: PathBuf,
+    pub(super) has_systemd: bool,
+}
+
+impl Host {
+    pub(super) fn new(global: &Global, prefix: Option<&Path>) -> Result<Host, Failure> {
+        if global.config.is_some() || global.credential.is_some() {
+            return Err(Failure::usage("this command uses the files in /etc/cairn")
+                .hint("Leave --config and --credential out."));
+        }
+        if prefix.is_none() && !rustix::process::geteuid().is_root() {
+            return Err(Failure::new(Kind::Denied, "this command needs root").hint("Run it with sudo."));
+        }
+        let root = prefix.unwrap_or(Path::new("/"));
+        let missing = |error| Failure::usage(format!("can't use {}: {error}", root.display()));
+        Ok(Host {
+            root: root.canonicalize().map_err(missing)?,
+            has_systemd: prefix.is_none(),
+        })
+    }
+
+    /// Keeps a second `setup` out. It locks a directory that is there, so that a refused run leaves nothing.
+    pub(super) fn lock(&self) -> Result<File, Failure> {
+        let path = self.root.join(if self.has_systemd { "var/lib" } else { "" });
+        let dir = File::open(&path).map_err(|error| Failure::unwritable(&path, &error))?;
+        match rustix::fs::flock(&dir, FlockOperation::NonBlockingLockExclusive) {
+            Err(rustix::io::Errno::WOULDBLOCK) => {
+                Err(Failure::new(Kind::Occupied, "another `cairn setup` runs on this host").hint("Wait for its end."))
+            }
+            _ => Ok(dir),
+        }
+    }
+
+    pub(super) fn etc(&self) -> PathBuf {
+        self.root.join("etc/cairn")
+    }
+
+    pub(super) fn state(&self) -> PathBuf {
+        self.root.join("var/lib/cairn")
+    }
+
+    pub(super) fn config(&self) -> PathBuf {
+        self.etc().join("cairn.toml")
+    }
+
+    pub(super) fn credential(&self, service: Service) -> PathBuf {
+        self.etc().join(format!("{service}.cairn"))
+    }
+
+    /// A credential of a new cluster, until the metadata is durable.
+    pub(super) fn staged_credential(&self, service: Service) -> PathBuf {
+        self.etc().join(format!(".{service}.staged-credential"))
+    }
+
+    /// A key, until it has its certificate.
+    pub(super) fn staged_key(&self, service: Service) -> PathBuf {
+        self.etc().join(format!(".{service}.staged-key"))
+    }
+
+    /// Writes a secret that this group may read.
+    pub(super) fn write_secret(&self, path: &Path, group: &str, text: &str) -> Result<(), Failure> {
+        let group = self
+            .has_systemd
+            .then(|| group_id(group))
+            .transpose()
+            .map_err(Failure::failed)?;
+        let mode = if group.is_some() { 0o640 } else { 0o600 };
+        whole_file::write_for(path, mode, (None, group), text).map_err(|error| Failure::unwritable(path, &error))
+    }
+
+    /// Whether the unit has a process. It may still be starting.
+    pub(super) fn runs(&self, service: Service) -> bool {
+        systemctl(&["show", "--value", "--property=MainPID"], service).is_ok_and(|id| id.trim() != "0")
+    }
+
+    /// Whether the unit is `active`, `enabled` or `failed`.
+    pub(super) fn is(&self, state: &str, service: Service) -> bool {
+        self.has_systemd && systemctl(&[&format!("is-{state}")], service).is_ok()
+    }
+}
+
+pub(super) fn systemctl(args: &[&str], service: Service) -> Result<String, Failure> {
+    let said = match Command::new("systemctl").args(args).arg(service.unit()).output() {
+        Ok(ran) if ran.status.success() => return Ok(String::from_utf8_lossy(&ran.stdout).into_owned()),
+        Ok(ran) => String::from_utf8_lossy(&ran.stderr).trim().to_string(),
+        Err(error) => error.to_string(),
+    };
+    Err(Failure::failed(format!(
+        "`systemctl {} cairn-{service}` has failed: {said}",
+        args.join(" ")
+    ))
+    .hint(service.see_log()))
+}

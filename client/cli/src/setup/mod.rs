@@ -1,0 +1,194 @@
+//! `cairn setup` and `cairn doctor`.
+//!
+//! `host` is what stands on this host, and `plan` what should. `checks` and `cluster` look for what is wrong with that.
+//! Only `steps` changes anything, and only after all checks have passed.
+
+mod checks;
+mod cluster;
+mod host;
+mod plan;
+mod steps;
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use cairn_ops::{Failure, Kind};
+use cairn_trust::Role;
+use checks::Report;
+use clap::{Args, Subcommand};
+use host::{Host, Service};
+use plan::Plan;
+use serde_json::json;
+
+use crate::args::Global;
+use crate::commands::block_on;
+use crate::output;
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum SetupCommand {
+    /// Create a cluster, with this host as its first
+    #[command(after_help = "Example:\n  cairn setup new --device /dev/nvme1n1")]
+    New {
+        /// What this host does; meta is always among it
+        #[arg(
+            long = "role",
+            value_name = "ROLE",
+            value_delimiter = ',',
+            default_value = "meta,node,hypervisor"
+        )]
+        roles: Vec<Role>,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// Add this host to a cluster, or add roles or devices to it
+    #[command(after_help = "\
+It starts what the roles of the credentials allow. Credentials that are installed already stay.
+
+Examples:
+  cairn setup join host2.cairn --device /dev/nvme1n1
+  cairn setup join --device /dev/nvme2n1")]
+    Join {
+        /// Credentials from `cairn access create`, with the roles meta, node or hypervisor
+        #[arg(value_name = "FILE")]
+        files: Vec<PathBuf>,
+        #[command(flatten)]
+        options: Options,
+    },
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Options {
+    /// An empty disk for Cairn; may be repeated
+    #[arg(long = "device", value_name = "PATH")]
+    devices: Vec<PathBuf>,
+    /// Where other hosts reach this one [default: its address on the route to the cluster, or on the default route]
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    /// The host's name in the cluster [default: its host name]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Check, and print what would be done
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    scope: Scope,
+}
+
+#[derive(Args, Debug)]
+struct Scope {
+    /// Leave these checks out
+    #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = ["clock", "memory", "route", "space"])]
+    skip: Vec<String>,
+    /// Do without systemd and root: all files are below DIR, and you start the servers
+    #[arg(long, value_name = "DIR")]
+    prefix: Option<PathBuf>,
+}
+
+/// Look for what is wrong with this host; exit with code 8 if anything is.
+#[derive(Args, Debug)]
+#[command(after_help = "It repeats the checks of `cairn setup`, and changes nothing.\n\nExample:\n  cairn doctor")]
+pub(crate) struct Doctor {
+    #[command(flatten)]
+    scope: Scope,
+}
+
+pub(crate) fn run(global: &Global, command: &SetupCommand) -> Result<(), Failure> {
+    let (SetupCommand::New { options, .. } | SetupCommand::Join { options, .. }) = command;
+    let host = Host::new(global, options.scope.prefix.as_deref())?;
+    let _lock = host.lock()?;
+    let mut plan = Plan::of(host)?;
+    match command {
+        SetupCommand::New { roles, .. } => plan.found(roles)?,
+        SetupCommand::Join { files, .. } => plan.join(files, &global.meta)?,
+    }
+    plan.configure(options)?;
+    block_on(async {
+        let report = checks::all(&mut plan, &options.scope.skip, false).await;
+        let say = |text: &str| if global.json { Ok(()) } else { output::print(text) };
+        say(&(report.text() + "\n"))?;
+        let verdict = report.verdict(Kind::Refused, "nothing was changed");
+        let steps = if verdict.is_ok() {
+            steps::missing(&plan)
+        } else {
+            Vec::new()
+        };
+        let words = Vec::from_iter(steps.iter().map(|step| step.words(&plan)));
+        for (step, words) in steps.iter().zip(&words) {
+            say(&format!("{}{words}\n", if options.dry_run { "would " } else { "" }))?;
+            if !options.dry_run {
+                step.take(&mut plan).await.map_err(again)?;
+            }
+        }
+        if verdict.is_ok() && options.dry_run {
+            say(&format!("\n{}", plan.config.to_toml()))?;
+        } else if verdict.is_ok() {
+            cluster::await_host(&plan).await.map_err(again)?;
+            say(if steps.is_empty() { "nothing to do\n" } else { "" })?;
+            say(&farewell(&plan, command))?;
+        }
+        if global.json {
+            let changed = !steps.is_empty() && !options.dry_run;
+            output::print_json(&json!({ "changed": changed, "checks": report.checks, "steps": words }))?;
+        }
+        verdict
+    })
+}
+
+fn again(failure: Failure) -> Failure {
+    failure.add_hint("Run this command again when that is mended: it goes on where it has stopped.".to_string())
+}
+
+fn farewell(plan: &Plan, command: &SetupCommand) -> String {
+    let host = &plan.host;
+    let mut text = "\nThis host is set up. Allow these TCP ports in its firewall:\n".to_string();
+    for port in plan.ports() {
+        let users = if port.is_http {
+            "metrics, for Prometheus"
+        } else {
+            "for all hosts"
+        };
+        text += &format!("  {}  {}, {users}\n", port.address, port.service);
+    }
+    if !host.has_systemd {
+        text += "\nStart the servers:\n";
+        for service in plan.services() {
+            let (config, credential) = (host.config(), host.credential(service));
+            let (config, credential) = (config.display(), credential.display());
+            text += &format!("  cairn serve {service} --config {config} --credential {credential}\n");
+        }
+    }
+    match command {
+        SetupCommand::New { .. } => format!(
+            "{text}\n{} has the cluster key: keep a copy of it outside the cluster.\n\nAdd two more hosts, each like this:\n  \
+             here:   cairn access create host2 --role meta,node,hypervisor > host2.cairn\n  \
+             there:  cairn setup join host2.cairn --device DISK\n",
+            host.credential(Service::Meta).display()
+        ),
+        SetupCommand::Join { files, .. } => {
+            let copies = files
+                .iter()
+                .filter(|file| !file.canonicalize().is_ok_and(|it| it.starts_with(host.etc())));
+            copies.fold(text, |text, file| {
+                format!("{text}\nDelete {} now, here and where you made it.\n", file.display())
+            })
+        }
+    }
+}
+
+pub(crate) fn doctor(global: &Global, args: &Doctor) -> Result<(), Failure> {
+    let host = Host::new(global, args.scope.prefix.as_deref())?;
+    let plan = Plan::of(host).and_then(|plan| match plan.services().next() {
+        Some(_) => Ok(plan),
+        None => Err(Failure::usage("this host is not set up").hint("Run `cairn setup new` or `cairn setup join`.")),
+    });
+    let report = match plan {
+        Ok(mut plan) => block_on(checks::all(&mut plan, &args.scope.skip, true)),
+        Err(failure) => {
+            let mut report = Report::default();
+            report.add("files", Err(failure));
+            report
+        }
+    };
+    output::show(global.json, &json!({ "checks": report.checks }), || report.text())?;
+    report.verdict(Kind::Unhealthy, "this host needs care")
+}

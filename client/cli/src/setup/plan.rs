@@ -1,0 +1,407 @@
+//! What a host should have: what it has, and what the command line adds. Nothing is ever taken away.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use cairn_api::MetaClient;
+use cairn_cli::config::{Config, ExportSection, MetaSection, NodeSection};
+use cairn_meta::Bootstrap;
+use cairn_ops::{Failure, Kind};
+use cairn_trust::{Credential, Role, Roles};
+
+use super::Options;
+use super::host::{Host, Service};
+use crate::context::client_of;
+use crate::limits::{HOST_NAME_BYTES_MAX, KNOWN_BOUND};
+use crate::serve::host_name;
+
+/// Addresses for documentation: only a default route leads there.
+const FAR_AWAY: [&str; 2] = ["192.0.2.1:9", "[2001:db8::1]:9"];
+
+pub(super) struct Plan {
+    pub(super) host: Host,
+    /// As the file has it, with relative paths.
+    pub(super) before: Config,
+    pub(super) config: Config,
+    /// Those that are installed, staged or given. The cluster key makes those of the other services.
+    pub(super) credentials: BTreeMap<Service, Credential>,
+    wanted: BTreeSet<Service>,
+    /// There is no cluster yet.
+    pub(super) founds: bool,
+    pub(super) name: String,
+    /// How many devices of its node the cluster hears, if it has said so.
+    pub(super) devices_up: Option<usize>,
+}
+
+/// Where a service listens.
+pub(super) struct Port {
+    pub(super) service: Service,
+    pub(super) address: SocketAddr,
+    pub(super) is_http: bool,
+}
+
+pub(super) fn has(config: &Config, service: Service) -> bool {
+    [config.meta.is_some(), config.node.is_some(), config.export.is_some()][service as usize]
+}
+
+fn roles_of(credential: &Credential) -> Roles {
+    let roles = credential.owner().map(|owner| owner.claims.roles).unwrap_or_default();
+    if credential.cluster_key.is_some() {
+        roles.with(Role::Meta)
+    } else {
+        roles.without(Role::Meta)
+    }
+}
+
+impl Plan {
+    /// What the host has.
+    pub(super) fn of(host: Host) -> Result<Plan, Failure> {
+        let config = match fs::read_to_string(host.config()) {
+            Ok(text) => Config::parse(&host.config(), &text)?,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Config::default(),
+            Err(error) => {
+                return Err(Failure::usage(format!(
+                    "can't read {}: {error}",
+                    host.config().display()
+                )));
+            }
+        };
+        let mut plan = Plan {
+            name: config
+                .node
+                .as_ref()
+                .and_then(|node| node.name.clone())
+                .unwrap_or_else(host_name),
+            wanted: Service::ALL
+                .into_iter()
+                .filter(|service| has(&config, *service))
+                .collect(),
+            before: config.clone(),
+            config,
+            credentials: BTreeMap::new(),
+            founds: false,
+            devices_up: None,
+            host,
+        };
+        for service in Service::ALL {
+            let staged = plan.has_metadata().then(|| plan.host.staged_credential(service));
+            let mut paths = std::iter::once(plan.host.credential(service)).chain(staged);
+            if let Some(path) = paths.find(|path| path.symlink_metadata().is_ok()) {
+                plan.credentials.insert(service, Credential::load(path)?);
+            }
+        }
+        Ok(plan)
+    }
+
+    /// For `setup new`.
+    pub(super) fn found(&mut self, roles: &[Role]) -> Result<(), Failure> {
+        for role in roles.iter().chain(&[Role::Meta]) {
+            let service = Service::ALL.into_iter().find(|service| service.role() == *role);
+            let wrong =
+                || Failure::usage(format!("no service has role {role}")).hint("Choose from meta, node and hypervisor.");
+            self.wanted.insert(service.ok_or_else(wrong)?);
+        }
+        let has_joined = self.config.meta.as_ref().is_some_and(|meta| meta.join);
+        if let Some(own) = self
+            .credentials
+            .values()
+            .next()
+            .filter(|_| has_joined || !self.has_metadata())
+        {
+            return Err(Failure::new(
+                Kind::Exists,
+                format!("this host belongs to cluster {} already", own.cluster),
+            )
+            .hint(
+                "`cairn setup join` completes it. If its metadata is gone, check that the disk is mounted, or see \
+                 `cairn meta recover`.",
+            ));
+        }
+        self.founds = !self.has_metadata();
+        Ok(())
+    }
+
+    /// For `setup join`.
+    pub(super) fn join(&mut self, files: &[PathBuf], meta: &[String]) -> Result<(), Failure> {
+        let mut given = files.iter().map(Credential::load).collect::<Result<Vec<_>, _>>()?;
+        // Each service gets the file with the fewest rights.
+        given.sort_by_key(|file| roles_of(file).iter().count());
+        if given.is_empty() && self.wanted.is_empty() {
+            return Err(Failure::usage("no credential is given")
+                .hint("On a host of the cluster, `cairn access create NAME --role meta,node,hypervisor` makes one."));
+        }
+        for mut file in given {
+            let (name, roles) = (file.name.clone(), roles_of(&file));
+            if let Some(own) = self.credentials.values().find(|own| own.cluster != file.cluster) {
+                let what = format!(
+                    "`{name}` is for cluster {}, and this host belongs to {}",
+                    file.cluster, own.cluster
+                );
+                return Err(Failure::new(Kind::Exists, what).hint("A host serves one cluster: check the file."));
+            }
+            if !meta.is_empty() {
+                file.meta = meta.to_vec();
+            }
+            let services = Vec::from_iter(Service::ALL.into_iter().filter(|service| roles.has(service.role())));
+            if services.is_empty() {
+                return Err(
+                    Failure::usage(format!("`{name}` has role {roles}, which runs no service"))
+                        .hint("Create a credential with the roles meta, node or hypervisor."),
+                );
+            }
+            for service in services {
+                self.wanted.insert(service);
+                if roles.has(Role::Meta) == (service == Service::Meta) {
+                    self.credentials.entry(service).or_insert_with(|| file.clone());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the sections and devices that the configuration lacks.
+    pub(super) fn configure(&mut self, options: &Options) -> Result<(), Failure> {
+        self.take_name(options.name.as_deref())?;
+        let ip = self.address(options.address)?;
+        let (at, join) = (
+            |port| Some(SocketAddr::new(ip, port)),
+            !self.founds && !self.has_metadata(),
+        );
+        let (host, config) = (&self.host, &mut self.config);
+        for service in self.wanted.iter().filter(|service| !has(&self.before, **service)) {
+            config.cluster.state_dir.get_or_insert_with(|| host.state());
+            config
+                .process
+                .http_token_file
+                .get_or_insert_with(|| "http.token".into());
+            match service {
+                Service::Meta => {
+                    config.meta = Some(MetaSection {
+                        dir: Some(host.state().join("meta")),
+                        id: Some(1),
+                        listen: at(7401),
+                        metrics: at(9401),
+                        join,
+                        ..MetaSection::default()
+                    });
+                }
+                Service::Node => {
+                    config.node = Some(NodeSection {
+                        name: Some(self.name.clone()),
+                        listen: at(7402),
+                        metrics: at(9402),
+                        ..NodeSection::default()
+                    });
+                }
+                Service::Export => {
+                    config.export = Some(ExportSection {
+                        dir: Some(host.root.join("run/cairn")),
+                        socket_group: host.has_systemd.then(|| "kvm".to_string()),
+                        metrics: at(9403),
+                        libvirt: host.has_systemd,
+                        ..ExportSection::default()
+                    });
+                }
+            }
+        }
+        self.add_devices(&options.devices)
+    }
+
+    fn add_devices(&mut self, paths: &[PathBuf]) -> Result<(), Failure> {
+        for path in paths {
+            let Some(node) = &mut self.config.node else {
+                return Err(
+                    Failure::usage("--device needs role node").hint("Leave it out, or give this host that role.")
+                );
+            };
+            let path = stable_path(path, &self.host.root.join("dev/disk/by-id"));
+            if !node
+                .devices
+                .iter()
+                .any(|own| is_same(&self.host.etc().join(&own.path), &path))
+            {
+                node.devices.push(path.into());
+            }
+        }
+        if self.config.node.as_ref().is_some_and(|node| node.devices.is_empty()) {
+            return Err(Failure::usage("role node needs a device").hint("Say --device PATH. `lsblk` lists the disks."));
+        }
+        Ok(())
+    }
+
+    fn take_name(&mut self, told: Option<&str>) -> Result<(), Failure> {
+        if let Some(told) = told.filter(|told| *told != self.name) {
+            if self.before.node.is_some() {
+                return Err(self.is_fixed("name", &self.name));
+            }
+            self.name = told.to_string();
+        }
+        let is_fit = |name: &str| {
+            name.len() <= HOST_NAME_BYTES_MAX
+                && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+                && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+        };
+        let of_meta = self.credentials.get(&Service::Meta).map(|own| &own.name);
+        match std::iter::once(&self.name).chain(of_meta).find(|name| !is_fit(name)) {
+            None => Ok(()),
+            Some(name) => Err(Failure::usage(format!("`{name}` is no name for a host")).hint(format!(
+                "--name and the credential's name have up to {HOST_NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`."
+            ))),
+        }
+    }
+
+    fn is_fixed(&self, option: &str, value: &str) -> Failure {
+        Failure::usage(format!("this host has the {option} {value} already")).hint(format!(
+            "Leave --{option} out, or edit {}.",
+            self.host.config().display()
+        ))
+    }
+
+    fn address(&self, told: Option<IpAddr>) -> Result<IpAddr, Failure> {
+        let own = self
+            .ports()
+            .iter()
+            .map(|port| port.address.ip())
+            .find(|ip| !ip.is_unspecified());
+        if let Some(own) = own.filter(|own| told.is_some_and(|told| told != *own)) {
+            return Err(self.is_fixed("address", &own.to_string()));
+        }
+        let towards = self
+            .credentials
+            .values()
+            .next()
+            .map_or(FAR_AWAY.map(String::from).to_vec(), |own| own.meta.clone());
+        let routed = || {
+            towards
+                .iter()
+                .flat_map(|it| it.to_socket_addrs())
+                .flatten()
+                .find_map(source_towards)
+        };
+        own.or(told)
+            .or_else(routed)
+            .filter(|ip| !ip.is_unspecified())
+            .ok_or_else(|| {
+                Failure::usage("can't tell at which address other hosts reach this one")
+                    .hint("Say --address IP. `ip address` lists those that it has.")
+            })
+    }
+
+    pub(super) fn services(&self) -> std::collections::btree_set::IntoIter<Service> {
+        self.wanted.clone().into_iter()
+    }
+
+    pub(super) fn ports(&self) -> Vec<Port> {
+        let (meta, node, export) = (
+            self.config.meta.as_ref(),
+            self.config.node.as_ref(),
+            self.config.export.as_ref(),
+        );
+        let all = [
+            (Service::Meta, meta.and_then(|it| it.listen), false),
+            (Service::Node, node.and_then(|it| it.listen), false),
+            (Service::Meta, meta.and_then(|it| it.metrics), true),
+            (Service::Node, node.and_then(|it| it.metrics), true),
+            (Service::Export, export.and_then(|it| it.metrics), true),
+        ];
+        all.into_iter()
+            .filter_map(|(service, address, is_http)| {
+                Some(Port {
+                    service,
+                    address: address?,
+                    is_http,
+                })
+            })
+            .collect()
+    }
+
+    /// How others reach the metadata server or the node.
+    pub(super) fn advertised(&self, service: Service) -> Option<String> {
+        let (told, listen) = match service {
+            Service::Meta => self.config.meta.as_ref().map(|it| (&it.advertise, it.listen))?,
+            Service::Node => self.config.node.as_ref().map(|it| (&it.advertise, it.listen))?,
+            Service::Export => return None,
+        };
+        told.clone().or(listen.map(|listen| listen.to_string()))
+    }
+
+    pub(super) fn devices(&self, config: &Config) -> Vec<PathBuf> {
+        config
+            .node
+            .iter()
+            .flat_map(|node| &node.devices)
+            .map(|device| self.host.etc().join(&device.path))
+            .collect()
+    }
+
+    pub(super) fn meta_dir(&self) -> PathBuf {
+        let told = self.config.meta.as_ref().and_then(|meta| meta.dir.as_ref());
+        told.map_or(self.host.state().join("meta"), |dir| self.host.etc().join(dir))
+    }
+
+    pub(super) fn has_metadata(&self) -> bool {
+        Bootstrap::is_stored(&self.meta_dir())
+    }
+
+    /// The name of the service's credential, also of one that is still to be made.
+    pub(super) fn principal(&self, service: Service) -> String {
+        match self.credentials.get(&service) {
+            Some(own) => own.name.clone(),
+            None if service == Service::Meta => self.name.clone(),
+            None => format!("{}-{service}", self.principal(Service::Meta)),
+        }
+    }
+
+    /// A client with the host's strongest credential.
+    pub(super) fn client(&self) -> Option<MetaClient> {
+        Some(client_of(&self.addressed(self.credentials.values().next()?)).with_deadline(KNOWN_BOUND))
+    }
+
+    /// With the addresses that a server would try.
+    pub(super) fn addressed(&self, credential: &Credential) -> Credential {
+        let mut credential = credential.clone();
+        crate::members::recall(&self.host.state(), &mut credential);
+        if !self.config.cluster.meta.is_empty() {
+            credential.meta.clone_from(&self.config.cluster.meta);
+        }
+        credential
+    }
+}
+
+/// Asks the kernel for the route. Nothing is sent.
+fn source_towards(peer: SocketAddr) -> Option<IpAddr> {
+    let socket = UdpSocket::bind(if peer.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+    socket.connect(peer).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
+fn is_same(one: &Path, other: &Path) -> bool {
+    let id = |path: &Path| {
+        let found = fs::metadata(path).ok()?;
+        Some(if found.file_type().is_block_device() {
+            (found.rdev(), 0)
+        } else {
+            (found.dev(), found.ino())
+        })
+    };
+    one == other || id(one).is_some_and(|one| Some(one) == id(other))
+}
+
+/// The kernel may number disks anew at each boot, and a node formats any blank disk at its path.
+fn stable_path(path: &Path, by_id: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
+    // A link, as in /dev/mapper or /dev/disk/by-path, is the operator's own choice of a stable name.
+    if path.is_symlink() {
+        return path;
+    }
+    let links = by_id
+        .read_dir()
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    links.filter(|link| is_same(link, &path)).min().unwrap_or(path)
+}

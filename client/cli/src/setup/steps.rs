@@ -1,0 +1,208 @@
+//! What `setup` changes. The next run finds out from the host alone which steps are still missing.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use cairn_api::admin::CreatePrincipalRequest;
+use cairn_meta::Bootstrap;
+use cairn_ops::Failure;
+use cairn_proto::keys::{Roots, SecretKey};
+use cairn_trust::{Certificate, Credential, draw_key, secret_file, whole_file};
+
+use super::cluster::failed;
+use super::host::{Service, systemctl};
+use super::plan::Plan;
+use crate::serve::meta::failure;
+
+pub(super) enum Step {
+    Directory(PathBuf),
+    Remove(PathBuf),
+    Found,
+    Credential(Service),
+    Token(PathBuf),
+    Config,
+    Start(Service),
+    ReloadNode,
+}
+
+pub(super) fn missing(plan: &Plan) -> Vec<Step> {
+    let host = &plan.host;
+    // systemd makes the directories of its services.
+    let own = plan
+        .services()
+        .filter(|_| !host.has_systemd)
+        .map(|service| host.state().join(service.to_string()));
+    let dirs = [host.etc(), host.state()].into_iter().chain(own);
+    let mut steps = Vec::from_iter(dirs.filter(|dir| !dir.is_dir()).map(Step::Directory));
+    // A write that was cut off leaves such a file, which may have a key.
+    let files = host.etc().read_dir().into_iter().flatten().flatten();
+    let halves = files.filter(|file| file.file_name().to_string_lossy().starts_with(".new-"));
+    steps.extend(halves.map(|file| Step::Remove(file.path())));
+    steps.extend(plan.founds.then_some(Step::Found));
+    let is_done = |service: &Service| {
+        host.credential(*service).exists()
+            && !host.staged_credential(*service).exists()
+            && !host.staged_key(*service).exists()
+    };
+    steps.extend(
+        plan.services()
+            .filter(|service| !is_done(service))
+            .map(Step::Credential),
+    );
+    let token = plan
+        .config
+        .process
+        .http_token_file
+        .as_ref()
+        .map(|path| host.etc().join(path));
+    steps.extend(token.filter(|path| !path.exists()).map(Step::Token));
+    steps.extend((plan.config != plan.before).then_some(Step::Config));
+    let is_started = |service: &Service| host.is("active", *service) && host.is("enabled", *service);
+    steps.extend(
+        plan.services()
+            .filter(|service| host.has_systemd && !is_started(service))
+            .map(Step::Start),
+    );
+    let lacks_device = plan.config.node != plan.before.node || plan.devices_up < Some(plan.devices(&plan.config).len());
+    steps.extend((lacks_device && host.is("active", Service::Node)).then_some(Step::ReloadNode));
+    steps
+}
+
+fn unwritable(path: &Path) -> impl Fn(std::io::Error) -> Failure {
+    move |error| Failure::unwritable(path, &error)
+}
+
+impl Step {
+    pub(super) fn words(&self, plan: &Plan) -> String {
+        let config = plan.host.config();
+        match self {
+            Step::Directory(dir) => format!("create {}", dir.display()),
+            Step::Remove(path) => format!("remove {}", path.display()),
+            Step::Found => format!("create a cluster in {}", plan.meta_dir().display()),
+            Step::Credential(service) => format!("write {}", plan.host.credential(*service).display()),
+            Step::Token(path) => format!("write {}", path.display()),
+            Step::Config if config.exists() => {
+                format!("rewrite {0} without comments; {0}.old keeps them", config.display())
+            }
+            Step::Config => format!("write {}", config.display()),
+            Step::Start(service) => format!("enable and start cairn-{service}"),
+            Step::ReloadNode => "reload cairn-node".to_string(),
+        }
+    }
+
+    pub(super) async fn take(&self, plan: &mut Plan) -> Result<(), Failure> {
+        match self {
+            Step::Directory(dir) => {
+                // The services must get through, whatever root's umask is.
+                let mask = if plan.host.has_systemd { 0o022 } else { 0o077 };
+                rustix::process::umask(rustix::fs::Mode::from_raw_mode(mask));
+                let made = fs::create_dir_all(dir);
+                made.and_then(|()| fs::File::open(dir.join(".."))?.sync_all())
+                    .map_err(unwritable(dir))
+            }
+            Step::Remove(path) => remove(path),
+            Step::Found => found(plan),
+            Step::Credential(service) => install(plan, *service).await,
+            Step::Token(path) => {
+                let halves = [(); 2].map(|()| format!("{:032x}", u128::from_le_bytes(*cairn_trust::random())));
+                plan.host.write_secret(path, "cairn", &(halves.concat() + "\n"))
+            }
+            Step::Config => {
+                let path = plan.host.config();
+                if path.exists() {
+                    fs::copy(&path, path.with_extension("toml.old")).map_err(unwritable(&path))?;
+                }
+                whole_file::write(&path, 0o644, &plan.config.to_toml()).map_err(unwritable(&path))
+            }
+
+            Step::Start(service) => systemctl(&["enable"], *service)
+                .and_then(|_| systemctl(&["start"], *service))
+                .map(drop),
+            Step::ReloadNode => systemctl(&["reload"], Service::Node).map(drop),
+        }
+    }
+}
+
+/// Stages the credentials, and then stores the metadata. So metadata always has its key, and an installed key without
+/// metadata means a loss, which no new cluster may cover up. Staged files without metadata were never in use.
+fn found(plan: &mut Plan) -> Result<(), Failure> {
+    let id = plan.config.meta.as_ref().and_then(|meta| meta.id).unwrap_or(1);
+    let mut bootstrap = Bootstrap::new(id, &plan.advertised(Service::Meta).unwrap_or_default()).map_err(failure)?;
+    for service in Service::ALL {
+        remove(&plan.host.staged_credential(service))?;
+    }
+    for service in plan.services() {
+        let credential = bootstrap
+            .principal(&plan.principal(service), &[service.role()], &[])
+            .map_err(failure)?;
+        let path = plan.host.staged_credential(service);
+        credential.save(&path).map_err(unwritable(&path))?;
+        plan.credentials.insert(service, credential);
+    }
+    let dir = plan.meta_dir();
+    if plan.host.has_systemd && dir.exists() {
+        // systemd gives the files to the service only if it finds that the directory is not the service's.
+        std::os::unix::fs::chown(&dir, Some(0), Some(0)).map_err(unwritable(&dir))?;
+    }
+    bootstrap.store(&dir).map_err(failure)
+}
+
+async fn install(plan: &mut Plan, service: Service) -> Result<(), Failure> {
+    if !plan.credentials.contains_key(&service) {
+        let issued = issue(plan, service).await?;
+        plan.credentials.insert(service, issued);
+    }
+    let host = &plan.host;
+    host.write_secret(
+        &host.credential(service),
+        &service.unit(),
+        &plan.credentials[&service].text(),
+    )?;
+    remove(&host.staged_credential(service)).and(remove(&host.staged_key(service)))
+}
+
+/// Makes a credential without the cluster key. Its key is durable first, so that the next run can repeat the call.
+async fn issue(plan: &Plan, service: Service) -> Result<Credential, Failure> {
+    let path = plan.host.staged_key(service);
+    if !path.exists() {
+        whole_file::write_bytes(&path, 0o600, draw_key().seed()).map_err(unwritable(&path))?;
+    }
+    let damaged = |_| Failure::failed(format!("{} is damaged: delete it", path.display()));
+    let key = SecretKey::from_seed(secret_file::read(&path)?[..].try_into().map_err(damaged)?);
+    let (meta, own) = (
+        plan.client().expect("a check has found the cluster key"),
+        &plan.credentials[&Service::Meta],
+    );
+    let all = meta.all_principals().await.map_err(failed(&meta))?.principals;
+    let model = all
+        .into_iter()
+        .find(|it| it.name == own.name && service == Service::Export)
+        .unwrap_or_default();
+    let request = CreatePrincipalRequest {
+        name: plan.principal(service),
+        public_key: key.public().0.to_vec(),
+        roles: vec![service.role().to_string()],
+        tenants: model.tenants,
+        hosts: model.hosts,
+        ..Default::default()
+    };
+    let issued = meta.create_principal(request).await.map_err(failed(&meta))?;
+    Ok(Credential {
+        cluster: own.cluster,
+        meta: issued.members,
+        roots: Roots::from_bytes(&issued.roots),
+        name: plan.principal(service),
+        key,
+        certificate: Certificate(issued.certificate),
+        cluster_key: None,
+        old_cluster_key: None,
+        former_roots: Vec::new(),
+    })
+}
+
+fn remove(path: &Path) -> Result<(), Failure> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(Failure::unwritable(path, &error)),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,342 @@
+//! `cairn setup`, `cairn doctor`, and what servers do for systemd. `.ci/hosts/steps/setup` has the real systemd.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, symlink};
+use std::os::unix::net::UnixDatagram;
+use std::path::PathBuf;
+use std::process::Command;
+
+use cairn_testkit::addresses::Loopback;
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::{Guarded, Ran, run};
+use cairn_testkit::stamped::Stamped;
+use cairn_testkit::tools::available;
+use cairn_testkit::wait::wait_until;
+use cairn_trust::Credential;
+use tempfile::TempDir;
+
+use crate::support::cairn;
+use crate::support::cluster::WHOLE_BOUND;
+
+struct Host {
+    servers: BTreeMap<&'static str, Guarded>,
+    dir: TempDir,
+    ip: Ipv4Addr,
+}
+
+#[track_caller]
+fn ends(ran: Ran, code: i32, words: &str) {
+    let has_words = ran.out.contains(words) || ran.err.contains(words);
+    assert!(
+        ran.status.code() == Some(code) && has_words,
+        "not {code} and `{words}`: {ran:#?}"
+    );
+}
+
+impl Host {
+    fn new(network: &Loopback, number: u8) -> Host {
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        File::create(dir.path().join("disk"))
+            .unwrap()
+            .set_len(256 << 20)
+            .unwrap();
+        Host {
+            servers: BTreeMap::new(),
+            dir,
+            ip: network.host(number),
+        }
+    }
+
+    fn path(&self, path: &str) -> PathBuf {
+        self.dir.path().join(path)
+    }
+
+    fn read(&self, path: &str) -> String {
+        fs::read_to_string(self.path(path)).unwrap_or_default()
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(cairn());
+        command.args(line.split(' ')).current_dir(self.dir.path());
+        command
+            .env("CAIRN_CONFIG", "etc/cairn/cairn.toml")
+            .env("CAIRN_CREDENTIAL", "etc/cairn/meta.cairn");
+        command
+    }
+
+    fn cairn(&self, line: &str) -> Ran {
+        run(&mut self.command(line))
+    }
+
+    fn setup_command(&self, line: &str) -> Command {
+        let (ip, number) = (self.ip, self.ip.octets()[3]);
+        self.command(&format!(
+            "setup {line} --prefix . --skip space --address {ip} --name host{number}"
+        ))
+    }
+
+    fn setup(&self, line: &str) -> Ran {
+        run(&mut self.setup_command(line))
+    }
+
+    /// Each file with its size and the time of its last change.
+    fn files(&self, below: &str) -> String {
+        run(Command::new("find")
+            .arg(self.path(below))
+            .args(["-printf", "%p %s %C@\n"]))
+        .expect_success()
+        .out
+    }
+
+    #[track_caller]
+    fn leaves_all(&self, line: &str, code: i32, words: &str) {
+        let before = self.files(".");
+        ends(self.setup(line), code, words);
+        assert_eq!(self.files("."), before);
+    }
+
+    /// Starts a server as systemd does, and waits until it is ready and has fed the watchdog twice.
+    fn start(&mut self, service: &'static str) {
+        let sockets = tempfile::tempdir().unwrap();
+        let systemd = UnixDatagram::bind(sockets.path().join("notify")).unwrap();
+        systemd.set_read_timeout(Some(WHOLE_BOUND)).unwrap();
+        let log = File::create(self.path(&format!("{service}.log"))).unwrap();
+        let stream = log.metadata().map(|it| format!("{}:{}", it.dev(), it.ino())).unwrap();
+        let files = format!("--config etc/cairn/cairn.toml --credential etc/cairn/{service}.cairn");
+        let mut shell = Command::new("sh");
+        shell.args([
+            "-c",
+            &format!("WATCHDOG_PID=$$ exec \"$0\" serve {service} {files}"),
+            cairn(),
+        ]);
+        shell
+            .env("NOTIFY_SOCKET", sockets.path().join("notify"))
+            .env("WATCHDOG_USEC", "2000000");
+        shell
+            .env("JOURNAL_STREAM", stream)
+            .stderr(log)
+            .current_dir(self.dir.path());
+        self.servers.insert(service, Guarded::new(shell.spawn().unwrap()));
+        for expected in ["READY=1\n", "WATCHDOG=1\n", "WATCHDOG=1\n"] {
+            let mut said = [0; 64];
+            let length = systemd.recv(&mut said).unwrap_or(0);
+            assert_eq!(
+                &said[..length],
+                expected.as_bytes(),
+                "{}",
+                self.read(&format!("{service}.log"))
+            );
+        }
+    }
+
+    fn invite(&self, other: &Host, name: &str, roles: &str) {
+        self.eventually("node list");
+        let mut create = self.command(&format!("access create {name} --role {roles} --out"));
+        run(create.arg(other.path(&format!("{name}.cairn")))).expect_success();
+    }
+
+    #[track_caller]
+    fn eventually(&self, line: &str) {
+        assert!(
+            wait_until(WHOLE_BOUND, || self.cairn(line).status.success()),
+            "{:#?}",
+            self.cairn(line)
+        );
+    }
+}
+
+#[test]
+fn a_failed_check_changes_nothing_and_names_the_cure() {
+    let network = Loopback::lease();
+    let mut host = Host::new(&network, 1);
+    let used = File::create(host.path("used")).unwrap();
+    used.write_all_at(b"x", (256 << 20) - 1).unwrap();
+    host.leaves_all("new --device disk --device used", 6, "used --blank`");
+    host.leaves_all("new --device dsik", 6, "dsik does not exist");
+    host.leaves_all("new", 2, "Say --device");
+    host.leaves_all("new --role meta --device disk", 2, "needs role node");
+    host.leaves_all("join --device disk", 2, "no credential is given");
+    host.leaves_all("new --device disk --dry-run", 0, "would create a cluster");
+    let _taken = TcpListener::bind((host.ip, 7402)).unwrap();
+    host.leaves_all("new --device disk", 6, "7402 is taken");
+    host.ip = [192, 0, 2, 1].into();
+    host.leaves_all("new --device disk", 6, "`ip address` lists");
+    ends(host.cairn("doctor --prefix ."), 8, "not set up");
+}
+
+#[test]
+fn a_second_run_adds_only_what_is_new_and_never_replaces_lost_metadata() {
+    let network = Loopback::lease();
+    let host = Host::new(&network, 1);
+    fs::create_dir_all(host.path("dev/disk/by-id")).unwrap();
+    symlink("../../../disk", host.path("dev/disk/by-id/nvme-A")).unwrap();
+    ends(host.setup("new --device disk"), 0, "cairn setup join host2.cairn");
+    let first = host.read("etc/cairn/cairn.toml");
+    assert!(first.contains("by-id/nvme-A\"]"), "{first}");
+    host.leaves_all("new --device disk --json", 0, "\"changed\": false");
+
+    File::create(host.path("second")).unwrap().set_len(256 << 20).unwrap();
+    ends(host.setup("join --device second --json"), 0, "\"changed\": true");
+    assert_eq!(host.read("etc/cairn/cairn.toml.old"), first);
+    let check = || host.cairn("serve node --check --credential etc/cairn/node.cairn");
+    ends(check(), 0, "");
+    fs::remove_file(host.path("second")).unwrap();
+    ends(check(), 2, "second does not exist");
+
+    let other = Host::new(&network, 2);
+    other.setup("new --role meta").expect_success();
+    fs::copy(other.path("etc/cairn/meta.cairn"), host.path("other.cairn")).unwrap();
+    host.leaves_all("join other.cairn", 4, "A host serves one cluster");
+    fs::remove_dir_all(host.path("var/lib/cairn/meta")).unwrap();
+    host.leaves_all("new --device disk", 4, "`cairn meta recover`");
+    fs::remove_dir_all(other.path("etc")).unwrap();
+    other.leaves_all("new --role meta", 6, "meta.cairn is missing");
+}
+
+/// Kills `setup` at its `nth` sync. Each file has one before it gets its name, and one after. False if it has ended first.
+fn cut_off(host: &Host, line: &str, nth: u8) -> bool {
+    let mut strace = Command::new("strace");
+    strace.args([
+        "-e",
+        "trace=fsync",
+        "-e",
+        &format!("inject=fsync:signal=KILL:when={nth}"),
+        cairn(),
+    ]);
+    let ran = run(strace
+        .args(host.setup_command(line).get_args())
+        .current_dir(host.dir.path()));
+    assert!(
+        ran.status.success() || ran.err.contains("killed by SIGKILL"),
+        "{ran:#?}"
+    );
+    !ran.status.success()
+}
+
+#[test]
+fn a_setup_that_is_killed_at_any_step_can_be_run_again() {
+    if !available(&[("strace", "strace")]) {
+        return;
+    }
+    let network = Loopback::lease();
+    for nth in 1.. {
+        let (mut first, second) = (Host::new(&network, 1), Host::new(&network, 2));
+        let (new, join) = ("new --device disk", "join host2.cairn --device disk");
+        let mut was_cut = cut_off(&first, new, nth);
+        first.setup(new).expect_success();
+        first.start("meta");
+        first.invite(&second, "host2", "meta,node,hypervisor");
+        was_cut |= cut_off(&second, join, nth);
+        second.setup(join).expect_success();
+        for host in [&first, &second] {
+            for service in ["node", "export"] {
+                host.cairn(&format!("volume list --credential etc/cairn/{service}.cairn"))
+                    .expect_success();
+            }
+            assert!(
+                !host.files("etc").contains("etc/cairn/."),
+                "{nth}: a secret is left over: {}",
+                host.files("etc")
+            );
+        }
+        if !was_cut {
+            return assert!(nth > 20, "{nth}");
+        }
+    }
+}
+
+/// The third host gets its role meta later, and at the same time as the second.
+fn three_hosts(network: &Loopback) -> [Host; 3] {
+    let [mut first, mut second, mut third] = [1, 2, 3].map(|number| Host::new(network, number));
+    first.setup("new --device disk").expect_success();
+    // They are ready without a leader.
+    ["export", "node", "meta"]
+        .into_iter()
+        .for_each(|service| first.start(service));
+    first.invite(&second, "host2", "meta,node");
+    first.invite(&third, "host3", "node");
+    first.invite(&third, "host3-meta", "meta");
+    first.invite(&third, "gone", "meta");
+    first.cairn("access revoke gone --yes").expect_success();
+    third.leaves_all("join gone.cairn", 6, "`gone` is revoked");
+    if available(&[("faketime", "faketime")]) {
+        let mut join = second.setup_command("join host2.cairn --device disk");
+        ends(
+            run(join.envs(crate::clocks::wrong_by("+60"))),
+            6,
+            "s ahead of the cluster's",
+        );
+    }
+    second.setup("join host2.cairn --device disk").expect_success();
+    third.setup("join host3.cairn --device disk").expect_success();
+    third.start("node");
+    third.setup("join host3-meta.cairn").expect_success();
+    second.start("meta");
+    second.start("node");
+    third.start("meta");
+    for host in [&first, &second, &third] {
+        host.eventually("doctor --prefix . --skip space");
+        assert!(
+            Credential::load(host.path("etc/cairn/node.cairn"))
+                .unwrap()
+                .cluster_key
+                .is_none()
+        );
+    }
+    [first, second, third]
+}
+
+#[test]
+fn three_hosts_are_set_up_and_only_one_may_leave_a_guest() {
+    let network = Loopback::lease();
+    let [mut first, mut second, third] = three_hosts(&network);
+    first.cairn("volume create vm 8MiB").expect_success();
+
+    // The credentials of the first host name only its own metadata server.
+    let knows_all = || first.read("var/lib/cairn/export/members").matches(":7401").count() == 3;
+    assert!(wait_until(WHOLE_BOUND, knows_all));
+    first.servers.retain(|service, _| *service == "node");
+    first.start("export");
+    let mut guest = Connection::open(&first.path("run/cairn/nbd.sock"), "vm").unwrap();
+    let mut region = Stamped::new(0, 20, 1);
+    region.write_all(&mut guest).unwrap();
+    ends(
+        first.cairn("doctor --prefix ."),
+        8,
+        "does not hear this host's metadata server",
+    );
+    let stays = |host: &Host, why: &str| {
+        let says_why = || {
+            let ran = host.cairn("serve linger --timeout 1s");
+            assert_eq!(ran.status.code(), Some(6), "{ran:#?}");
+            ran.err.contains(why)
+        };
+        assert!(wait_until(WHOLE_BOUND, says_why), "{why}");
+    };
+    stays(&second, "would lose their majority");
+    first.start("meta");
+
+    // A node can't speak for a metadata server.
+    ends(
+        third.cairn("serve linger --credential etc/cairn/node.cairn"),
+        10,
+        "may not",
+    );
+    ends(second.cairn("serve linger"), 0, "no guest needs");
+    stays(&third, "volumes in use would stop (1)");
+    second.servers.clear();
+    region.write_all(&mut guest).unwrap();
+    stays(&third, "volumes in use would stop (1)");
+    drop(guest);
+    ends(third.cairn("serve linger"), 0, "no guest needs");
+
+    let name = format!("device=host2:{} uuid=", second.path("disk").display());
+    for log in [first.read("export.log"), second.read("node.log")] {
+        assert!(
+            log.starts_with("<6>cairn::serve: cairn ") && log.contains("\n<4>") && log.contains(&name),
+            "{log}"
+        );
+    }
+}

@@ -1,0 +1,161 @@
+//! The service `Hosts`.
+//!
+//! *Why the leader notes who leaves:* 1. Two of three hosts shut down at once. 2. Each hears that the other two are
+//! enough. 3. Both stop, and the guests of the third host can't write their last blocks.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use cairn_api::admin;
+use cairn_api::internal::*;
+use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
+use cairn_proto::time::Time;
+use cairn_trust::Role;
+use tonic::Status;
+
+use crate::api::call::{Call, refuse};
+use crate::api::convert::{invalid, members};
+use crate::api::explain::with_clones;
+use crate::limits::{CONNECT_BACK_MS, LEAVING_MS, META_MEMBERS_MAX};
+use crate::server::driver::World;
+use crate::state::access::{Access, Rpc};
+use crate::state::model::DeviceState;
+use crate::state::stop::Outage;
+use crate::state::{Refusal, State};
+
+service! {
+    hosts_server::Hosts {
+        CheckHost: check_host(CheckHostRequest) -> CheckHostResponse;
+        Leave: leave(LeaveRequest) -> LeaveResponse;
+    }
+}
+
+/// What the leader has told hosts. It is advice: no data depends on it.
+#[derive(Debug, Default)]
+pub(crate) struct Told {
+    /// Until when each counts as stopped.
+    leaving_nodes: BTreeMap<NodeId, Time>,
+    leaving_members: BTreeMap<u64, Time>,
+    /// By the caller's name, so that hosts which join at once get different ids.
+    offered_ids: BTreeMap<String, u64>,
+}
+
+impl Told {
+    fn offer_id(&mut self, state: &State, caller: &str) -> u64 {
+        let offered = &mut self.offered_ids;
+        offered.retain(|_, id| !state.members().contains_key(id) && !state.was_member(*id));
+        let used = state
+            .members()
+            .keys()
+            .chain(&state.former_members)
+            .chain(offered.values());
+        let next = used.max().map_or(1, |highest| highest.saturating_add(1));
+        if offered.len() > META_MEMBERS_MAX {
+            offered.pop_first();
+        }
+        *offered.entry(caller.to_string()).or_insert(next)
+    }
+}
+
+fn node_named(state: &State, name: &str) -> Option<NodeId> {
+    state.lookup().nodes_by_name.of(name).next().copied()
+}
+
+async fn check_host(call: Call, request: CheckHostRequest) -> Result<CheckHostResponse, Status> {
+    let address = Some(&request.address).filter(|address| !address.is_empty());
+    let address = address.map(|address| address.parse::<SocketAddr>()).transpose();
+    let address = address.map_err(|_| refuse(invalid("write the address as IP:PORT")))?;
+    let read = call.read(move |world, access| {
+        world.check_leads()?;
+        if address.is_some() || !request.node.is_empty() {
+            access.check(Rpc::Leave)?;
+        }
+        let (state, node) = (world.state, node_named(world.state, &request.node));
+        let devices = node.into_iter().flat_map(|node| state.devices_of(node));
+        let up = devices.filter(|(id, device)| device.state == DeviceState::Active && world.hears(id));
+        let gets_id = request.wants_member_id && access.roles.has(Role::Operator);
+        Ok(CheckHostResponse {
+            unix_ms: world.clocks().stamp_ms(),
+            unreachable: None,
+            node_principal: node.map(|node| state.nodes()[&node].principal.clone()),
+            devices_up: up.count() as u32,
+            member_id: gets_id.then(|| world.soft.hosts.offer_id(state, &access.name)),
+        })
+    });
+    let mut answer = read.await?;
+    if let Some(address) = address {
+        let connect = tokio::net::TcpStream::connect(address);
+        answer.unreachable = match tokio::time::timeout(Duration::from_millis(CONNECT_BACK_MS), connect).await {
+            Ok(connected) => connected.err().map(|error| error.to_string()),
+            Err(_) => Some("no answer".to_string()),
+        };
+    }
+    Ok(answer)
+}
+
+async fn leave(call: Call, request: LeaveRequest) -> Result<LeaveResponse, Status> {
+    call.read(move |world, access| judge(world, access, &request)).await
+}
+
+fn judge(world: &mut World<'_>, access: &Access, request: &LeaveRequest) -> Result<LeaveResponse, Refusal> {
+    world.check_leads()?;
+    let (state, now) = (world.state, world.now);
+    let node = node_named(state, &request.node);
+    let member = Some(request.member_id).filter(|id| state.members().contains_key(id));
+    if member.is_some() || node.is_some_and(|node| state.nodes()[&node].principal != access.name) {
+        access.check(Rpc::SetMaintenance)?;
+    }
+    world.soft.hosts.leaving_nodes.retain(|_, until| *until > now);
+    world.soft.hosts.leaving_members.retain(|_, until| *until > now);
+    let needed = needed(world, node, member);
+    if needed.is_none() {
+        let (told, until) = (&mut world.soft.hosts, now + Duration::from_millis(LEAVING_MS));
+        told.leaving_nodes.extend(node.map(|node| (node, until)));
+        told.leaving_members.extend(member.map(|member| (member, until)));
+    }
+    Ok(LeaveResponse { needed })
+}
+
+/// Why guests can't do without this node and this metadata server.
+fn needed(world: &World<'_>, node: Option<NodeId>, member: Option<u64>) -> Option<String> {
+    let (state, told) = (world.state, &world.soft.hosts);
+    let mut held = state
+        .watchlist()
+        .clients
+        .values()
+        .flat_map(|held| &held.volumes)
+        .peekable();
+    held.peek()?;
+    if world.is_anything_unknown() {
+        return Some("a new leader is finding out who is there".to_string());
+    }
+    let has_guest = |id: &VolumeId| {
+        world
+            .soft
+            .heal
+            .has_reporting_guest(*id, &state.volumes()[id], world.now)
+    };
+    held.find(|id| has_guest(id))?;
+
+    let is_leaving = |id: &DeviceId| told.leaving_nodes.contains_key(&state.devices()[id].node);
+    let own = node
+        .into_iter()
+        .flat_map(|node| state.devices_of(node))
+        .map(|(id, _)| *id);
+    let own = Vec::from_iter(own.filter(|id| world.hears(id)));
+    let outage = Outage::new(state, own.clone(), |group, id| {
+        !is_leaving(id) && world.is_sound(group, id)
+    });
+    let stopped = with_clones(world, &outage.stopped, |id| own.contains(id) || is_leaving(id));
+    let count = stopped.iter().filter(|id| has_guest(id)).count();
+    if count > 0 {
+        return Some(format!("volumes in use would stop ({count})"));
+    }
+
+    // Exports release their volumes at meta, and the hosts that still wait ask there.
+    let mut staying = members(world);
+    staying.retain(|it| it.state() == admin::State::Up && !told.leaving_members.contains_key(&it.id));
+    let is_needed = staying.iter().any(|it| Some(it.id) == member) && (staying.len() - 1) * 2 <= state.members().len();
+    is_needed.then(|| "volumes are in use, and the metadata servers would lose their majority".to_string())
+}

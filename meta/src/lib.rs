@@ -6,6 +6,7 @@ pub mod backup;
 pub mod config;
 pub mod heal;
 pub mod limits;
+mod load;
 pub mod log;
 pub mod raft;
 pub mod retention;

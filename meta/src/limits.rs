@@ -1,5 +1,7 @@
 //! Every bound of the metadata service, in one place.
 
+use std::time::Duration;
+
 pub use cairn_api::limits::*;
 use cairn_proto::limits::{GROUPS_PER_VOLUME_MAX, MEMBERS_MAX, REPLICAS_MAX};
 
@@ -336,6 +338,60 @@ pub const WAIT_SILENCE_MS: u64 = 5000;
 pub const WAIT_EVENTS_MAX: usize = 8;
 /// The shortest time between two such lots of events.
 pub const WAIT_EVENTS_PAUSE_MS: u64 = 10_000;
+
+/// Samples of the load that the leader wants each second.
+pub const LOAD_SAMPLES_PER_SECOND: u32 = 2000;
+/// Volumes whose last sample it keeps: under 1 KiB each.
+pub const LOAD_VOLUMES_MAX: usize = 20_000;
+/// Volumes with a history.
+pub const LOAD_VOLUME_HISTORIES_MAX: usize = 200;
+/// Devices with a history.
+pub const LOAD_DEVICE_HISTORIES_MAX: usize = 2048;
+/// One step of a history.
+pub const LOAD_STEP_MS: u64 = 10_000;
+/// The steps of a history.
+pub const LOAD_STEPS: u64 = 360;
+/// How often old samples are dropped, at the most.
+pub const LOAD_SWEEP_INTERVAL: Duration = Duration::from_secs(4);
+/// Loads in one answer.
+pub const LOAD_PAGE_MAX: usize = 1000;
+/// The default of the setting `slow-after`.
+pub const SLOW_AFTER_MS: u64 = 300_000;
+/// What it may be.
+pub const SLOW_AFTER_MS_RANGE: std::ops::RangeInclusive<u64> = 5000..=7 * 86_400_000;
+/// A device is slow above so many times its past, or the median of its medium.
+pub const SLOW_FACTOR: f32 = 3.0;
+/// The same for the fastest quarter of its medium.
+pub const SLOW_FACTOR_OF_FASTEST: f32 = 10.0;
+/// Fewer busy devices of a medium are not compared.
+pub const SLOW_PEERS_MIN: usize = 3;
+/// Fewer operations say nothing about a disk, unless each takes a tenth of the sample's span.
+pub const SLOW_OPERATIONS_MIN: u64 = 4;
+/// A speed counts once it was seen for so long.
+pub const SLOW_SEEN_MIN: Duration = Duration::from_secs(4);
+/// The past of a device is the mean of about so much busy time.
+pub const SLOW_PAST: Duration = Duration::from_secs(86_400);
+/// How long a slow device without I/O still counts as slow.
+pub const SLOW_KEPT: Duration = Duration::from_secs(3600);
+/// Volumes that `explain slow` examines, and slow devices that `status` names.
+pub const SLOW_EXAMINED_MAX: usize = 100;
+/// Volumes that `explain slow` names.
+pub const SLOW_NAMED_MAX: usize = 20;
+/// A shorter round trip is no cause.
+pub const SLOW_NETWORK_US: u64 = 2000;
+/// Causes of one volume.
+pub const CAUSES_MAX: usize = 5;
+/// A cause takes at least one of so many parts of the time, or of the work.
+pub const CAUSE_PARTS: u64 = 3;
+/// A thread is starved if it waits for a CPU so much of the time.
+pub const STARVED_PERCENT: u32 = 50;
+/// A thread is saturated if it has work so much of the time.
+pub const SATURATED_PERCENT: u32 = 90;
+/// Others crowd a device with so much open work, in requests of 4 KiB.
+pub const CROWDED_BACKLOG: u64 = 8;
+/// Other guests fill a device with this part of its work.
+pub const NEIGHBOURS_PERCENT: u32 = 60;
+
 /// After this long without any sign of life the holder of a volume is held for dead, so that a repair worker may take
 /// over. Nothing of a living client may be silent for so long: it reports every 10 s, and its connections show its
 /// generation to the nodes all the time.

@@ -1,5 +1,6 @@
 //! What a node tells meta: who it is, how its devices are, and what they hold.
 
+mod load;
 mod policy;
 mod recovery;
 mod usage;
@@ -57,6 +58,7 @@ pub(crate) struct Reporter {
     forgetful: Vec<DeviceId>,
     interval: Duration,
     disks: Disks,
+    load: load::LoadReporter,
     usage: BTreeMap<DeviceId, usage::Reported>,
     heartbeats: Heartbeats,
     /// The last one, with its digest.
@@ -92,6 +94,7 @@ impl Reporter {
             forgetful: Vec::new(),
             interval: INTERVAL,
             disks: Disks::default(),
+            load: load::LoadReporter::new(),
             usage: BTreeMap::new(),
             heartbeats: Heartbeats::default(),
             policy: Default::default(),
@@ -273,6 +276,7 @@ impl Reporter {
         self.set_interval(answer.heartbeat_interval_ms);
         self.tell_repair_tasks(node_id, &answer.repair_tasks);
         self.disks.light(&answer.locate);
+        self.load.tick(&self.meta, devices);
         self.follow_policy(node_id, answer.policy_digest, devices).await?;
         for wanted in &answer.scrub {
             let is_wanted = |device: &&Device| id_of(device).map(internal::DeviceId::from).as_ref() == Some(wanted);

@@ -22,6 +22,7 @@ use crate::commands::snapshot::{SNAPSHOT_HELP, SnapshotCommand};
 use crate::commands::status::Status;
 use crate::commands::support::SupportBundle;
 use crate::commands::tenant::TenantCommand;
+use crate::commands::top::Top;
 use crate::commands::trash::TrashCommand;
 use crate::commands::volume::VolumeCommand;
 use crate::dev::args::Dev;
@@ -138,6 +139,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Health(crate::commands::problems::HealthCommand),
     Events(Events),
+    Top(Top),
     /// Ask what would happen, and why something does not
     #[command(subcommand)]
     Explain(ExplainCommand),

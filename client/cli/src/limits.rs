@@ -110,6 +110,10 @@ pub(crate) const EVENTS_SHOWN: u32 = 50;
 pub(crate) const CLIENTS_SHOWN_MAX: usize = 16;
 /// Repairs that `cairn status` shows to people at the most.
 pub(crate) const REPAIRS_SHOWN_MAX: usize = 20;
+/// How often `cairn top` asks.
+pub(crate) const TOP_INTERVAL: Duration = Duration::from_secs(1);
+/// How often it looks for a key.
+pub(crate) const TOP_KEY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often `cairn dev` says what it waits for.
 pub(crate) const TIMEOUT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a command waits for a device or volume that is in use. Its user may just be ending.

@@ -86,6 +86,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Detach(args) => commands::attach::detach(global, args),
         Command::Device(command) => commands::device::run(global, command),
         Command::Explain(command) => commands::explain::run(global, command),
+        Command::Top(args) => commands::top::run(global, args),
         Command::Balance(command) => commands::balance::run(global, command),
         Command::Profile(command) => commands::profile::run(global, command),
         Command::Tenant(command) => commands::tenant::run(global, command),

@@ -31,6 +31,7 @@ pub(super) struct InFlight {
     /// The volume and the request id of its coordinator; `None` for a ping.
     pub(super) asker: Option<(VolumeHandle, RequestId)>,
     bytes: u64,
+    pub(super) sent: Time,
 }
 
 /// A device that some volume uses.
@@ -212,7 +213,14 @@ impl Device {
 
     fn note(&mut self, now: Time, asker: Option<(VolumeHandle, RequestId)>, envelope: &Envelope) {
         let bytes = data_bytes(&envelope.message);
-        let before = self.in_flight.insert(envelope.correlation, InFlight { asker, bytes });
+        let before = self.in_flight.insert(
+            envelope.correlation,
+            InFlight {
+                asker,
+                bytes,
+                sent: now,
+            },
+        );
         assert!(before.is_none(), "correlation {} is used twice", envelope.correlation);
         self.bytes_in_flight += bytes;
         self.waiting_since.get_or_insert(now);

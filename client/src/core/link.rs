@@ -7,7 +7,8 @@ use cairn_proto::replication::{self, RequestId};
 use smallvec::smallvec;
 
 use super::api::{Action, ConnId, Conns, VolumeHandle};
-use super::device::Link;
+use super::device::{InFlight, Link};
+use super::phase::Phase;
 use super::volume::Volume;
 use super::{ClientCore, Correlation};
 
@@ -126,13 +127,18 @@ impl ClientCore {
     fn answer(&mut self, id: DeviceId, envelope: Envelope) {
         let now = self.now;
         let device = self.devices.get_mut(&id).expect("the caller has it");
-        let Some(request) = device.answered(now, envelope.correlation) else {
+        let Some(InFlight { asker, sent, .. }) = device.answered(now, envelope.correlation) else {
             return self.drop_link(id, "it answered what was not asked", true);
         };
         let (_, queued) = device.load();
-        if let Some((handle, request)) = request.asker
-            && let Some(attachment) = self.volumes.get_mut(&handle).and_then(Volume::attachment)
+        if let Some((handle, request)) = asker
+            && let Some(Volume {
+                phase: Phase::Attached(attachment),
+                trips,
+                ..
+            }) = self.volumes.get_mut(&handle)
         {
+            trips.answered(now, sent, id, &envelope);
             let event = replication::Event::Answer {
                 device: id,
                 request,

@@ -3,7 +3,7 @@
 //! Reading order: [`api`] (the seam to the driver), this file (where events go), `attachment` (what is asked of meta),
 //! `link` (connections), `probe` and `probing` (reads beside another holder), `pace` (of copies), `volume` and `device`
 //! (state), `keys` (capabilities and rotation), `recovery` (lost metadata), `fencing` (which guest is served),
-//! `tasks` (snapshots of a held volume), `waits` (guests that wait for long).
+//! `tasks` (snapshots of a held volume), `waits` (guests that wait for long), `trips` (where time goes).
 //! `snapshot` reads snapshots and the origins of clones.
 
 pub mod api;
@@ -23,6 +23,7 @@ mod recovery;
 mod report;
 mod snapshot;
 mod tasks;
+mod trips;
 mod volume;
 mod waits;
 
@@ -42,6 +43,7 @@ use self::api::{Action, ConnId, CoreConfig, Event, MetaRequestId, Notice, Volume
 use self::device::{Device, Link, envelope};
 use self::pace::Pacing;
 use self::phase::Phase;
+pub use self::trips::Trips;
 use self::volume::{Closing, ClosingStep, Volume};
 use crate::fencing::Gate;
 use crate::volume::Output;
@@ -395,6 +397,7 @@ impl ClientCore {
                 self.send(&to, (handle, request), envelope);
             }
             replication::Action::Done { op, result } => {
+                volume.trips.ended(self.now);
                 volume.layer.set_time(self.now);
                 self.done(handle, op, result);
             }

@@ -19,6 +19,7 @@ pub(super) struct Volume {
     /// Only snapshots and clones have one.
     pub(super) resolver: Option<Box<Resolver>>,
     pub(super) phase: Phase,
+    pub(super) trips: super::Trips,
     /// Whether it was opened to be repaired, and not for a guest.
     pub(super) is_repair: bool,
     /// Whether all operations so far were probes.
@@ -64,6 +65,7 @@ impl Volume {
             resolver: Resolver::of(handle, description.kind, limits.replication.planted),
             description,
             phase: Phase::Idle,
+            trips: Default::default(),
             is_repair: false,
             only_probes: true,
             guest_writes: Map::default(),

@@ -109,6 +109,8 @@ pub(super) enum Command {
     Tasks(Vec<Task>, oneshot::Sender<()>),
     /// A [`Job::Answer`](super::meta::Job::Answer) has ended.
     Answered,
+    /// The leader wants reports of the load so often.
+    LoadInterval(std::time::Duration),
     /// The cluster has this incarnation. The card is verified.
     Incarnation(IncarnationCard),
     /// Repair a volume; answered when that has ended.

@@ -120,6 +120,8 @@ pub(super) enum Job {
     Digest(u64),
     /// Tells of guests that wait.
     Waits(Vec<WaitReport>),
+    /// Tell the load of volumes.
+    Load(Vec<internal::VolumeSample>),
     /// Answer a task of the leader.
     Answer(TaskAnswer),
 }
@@ -135,7 +137,7 @@ impl Job {
             Job::Describe { deadline, .. } if *deadline < DESCRIBE_DEADLINE => 4,
             // Guests may wait for it, so it stands behind no patient question.
             Job::Answer(_) => 4,
-            Job::Follow(_) | Job::Reading(_) | Job::Resolve { .. } => 0,
+            Job::Follow(_) | Job::Reading(_) | Job::Load(_) | Job::Resolve { .. } => 0,
             Job::Describe { .. } | Job::DescribeId { .. } | Job::Bases(_) => 1,
             Job::Catalogue { .. }
             | Job::Core(..)
@@ -304,6 +306,7 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
         }
         Job::Digest(sum) => Command::Digest(report(&client, identity, &[], Some(sum)).await.digest),
         Job::Waits(waits) => waits::report(&client, &waits).await,
+        Job::Load(samples) => super::load::report(client, &samples).await,
         Job::Answer(answer) => tasks::answer(client, answer).await,
         Job::Claim(id, asked) => Command::Ruled(id, claim(client, identity, id, asked).await),
         Job::Resolve { conn, addresses } => Command::Resolved {

@@ -23,6 +23,7 @@ mod directory;
 mod frontends;
 mod host;
 mod keyring;
+mod load;
 pub(crate) mod mailbox;
 pub(crate) mod meta;
 mod metrics;
@@ -35,6 +36,7 @@ mod thread;
 mod unlock;
 pub(crate) mod volumes;
 
+use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
 use host::own_process;
 pub use host::{has_ended, has_guest_ended, qemu_options};
@@ -46,8 +48,8 @@ pub(crate) use running::spawn;
 pub use running::{Died, Running, Settings, StartError};
 pub use thread::Ended;
 
-use crate::core::ClientCore;
 use crate::core::api::{Action, Event, VolumeHandle};
+use crate::core::{ClientCore, Trips};
 use crate::volume::api::AheadBytes;
 
 /// What the driver drives: [`ClientCore`], or a stand-in in tests.
@@ -69,6 +71,10 @@ pub trait Core: Send + 'static {
     fn needs_old_root(&self) -> bool;
     /// The size of an open volume, in bytes.
     fn size(&self, volume: VolumeHandle) -> Option<u64>;
+    /// Where the time of an attached volume has gone since the last call.
+    fn take_trips(&mut self, _volume: VolumeHandle) -> Option<(VolumeId, Trips)> {
+        None
+    }
     /// How it stands with the devices, for metrics.
     fn device_load(&self) -> DeviceLoad;
     /// How much was read ahead and used since the last call, for metrics.
@@ -110,6 +116,10 @@ impl Core for ClientCore {
 
     fn size(&self, volume: VolumeHandle) -> Option<u64> {
         self.size(volume)
+    }
+
+    fn take_trips(&mut self, volume: VolumeHandle) -> Option<(VolumeId, Trips)> {
+        self.take_trips(volume)
     }
 
     fn device_load(&self) -> DeviceLoad {

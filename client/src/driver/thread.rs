@@ -22,6 +22,7 @@ use super::frontends::{Entry, FrontendId, MetaTicket};
 use super::host::Host;
 use super::keyring::Keyring;
 use super::limits::{DEADLINE_CHECK, EVENTS_MAX, REPAIRING_MAX, WATCHED_PER_CHECK};
+use super::load::Load;
 use super::mailbox::{Command, RepairEnded};
 use super::meta::{Asked, Job, OpenError};
 use super::metrics::{Kind, Metrics};
@@ -62,6 +63,7 @@ struct Repairing {
 }
 
 struct Pending {
+    volume: VolumeHandle,
     origin: (FrontendId, Tag),
     kind: Kind,
     bytes: u64,
@@ -110,6 +112,7 @@ pub(super) struct Driver {
     pub(super) metrics: Metrics,
     pub(super) calls: Calls,
     pub(super) busy_poll: BusyPoll,
+    pub(super) load: Load,
     /// Bytes that all guests hold.
     pub(super) guest_bytes: u64,
     /// Warnings about peers in the period that ends then.
@@ -163,6 +166,7 @@ impl Driver {
             metrics: Metrics::new(peers.own),
             calls: Calls::default(),
             busy_poll: BusyPoll::up_to(busy_poll),
+            load: Load::new(clock::now()),
             guest_bytes: 0,
             warnings: (0, Time::ZERO),
             reading: Reading::default(),
@@ -429,6 +433,7 @@ impl Driver {
                 .into_iter()
                 .for_each(|task| self.core.handle(self.now, Event::Task(task))),
             Command::Answered => {}
+            Command::LoadInterval(interval) => self.load.interval = interval,
             Command::Repair { description, reply } => self.repair(description, reply),
             Command::Add(frontend) if self.phase == Phase::Running => {
                 if let Err(error) = self.add(frontend) {
@@ -454,6 +459,7 @@ impl Driver {
         let (kind, bytes) = Kind::of(&request);
         let since = self.now;
         let op = OpId(self.pending.insert(Pending {
+            volume,
             origin,
             kind,
             bytes,
@@ -483,6 +489,12 @@ impl Driver {
             Ok(_) => metrics.bytes.increment(pending.bytes),
             Err(_) => metrics.errors.increment(1),
         }
+        self.load.ended(
+            pending.volume,
+            pending.kind,
+            pending.bytes,
+            self.now.saturating_since(pending.since),
+        );
         let (id, tag) = pending.origin;
         if let Some(entry) = self.entry(id) {
             entry.frontend.complete(tag, result);
@@ -545,6 +557,7 @@ impl Driver {
         // A thread that never sleeps would poll idle guests for ever.
         self.rest_frontends();
         self.tell_all(|| frontend::Event::Tick);
+        self.report_load(self.metrics.busy);
         self.report_reading();
         self.metrics.read_ahead(self.core.take_ahead_bytes());
         self.metrics.throttled.increment(self.core.take_throttled());

@@ -471,6 +471,7 @@ impl VolumeLayer {
                 if !throttle.pass(self.now, *since, bytes) {
                     return;
                 }
+                throttle.note_wait(self.now, *since, request);
                 // A wait for the limit is no fault, so nobody reports it.
                 *since = self.now;
             }

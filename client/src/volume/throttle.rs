@@ -8,6 +8,7 @@ use cairn_proto::qos::{Rate, Rates};
 use cairn_proto::time::Time;
 
 use super::VolumeLayer;
+use super::api::VolumeOp;
 use super::limits::{BUCKET_TIME, BYTES_PER_IO, THROTTLE_TICK};
 
 const NANOS: i128 = 1_000_000_000;
@@ -24,6 +25,8 @@ pub(super) struct Throttle {
     delayed: u64,
     /// When an operation was refused last.
     refused_at: Option<Time>,
+    /// How long reads and writes have waited, since that was last reported.
+    limited_us: [u64; 2],
 }
 
 /// Size and level are in billionths, so each nanosecond adds `per_second`.
@@ -59,6 +62,14 @@ impl Throttle {
             wake: None,
             delayed: 0,
             refused_at: None,
+            limited_us: [0; 2],
+        }
+    }
+
+    /// An operation that came at `since` has passed.
+    pub(super) fn note_wait(&mut self, now: Time, since: Time, request: &VolumeOp) {
+        if self.refused_at >= Some(since) && matches!(request, VolumeOp::Read { .. } | VolumeOp::Write { .. }) {
+            self.limited_us[usize::from(request.writes())] += (now - since).as_micros() as u64;
         }
     }
 
@@ -105,6 +116,13 @@ impl VolumeLayer {
     /// When [`resume`](Self::resume) must be called.
     pub fn throttled_until(&self) -> Option<Time> {
         self.throttle.as_ref()?.wake
+    }
+
+    /// How long reads and writes have waited for a limit since the last call.
+    pub fn take_limited_us(&mut self) -> [u64; 2] {
+        self.throttle
+            .as_mut()
+            .map_or([0; 2], |it| std::mem::take(&mut it.limited_us))
     }
 
     /// Starts the operations that the limits allow by now.

@@ -83,6 +83,7 @@ async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<S
     let Settings {
         rebuild_after_ms,
         trash_keep_ms,
+        slow_after_ms,
         purge_when_full,
         overcommit_percent,
         refuse_overcommit,
@@ -91,6 +92,7 @@ async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<S
     let change = command::ChangeSettings {
         rebuild_after_ms,
         trash_keep_ms,
+        slow_after_ms,
         purge_when_full,
         overcommit_percent,
         refuse_overcommit,

@@ -324,6 +324,7 @@ pub(crate) fn to_settings(state: &State) -> admin::Settings {
     admin::Settings {
         rebuild_after_ms: Some(state.settings().rebuild_after_ms),
         trash_keep_ms: Some(state.settings().trash_keep_ms),
+        slow_after_ms: Some(state.settings().slow_after_ms),
         purge_when_full: Some(state.settings().purge_when_full),
         overcommit_percent: Some(state.settings().overcommit_percent),
         refuse_overcommit: Some(state.settings().refuse_overcommit),
@@ -382,6 +383,7 @@ fn to_repair(repair: &Repair, state: &State) -> admin::Repair {
         }
         .into(),
         rebuild: repair.rebuild,
+        moving: repair.moving,
         copied_bytes: bytes(repair.copied_blocks),
         remaining_bytes: bytes(repair.lacking_blocks),
         bytes_per_second: repair.bytes_per_second.filter(|rate| *rate > 0),

@@ -46,6 +46,7 @@ mod tests {
             device: DeviceId::default(),
             state: RepairState::Comparing,
             rebuild: true,
+            moving: false,
             copied_blocks: 100 * GIB,
             lacking_blocks: 256 * GIB,
             bytes_per_second: Some(1 << 30),

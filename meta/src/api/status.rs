@@ -110,6 +110,7 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
     } = conditions(world).survey_with(|view, it| remaining::estimate(view, world.now, it));
     answer.volumes_unhealthy = totals.unwell_volumes;
     answer.repair_remaining_bytes = totals.lacking_bytes;
+    answer.move_remaining_bytes = totals.moving_bytes;
     answer.repair_remaining_ms = time_for(totals.lacking_bytes, totals.bytes_per_second);
     let is_cut = totals.unwell_volumes > unwell.len() as u64;
     let clones = clone_problem(world, access, &unwell);
@@ -139,6 +140,7 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
     answer.problems.extend(waits::problems(world, &answer.waits));
     answer.waits.truncate(UNHEALTHY_MAX);
     answer.problems.extend(clones);
+    answer.problems.extend(super::slow::problems(world));
     answer.problems.extend(super::exports::problems(world, access));
     let (pools, of_pools) = space::survey(world);
     answer.pools = pools;

@@ -80,6 +80,8 @@ pub struct Repair {
     pub state: RepairState,
     /// Whether the device has taken the place of one that was lost.
     pub rebuild: bool,
+    /// Whether the replica moves here from a device that works.
+    pub moving: bool,
     /// Blocks copied so far.
     pub copied_blocks: u64,
     /// Blocks known to be lacking; an upper bound.
@@ -311,6 +313,10 @@ impl<'a> Conditions<'a> {
                 device: *device,
                 state,
                 rebuild: group.rebuilding.contains(device),
+                moving: group
+                    .moving
+                    .as_ref()
+                    .is_some_and(|it| it.to == *device && matches!(self.standings.of(&it.from), Standing::Well)),
                 copied_blocks: progress.copied_blocks,
                 lacking_blocks: progress.lacking_blocks,
                 bytes_per_second: rate.map(|rate| rate.saturating_mul(BLOCK_BYTES as u64)),
@@ -369,6 +375,8 @@ pub struct Totals {
     pub unavailable_volumes: u64,
     /// What repairs have yet to copy.
     pub lacking_bytes: u64,
+    /// The part of it that belongs to moves.
+    pub moving_bytes: u64,
     /// How fast they copy.
     pub bytes_per_second: u64,
 }
@@ -395,9 +403,9 @@ impl Totals {
             .iter()
             .filter(|repair| repair.state >= RepairState::Waiting)
         {
-            self.lacking_bytes = self
-                .lacking_bytes
-                .saturating_add(repair.lacking_blocks.saturating_mul(BLOCK_BYTES as u64));
+            let bytes = repair.lacking_blocks.saturating_mul(BLOCK_BYTES as u64);
+            self.lacking_bytes = self.lacking_bytes.saturating_add(bytes);
+            self.moving_bytes = self.moving_bytes.saturating_add(if repair.moving { bytes } else { 0 });
             self.bytes_per_second = self
                 .bytes_per_second
                 .saturating_add(repair.bytes_per_second.unwrap_or(0));

@@ -115,6 +115,7 @@ pub(crate) struct Soft {
 
     pub(crate) retention: Retention,
     pub(crate) hosts: crate::api::internal::hosts::Told,
+    pub(crate) load: crate::load::Load,
     pub(crate) keys: KeyUse,
     pub(crate) root_steps: super::root_steps::RootSteps,
     pub(crate) waits: Waits,
@@ -168,7 +169,7 @@ impl Soft {
     /// This member has just become the leader, or has ceased to be.
     pub(crate) fn reset(&mut self, now: Time) {
         // Freeing what was heard of a million volumes takes long. If no thread starts, it is freed here.
-        let old = std::mem::take(&mut self.heal);
+        let old = (std::mem::take(&mut self.heal), std::mem::take(&mut self.load));
         drop(std::thread::Builder::new().spawn(move || drop(old)));
         self.heal.reset(now);
         self.keys = KeyUse::default();

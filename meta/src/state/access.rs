@@ -72,6 +72,10 @@ table! {
     ListDevices:       All      All      No         No          No     No   No   "list devices";
     ExplainStop:       All      All      No         No          No     No   No   "ask what would stop";
     ExplainHeal:       All      Own      No         No          No     No   No   "ask why replicas wait";
+    ExplainSlow:       All      Own      Own        Own         No     No   No   "ask why volumes are slow";
+    GetLoadHistory:    All      Own      Own        Own         No     No   No   "look at the past load";
+    ListVolumeLoads:   All      Own      Own        Own         No     No   No   "look at the load of volumes";
+    ListDeviceLoads:   All      All      No         No          No     No   No   "look at the load of devices";
     GetBalance:        All      All      No         No          No     No   No   "look at balancing";
     ListProfiles:      All      All      No         All         No     No   No   "list profiles";
     ListTenants:       All      Own      Own        Own         Own    No   No   "list tenants";
@@ -109,6 +113,7 @@ table! {
     ReportReading:     All      No       Own        No          Own    No   No   "read snapshots";
     ReportGuests:      All      No       Own        No          No     No   No   "report guests";
     AnswerTask:        All      No       Own        No          No     Task No   "answer tasks";
+    ReportVolumeLoad:  All      No       Own        No          No     No   No   "report the load of volumes";
     EndAttempt:        All      No       Own        No          No     Task No   "act for attachments";
     CloseSpans:        All      No       Own        No          No     Task No   "act for attachments";
     EndOrigin:         All      No       Own        No          No     Task No   "act for attachments";
@@ -151,6 +156,7 @@ table! {
     Heartbeat:         No       No       No         No          No     All  No   "send heartbeats";
     ReportInventory:   No       No       No         No          No     All  No   "report inventories";
     ReportUsage:       No       No       No         No          No     All  No   "report usage";
+    ReportDeviceLoad:  No       No       No         No          No     All  No   "report the load of devices";
     GetPolicy:         No       No       No         No          No     All  No   "ask what devices must refuse";
     ReportFound:       No       No       No         No          No     All  No   "report what devices hold";
     GetRevoked:        No       No       No         No          No     All  No   "fetch the signed list of revoked keys";

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use cairn_api::Code;
 
 use crate::limits::{
-    OVERCOMMIT_PERCENT, OVERCOMMIT_PERCENT_RANGE, REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, TRASH_KEEP_MS,
-    TRASH_KEEP_MS_MAX,
+    OVERCOMMIT_PERCENT, OVERCOMMIT_PERCENT_RANGE, REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, SLOW_AFTER_MS,
+    SLOW_AFTER_MS_RANGE, TRASH_KEEP_MS, TRASH_KEEP_MS_MAX,
 };
 use crate::state::codec::record;
 use crate::state::events::{Event, EventKind};
@@ -21,6 +21,8 @@ record! {
         pub rebuild_after_ms: u64,
         /// How long a volume stays in the trash.
         pub trash_keep_ms: u64,
+        /// How long a device must be slow to be a problem.
+        pub slow_after_ms: u64,
         /// Whether the trash and scheduled snapshots may go before their time when devices are full.
         pub purge_when_full: bool,
         /// How much of its capacity a pool may promise to volumes.
@@ -45,6 +47,7 @@ impl Default for Settings {
         Settings {
             rebuild_after_ms: REBUILD_AFTER_MS.0,
             trash_keep_ms: TRASH_KEEP_MS,
+            slow_after_ms: SLOW_AFTER_MS,
             purge_when_full: false,
             overcommit_percent: OVERCOMMIT_PERCENT,
             refuse_overcommit: true,
@@ -65,6 +68,8 @@ record! {
         pub rebuild_after_ms: Option<u64>,
         /// See [`Settings::trash_keep_ms`].
         pub trash_keep_ms: Option<u64>,
+        /// See [`Settings::slow_after_ms`].
+        pub slow_after_ms: Option<u64>,
         /// See [`Settings::purge_when_full`].
         pub purge_when_full: Option<bool>,
         /// See [`Settings::overcommit_percent`].
@@ -96,6 +101,12 @@ impl State {
                 &mut new.trash_keep_ms,
                 command.trash_keep_ms,
                 0..=TRASH_KEEP_MS_MAX,
+            ),
+            (
+                "slow-after",
+                &mut new.slow_after_ms,
+                command.slow_after_ms,
+                SLOW_AFTER_MS_RANGE,
             ),
         ] {
             let Some(after) = wanted.filter(|after| after != setting) else {

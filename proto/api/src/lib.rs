@@ -15,6 +15,7 @@ mod convert;
 pub mod held;
 mod json;
 pub mod limits;
+pub mod load;
 pub mod names;
 mod problem;
 mod program;

@@ -32,3 +32,14 @@ pub const DIAGNOSTICS_BYTES_MAX: usize = 240 << 10;
 pub const DIAGNOSTICS_WAIT_MS: u64 = 10_000;
 /// Bytes of one answer at the most.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
+
+/// How often clients and nodes report their load in a small cluster.
+pub const LOAD_INTERVAL_MIN: std::time::Duration = std::time::Duration::from_secs(2);
+/// The same in the largest one.
+pub const LOAD_INTERVAL_MAX: std::time::Duration = std::time::Duration::from_secs(300);
+/// Volumes or devices in one such report.
+pub const LOAD_SAMPLES_MAX: usize = 128;
+/// Devices that the sample of a volume names.
+pub const LOAD_PATHS_MAX: usize = 8;
+/// Volumes that the sample of a device names.
+pub const LOAD_SHARES_MAX: usize = 5;

@@ -48,6 +48,7 @@ problems! {
     DeviceLostWrites = "device-lost-writes": Critical,
     DeviceRevoked = "device-revoked": Warning,
     DeviceDamaged = "device-damaged": Warning,
+    DeviceSlow = "device-slow": Warning,
     NearlyFull = "nearly-full": Warning,
     PoolFull = "pool-full": Critical,
     ReplicasMisplaced = "replicas-misplaced": Warning,

@@ -45,6 +45,8 @@ pub(super) enum Control {
     Inventory(oneshot::Sender<Vec<HeldReplica>>),
     /// Say how much data they have.
     Usage(oneshot::Sender<Usage>),
+    /// Say how busy the device was since the last such question.
+    Load(oneshot::Sender<cairn_api::internal::DeviceSample>),
     /// Answer these questions of the leader.
     Marks(Vec<Mark>, oneshot::Sender<Vec<Mark>>),
     /// End by a bug.

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_api::load::RunQueue;
 use cairn_proto::card::DeviceCard;
 use cairn_proto::codec::DecodeError;
 use cairn_proto::frame::{ChannelId, FrameError};
@@ -51,6 +52,7 @@ pub(super) struct Serving {
     pub(super) limits: DriverLimits,
     pub(super) meters: Meters,
     busy_poll: BusyPoll,
+    run_queue: RunQueue,
     /// Connections to other devices that are being made, and whom they are to reach.
     pub(super) reaching: BTreeMap<PeerId, Arc<DeviceCard>>,
     /// Threads that are at it, also for what nobody wants any more.
@@ -99,6 +101,7 @@ impl Serving {
             limits,
             meters: Meters::new(device.uuid),
             busy_poll: BusyPoll::up_to(limits.busy_poll),
+            run_queue: RunQueue::default(),
             reaching: BTreeMap::new(),
             reach_threads: 0,
             next_sweep: now,
@@ -250,6 +253,11 @@ impl Serving {
                 Control::Inventory(reply) => drop(reply.send(self.host.inventory())),
                 Control::Revoked(reply) => drop(reply.send(self.host.revoked_pages())),
                 Control::Marks(questions, reply) => drop(reply.send(self.host.marks(self.now, &questions))),
+                Control::Load(reply) => {
+                    let mut sample = self.host.take_load(self.now);
+                    sample.cpu = Some(self.run_queue.take(Duration::from_millis(sample.span_ms.into())));
+                    drop(reply.send(sample));
+                }
                 Control::Usage(reply) => drop(reply.send(self.host.usage())),
                 #[cfg(test)]
                 Control::Panic => panic!("a test wants it"),

@@ -124,6 +124,12 @@ impl DeviceThread {
         answer.await.ok()
     }
 
+    /// Asks for its load since the last call. `None` when its thread has ended or is stuck.
+    pub fn load(&self) -> Option<oneshot::Receiver<cairn_api::internal::DeviceSample>> {
+        let (reply, answer) = oneshot::channel();
+        self.control.push(Control::Load(reply)).then_some(answer)
+    }
+
     /// How much data its replicas have; `None` when its thread has ended or is stuck.
     pub async fn usage(&self) -> Option<Usage> {
         let (reply, answer) = oneshot::channel();

@@ -118,6 +118,14 @@ impl Medium {
         base + u64::from(blocks.min(FRAME_BLOCKS_MAX))
     }
 
+    /// With so much work at once, a sound disk may take twice as long as for one small request.
+    pub(super) fn doubling_cost(self) -> u64 {
+        match self {
+            Medium::Flash => 32,
+            Medium::HardDisk => 128,
+        }
+    }
+
     /// The lowest depth, in requests.
     pub(super) fn depth_min(self) -> usize {
         match self {
@@ -131,6 +139,9 @@ impl Medium {
         self.cost(1) * self.depth_min() as u64 / 2
     }
 }
+
+/// Guests whose work is told apart in one sample of the load.
+pub const LOAD_VOLUMES_MAX: usize = 4096;
 
 /// Parts of a saturated device that guests get.
 pub const GUEST_SHARE: u64 = 16;

@@ -11,6 +11,7 @@ mod data;
 mod fetch;
 mod frozen;
 pub mod limits;
+mod load;
 mod policy;
 mod readers;
 mod recovery;
@@ -138,6 +139,7 @@ pub struct DeviceHost<S = Store> {
     tables: views::Tables,
     walks: walks::Walks,
     queues: Scheduler<Queued>,
+    load: Box<load::Load>,
     fetches: Fetches,
     working: Map<Ticket, Working>,
     background: Background,
@@ -163,6 +165,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         DeviceHost {
             background,
             queues: Scheduler::new(now, &config.limits),
+            load: Box::new(load::Load::new(now)),
             cards: recovery::Cards::new(&config, &store),
             found_once: FoundOnce::default(),
             policy: Policy::default(),

@@ -1,7 +1,6 @@
 //! What the store has answered, and what the peer is told.
 
-use std::time::Duration;
-
+use cairn_api::load::micros;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::message::{Collected, Durable, Empty, Failed, FailureKind, Holder, Message, ReadAnswer};
 use cairn_proto::replica::Refusal;
@@ -17,6 +16,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .remove(&ticket)
             .expect("the store answers what it was asked");
         if let Some(permit) = working.permit {
+            self.load
+                .ended(self.now, &working, &permit, &reply, self.queues.work_in_store());
             self.queues.ended(self.now, permit);
         }
         match working.task {
@@ -158,10 +159,6 @@ impl<S: ReplicaStore> DeviceHost<S> {
             }
         }
     }
-}
-
-fn micros(time: Duration) -> u32 {
-    u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }
 
 pub(super) fn failed(error: StoreError) -> Failed {

@@ -1,5 +1,6 @@
 //! `cairn explain`. Commands that take nodes or devices away print what `explain stop` says first.
 
+use cairn_api::load::latency_text;
 use cairn_api::{ClientError, Json, MetaClient, admin};
 use cairn_ops::{Failure, Kind};
 use clap::Subcommand;
@@ -26,6 +27,12 @@ pub(crate) enum ExplainCommand {
         /// Only this volume
         volume: Option<String>,
     },
+    /// Say where the time of volumes goes, and what makes them slow
+    #[command(after_help = "Example:\n  cairn explain slow\n  cairn explain slow vm1")]
+    Slow {
+        /// Only this volume, also if nothing slows it
+        volume: Option<String>,
+    },
 }
 
 const DOING: &str = "find out what would stop";
@@ -34,7 +41,77 @@ pub(crate) fn run(global: &Global, command: &ExplainCommand) -> Result<(), Failu
     match command {
         ExplainCommand::Stop { nodes, more } => stop(global, nodes, *more),
         ExplainCommand::Heal { volume } => heal(global, volume.as_deref()),
+        ExplainCommand::Slow { volume } => slow(global, volume.as_deref()),
     }
+}
+
+fn slow(global: &Global, volume: Option<&str>) -> Result<(), Failure> {
+    let volume = volume.and_then(admin::VolumeSelector::name);
+    let answer = call(global, "find out what is slow", async |meta| {
+        meta.explain_slow(admin::ExplainSlowRequest { volume }).await
+    })?;
+    output::show(global.json, &Json(&answer), || {
+        match (answer.volumes.len(), answer.examined) {
+            (0, 0) => "No reads or writes were reported in the last seconds. If guests wait, see `cairn status`.\n"
+                .to_string(),
+            (0, count) => format!(
+                "No cause found in {} with I/O. Name a volume to see where its time goes.\n",
+                output::count(count.into(), "volume")
+            ),
+            _ => Vec::from_iter(answer.volumes.iter().map(describe_slow)).join("\n"),
+        }
+    })
+}
+
+/// The names of the stages, in the order of [`stages_us`].
+pub(super) const STAGES: [&str; 6] = ["LIMIT", "CLIENT", "NETWORK", "QUEUE", "DEVICE", "FLUSH"];
+
+pub(super) fn stages_us(stages: Option<admin::Stages>) -> [u64; 6] {
+    let it = stages.unwrap_or_default();
+    [
+        it.limit_us,
+        it.client_us,
+        it.network_us,
+        it.queue_us,
+        it.device_us,
+        it.flush_us,
+    ]
+}
+
+fn describe_slow(volume: &admin::SlowVolume) -> String {
+    let load = volume.load.clone().unwrap_or_default();
+    let mut text = format!("{}: {}.\n", load.volume, volume.message);
+    for cause in &volume.causes {
+        text += &format!(
+            "  {}: {}.\n",
+            format!("{:?}", cause.kind()).to_lowercase(),
+            cause.message.replace(". ", ".\n    ")
+        );
+    }
+    let kinds = [
+        ("  reads", load.read, load.read_stages),
+        ("  writes", load.write, load.write_stages),
+    ];
+    let kinds = Vec::from_iter(
+        kinds
+            .into_iter()
+            .filter_map(|(name, io, stages)| Some((name, io.filter(|io| io.iops > 0)?, stages))),
+    );
+    if kinds.is_empty() {
+        return text;
+    }
+    if volume.causes.is_empty() {
+        text += "  No cause found: nothing is unusual for this load.\n";
+    }
+    let mut table = Table::new(&[&["", "IOPS", "P99", "MEAN"][..], &STAGES].concat()).right(&Vec::from_iter(1..10));
+    for (name, io, stages) in kinds {
+        let times = [io.p99_us, io.mean_us]
+            .into_iter()
+            .chain(stages_us(stages))
+            .map(latency_text);
+        table.row([name.to_string(), io.iops.to_string()].into_iter().chain(times));
+    }
+    format!("{text}\n{}", table.render())
 }
 
 fn heal(global: &Global, volume: Option<&str>) -> Result<(), Failure> {

@@ -32,12 +32,21 @@ fn activity(repair: &Repair) -> String {
     }
 }
 
-/// The repairs of volumes; empty if there is none.
-pub(super) fn table(volumes: &[VolumeHealth], lines_max: usize) -> String {
+/// The repairs of volumes and their moves, each under its title; empty if there is none.
+pub(super) fn tables(volumes: &[VolumeHealth], lines_max: usize) -> String {
+    let both = [("repairs", false), ("moves", true)].map(|(title, moving)| (title, table(volumes, moving, lines_max)));
+    let titled = both
+        .iter()
+        .filter(|(_, table)| !table.is_empty())
+        .map(|(title, table)| format!("{title}:\n{table}"));
+    Vec::from_iter(titled).join("\n")
+}
+
+fn table(volumes: &[VolumeHealth], moving: bool, lines_max: usize) -> String {
     let headings = [
         "VOLUME",
         "GROUP",
-        "REPLICA ON",
+        if moving { "MOVES TO" } else { "REPLICA ON" },
         "STATE",
         "COPIED",
         "REMAINING",
@@ -47,11 +56,13 @@ pub(super) fn table(volumes: &[VolumeHealth], lines_max: usize) -> String {
     let mut table = Table::new(&headings).right(&[1, 4, 5, 6]);
     let all = volumes
         .iter()
-        .flat_map(|volume| volume.repairs.iter().map(move |repair| (volume, repair)));
+        .flat_map(|volume| volume.repairs.iter().map(move |repair| (volume, repair)))
+        .filter(|(_, repair)| repair.moving == moving);
     for (volume, repair) in all.clone().take(lines_max) {
         let is_filled = matches!(repair.state(), RepairState::Copying | RepairState::Comparing);
         let if_filled = |text: String| if is_filled { text } else { "-".to_string() };
         let remark = match (repair.rebuild, volume.repair_worker && is_filled) {
+            _ if moving => "",
             (true, _) => " (new replica)",
             (false, true) => " (repair worker)",
             (false, false) => "",
@@ -107,6 +118,9 @@ pub(super) fn describe(health: &VolumeHealth) -> String {
             match (health.state(), health.repairs.is_empty()) {
                 (Health::Unknown, _) => "the leader has no report on all its replicas yet",
                 (_, true) => "all replicas in sync",
+                _ if health.repairs.iter().all(|it| it.moving) => {
+                    "all replicas in sync, and some move to other devices"
+                }
                 (_, false) => "all replicas in sync, and others are being tidied up",
             }
             .to_string(),
@@ -163,13 +177,13 @@ pub(crate) mod tests {
 
     #[test]
     fn repairs_are_told_with_how_far_they_are() {
-        insta::assert_snapshot!(table(&[health()], 10), @"
+        insta::assert_snapshot!(table(&[health()], false, 10), @"
         VOLUME  GROUP  REPLICA ON  STATE                                COPIED  REMAINING    SPEED  LEFT
         demo        0  node-4      copying (new replica)                 1 MiB     10 MiB  1 MiB/s  about 10 s
         demo        1  node-3      down, is rebuilt elsewhere in 5 min       -          -        -  -
         ");
-        assert!(table(&[health()], 1).ends_with("and 1 more\n"));
-        assert_eq!(table(&[], 1), "");
+        assert!(tables(&[health()], 1).ends_with("and 1 more\n"));
+        assert_eq!(tables(&[], 1), "");
         assert_eq!(describe(&health()), "degraded: replicas are missing in 2 groups");
     }
 
@@ -178,7 +192,7 @@ pub(crate) mod tests {
         insta::assert_snapshot!(output::keys(&Json(&health())), @"
         damaged damaged_blocks device_full groups groups_comparing groups_degraded groups_healthy groups_unavailable repair_worker repaired_blocks repairs state volume volume_id wait
         compared_percent index joining phase replicas_in_sync replicas_reachable replicas_wanted stale state
-        bytes_per_second copied_bytes device group incarnation node node_id rebuild remaining_bytes remaining_ms state
+        bytes_per_second copied_bytes device group incarnation moving node node_id rebuild remaining_bytes remaining_ms state
         ");
     }
 

@@ -27,6 +27,7 @@ pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod support;
 pub(crate) mod tenant;
+pub(crate) mod top;
 mod transfer;
 pub(crate) mod trash;
 pub(crate) mod volume;

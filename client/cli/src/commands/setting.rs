@@ -34,6 +34,8 @@ pub(crate) enum Setting {
     RebuildAfter,
     /// How long a deleted volume stays in the trash
     TrashKeep,
+    /// How long a device must be slow to have the problem device-slow: 5s to 7d; default 5m
+    SlowAfter,
     /// Whether the trash and scheduled snapshots may go early to free a full device: on or off; default off
     PurgeWhenFull,
     /// How many times their capacity the devices of a medium may promise to volumes: 0.1 to 1000; default 4
@@ -59,6 +61,7 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
             match (name, value.as_str()) {
                 (Setting::RebuildAfter, _) => change.rebuild_after_ms = Some(span()?),
                 (Setting::TrashKeep, _) => change.trash_keep_ms = Some(span()?),
+                (Setting::SlowAfter, _) => change.slow_after_ms = Some(span()?),
                 (Setting::PurgeWhenFull, "on" | "off") => change.purge_when_full = Some(value == "on"),
                 (Setting::Overcommit, _) => {
                     let factor: f64 = value
@@ -77,12 +80,17 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
         }
     };
     output::show(global.json, &Json(&settings), || {
-        let [rebuild_after, trash_keep] =
-            [settings.rebuild_after_ms(), settings.trash_keep_ms()].map(|ms| Span(Duration::from_millis(ms)));
+        let [rebuild_after, trash_keep, slow_after] = [
+            settings.rebuild_after_ms(),
+            settings.trash_keep_ms(),
+            settings.slow_after_ms(),
+        ]
+        .map(|ms| Span(Duration::from_millis(ms)));
         let purge = if settings.purge_when_full() { "on" } else { "off" };
         let mut table = output::Table::pairs();
         table.row(["rebuild-after", &rebuild_after.to_string()]);
         table.row(["trash-keep", &trash_keep.to_string()]);
+        table.row(["slow-after", &slow_after.to_string()]);
         table.row(["purge-when-full", purge]);
         table.row([
             "overcommit",

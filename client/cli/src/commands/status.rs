@@ -69,7 +69,7 @@ fn describe(status: &ClusterStatus) -> String {
         summary(status).render(),
         super::problems::lines(&status.problems, &status.notices),
         status.maintenance.iter().map(node::maintenance_line).collect(),
-        titled("repairs", health::table(&status.unhealthy, REPAIRS_SHOWN_MAX)),
+        health::tables(&status.unhealthy, REPAIRS_SHOWN_MAX),
         titled("drains", drains_table(&status.drains)),
         clients_table(status),
         meta::table(status),
@@ -112,10 +112,15 @@ fn summary(status: &ClusterStatus) -> Table {
         let time = status
             .repair_remaining_ms
             .map(|ms| format!(", about {} left", health::until(ms)));
+        let (title, moves) = match status.move_remaining_bytes {
+            0 => ("repairs", String::new()),
+            all if all == status.repair_remaining_bytes => ("moves", String::new()),
+            part => ("repairs", format!(" ({} of it for moves)", ByteSize(part))),
+        };
         table.row([
-            "repairs",
+            title,
             &format!(
-                "{} to copy{}",
+                "{} to copy{moves}{}",
                 ByteSize(status.repair_remaining_bytes),
                 time.unwrap_or_default()
             ),
@@ -280,6 +285,24 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn a_move_is_no_repair() {
+        let mut volume = health::tests::health();
+        volume.repairs.truncate(1);
+        volume.repairs[0].moving = true;
+        let text = describe(&ClusterStatus {
+            repair_remaining_bytes: 10 << 20,
+            move_remaining_bytes: 10 << 20,
+            unhealthy: vec![volume],
+            ..status()
+        });
+        assert!(
+            text.contains("moves     10 MiB to copy") && text.contains("\nmoves:\nVOLUME  GROUP  MOVES TO"),
+            "{text}"
+        );
+        assert!(!text.contains("repair") && !text.contains("new replica"), "{text}");
+    }
+
+    #[test]
     fn a_drain_tells_how_far_it_is_and_what_it_waits_for() {
         let drain = |replicas_left, replicas_moving, state: DrainState| Drain {
             node: "node-3".to_string(),
@@ -307,7 +330,7 @@ pub(super) mod tests {
     #[test]
     fn the_state_of_the_cluster_has_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&status())), @"
-        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable leader_address leader_id maintenance members mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings state term unhealthy used_bytes version volumes volumes_unhealthy waits
+        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable leader_address leader_id maintenance members move_remaining_bytes mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings state term unhealthy used_bytes version volumes volumes_unhealthy waits
         address directory id matched_index state version
         code extent message mute severity since_unix_ms subject
         ");

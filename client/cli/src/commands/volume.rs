@@ -528,10 +528,7 @@ fn describe(volume: &Volume) -> String {
     if let Some((placement, health)) = volume.placement.as_ref().zip(volume.health.as_ref()) {
         text += &format!("\n{}", groups_table(placement, health));
         if !health.repairs.is_empty() {
-            text += &format!(
-                "\nrepairs:\n{}",
-                health::table(std::slice::from_ref(health), usize::MAX)
-            );
+            text += &format!("\n{}", health::tables(std::slice::from_ref(health), usize::MAX));
         }
     }
     text

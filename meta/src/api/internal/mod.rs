@@ -4,6 +4,7 @@ mod advice;
 mod clients;
 mod guests;
 pub(crate) mod hosts;
+mod load;
 mod members;
 mod nodes;
 pub(crate) mod processes;

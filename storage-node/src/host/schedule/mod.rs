@@ -39,18 +39,18 @@ pub(super) trait Job {
 
 /// How much one request is, or several together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct Size {
+pub(super) struct Size {
     requests: usize,
-    bytes: u64,
+    pub(super) bytes: u64,
     /// An estimate of the device's time, in blocks.
-    cost: u64,
+    pub(super) cost: u64,
 }
 
 /// Stands for a request that the store works on. It must come back through [`Scheduler::ended`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Permit {
-    key: QueueKey,
-    size: Size,
+    pub(super) key: QueueKey,
+    pub(super) size: Size,
     since: Time,
     is_write: bool,
     /// Whether it is a list of a comparison.
@@ -70,6 +70,7 @@ pub(super) struct Scheduler<T> {
     clock: u64,
     waiting: usize,
     in_store: Size,
+    writes_in_store: u64,
     depth: Depth,
     pace: Pace,
     listings: Listings,
@@ -111,6 +112,7 @@ impl<T: Job> Scheduler<T> {
             clock: 0,
             waiting: 0,
             in_store: Size::default(),
+            writes_in_store: 0,
             depth: Depth::new(now, medium, limits.store_requests),
             pace: Pace::new(medium),
             listings: Listings::default(),
@@ -130,6 +132,11 @@ impl<T: Job> Scheduler<T> {
             self.shares.retain(|volume| attached.contains(volume));
             self.lanes[Class::Guest as usize].turns.forget_resting();
         }
+    }
+
+    /// The cost of the requests in the store. Writes share their commits, so only their blocks count.
+    pub(super) fn work_in_store(&self) -> u64 {
+        self.in_store.cost - self.writes_in_store * self.medium.cost(0)
     }
 
     /// How many requests wait.
@@ -250,6 +257,7 @@ impl<T: Job> Scheduler<T> {
         }
         self.waiting -= 1;
         self.in_store += size;
+        self.writes_in_store += u64::from(is_write);
         self.pace.began(class, size.cost, is_write);
         let is_limited = self.depth.began(now, key, size.cost, next.backlog);
         Permit {
@@ -266,6 +274,7 @@ impl<T: Job> Scheduler<T> {
     pub(super) fn ended(&mut self, now: Time, permit: Permit) {
         let class = permit.key.1;
         self.in_store -= permit.size;
+        self.writes_in_store -= u64::from(permit.is_write);
         if permit.is_limited {
             self.lanes[class as usize].limited -= permit.size;
         }

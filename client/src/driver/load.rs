@@ -1,0 +1,129 @@
+//! Tells meta's leader how busy the volumes of a thread are, and where their time goes.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use cairn_api::internal::{PathSample, ReportVolumeLoadRequest, VolumeSample};
+use cairn_api::limits::{LOAD_INTERVAL_MIN, LOAD_PATHS_MAX, LOAD_SAMPLES_MAX};
+use cairn_api::load::{Latencies, RunQueue, mean, micros, percent};
+use cairn_api::{MetaClient, admin};
+use cairn_proto::collections::Map;
+use cairn_proto::time::Time;
+
+use super::mailbox::Command;
+use super::meta::Job;
+use super::metrics::Kind;
+use super::thread::Driver;
+use crate::core::Trips;
+use crate::core::api::VolumeHandle;
+
+/// What was counted since the last report.
+pub(super) struct Load {
+    /// Reads and writes.
+    volumes: Map<VolumeHandle, Box<[Latencies; 2]>>,
+    since: Time,
+    busy: Duration,
+    run_queue: RunQueue,
+    /// As the leader wants it.
+    pub(super) interval: Duration,
+}
+
+impl Load {
+    pub(super) fn new(now: Time) -> Load {
+        Load {
+            volumes: Map::default(),
+            since: now,
+            busy: Duration::ZERO,
+            run_queue: RunQueue::default(),
+            interval: LOAD_INTERVAL_MIN,
+        }
+    }
+
+    #[inline]
+    pub(super) fn ended(&mut self, volume: VolumeHandle, kind: Kind, bytes: u64, took: Duration) {
+        if matches!(kind, Kind::Read | Kind::Write) {
+            self.volumes.entry(volume).or_default()[usize::from(kind == Kind::Write)].record(micros(took), bytes);
+        }
+    }
+}
+
+impl Driver {
+    /// Reports if that is due. The thread had work for `busy` since the last call.
+    pub(super) fn report_load(&mut self, busy: Duration) {
+        let load = &mut self.load;
+        load.busy += busy;
+        let span = self.now.saturating_since(load.since);
+        if span < load.interval {
+            return;
+        }
+        load.since = self.now;
+        let cpu = Some(load.run_queue.take(span));
+        let busy_percent = percent(micros(std::mem::take(&mut load.busy)).into(), micros(span).into());
+        let samples = Vec::from_iter(load.volumes.drain().filter_map(|(handle, latencies)| {
+            let (id, trips) = self.core.take_trips(handle)?;
+            let [read, write] = latencies.each_ref().map(Latencies::sample);
+            Some(VolumeSample {
+                volume_id: id.0,
+                span_ms: micros(span) / 1000,
+                read: Some(read),
+                write: Some(write),
+                read_stages: Some(stages(&trips, 0, read.operations)),
+                write_stages: Some(stages(&trips, 1, write.operations)),
+                paths: paths(&trips),
+                cpu,
+                busy_percent,
+            })
+        }));
+        if !samples.is_empty() {
+            drop(self.ask(Job::Load(samples)));
+        }
+    }
+}
+
+fn stages(trips: &Trips, kind: usize, operations: u64) -> admin::Stages {
+    let awaited = trips.awaited[kind];
+    let [network_us, queue_us, device_us, flush_us] = awaited.stages_us.map(|sum| mean(sum, awaited.count).into());
+    admin::Stages {
+        limit_us: mean(trips.limited_us[kind], operations).into(),
+        client_us: 0,
+        network_us,
+        queue_us,
+        device_us,
+        flush_us,
+    }
+}
+
+/// The devices that the volume waited for most, and of the others those with the slowest network.
+fn paths(trips: &Trips) -> Vec<PathSample> {
+    let awaited_us = trips.paths.values().map(|path| path.awaited_us).sum();
+    let mut paths = Vec::from_iter(trips.paths.iter().map(|(device, path)| PathSample {
+        device: Some((*device).into()),
+        network_us: mean(path.network_us, path.answers),
+        node_us: mean(path.node_us, path.answers),
+        waited_percent: percent(path.awaited_us, awaited_us),
+    }));
+    if paths.len() > LOAD_PATHS_MAX {
+        paths.sort_by_key(|path| Reverse(path.waited_percent));
+        paths[LOAD_PATHS_MAX / 2..].sort_by_key(|path| Reverse(path.network_us));
+        paths.truncate(LOAD_PATHS_MAX);
+    }
+    paths
+}
+
+/// Gives up before the next report is due, so that reports don't pile up while meta is away.
+pub(super) async fn report(client: MetaClient, samples: &[VolumeSample]) -> Command {
+    let (client, mut command) = (client.with_deadline(LOAD_INTERVAL_MIN), Command::Answered);
+    for page in samples.chunks(LOAD_SAMPLES_MAX) {
+        match client
+            .report_volume_load(ReportVolumeLoadRequest { volumes: page.to_vec() })
+            .await
+        {
+            Ok(answer) => command = Command::LoadInterval(answer.interval()),
+            Err(error) => {
+                tracing::debug!(%error, "can't report the load of volumes");
+                break;
+            }
+        }
+    }
+    command
+}

@@ -1,0 +1,76 @@
+//! The service that takes what clients and nodes have measured.
+
+use std::time::Duration;
+
+use cairn_api::internal::*;
+use cairn_api::limits::LOAD_SAMPLES_MAX;
+use cairn_proto::ids::{DeviceId, VolumeId};
+use tonic::Status;
+
+use crate::api::call::Call;
+use crate::api::convert::{device_id, invalid};
+use crate::server::driver::World;
+use crate::state::Refusal;
+
+service! {
+    load_reports_server::LoadReports {
+        ReportVolumeLoad: report_volume_load(ReportVolumeLoadRequest) -> ReportLoadResponse;
+        ReportDeviceLoad: report_device_load(ReportDeviceLoadRequest) -> ReportLoadResponse;
+    }
+}
+
+async fn report_volume_load(call: Call, request: ReportVolumeLoadRequest) -> Result<ReportLoadResponse, Status> {
+    check_count(request.volumes.len())?;
+    let answer = call.look(move |world, access| {
+        let answer = prepare(world)?;
+        for sample in request.volumes {
+            if world.holds(access, VolumeId(sample.volume_id)) {
+                world.soft.load.heard_volume(world.now, sample);
+            }
+        }
+        Ok(answer)
+    });
+    answer.await
+}
+
+async fn report_device_load(call: Call, request: ReportDeviceLoadRequest) -> Result<ReportLoadResponse, Status> {
+    check_count(request.devices.len())?;
+    let answer = call.look(move |world, access| {
+        let answer = prepare(world)?;
+        let slow_after = Duration::from_millis(world.state.settings().slow_after_ms);
+        for sample in request.devices {
+            let id = device_id(sample.device.as_ref())?;
+            let own = world
+                .state
+                .devices()
+                .get(&id)
+                .filter(|it| it.principal == access.name && it.is_in_use());
+            if let Some(medium) = own.and_then(|device| device.medium()) {
+                world.soft.load.heard_device(world.now, id, medium, sample, slow_after);
+            }
+        }
+        Ok(answer)
+    });
+    answer.await
+}
+
+fn check_count(samples: usize) -> Result<(), Status> {
+    match samples {
+        ..=LOAD_SAMPLES_MAX => Ok(()),
+        _ => Err(crate::api::call::refuse(invalid(format!(
+            "a report has at most {LOAD_SAMPLES_MAX} samples"
+        )))),
+    }
+}
+
+/// Makes room for a report, and returns its answer.
+fn prepare(world: &mut World<'_>) -> Result<ReportLoadResponse, Refusal> {
+    world.check_leads()?;
+    let (state, load) = (world.state, &mut world.soft.load);
+    let attached = state.watchlist().clients.values().map(|held| held.volumes.len());
+    let medium = |id: &DeviceId| state.devices().get(id).filter(|it| it.is_in_use())?.medium();
+    load.sweep(world.now, || attached.sum::<usize>() + state.devices().len(), medium);
+    Ok(ReportLoadResponse {
+        interval_ms: load.interval().as_millis() as u32,
+    })
+}

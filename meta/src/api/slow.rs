@@ -1,0 +1,247 @@
+//! The words of `cairn explain slow`, and of the problem `device-slow`.
+
+use std::cmp::Reverse;
+
+use cairn_api::ProblemCode;
+use cairn_api::admin::{Problem, SlowCause, SlowCauseKind as Kind, SlowExplanation, SlowVolume, VolumeLoad};
+use cairn_api::internal::VolumeSample;
+use cairn_api::load::latency_text;
+use cairn_proto::ids::{DeviceId, VolumeId};
+
+use super::load::{to_volume_load, visible_name};
+use crate::limits::{SLOW_EXAMINED_MAX, SLOW_NAMED_MAX};
+use crate::load::judge::{self, Cause, Finding};
+use crate::load::latency_us;
+use crate::load::speed::Slowness;
+use crate::server::driver::World;
+use crate::server::waits;
+use crate::state::access::{Access, Rpc};
+
+pub(super) fn of_one(world: &World<'_>, access: &Access, id: VolumeId) -> SlowExplanation {
+    let idle = VolumeSample {
+        volume_id: id.0,
+        span_ms: 1000,
+        ..Default::default()
+    };
+    let sample = world.soft.load.volume(world.now, id);
+    SlowExplanation {
+        volumes: vec![explain(world, access, sample.unwrap_or(&idle))],
+        examined: sample.is_some().into(),
+    }
+}
+
+pub(super) fn of_all(world: &World<'_>, access: &Access) -> SlowExplanation {
+    let mut all = Vec::from_iter(world.soft.load.volumes(world.now));
+    all.sort_by_cached_key(|sample| Reverse(latency_us(sample)));
+    let visible = all
+        .into_iter()
+        .filter(|it| world.reaches(access, Rpc::ExplainSlow, VolumeId(it.volume_id)));
+    let mut answer = SlowExplanation::default();
+    for sample in visible.take(SLOW_EXAMINED_MAX) {
+        answer.examined += 1;
+        answer
+            .volumes
+            .extend(Some(explain(world, access, sample)).filter(|it| !it.causes.is_empty()));
+        if answer.volumes.len() == SLOW_NAMED_MAX {
+            break;
+        }
+    }
+    answer
+}
+
+fn explain(world: &World<'_>, access: &Access, sample: &VolumeSample) -> SlowVolume {
+    let id = VolumeId(sample.volume_id);
+    let members = world
+        .state
+        .groups_of(id)
+        .flat_map(|(_, group)| group.in_sync.iter().chain(&group.joining).chain(&group.stale));
+    let found = judge::causes(&world.soft.load, world.now, sample, &members.copied().collect());
+    let load = to_volume_load(world, sample);
+    SlowVolume {
+        message: waits::of_volume(world, id).map_or_else(|| summary(&load), |wait| wait.message),
+        causes: found
+            .iter()
+            .map(|finding| to_cause(world, access, &load, finding))
+            .collect(),
+        load: Some(load),
+    }
+}
+
+/// "writes take 41 ms, 33 ms of it in the queues of devices", for the kind that the guest waits for most.
+fn summary(load: &VolumeLoad) -> String {
+    let kinds = [
+        ("reads", load.read, load.read_stages),
+        ("writes", load.write, load.write_stages),
+    ];
+    let kinds = kinds
+        .into_iter()
+        .filter_map(|(name, io, stages)| Some((name, io.filter(|io| io.iops > 0)?, stages?)));
+    let Some((name, io, stages)) = kinds.max_by_key(|(_, io, _)| io.iops.saturating_mul(io.mean_us)) else {
+        return "no reads or writes were reported in the last seconds".to_string();
+    };
+    let places = [
+        (stages.limit_us, "at the limit"),
+        (stages.client_us, "in the export"),
+        (stages.network_us, "in the network"),
+        (stages.queue_us, "in the queues of devices"),
+        (stages.device_us, "in devices"),
+        (stages.flush_us, "in flushes of devices"),
+    ];
+    let (time_us, place) = places.into_iter().max().unwrap_or_default();
+    format!(
+        "{name} take {}, {} of it {place}",
+        latency_text(io.mean_us),
+        latency_text(time_us)
+    )
+}
+
+/// The name of a device's node, and words for the device.
+fn place(world: &World<'_>, id: &DeviceId) -> Option<(String, String)> {
+    let device = world.state.devices().get(id)?;
+    let node = world.state.nodes().get(&device.node)?.name.clone();
+    let words = format!(
+        "device {:.8} of `{node}` ({})",
+        id.uuid.to_string(),
+        device.life.hardware.path
+    );
+    Some((node, words))
+}
+
+fn to_cause(world: &World<'_>, access: &Access, load: &VolumeLoad, finding: &Finding) -> SlowCause {
+    let id = finding.device.filter(|_| access.check(Rpc::ListDeviceLoads).is_ok());
+    let (node, device) = id.and_then(|id| place(world, &id)).unzip();
+    let neighbour = match finding.cause {
+        Cause::Neighbour { volume, .. } => visible_name(world, access, volume),
+        _ => None,
+    };
+    let holder = world.state.volumes()[&VolumeId(load.volume_id)].holder.as_ref();
+    let names = Names {
+        volume: &load.volume,
+        export: holder.map_or("now detached", |holder| &holder.address),
+        node: &node.as_ref().map_or("a node".to_string(), |name| format!("`{name}`")),
+        device: device.as_deref().unwrap_or("a device"),
+        uuid: &id.map(|id| id.uuid.to_string()).unwrap_or_default(),
+        neighbour: neighbour.as_deref(),
+    };
+    let (kind, fact, mut cure) = words(finding.cause, &names);
+    if id != finding.device && neighbour.is_none() {
+        cure = ASK_OPERATOR.to_string();
+    }
+    let hidden = if finding.waited_percent == 0 {
+        " The volume hardly waits for it now."
+    } else {
+        ""
+    };
+    SlowCause {
+        kind: kind.into(),
+        device: id.map(|id| id.uuid.to_string()),
+        node,
+        neighbour,
+        message: format!("{fact}.{hidden} {cure}"),
+    }
+}
+
+const ASK_OPERATOR: &str = "Tell the cluster's operator";
+
+/// What the caller may know of those involved.
+struct Names<'a> {
+    volume: &'a str,
+    export: &'a str,
+    node: &'a str,
+    device: &'a str,
+    uuid: &'a str,
+    neighbour: Option<&'a str>,
+}
+
+/// What is wrong, and what to do.
+fn words(cause: Cause, names: &Names<'_>) -> (Kind, String, String) {
+    let Names {
+        volume,
+        export,
+        node,
+        device,
+        uuid,
+        neighbour,
+    } = names;
+    let more_cpu = "Lower the load on that host, or raise the CPU quota of the service".to_string();
+    match cause {
+        Cause::Limit => (
+            Kind::Limit,
+            "the volume is at its limit".into(),
+            format!("See or raise it with `cairn volume limit {volume}`"),
+        ),
+        Cause::ExportStarved { percent } => (
+            Kind::Export,
+            format!("its export ({export}) waits for a CPU {percent} % of the time"),
+            more_cpu,
+        ),
+        Cause::ExportBusy { percent } => (
+            Kind::Export,
+            format!("its thread in the export ({export}) is busy {percent} % of the time"),
+            "One thread serves a volume: give the export more `threads`, or use more volumes".into(),
+        ),
+        Cause::NodeStarved { percent } => (
+            Kind::Node,
+            format!("{node} waits for a CPU {percent} % of the time"),
+            more_cpu,
+        ),
+        Cause::Network { time_us } => (
+            Kind::Network,
+            format!(
+                "the way from its export ({export}) to {node} and back takes {}",
+                latency_text(time_us)
+            ),
+            "Check whether that link is full, or loses packets".into(),
+        ),
+        Cause::Device(slowness) => (Kind::Device, slow_device(device, slowness), check_disk(uuid)),
+        Cause::Neighbour { percent, .. } => {
+            let who = neighbour.map_or("another volume".to_string(), |name| format!("`{name}`"));
+            let cure = neighbour.map(|name| format!("Limit it with `cairn volume limit {name} --iops N --mib N`"));
+            (
+                Kind::Neighbour,
+                format!("{who} causes {percent} % of the work of {device}"),
+                cure.unwrap_or(ASK_OPERATOR.into()),
+            )
+        }
+        Cause::Rebuild { percent } => (
+            Kind::Rebuild,
+            format!("rebuilds or moves cause {percent} % of the work of {device}"),
+            "That ends by itself: `cairn status` shows when".into(),
+        ),
+        Cause::Index { percent } => (
+            Kind::Index,
+            format!("the index of {device} does not fit into memory, and {percent} % of the reads wait for it"),
+            "Raise `memory` in that node's configuration".into(),
+        ),
+    }
+}
+
+fn slow_device(device: &str, slowness: Slowness) -> String {
+    format!(
+        "{device} is slow: {} take {}, and {} {} under such a load",
+        if slowness.is_write { "writes" } else { "reads" },
+        latency_text(slowness.time_us),
+        if slowness.is_own_past {
+            "used to take"
+        } else {
+            "other devices take"
+        },
+        latency_text(slowness.usual_us)
+    )
+}
+
+fn check_disk(uuid: &str) -> String {
+    format!("Check the disk, and what else uses it. To give it up, run `cairn device drain {uuid}`")
+}
+
+/// A device that is empty harms nobody, and one that is down has a problem of its own.
+pub(super) fn problems(world: &World<'_>) -> Vec<Problem> {
+    let slow = world.soft.load.speeds.iter().filter_map(|(id, speed)| {
+        let slowness = speed.problem(world.now)?;
+        let (_, device) = place(world, id).filter(|_| world.hears(id) && !world.state.groups_on(id).is_empty())?;
+        let uuid = id.uuid.to_string();
+        let message = format!("{}. {}", slow_device(&device, slowness), check_disk(&uuid));
+        Some(Problem::new(ProblemCode::DeviceSlow, message).about(uuid))
+    });
+    slow.take(SLOW_EXAMINED_MAX).collect()
+}

@@ -1,0 +1,191 @@
+//! Whether a device is slow: its service time against that of its medium, and against its own past.
+//!
+//! A busy disk is no slow disk. So each time is compared at its *pressure*, which grows with the work that the disk has
+//! at once. Twice the pressure excuses twice the time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_api::internal::DeviceSample;
+use cairn_proto::time::Time;
+
+use crate::limits::{
+    SLOW_FACTOR, SLOW_FACTOR_OF_FASTEST, SLOW_KEPT, SLOW_OPERATIONS_MIN, SLOW_PAST, SLOW_PEERS_MIN, SLOW_SEEN_MIN,
+    STARVED_PERCENT,
+};
+use crate::state::profiles::Medium;
+
+/// The past is kept for each power of two of the pressure.
+const LEVELS: usize = 8;
+
+/// A mean service time under some pressure.
+#[derive(Clone, Copy, Debug, Default)]
+struct Service {
+    time_us: f32,
+    pressure: f32,
+}
+
+impl Service {
+    /// Of reads and of writes, where the sample tells something about the disk itself.
+    fn of(sample: &DeviceSample) -> [Option<Service>; 2] {
+        let cpu = sample.cpu.unwrap_or_default();
+        // A read that misses the index takes up to three accesses.
+        let accesses = 1.0 + sample.index_miss_percent as f32 / 50.0;
+        [(sample.read, accesses), (sample.write, 1.0)].map(|(io, accesses)| {
+            let io = io.filter(|io| io.operations >= SLOW_OPERATIONS_MIN || io.mean_us / 100 >= sample.span_ms)?;
+            (cpu.percent < STARVED_PERCENT).then(|| Service {
+                time_us: (io.mean_us as f32 / accesses - 2.0 * cpu.mean_us as f32).max(io.mean_us as f32 / 4.0),
+                pressure: sample.pressure_percent.max(100) as f32 / 100.0,
+            })
+        })
+    }
+
+    fn level(self) -> usize {
+        (self.pressure.log2() as usize).min(LEVELS - 1)
+    }
+
+    /// The longest that the same disk would take under this pressure.
+    fn under(self, pressure: f32) -> f32 {
+        self.time_us * (pressure / self.pressure).max(1.0)
+    }
+}
+
+/// No device of this medium is slow below this. Caches make a disk far faster at times than it has to be.
+fn harmless_us(medium: Medium) -> f32 {
+    match medium {
+        Medium::Nvme => 2000.0,
+        Medium::Ssd => 5000.0,
+        Medium::File => 10_000.0,
+        Medium::Hdd => 30_000.0,
+    }
+}
+
+/// The median and the lower quartile, by medium, for reads and for writes.
+#[derive(Debug, Default)]
+pub(super) struct Peers(BTreeMap<(Medium, usize), [Service; 2]>);
+
+impl Peers {
+    pub(super) fn of<'a>(samples: impl Iterator<Item = (Medium, &'a DeviceSample)>) -> Peers {
+        let mut all: BTreeMap<_, Vec<Service>> = BTreeMap::new();
+        for (medium, sample) in samples {
+            for (kind, service) in Service::of(sample).into_iter().enumerate() {
+                all.entry((medium, kind)).or_default().extend(service);
+            }
+        }
+        all.retain(|_, services| services.len() >= SLOW_PEERS_MIN);
+        let ranked = all.into_iter().map(|(key, mut services)| {
+            let ranks = [services.len() / 2, services.len() / 4];
+            (
+                key,
+                ranks.map(|rank| {
+                    *services
+                        .select_nth_unstable_by(rank, |a, b| a.time_us.total_cmp(&b.time_us))
+                        .1
+                }),
+            )
+        });
+        Peers(ranked.collect())
+    }
+}
+
+/// How a device is slow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Slowness {
+    pub(crate) is_write: bool,
+    pub(crate) time_us: u64,
+    pub(crate) usual_us: u64,
+    /// Whether the usual time is its own. Otherwise it is that of other devices.
+    pub(crate) is_own_past: bool,
+}
+
+/// What is known about the speed of one device.
+#[derive(Debug, Default)]
+pub(crate) struct Speed {
+    /// For reads and writes, by level: the mean while it was well, and of how many seconds.
+    past: [[(Service, f32); LEVELS]; 2],
+    /// Its last slow sample.
+    last: Option<(Slowness, Time)>,
+    slow_for: Duration,
+    /// Since its last slow sample.
+    well_for: Duration,
+    is_problem: bool,
+}
+
+impl Speed {
+    pub(super) fn heard(
+        &mut self,
+        now: Time,
+        medium: Medium,
+        sample: &DeviceSample,
+        peers: &Peers,
+        slow_after: Duration,
+    ) {
+        let (span, services) = (Duration::from_millis(sample.span_ms.into()), Service::of(sample));
+        let judged = || (0..2).filter_map(|kind| Some((kind, services[kind]?)));
+        if self
+            .last
+            .take_if(|(_, at)| now.saturating_since(*at) >= SLOW_KEPT)
+            .is_some()
+        {
+            (self.slow_for, self.is_problem) = (Duration::ZERO, false);
+        }
+        let found = judged().filter_map(|(kind, service)| self.compare(medium, kind, service, peers));
+        if let Some(slowness) = found.max_by_key(|it| it.time_us) {
+            // It learns nothing now. Otherwise a slow disk would soon be its own measure.
+            (self.last, self.well_for) = (Some((slowness, now)), Duration::ZERO);
+            self.slow_for += span;
+            self.is_problem |= self.slow_for >= slow_after;
+        } else if judged().next().is_some() {
+            judged().for_each(|(kind, service)| self.learn(kind, service, span));
+            self.well_for += span;
+            self.slow_for = self.slow_for.saturating_sub(span * 4);
+            if self.well_for >= slow_after / 10 {
+                (self.slow_for, self.is_problem) = (Duration::ZERO, false);
+            }
+        }
+    }
+
+    fn compare(&self, medium: Medium, kind: usize, service: Service, peers: &Peers) -> Option<Slowness> {
+        let (lower, higher) = self.past[kind].split_at(service.level());
+        let past = higher
+            .iter()
+            .chain(lower.iter().rev())
+            .find(|(_, seconds)| *seconds >= SLOW_SEEN_MIN.as_secs_f32());
+        let peers = peers.0.get(&(medium, kind));
+        let measures = [
+            past.map(|(usual, _)| (*usual, SLOW_FACTOR, true)),
+            peers.map(|[median, _]| (*median, SLOW_FACTOR, false)),
+            // A new leader knows no past, and two slow disks of three are the median.
+            peers.map(|[_, fast]| (*fast, SLOW_FACTOR_OF_FASTEST, false)),
+        ];
+        measures.into_iter().flatten().find_map(|(usual, factor, is_own_past)| {
+            let usual_us = usual.under(service.pressure);
+            (service.time_us > harmless_us(medium).max(usual_us * factor)).then_some(Slowness {
+                is_write: kind == 1,
+                time_us: service.time_us as u64,
+                usual_us: usual_us as u64,
+                is_own_past,
+            })
+        })
+    }
+
+    fn learn(&mut self, kind: usize, service: Service, span: Duration) {
+        let (usual, seconds) = &mut self.past[kind][service.level()];
+        *seconds = (*seconds + span.as_secs_f32()).min(SLOW_PAST.as_secs_f32());
+        let weight = span.as_secs_f32() / *seconds;
+        usual.time_us += (service.time_us - usual.time_us) * weight;
+        usual.pressure += (service.pressure - usual.pressure) * weight;
+    }
+
+    /// How it has been slow for some seconds at least. That outlasts its I/O: clients avoid a very slow device.
+    pub(crate) fn slowness(&self, now: Time) -> Option<Slowness> {
+        let is_slow = self.is_problem || (self.well_for.is_zero() && self.slow_for >= SLOW_SEEN_MIN);
+        let (slowness, at) = self.last.filter(|_| is_slow)?;
+        (now.saturating_since(at) < SLOW_KEPT).then_some(slowness)
+    }
+
+    /// The same, once it has lasted for the setting `slow-after`.
+    pub(crate) fn problem(&self, now: Time) -> Option<Slowness> {
+        self.slowness(now).filter(|_| self.is_problem)
+    }
+}

@@ -1,0 +1,65 @@
+//! Tells meta's leader how busy and how fast the devices are.
+
+use std::time::Duration;
+
+use cairn_api::MetaClient;
+use cairn_api::internal::{DeviceSample, ReportDeviceLoadRequest};
+use cairn_api::limits::LOAD_INTERVAL_MIN;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use super::INTERVAL;
+use crate::process::device::{Device, Phase};
+
+/// Reports in a task of its own, so that no heartbeat waits for it.
+pub(super) struct LoadReporter {
+    last: Instant,
+    /// As the leader wants it.
+    interval: Duration,
+    running: JoinSet<Option<Duration>>,
+}
+
+impl LoadReporter {
+    pub(super) fn new() -> LoadReporter {
+        LoadReporter {
+            last: Instant::now(),
+            interval: LOAD_INTERVAL_MIN,
+            running: JoinSet::new(),
+        }
+    }
+
+    /// Begins a report if one is due.
+    pub(super) fn tick(&mut self, meta: &MetaClient, devices: &[Device]) {
+        if let Some(Ok(Some(interval))) = self.running.try_join_next() {
+            self.interval = interval;
+        }
+        if !self.running.is_empty() || self.last.elapsed() < self.interval {
+            return;
+        }
+        self.last = Instant::now();
+        let answers = devices.iter().filter_map(|device| match &device.phase {
+            Phase::Running(thread) if device.silent_since.is_none() => thread.load(),
+            _ => None,
+        });
+        self.running
+            .spawn(report(meta.clone().with_deadline(LOAD_INTERVAL_MIN), answers.collect()));
+    }
+}
+
+async fn report(meta: MetaClient, answers: Vec<oneshot::Receiver<DeviceSample>>) -> Option<Duration> {
+    let (end, mut devices) = (Instant::now() + INTERVAL, Vec::new());
+    for answer in answers {
+        if let Ok(Ok(sample)) = timeout_at(end, answer).await
+            && [sample.read, sample.write].iter().flatten().any(|io| io.operations > 0)
+        {
+            devices.push(sample);
+        }
+    }
+    if devices.is_empty() {
+        return None;
+    }
+    let answer = meta.report_device_load(ReportDeviceLoadRequest { devices }).await;
+    let answer = answer.inspect_err(|error| tracing::debug!(%error, "can't report the load of devices"));
+    Some(answer.ok()?.interval())
+}

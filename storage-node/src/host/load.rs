@@ -1,0 +1,112 @@
+//! How busy and how fast the device is, and whose work it does. Nothing is decided by it.
+
+use std::cmp::Reverse;
+
+use cairn_api::admin::VolumeShare;
+use cairn_api::internal::DeviceSample;
+use cairn_api::limits::LOAD_SHARES_MAX;
+use cairn_api::load::{Latencies, mean, micros, percent};
+use cairn_proto::collections::Map;
+use cairn_proto::frame::Class;
+use cairn_proto::ids::VolumeId;
+use cairn_proto::time::Time;
+
+use super::limits::LOAD_VOLUMES_MAX;
+use super::schedule::Permit;
+use super::{DeviceHost, MemoryStatus, ReplicaStore, Working};
+use crate::store::api::StoreReply;
+
+/// What was counted since the last sample.
+#[derive(Default)]
+pub(super) struct Load {
+    since: Time,
+    /// As it was then.
+    memory: MemoryStatus,
+    /// The service times of reads and writes.
+    service: [Latencies; 2],
+    queue_us: u64,
+    /// The sum of the work that each of them shared the store with.
+    company: u64,
+    /// The cost of each class, and of each guest.
+    classes: [u64; 3],
+    guests: Map<VolumeId, u64>,
+    /// The sum of each request's cost times its stay.
+    cost_us: u64,
+}
+
+impl Load {
+    pub(super) fn new(since: Time) -> Load {
+        Load {
+            since,
+            ..Load::default()
+        }
+    }
+
+    /// The store has answered a request, and has had this `work` beside it.
+    #[inline]
+    pub(super) fn ended(&mut self, now: Time, working: &Working, permit: &Permit, reply: &StoreReply, work: u64) {
+        let (volume, class) = permit.key;
+        let (volume, arrived) = working
+            .request
+            .as_ref()
+            .map_or((volume, working.since), |it| (it.holder.volume, it.arrived));
+        let us_since = |then: Time| mean(now.as_nanos().saturating_sub(then.as_nanos()), 1000);
+        let (stay_us, cost) = (us_since(arrived), permit.size.cost);
+        self.classes[class as usize] += cost;
+        self.cost_us = self.cost_us.saturating_add(cost * u64::from(stay_us));
+        if class == Class::Guest && (self.guests.len() < LOAD_VOLUMES_MAX || self.guests.contains_key(&volume)) {
+            *self.guests.entry(volume).or_default() += cost;
+        }
+        // What has not touched the disk says nothing about it.
+        let (kind, service_us) = match reply {
+            StoreReply::Read { bytes, .. } if !bytes.is_empty() => (0, us_since(working.since)),
+            StoreReply::Durable { write_us, flush_us, .. } if *write_us > 0 => (1, write_us.saturating_add(*flush_us)),
+            _ => return,
+        };
+        self.service[kind].record(service_us, permit.size.bytes);
+        self.queue_us += u64::from(stay_us.saturating_sub(service_us));
+        self.company += work;
+    }
+}
+
+impl<S: ReplicaStore> DeviceHost<S> {
+    /// The load since the last call.
+    pub fn take_load(&mut self, now: Time) -> DeviceSample {
+        let (memory, medium) = (self.store.memory(), self.config.limits.medium);
+        let load = std::mem::replace(
+            &mut *self.load,
+            Load {
+                memory,
+                ..Load::new(now)
+            },
+        );
+        let span_us = micros(now.saturating_since(load.since));
+        let [read, write] = load.service.each_ref().map(Latencies::sample);
+        let (operations, cost) = (read.operations + write.operations, load.classes.iter().sum());
+        let [guest_percent, repair_percent, scrub_percent] = load.classes.map(|part| percent(part, cost));
+        let mut guests = Vec::from_iter(load.guests);
+        guests.sort_unstable_by_key(|(_, cost)| Reverse(*cost));
+        let share = |(id, part): (VolumeId, u64)| VolumeShare {
+            volume_id: id.0,
+            volume: String::new(),
+            percent: percent(part, cost),
+        };
+        let (hits, misses) = (memory.hits - load.memory.hits, memory.misses - load.memory.misses);
+        DeviceSample {
+            device: Some(self.config.device.into()),
+            span_ms: span_us / 1000,
+            read: Some(read),
+            write: Some(write),
+            queue_us: mean(load.queue_us, operations),
+            guest_percent,
+            repair_percent,
+            scrub_percent,
+            volumes: guests.into_iter().take(LOAD_SHARES_MAX).map(share).collect(),
+            index_miss_percent: percent(misses, hits + misses),
+            index_full: memory.used_bytes >= memory.limit_bytes / 4 * 3,
+            backlog: mean(load.cost_us, u64::from(span_us) * medium.cost(1)),
+            pressure_percent: 100 + mean(load.company * 100, operations * medium.doubling_cost()),
+            cpu: None,
+        }
+    }
+}

@@ -50,6 +50,7 @@ mod root;
 mod runbook;
 mod setup;
 mod shared_connection;
+mod slow;
 mod stand_in;
 mod support;
 mod tenants;

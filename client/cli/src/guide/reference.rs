@@ -145,7 +145,7 @@ fn configuration() -> String {
         The file is TOML. Unknown keys are refused, paths are relative to the file, and flags override it. All processes of a\n\
         host can share one file: each reads its own section, `[cluster]` and `[process]`. Sizes and durations are text, such as\n\
         `\"8GiB\"` and `\"7d\"`. The column SIGHUP names the keys that [change without a restart](conventions.md#signals).\n\
-        [Install on three hosts](../install/three-hosts.md) has an example.\n"
+        [`cairn setup`](../install/three-hosts.md) writes the first one.\n"
         .to_string();
     page += &keys("", "Config");
     // Each section begins with "/// `[name]`: what it is".

@@ -1,0 +1,168 @@
+//! Every action, and the command that it stands for.
+
+use cairn_ops::{Failure, Kind};
+
+use crate::params::Params;
+
+/// The key of a field, its label, and an example.
+type Field = (&'static str, &'static str, &'static str);
+
+pub(super) struct Action {
+    pub(super) id: &'static str,
+    pub(super) label: &'static str,
+    pub(super) about: &'static str,
+    /// The call that the roles must allow.
+    pub(super) call: &'static str,
+    /// `{on}` is the subject, and `{KEY}` a field. An option whose field is empty is left out.
+    command: &'static str,
+    pub(super) fields: &'static [Field],
+    /// The page that follows. It shows the field `name` if there is one, else the subject.
+    pub(super) then: &'static str,
+    /// It first shows what would stop, and asks for the subject's name.
+    pub(super) is_dangerous: bool,
+}
+
+#[rustfmt::skip]
+const ALL: &[Action] = &[
+    Action {
+        id: "create", label: "Create volume", call: "CreateVolume", then: "volume", is_dangerous: false,
+        about: "A volume takes space only as it is written. The volume of a tenant is called `TENANT/NAME`.",
+        command: "volume create {name} {size} --replicas={replicas} --profile={profile}",
+        fields: &[
+            ("name", "Name", "vm1"), ("size", "Size", "10GiB"), ("replicas", "Replicas", "3"),
+            ("profile", "Profile", ""),
+        ],
+    },
+    Action {
+        id: "resize", label: "Resize", call: "ResizeVolume", then: "volume", is_dangerous: false,
+        about: "A volume can grow while it is in use. It can't become smaller.",
+        command: "volume resize {on} {size}", fields: &[("size", "New size, or what to add", "+5GiB")],
+    },
+    Action {
+        id: "snapshot", label: "Snapshot", call: "CreateSnapshots", then: "volume", is_dangerous: false,
+        about: "A snapshot keeps the present content. The guest goes on.",
+        command: "snapshot create {on}@{snapshot} --expire={expire}",
+        fields: &[("snapshot", "Name of the snapshot", "monday"), ("expire", "Delete it after", "7d")],
+    },
+    Action {
+        id: "clone", label: "Clone", call: "CloneVolume", then: "volume", is_dangerous: false,
+        about: "A clone is ready at once. It reads from the snapshot whatever it has not written itself.",
+        command: "volume clone {on} {name}", fields: &[("name", "Name of the new volume", "vm2")],
+    },
+    Action {
+        id: "limit", label: "Limit", call: "SetVolumeLimits", then: "volume", is_dangerous: false,
+        about: "An empty field stays as it is, and 0 removes a value. A running guest follows within seconds.",
+        command: "volume limit {on} --iops={iops} --mib={mib} --floor-iops={floor} --weight={weight}",
+        fields: &[
+            ("iops", "IOPS at most", "3000"), ("mib", "MiB/s at most", "250"), ("floor", "IOPS reserved", "500"),
+            ("weight", "Weight", "100"),
+        ],
+    },
+    Action {
+        id: "delete", label: "Delete", call: "TrashVolume", then: "volumes", is_dangerous: true,
+        about: "The volume and its snapshots go into the trash.",
+        command: "volume delete {on} --yes", fields: &[],
+    },
+    Action {
+        id: "restore", label: "Restore", call: "RestoreVolume", then: "volumes", is_dangerous: false,
+        about: "The volume with this id comes back from the trash, with its snapshots.",
+        command: "trash restore --id={on} --name={name}", fields: &[("name", "Another name", "")],
+    },
+    Action {
+        id: "maintain", label: "Maintain", call: "SetMaintenance", then: "node", is_dangerous: true,
+        about: "The node may be away for a while, without a rebuild or an alert.",
+        command: "node maintenance {on} {time}", fields: &[("time", "For at most", "2h")],
+    },
+    Action {
+        id: "end-maintenance", label: "End maintenance", call: "SetMaintenance", then: "node", is_dangerous: false,
+        about: "If the node is down, that counts as a problem again.",
+        command: "node maintenance {on} --end", fields: &[],
+    },
+    Action {
+        id: "drain-node", label: "Drain", call: "DrainNode", then: "node", is_dangerous: true,
+        about: "The node serves on while its replicas are made elsewhere. It gets no new ones.",
+        command: "node drain {on} --yes", fields: &[],
+    },
+    Action {
+        id: "undrain-node", label: "Undrain", call: "DrainNode", then: "node", is_dangerous: false,
+        about: "The node may hold replicas again.",
+        command: "node undrain {on}", fields: &[],
+    },
+    Action {
+        id: "scrub", label: "Scrub", call: "ScrubDevices", then: "node", is_dangerous: false,
+        about: "The node reads and checks all that its devices hold.",
+        command: "node scrub {on}", fields: &[],
+    },
+    Action {
+        id: "drain-device", label: "Drain", call: "DrainDevice", then: "device", is_dangerous: true,
+        about: "The replicas of the device are made elsewhere. It gets no new ones.",
+        command: "device drain {on} --yes", fields: &[],
+    },
+    Action {
+        id: "undrain-device", label: "Undrain", call: "DrainDevice", then: "device", is_dangerous: false,
+        about: "The device may hold replicas again.",
+        command: "device undrain {on}", fields: &[],
+    },
+    Action {
+        id: "mute", label: "Mute", call: "MuteProblem", then: "problems", is_dangerous: false,
+        about: "A muted problem raises no alert. The mute ends early if the problem gets worse.",
+        command: "health mute {on} {time} --why {why}",
+        fields: &[("time", "For", "4h"), ("why", "Why", "a new disk is ordered")],
+    },
+    Action {
+        id: "unmute", label: "Unmute", call: "UnmuteProblem", then: "problems", is_dangerous: false,
+        about: "The problem counts again.",
+        command: "health unmute {on}", fields: &[],
+    },
+];
+
+impl Action {
+    pub(super) fn find(id: &str) -> Result<&'static Action, Failure> {
+        ALL.iter()
+            .find(|it| it.id == id)
+            .ok_or_else(|| Failure::new(Kind::NotFound, "there is no such action"))
+    }
+
+    pub(super) fn needs(&self, key: &str) -> bool {
+        !self.command.contains(&format!("={{{key}}}"))
+    }
+
+    /// The arguments of `cairn`. A value stays within its word.
+    pub(super) fn words(&self, value: impl Fn(&str) -> String) -> Vec<String> {
+        let word = |pattern: &str| {
+            let parts = pattern.split(['{', '}']).enumerate();
+            let word =
+                String::from_iter(parts.map(|(at, part)| if at % 2 == 1 { value(part) } else { part.to_string() }));
+            let is_empty_option = pattern.starts_with("--") && pattern.starts_with(&format!("{word}{{"));
+            (!is_empty_option).then_some(word)
+        };
+        self.command.split(' ').filter_map(word).collect()
+    }
+
+    /// The arguments for a form that was sent.
+    pub(super) fn arguments(&self, form: &Params) -> Result<Vec<String>, Failure> {
+        // 1. Somebody names a volume `--credential=FILE`. 2. The command takes that for an option.
+        let mut values = self.fields.iter().map(|it| it.0).chain(["on"]).map(|key| form.get(key));
+        if let Some(value) = values.find(|value| value.starts_with('-')) {
+            return Err(Failure::usage(format!("`{value}` begins with a dash: leave that out")));
+        }
+        if self.is_dangerous && form.get("confirm") != form.get("on") {
+            return Err(Failure::new(Kind::Refused, "not confirmed: nothing was changed")
+                .hint(format!("Type `{}`.", form.get("on"))));
+        }
+        Ok(self.words(|key| form.get(key).to_string()))
+    }
+}
+
+/// For each action the call that it needs, and arguments of `cairn` as it makes them. A test of the binary parses them.
+pub fn examples() -> Vec<(&'static str, Vec<String>)> {
+    let example = |action: &Action, key: &str| match (action.fields.iter().find(|it| it.0 == key), action.id) {
+        (Some(field), _) => field.2,
+        (None, "clone") => "vm1@monday",
+        (None, "mute" | "unmute") => "node-down:host-1",
+        (None, _) => "12345678",
+    };
+    ALL.iter()
+        .map(|it| (it.call, it.words(|key| example(it, key).to_string())))
+        .collect()
+}

@@ -1,0 +1,113 @@
+//! The button and the form of an action.
+
+use cairn_api::admin::*;
+use cairn_ops::Failure;
+use maud::{Markup, html};
+
+use super::{Action, command_line};
+use crate::layout::Page;
+use crate::limits::{GLANCE_MAX, LONG_WAIT};
+use crate::pages::{find_device, find_node};
+use crate::params::link;
+use crate::source::Visit;
+use crate::text;
+use crate::widgets::*;
+
+/// The button of an action on a subject, if the roles allow it.
+pub(crate) fn button(visit: &Visit<'_>, id: &str, on: &str) -> Markup {
+    let action = Action::find(id).expect("pages name only actions of the catalog");
+    html! { @if visit.may(action.call) {
+        a.button.action.primary[id == "create"] href=(link("do", &[("what", id), ("on", on)])) { (action.label) }
+    } }
+}
+
+pub(crate) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
+    let action = Action::find(visit.params.get("what"))?;
+    visit.need(action.call)?;
+    Ok(render(visit, action, None).await)
+}
+
+pub(super) async fn render(visit: &Visit<'_>, action: &Action, refusal: Option<Failure>) -> Page {
+    let (sent, on) = (&visit.params, visit.params.get("on"));
+    let title = format!("{} {on}", action.label);
+    // The script asks for the form at each key, only for the command.
+    let preview = match action.is_dangerous && sent.get("typing").is_empty() {
+        true => Some(preview(visit, action, on).await.unwrap_or_else(|why| failure(&why))),
+        false => None,
+    };
+    let words = action.words(|key| match sent.get(key) {
+        "" if action.needs(key) => key.to_uppercase(),
+        value => value.to_string(),
+    });
+    let back = if on.is_empty() {
+        "volumes".to_string()
+    } else {
+        link(action.then, &[("name", on.split('@').next().unwrap_or(on))])
+    };
+    let body = html! { div.narrow {
+        (heading(&title, prose(action.about), ""))
+        @if let Some(refusal) = refusal {
+            div.banner.bad id="refusal" role="alert" { samp { (refusal.what) "\n" (refusal.hint.unwrap_or_default()) } }
+        }
+        @if let Some(preview) = preview { (card("If it stopped now", "", preview)) }
+        form.card id="form" method="post" action="do" autocomplete="off" spellcheck="false" {
+            input type="hidden" name="what" value=(action.id);
+            input type="hidden" name="on" value=(on);
+            @for (index, (key, label, example)) in action.fields.iter().enumerate() { label.field {
+                span { (label) @if !action.needs(key) { small { "optional" } } }
+                input name=(key) value=(sent.get(key)) placeholder=(example) required[action.needs(key)] autofocus[index == 0];
+            } }
+            @if action.is_dangerous { label.field {
+                span { "Type " code { (on) } " to confirm" }
+                input name="confirm" required autofocus[action.fields.is_empty()];
+            } }
+            div.field.wide { "The same as a command" pre id="command" { (command_line(&words)) } }
+            div.tools.wide { button.primary.danger[action.is_dangerous] { (action.label) } a.button href=(back) { "Cancel" } }
+        }
+    } };
+    Page {
+        is_live: false,
+        ..Page::new("", &title, body)
+    }
+}
+
+async fn preview(visit: &Visit<'_>, action: &Action, on: &str) -> Result<Markup, Failure> {
+    let mut request = ExplainStopRequest::default();
+    match action.then {
+        "node" => request.node_ids = vec![find_node(&*visit.nodes().await?, on)?.id],
+        "device" => request.device = Some(find_device(&*visit.nodes().await?, on)?.uuid.clone()),
+        _ => {
+            let volume = visit.volume(on).await?;
+            return Ok(html! { dl {
+                (fact("Attached by", volume.attachment.as_ref().map_or("nobody", |it| it.address.as_str())))
+                (fact("Guest", volume.guest.as_ref().map_or("none", |it| it.description.as_str())))
+                (fact("Data", volume.used_bytes.map(text::bytes).unwrap_or_default()))
+            } });
+        }
+    }
+    // Never an old answer: somebody may switch a host off on its word.
+    let meta = visit.console.config.meta.clone().with_deadline(LONG_WAIT);
+    let answer = meta.explain_stop(request).await;
+    let answer = answer.map_err(|error| Failure::of_meta("find out what would stop", &meta.endpoints(), &error))?;
+    let names = answer
+        .guests
+        .iter()
+        .map(|it| it.guest.as_ref().unwrap_or(&it.volume).clone())
+        .collect();
+    Ok(html! { dl {
+        (fact("Volumes that would stop", affected("bad", answer.stopped)))
+        (fact("With one replica left", affected("warn", answer.one_replica_left)))
+        (fact("Guests on its host", affected("warn", Some(VolumeNames { count: answer.guest_count, names }))))
+        @if answer.metadata_stops { (fact("Metadata servers", badge("bad", "no majority without its host"))) }
+        (fact("In maintenance, so counted too", answer.in_maintenance.join(", ")))
+        @if answer.some_unknown { (fact("Unknown", "devices that the new leader has not heard count as stopped")) }
+    } })
+}
+
+fn affected(tone: &str, some: Option<VolumeNames>) -> Markup {
+    let VolumeNames { count, mut names } = some.unwrap_or_default();
+    names.truncate(GLANCE_MAX);
+    html! { @if count == 0 { (badge("good", "none")) } @else {
+        (badge(tone, &text::number(count))) " " (names.join(", ")) @if count > names.len() as u64 { " …" }
+    } }
+}

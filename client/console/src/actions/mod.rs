@@ -1,0 +1,133 @@
+//! Actions. Each runs the command that its form shows, so the two can't differ in checks, effect or words.
+
+mod catalog;
+mod form;
+
+use std::collections::VecDeque;
+use std::process::Stdio;
+use std::sync::Mutex;
+
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Redirect, Response};
+use cairn_ops::{Failure, Kind};
+use catalog::Action;
+pub use catalog::examples;
+pub(crate) use form::{button, page};
+use maud::{Markup, html};
+use tokio::process::Command;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+use crate::layout::{self, Page};
+use crate::limits::{COMMAND_TIMEOUT, COMMANDS_MAX, OUTCOME_LIFETIME, OUTCOMES_MAX};
+use crate::params::link;
+use crate::source::Visit;
+use crate::{Config, lock, text};
+
+/// Runs commands, and keeps what the last ones have printed.
+pub(crate) struct Runner {
+    turns: Semaphore,
+    outcomes: Mutex<VecDeque<(u64, Instant, Markup)>>,
+}
+
+fn command_line(words: &[String]) -> String {
+    words
+        .iter()
+        .fold("cairn".to_string(), |line, word| line + " " + &text::quoted(word))
+}
+
+impl Runner {
+    pub(crate) fn new() -> Runner {
+        Runner {
+            turns: Semaphore::new(COMMANDS_MAX),
+            outcomes: Mutex::default(),
+        }
+    }
+
+    /// What the command with this number has printed, for a while.
+    pub(crate) fn outcome(&self, number: &str) -> Markup {
+        let outcomes = lock(&self.outcomes);
+        let found = outcomes
+            .iter()
+            .find(|(own, at, _)| number.parse() == Ok(*own) && at.elapsed() < OUTCOME_LIFETIME);
+        found.map(|it| it.2.clone()).unwrap_or_default()
+    }
+
+    /// Returns the number of the outcome.
+    async fn run(&self, config: &Config, words: &[String]) -> Result<u64, Failure> {
+        let _turn = self
+            .turns
+            .try_acquire()
+            .map_err(|_| Failure::failed("too many actions are under way: try again"))?;
+        let line = command_line(words);
+        tracing::info!(command = ?line, "running an action");
+        let mut command = Command::new(&config.program);
+        command
+            .arg0("cairn")
+            .args(&config.options)
+            .arg("--meta")
+            .arg(config.meta.endpoints().join(","));
+        command.args(words).stdin(Stdio::null()).kill_on_drop(true);
+        let ran = timeout(COMMAND_TIMEOUT, command.output()).await.map_err(|_| {
+            Failure::failed("the command has not ended in time")
+                .hint("It may have been done all the same: look before you ask again.")
+        })?;
+        let ran = ran.map_err(|error| Failure::failed(format!("can't run the command: {error}")))?;
+        let printed = String::from_utf8_lossy(&[ran.stderr, ran.stdout].concat())
+            .trim()
+            .to_string();
+        match ran.status.code() {
+            Some(0) => {}
+            Some(code) if code == i32::from(Kind::Denied.exit_code()) => {
+                return Err(Failure::new(Kind::Denied, printed));
+            }
+            Some(_) => return Err(Failure::failed(printed)),
+            None => return Err(Failure::failed(format!("the command has ended with {}", ran.status))),
+        }
+        let mut outcomes = lock(&self.outcomes);
+        let number = outcomes.front().map_or(1, |it| it.0 + 1);
+        let banner = html! { div.banner.good role="status" { b { "Done: " } code { (line) } samp { (printed) } } };
+        outcomes.push_front((number, Instant::now(), banner));
+        outcomes.truncate(OUTCOMES_MAX);
+        Ok(number)
+    }
+}
+
+/// Carries out a form. The roles are not checked here: the metadata servers refuse, and their audit log notes it.
+pub(crate) async fn submit(visit: &Visit<'_>) -> Response {
+    let (console, sent) = (visit.console, &visit.params);
+    let action = match Action::find(sent.get("what")) {
+        Ok(action) => action,
+        Err(failure) => return layout::render(visit, Page::failed(failure)),
+    };
+    let ran = async { console.runner.run(&console.config, &action.arguments(sent)?).await }.await;
+    match ran {
+        Ok(number) => {
+            console.source.note_change();
+            let name = match (
+                sent.get("name"),
+                &console.config.meta.identity().key().claims.tenants[..],
+            ) {
+                ("", _) => sent.get("on").to_string(),
+                (name, [tenant]) if !name.contains('/') => format!("{tenant}/{name}"),
+                // A clone stays with the tenant of its source.
+                (name, _) => match sent.get("on").split_once('/') {
+                    Some((tenant, _)) if !name.contains('/') => format!("{tenant}/{name}"),
+                    _ => name.to_string(),
+                },
+            };
+            Redirect::to(&link(action.then, &[("name", &name), ("done", &number.to_string())])).into_response()
+        }
+        Err(failure) if failure.kind == Kind::Denied => layout::render(visit, Page::failed(failure)),
+        Err(failure) => {
+            let page = form::render(visit, action, Some(failure)).await;
+            layout::render(
+                visit,
+                Page {
+                    code: StatusCode::BAD_REQUEST,
+                    ..page
+                },
+            )
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Who gets in. All of this runs within the bounds of an unauthenticated peer.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::http::header::SET_COOKIE;
+use axum::http::{HeaderMap, Method, StatusCode};
+use axum::response::{IntoResponse as _, Redirect, Response};
+use cairn_http::{Policy, TokenHash, header, is_loopback_host};
+use cairn_trust::rustls::ServerConfig;
+use maud::html;
+use tokio::time::Instant;
+
+use crate::limits::{ANSWER_TIMEOUT, SESSION_LIFETIME, SESSIONS_MAX};
+use crate::params::Params;
+use crate::{Tls, layout, lock};
+
+/// How a browser proves that it may use the console.
+pub enum SignIn {
+    /// On loopback, by an address that works once. The function shows each new address to the user.
+    Once(fn(&str)),
+    /// Over TLS, by a token that a team shares.
+    Team(Tls, TokenHash),
+}
+
+pub(crate) struct Auth {
+    sign_in: SignIn,
+    address: SocketAddr,
+    /// The directory of all pages, and the path of the cookie. On loopback it is a secret.
+    ///
+    /// *Why:* 1. Another user of the host listens on a port of 127.0.0.1. 2. The operator opens that page. 3. The
+    /// browser sends the cookie, because cookies know no ports.
+    base: String,
+    token: Mutex<TokenHash>,
+    sessions: Mutex<VecDeque<(TokenHash, Instant)>>,
+}
+
+fn secret<const BYTES: usize>() -> String {
+    String::from_iter(cairn_trust::random::<BYTES>().iter().map(|byte| format!("{byte:02x}")))
+}
+
+impl SignIn {
+    fn next_token(&self, address: SocketAddr) -> TokenHash {
+        match self {
+            SignIn::Team(_, token) => *token,
+            SignIn::Once(announce) => {
+                assert!(address.ip().is_loopback(), "{address} needs TLS");
+                let token = secret::<16>();
+                announce(&format!("http://{address}/?token={token}"));
+                TokenHash::of(token.as_bytes())
+            }
+        }
+    }
+}
+
+impl Auth {
+    pub(crate) fn new(address: SocketAddr, sign_in: SignIn) -> Auth {
+        Auth {
+            base: match sign_in {
+                SignIn::Once(_) => format!("/{}/", secret::<8>()),
+                SignIn::Team(..) => "/".to_string(),
+            },
+            token: Mutex::new(sign_in.next_token(address)),
+            sessions: Mutex::default(),
+            sign_in,
+            address,
+        }
+    }
+
+    fn is_team(&self) -> bool {
+        matches!(self.sign_in, SignIn::Team(..))
+    }
+
+    fn cookie_prefix(&self) -> &'static str {
+        if self.is_team() { "__Host-cairn=" } else { "cairn=" }
+    }
+
+    /// Refuses what the page of another site has made the browser send.
+    fn check_site(&self, request: &Request) -> Result<(), &'static str> {
+        let host = header(request.headers(), "host").unwrap_or_default();
+        let scheme = match &self.sign_in {
+            SignIn::Once(_) if is_loopback_host(host) => "http",
+            SignIn::Once(_) => return Err("this console has no other name: ask for localhost or 127.0.0.1\n"),
+            SignIn::Team(tls, _) if tls.names(host) => "https",
+            SignIn::Team(..) => return Err("this console has no other name: ask for one in its certificate\n"),
+        };
+        match header(request.headers(), "origin") {
+            None if request.method() == Method::GET => Ok(()),
+            Some(origin) if origin == format!("{scheme}://{host}") => Ok(()),
+            _ => Err("this request has a foreign origin: use the console's own pages\n"),
+        }
+    }
+
+    fn session(&self, head: &HeaderMap) -> Option<TokenHash> {
+        let sessions = lock(&self.sessions);
+        let cookies = header(head, "cookie")?.split(';');
+        cookies
+            .filter_map(|cookie| cookie.trim().strip_prefix(self.cookie_prefix()))
+            .map(|value| TokenHash::of(value.as_bytes()))
+            .find(|shown| {
+                sessions
+                    .iter()
+                    .any(|(own, since)| own == shown && since.elapsed() < SESSION_LIFETIME)
+            })
+    }
+
+    fn open_session(&self, shown: &str, from: SocketAddr) -> Response {
+        let mut token = lock(&self.token);
+        if *token != TokenHash::of(shown.as_bytes()) {
+            return self.ask_for_token(!shown.is_empty());
+        }
+        *token = self.sign_in.next_token(self.address);
+        tracing::info!(%from, "a browser has signed in");
+        let (session, mut sessions) = (secret::<32>(), lock(&self.sessions));
+        sessions.push_front((TokenHash::of(session.as_bytes()), Instant::now()));
+        sessions.truncate(SESSIONS_MAX);
+        let (prefix, secure) = (self.cookie_prefix(), if self.is_team() { "; Secure" } else { "" });
+        let cookie = format!(
+            "{prefix}{session}; Path={}; HttpOnly; SameSite=Strict{secure}",
+            self.base
+        );
+        ([(SET_COOKIE, cookie)], Redirect::to(&self.base)).into_response()
+    }
+
+    fn ask_for_token(&self, was_wrong: bool) -> Response {
+        layout::sign_in(html! {
+            @if was_wrong { p.banner.bad role="alert" { "This token is not valid." } }
+            @if self.is_team() {
+                form method="post" action="sign-in" {
+                    label.field { "Token" input type="password" name="token" required autofocus; }
+                    button.primary { "Sign in" }
+                }
+            } @else {
+                p { "Open the newest address in the terminal where the console runs. Each address works once." }
+            }
+            // A link from another site comes without the cookie.
+            @if !was_wrong { p.dim { "Signed in already? " a href="" { "Continue" } } }
+        })
+    }
+}
+
+impl Policy for Auth {
+    const ANSWER_TIMEOUT: Duration = ANSWER_TIMEOUT;
+
+    fn tls(&self) -> Option<Arc<ServerConfig>> {
+        match &self.sign_in {
+            SignIn::Once(_) => None,
+            SignIn::Team(tls, _) => Some(tls.config.clone()),
+        }
+    }
+
+    async fn admit(&self, request: Request, from: SocketAddr) -> Result<Request, Response> {
+        if let Err(words) = self.check_site(&request) {
+            return Err((StatusCode::FORBIDDEN, words).into_response());
+        }
+        let name = request.uri().path().rsplit('/').next().unwrap_or_default().to_string();
+        if let Some(asset) = layout::asset(&name) {
+            return Err(asset);
+        }
+        let is_post = request.method() == Method::POST;
+        Err(layout::protect(
+            match (self.session(request.headers()), name.as_str()) {
+                (_, "sign-in") if is_post => {
+                    self.open_session(Params::of_form(request.into_body()).await.get("token"), from)
+                }
+                (Some(session), "sign-out") if is_post => {
+                    lock(&self.sessions).retain(|(other, _)| *other != session);
+                    Redirect::to("/").into_response()
+                }
+                (Some(_), _) => return Ok(request),
+                // A token that lasts must not get into a browser's history.
+                (None, _) if self.is_team() => self.ask_for_token(false),
+                (None, _) => self.open_session(Params::of_query(request.uri()).get("token"), from),
+            },
+        ))
+    }
+
+    fn refuse_plain(&self, _: SocketAddr) -> Response {
+        (StatusCode::BAD_REQUEST, "this console speaks TLS: use https://\n").into_response()
+    }
+}

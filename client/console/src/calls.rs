@@ -1,0 +1,240 @@
+//! The questions that pages ask the admin API.
+
+use std::collections::BTreeMap;
+
+use cairn_api::admin::*;
+use cairn_api::{ClientError, Code, MetaClient};
+use cairn_ops::{Failure, Kind};
+
+use crate::limits::{DEVICE_LOADS_MAX, LISTED_MAX, VOLUMES_MAX};
+use crate::source::{Known, Visit};
+
+/// What lists need of a volume. The whole message is several times larger.
+pub(crate) struct Row {
+    pub(crate) id: u64,
+    pub(crate) name: String,
+    pub(crate) size_bytes: u64,
+    pub(crate) used_bytes: Option<u64>,
+    pub(crate) limits: Option<Box<Limits>>,
+    /// The volume and the layer of the snapshot that it is a clone of.
+    pub(crate) origin: Option<(u64, u32)>,
+    pub(crate) is_attached: bool,
+    pub(crate) is_encrypted: bool,
+    /// Whether each group keeps a majority and its write quorum without any one host.
+    pub(crate) survives_a_host: bool,
+}
+
+impl From<Volume> for Row {
+    fn from(it: Volume) -> Row {
+        Row {
+            survives_a_host: it.replicas > it.write_quorum.max(2) && it.failure_domain() != FailureDomain::Device,
+            id: it.id,
+            name: it.name,
+            size_bytes: it.size_bytes,
+            used_bytes: it.used_bytes,
+            limits: it.limits.map(Box::new),
+            origin: it.origin.map(|origin| (origin.volume_id, origin.layer)),
+            is_attached: it.attachment.is_some_and(|it| !it.repair_worker),
+            is_encrypted: it.key.is_some(),
+        }
+    }
+}
+
+/// Volumes by name.
+pub(crate) struct Rows {
+    pub(crate) rows: Vec<Row>,
+    pub(crate) more: bool,
+}
+
+/// The status of the leader. That of another server would replace what is known by zeroes.
+pub(crate) async fn status(meta: MetaClient) -> Result<ClusterStatus, ClientError> {
+    // This call begins at the server that has answered last, so one that hangs delays only one page.
+    let mut status = meta.get_status(GetStatusRequest {}).await?;
+    if let Some(leader) = status.leader_address.clone().filter(|_| !status.is_from_leader()) {
+        status = meta.status_of(&leader).await?;
+    } else if !status.is_from_leader() {
+        status = meta.status().await?;
+    }
+    if !status.is_from_leader() {
+        return Err(ClientError {
+            code: Code::NotLeader,
+            message: String::new(),
+            outcome_unknown: false,
+        });
+    }
+    meta.set_endpoints(status.members.iter().map(|it| it.address.clone()).collect());
+    Ok(status)
+}
+
+async fn rows(meta: MetaClient, prefix: String) -> Result<Rows, ClientError> {
+    let most = if prefix.is_empty() { VOLUMES_MAX } else { LISTED_MAX };
+    let (mut rows, mut more) = (Vec::<Row>::new(), true);
+    while more && rows.len() < most {
+        let after = rows.last().map(|it| it.name.clone()).unwrap_or_default();
+        let page = meta
+            .list_volumes(ListVolumesRequest {
+                after,
+                prefix: prefix.clone(),
+                ..Default::default()
+            })
+            .await?;
+        more = page.more && !page.volumes.is_empty();
+        rows.extend(page.volumes.into_iter().map(Row::from));
+    }
+    Ok(Rows { rows, more })
+}
+
+async fn device_loads(meta: MetaClient) -> Result<BTreeMap<String, DeviceLoad>, ClientError> {
+    let mut loads = BTreeMap::new();
+    for offset in (0..DEVICE_LOADS_MAX).step_by(LISTED_MAX) {
+        let request = ListDeviceLoadsRequest {
+            order: LoadOrder::Latency.into(),
+            offset: offset as u32,
+            limit: 0,
+        };
+        let page = meta.list_device_loads(request).await?;
+        loads.extend(page.devices.into_iter().map(|it| (it.device.clone(), it)));
+        if offset + LISTED_MAX >= page.total as usize {
+            break;
+        }
+    }
+    Ok(loads)
+}
+
+/// An empty name stands for all volumes.
+fn selector(volume: &str) -> Option<VolumeSelector> {
+    VolumeSelector::name(volume).filter(|_| !volume.is_empty())
+}
+
+/// Asks with one method of the client.
+macro_rules! ask {
+    ($visit:ident, $doing:expr, $method:ident($($request:ident)?)) => {
+        $visit.ask($doing, |meta| async move { meta.$method($($request)?).await }).await
+    };
+}
+
+fn denied() -> Failure {
+    Failure::new(Kind::Denied, "the roles of this console's credential do not allow this")
+}
+
+impl Visit<'_> {
+    /// Spares the metadata servers a refusal every 2 s, which would look like an attack.
+    pub(crate) fn need(&self, call: &str) -> Result<(), Failure> {
+        self.may(call).then_some(()).ok_or_else(denied)
+    }
+
+    pub(crate) fn is_tenant(&self) -> bool {
+        !self.console.config.meta.identity().key().claims.tenants.is_empty()
+    }
+
+    pub(crate) async fn volumes(&self, prefix: &str) -> Known<Rows> {
+        self.ask(&format!("list the volumes `{prefix}*`"), |meta| {
+            rows(meta, prefix.to_string())
+        })
+        .await
+    }
+
+    pub(crate) async fn volume(&self, name: &str) -> Known<Volume> {
+        let request = GetVolumeRequest {
+            volume: VolumeSelector::name(name),
+            details: true,
+        };
+        ask!(self, &format!("look up volume `{name}`"), get_volume(request))
+    }
+
+    pub(crate) async fn snapshots(&self, name: &str) -> Known<ListSnapshotsResponse> {
+        let volume = VolumeSelector::name(name);
+        ask!(self, &format!("list the snapshots of `{name}`"), all_snapshots(volume))
+    }
+
+    pub(crate) async fn trash(&self, after: u64) -> Known<ListTrashResponse> {
+        let request = ListTrashRequest { after };
+        ask!(self, &format!("list the trash after id {after}"), list_trash(request))
+    }
+
+    pub(crate) async fn nodes(&self) -> Known<ListNodesResponse> {
+        self.need("ListNodes")?;
+        ask!(self, "list the nodes", all_nodes())
+    }
+
+    pub(crate) async fn exports(&self) -> Known<ListExportsResponse> {
+        self.need("ListExports")?;
+        ask!(self, "list the exports", all_exports())
+    }
+
+    pub(crate) async fn tenants(&self) -> Known<ListTenantsResponse> {
+        let request = Default::default();
+        ask!(self, "list the tenants", list_tenants(request))
+    }
+
+    pub(crate) async fn balance(&self) -> Known<Balance> {
+        self.need("GetBalance")?;
+        let request = Default::default();
+        ask!(self, "look at balancing", get_balance(request))
+    }
+
+    pub(crate) async fn events(&self, volume: &str, limit: usize) -> Known<ListEventsResponse> {
+        let request = ListEventsRequest {
+            volume: volume.to_string(),
+            limit: limit as u32,
+            newest: true,
+            ..Default::default()
+        };
+        ask!(self, &format!("list {limit} events {volume}"), list_events(request))
+    }
+
+    pub(crate) async fn history(&self, volume: &str, device: &str) -> Known<LoadHistory> {
+        self.need("GetLoadHistory")?;
+        if volume.is_empty() && self.is_tenant() {
+            return Err(denied());
+        }
+        let request = GetLoadHistoryRequest {
+            volume: selector(volume),
+            device: device.to_string(),
+        };
+        ask!(
+            self,
+            &format!("get the last hour {volume} {device}"),
+            get_load_history(request)
+        )
+    }
+
+    pub(crate) async fn volume_loads(&self, order: LoadOrder, search: &str) -> Known<ListVolumeLoadsResponse> {
+        self.need("ListVolumeLoads")?;
+        let request = ListVolumeLoadsRequest {
+            order: order.into(),
+            name_contains: search.to_string(),
+            ..Default::default()
+        };
+        ask!(
+            self,
+            &format!("sort the volumes `*{search}*` by {order:?}"),
+            list_volume_loads(request)
+        )
+    }
+
+    pub(crate) async fn device_loads(&self) -> Known<BTreeMap<String, DeviceLoad>> {
+        self.need("ListDeviceLoads")?;
+        self.ask("list the load of devices", device_loads).await
+    }
+
+    pub(crate) async fn explain_slow(&self, volume: &str) -> Known<SlowExplanation> {
+        self.need("ExplainSlow")?;
+        let request = ExplainSlowRequest {
+            volume: selector(volume),
+        };
+        ask!(self, &format!("find out what is slow {volume}"), explain_slow(request))
+    }
+
+    pub(crate) async fn explain_heal(&self, volume: &str) -> Known<ExplainHealResponse> {
+        self.need("ExplainHeal")?;
+        let request = ExplainHealRequest {
+            volume: selector(volume),
+        };
+        ask!(
+            self,
+            &format!("find out what healing waits for {volume}"),
+            explain_heal(request)
+        )
+    }
+}

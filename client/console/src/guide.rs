@@ -1,0 +1,113 @@
+//! The runbook, and the pages of the guide that it leads to. They are part of the binary.
+
+use maud::{Markup, PreEscaped};
+use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
+
+use crate::text::quoted;
+
+macro_rules! pages {
+    ($($dir:literal: $($name:literal)*;)*) => {
+        &[$($(($name, include_str!(concat!("../../guide/", $dir, "/", $name, ".md"))),)*)*]
+    };
+}
+
+/// Names and texts. The runbook is the first.
+pub(crate) const PAGES: &[(&str, &str)] = pages! {
+    "operate": "troubleshooting" "monitoring" "replace-disk" "add-node" "maintenance" "space" "qos" "tenants";
+    "operate": "credentials" "new-root" "lost-metadata" "console";
+    "install": "upgrade";
+    "use": "qemu" "snapshots" "backup" "encryption";
+    "reference": "devices";
+};
+
+pub(crate) fn title(page: &str) -> &str {
+    page.lines()
+        .find_map(|line| line.strip_prefix("# "))
+        .unwrap_or_default()
+}
+
+/// The runbook's section for a problem, with the subject in its commands.
+pub(crate) fn section(code: &str, subject: &str) -> Option<Markup> {
+    let (name, runbook) = PAGES[0];
+    let (_, rest) = runbook.split_once(&format!("\n### {code}\n"))?;
+    Some(render(name, rest.split("\n##").next()?, subject))
+}
+
+/// Where a link on the page `from` leads in the console, if the console has that page.
+fn target(from: &str, link: &str) -> Option<String> {
+    let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+    let name = if file.is_empty() {
+        from
+    } else {
+        file.rsplit('/').next()?.strip_suffix(".md")?
+    };
+    let is_here = PAGES.iter().any(|(own, _)| *own == name) && !file.contains("concepts/");
+    is_here.then(|| format!("guide?name={name}#{anchor}"))
+}
+
+/// The anchor of a heading, as GitHub makes it.
+fn anchor(line: &str) -> String {
+    let kept = line.replace(|c: char| !c.is_alphanumeric() && !" -_".contains(c), "");
+    kept.trim().to_lowercase().replace(' ', "-")
+}
+
+/// The subject is put in after parsing, so it can't become markup.
+pub(crate) fn render(name: &str, markdown: &str, subject: &str) -> Markup {
+    let (mut page, mut is_linked) = (String::new(), false);
+    let events = Parser::new_ext(markdown, Options::ENABLE_TABLES).into_offset_iter();
+    let events = events.filter_map(|(mut event, range)| {
+        match &mut event {
+            Event::Html(_) | Event::InlineHtml(_) | Event::Start(Tag::Image { .. }) | Event::End(TagEnd::Image) => {
+                return None;
+            }
+            Event::Start(Tag::Heading { id, .. }) => *id = Some(anchor(&markdown[range]).into()),
+            Event::Start(Tag::Link { dest_url, .. }) => {
+                let target = target(name, dest_url);
+                is_linked = target.is_some();
+                *dest_url = target?.into();
+            }
+            Event::End(TagEnd::Link) if !is_linked => return None,
+            Event::Text(text) | Event::Code(text) if !subject.is_empty() => {
+                *text = text
+                    .replace("\"$SUBJECT\"", "$SUBJECT")
+                    .replace("$SUBJECT", &quoted(subject))
+                    .into();
+            }
+            _ => {}
+        }
+        Some(event)
+    });
+    pulldown_cmark::html::push_html(&mut page, events);
+    PreEscaped(page)
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_api::ProblemCode;
+
+    use super::*;
+
+    #[test]
+    fn each_problem_has_its_own_section() {
+        for code in ProblemCode::ALL {
+            let shown = section(code.as_str(), "host-2").unwrap().0;
+            assert_eq!(shown.matches("<strong>Risk:").count(), 1, "{shown}");
+            assert!(!shown.contains("$SUBJECT"), "{shown}");
+        }
+    }
+
+    #[test]
+    fn a_subject_becomes_neither_markup_nor_a_second_command() {
+        let shown = render("qos", "`drain $SUBJECT`", "`<b>; reboot").0;
+        assert_eq!(shown, "<p><code>drain '`&lt;b&gt;; reboot'</code></p>\n");
+    }
+
+    #[test]
+    fn links_stay_within_the_console() {
+        let shown = render("qos", "## A `b`\n[c](space.md#d) [e](https://example.org)", "").0;
+        assert_eq!(
+            shown,
+            "<h2 id=\"a-b\">A <code>b</code></h2>\n<p><a href=\"guide?name=space#d\">c</a> e</p>\n"
+        );
+    }
+}

@@ -1,0 +1,164 @@
+//! What surrounds each page: the headers, the navigation, and the banners.
+
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{Html, IntoResponse as _, Response};
+use cairn_api::FreeText;
+use cairn_ops::{Failure, Kind};
+use maud::{DOCTYPE, Markup, html};
+
+use crate::limits::LONG_WAIT;
+use crate::source::Visit;
+use crate::{text, widgets};
+
+const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; \
+                      form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+
+/// The name of each section, its link, the call that it needs, and the path of its icon.
+#[rustfmt::skip]
+const SECTIONS: [(&str, &str, &str, &str); 8] = [
+    ("Overview", "./", "GetStatus", "M2 2h5v7H2zM10 2h4v3h-4zM10 8h4v6h-4zM2 12h5v2H2z"),
+    ("Problems", "problems", "GetStatus", "M8 2l6.5 12h-13zM8 7v2.5M8 11.7v.1"),
+    ("Volumes", "volumes", "ListVolumes", "M3 4c0-3 10-3 10 0S3 7 3 4v8c0 3 10 3 10 0V4M3 8c0 3 10 3 10 0"),
+    ("Devices", "devices", "ListNodes", "M2 2h12v5H2zM2 9h12v5H2zM4.5 4.5h1M4.5 11.5h1"),
+    ("Exports", "exports", "ListExports", "M2 3h12v8H2zM8 11v3M5 14h6"),
+    ("Tenants", "tenants", "ListTenants", "M8 2a3 3 0 100 6 3 3 0 000-6M2 14c1-5 11-5 12 0"),
+    ("Events", "events", "ListEvents", "M8 2a6 6 0 100 12A6 6 0 008 2M8 5v3l2 2"),
+    ("Runbook", "guide", "GetStatus", "M8 4Q5 2 2 3v10q3-1 6 1 3-2 6-1V3q-3-1-6 1v10"),
+];
+
+/// The part of a page that is its own.
+pub(crate) struct Page {
+    pub(crate) section: &'static str,
+    pub(crate) title: String,
+    pub(crate) body: Markup,
+    pub(crate) code: StatusCode,
+    /// Whether it updates itself.
+    pub(crate) is_live: bool,
+}
+
+impl Page {
+    pub(crate) fn new(section: &'static str, title: &str, body: Markup) -> Page {
+        Page {
+            section,
+            title: title.to_string(),
+            body,
+            code: StatusCode::OK,
+            is_live: true,
+        }
+    }
+
+    pub(crate) fn failed(failure: Failure) -> Page {
+        let (code, title) = match failure.kind {
+            Kind::NotFound => (StatusCode::NOT_FOUND, "Not found"),
+            Kind::Denied => (StatusCode::FORBIDDEN, "Not allowed"),
+            Kind::Unreachable => (StatusCode::SERVICE_UNAVAILABLE, "No answer yet"),
+            _ => (StatusCode::BAD_REQUEST, "Refused"),
+        };
+        let body = html! { (widgets::heading(title, "", "")) section.card { (widgets::failure(&failure)) } };
+        Page {
+            code,
+            ..Page::new("", title, body)
+        }
+    }
+}
+
+pub(crate) fn render(visit: &Visit<'_>, page: Page) -> Response {
+    // A reload would take away what somebody types.
+    let reloads = page.is_live && !page.body.0.contains("<input");
+    let body = html! { body data-live[page.is_live] {
+        a.skip href="#main" { "Skip to the content" }
+        (sidebar(visit, &page))
+        main id="main" .stale[visit.away.is_some() && page.is_live] {
+            div.banners {
+                p.banner.bad id="lost" role="alert" hidden {}
+                (away(visit))
+                (visit.console.runner.outcome(visit.params.get("done")))
+            }
+            (page.body)
+        }
+    } };
+    document(page.code, &page.title, reloads, body)
+}
+
+fn away(visit: &Visit<'_>) -> Markup {
+    html! { @if let Some(failure) = visit.away.as_ref().filter(|it| it.kind != Kind::Denied) {
+        div.banner.bad id="away" {
+            b { "The metadata servers do not answer. " }
+            @if visit.status.is_ok() { "This is what the console knew " (text::span(visit.age().as_millis() as u64)) " ago. " }
+            a href="problem?code=no-leader" { "What to do" }
+            p.dim { (widgets::prose(&failure.what)) ". Volumes that are in use go on meanwhile." }
+        }
+    } }
+}
+
+fn sidebar(visit: &Visit<'_>, page: &Page) -> Markup {
+    let key = visit.console.config.meta.identity().key();
+    let problems = visit.status.as_ref().map_or(0, |it| it.problems.len());
+    html! { aside.sidebar {
+        (brand())
+        nav aria-label="Sections" { @for (name, link, call, icon) in SECTIONS { @if visit.may(call) {
+            a href=(link) aria-current=[(name == page.section).then_some("page")] {
+                svg viewBox="0 0 16 16" aria-hidden="true" { path d=(icon) {} }
+                (name)
+                @if name == "Problems" && problems > 0 { span.count { (problems) } }
+            }
+        } } }
+        footer {
+            p.age { @if visit.age() > 2 * LONG_WAIT { "Figures up to " (text::span(visit.age().as_millis() as u64)) " old" } }
+            p { b { (key.claims.name) } span { (key.claims.roles.to_string()) } }
+            form method="post" action="sign-out" { button { "Sign out" } }
+        }
+    } }
+}
+
+fn brand() -> Markup {
+    html! { a.brand href="./" { img src="icon.svg" alt="" width="24" height="24"; "Cairn" } }
+}
+
+pub(crate) fn sign_in(content: Markup) -> Response {
+    let body = html! { body.outside { main.card { (brand()) h1 { "Sign in" } (content) } } };
+    document(StatusCode::UNAUTHORIZED, "Sign in", false, body)
+}
+
+fn document(code: StatusCode, title: &str, reloads: bool, body: Markup) -> Response {
+    let page = html! { (DOCTYPE) html lang="en" {
+        head {
+            meta charset="utf-8";
+            meta name="viewport" content="width=device-width, initial-scale=1";
+            title { (title) " · Cairn" }
+            link rel="icon" href="icon.svg";
+            link rel="stylesheet" href="console.css";
+            script src="console.js" defer {}
+            @if reloads { noscript { meta http-equiv="refresh" content="10"; } }
+        }
+        (body)
+    } };
+    // `maud` escapes markup. This escapes the controls that would reverse the text around them.
+    (code, Html(FreeText(&page.0).escaped())).into_response()
+}
+
+/// A file that everybody may have.
+pub(crate) fn asset(name: &str) -> Option<Response> {
+    let (kind, content) = match name {
+        "console.css" => ("text/css; charset=utf-8", include_str!("../assets/console.css")),
+        "console.js" => ("text/javascript; charset=utf-8", include_str!("../assets/console.js")),
+        "icon.svg" => ("image/svg+xml", include_str!("../assets/icon.svg")),
+        _ => return None,
+    };
+    Some(protect(([(CONTENT_TYPE, kind)], content).into_response()))
+}
+
+/// Adds the headers that restrain a browser.
+pub(crate) fn protect(mut response: Response) -> Response {
+    for (name, value) in [
+        ("content-security-policy", POLICY),
+        ("x-content-type-options", "nosniff"),
+        ("referrer-policy", "same-origin"),
+        ("cross-origin-resource-policy", "same-origin"),
+        ("cache-control", "no-store"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}

@@ -1,0 +1,50 @@
+//! What has happened, the newest first.
+
+use cairn_api::admin::*;
+use cairn_ops::Failure;
+use maud::{Markup, html};
+
+use crate::layout::Page;
+use crate::limits::{LISTED_MAX, ROWS_MAX};
+use crate::params::link;
+use crate::source::{Known, Visit};
+use crate::widgets::*;
+
+pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
+    let (volume, wanted) = (visit.params.get("volume"), visit.params.get("q"));
+    let answer = visit.events(volume, LISTED_MAX).await?;
+    let matches = |it: &&Event| {
+        [it.kind.as_str(), &it.message, it.cause(), it.by()]
+            .iter()
+            .any(|text| text.contains(wanted))
+    };
+    let events = Vec::from_iter(answer.events.iter().rev().filter(matches));
+    let (shown, pager) = paged(&visit.params, &events, ROWS_MAX);
+    let rows = html! { @for it in shown { tr {
+        td { (time(it.unix_ms)) }
+        td { a.tag href=(link("events", &[("q", &it.kind)])) { (it.kind) } }
+        td.long { (prose(&it.message)) @if let Some(cause) = &it.cause { p.dim { (prose(cause)) } } }
+        td.dim title=[&it.from] { (it.by()) }
+    } } };
+    let about = html! { "The newest first" @if !volume.is_empty() { ", of volume " (named("volume", volume)) } "." };
+    let body = html! {
+        (heading("Events", about, search(&visit.params, "Search events", "volume")))
+        section.card.events { (table(&["When", "Kind", "What", "By"], "No event matches.", rows)) (pager) }
+    };
+    Ok(Page::new("Events", "Events", body))
+}
+
+pub(super) fn recent(events: &Known<ListEventsResponse>, volume: &str) -> Markup {
+    let body = match events {
+        Ok(answer) if answer.events.is_empty() => html! { p.empty { "No recent event." } },
+        Ok(answer) => {
+            html! { ul.feed { @for it in answer.events.iter().rev() { li { p { (prose(&it.message)) } (time(it.unix_ms)) } } } }
+        }
+        Err(why) => failure(why),
+    };
+    card(
+        "Recent events",
+        html! { a href=(link("events", &[("volume", volume)])) { "All events" } },
+        body,
+    )
+}

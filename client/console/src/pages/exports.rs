@@ -1,0 +1,44 @@
+//! The exports, and their guests.
+
+use cairn_api::admin::*;
+use cairn_ops::Failure;
+use maud::{Markup, html};
+
+use crate::layout::Page;
+use crate::limits::{GLANCE_MAX, ROWS_MAX};
+use crate::source::Visit;
+use crate::text;
+use crate::widgets::*;
+
+pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
+    let answer = visit.exports().await?;
+    let mut exports = Vec::from_iter(
+        answer
+            .exports
+            .iter()
+            .filter(|it| it.name.contains(visit.params.get("q"))),
+    );
+    exports.sort_by_key(|it| it.state() == State::Up);
+    let (shown, pager) = paged(&visit.params, &exports, ROWS_MAX);
+    let headings = ["Export", "State", "Guests", ">Volumes", ">Heard", "Version"];
+    let none = "No export to show. `cairn serve export` starts one.";
+    let body = html! {
+        (heading("Exports", "An export serves volumes to the VMs of its host.", search(&visit.params, "Search exports", "")))
+        section.card { (table(&headings, none, html! { @for it in shown { (row(it)) } })) (pager) }
+    };
+    Ok(Page::new("Exports", "Exports", body))
+}
+
+fn row(export: &Export) -> Markup {
+    html! { tr {
+        td { b { (export.name) } }
+        td { (state(export.state())) }
+        td.long {
+            @for it in export.guests.iter().take(GLANCE_MAX) { p { (named("volume", &it.volume)) " " span.dim { (it.guest()) } } }
+            (rest(export.volume_count as usize, GLANCE_MAX))
+        }
+        td.num { (export.volume_count) }
+        td.num.dim { @if let Some(ms) = export.heard_ms_ago { (text::span(ms)) " ago" } }
+        td.dim { (export.version) }
+    } }
+}

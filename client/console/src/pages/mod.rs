@@ -1,0 +1,43 @@
+//! The pages. Each asks for all that it needs at once, and bounds each of its lists.
+
+mod devices;
+mod events;
+mod exports;
+mod overview;
+mod problems;
+mod repairs;
+mod tenants;
+mod volume;
+mod volumes;
+
+use cairn_api::client::Boxed;
+use cairn_ops::{Failure, Kind};
+pub(crate) use devices::{find_device, find_node};
+
+use crate::layout::Page;
+use crate::source::Visit;
+
+pub(crate) async fn get(name: &str, visit: &Visit<'_>) -> Page {
+    let page: Boxed<'_, Result<Page, Failure>> = match name {
+        "" => Box::pin(overview::page(visit)),
+        "problems" => Box::pin(problems::all(visit)),
+        "problem" => Box::pin(problems::one(visit)),
+        "guide" => Box::pin(async { Ok(problems::runbook(visit)) }),
+        "volumes" => Box::pin(volumes::page(visit)),
+        "trash" => Box::pin(volumes::trash(visit)),
+        "volume" => Box::pin(volume::page(visit)),
+        "devices" => Box::pin(devices::grid(visit)),
+        "node" => Box::pin(devices::node(visit)),
+        "device" => Box::pin(devices::device(visit)),
+        "exports" => Box::pin(exports::page(visit)),
+        "tenants" => Box::pin(tenants::page(visit)),
+        "events" => Box::pin(events::page(visit)),
+        "do" => Box::pin(crate::actions::page(visit)),
+        _ => return Page::failed(not_found("page", name)),
+    };
+    page.await.unwrap_or_else(Page::failed)
+}
+
+fn not_found(kind: &str, name: &str) -> Failure {
+    Failure::new(Kind::NotFound, format!("there is no {kind} `{name}`"))
+}

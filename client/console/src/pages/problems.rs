@@ -1,0 +1,146 @@
+//! Problems, what makes volumes slow, and the runbook.
+
+use cairn_api::admin::*;
+use cairn_ops::Failure;
+use maud::{Markup, html};
+
+use super::{find_device, find_node, not_found, repairs};
+use crate::actions::button;
+use crate::guide;
+use crate::layout::Page;
+use crate::limits::{GLANCE_MAX, ROWS_MAX};
+use crate::params::link;
+use crate::source::{Known, Visit};
+use crate::widgets::*;
+
+fn severity(problem: &Problem) -> Markup {
+    match problem.severity() {
+        _ if problem.mute.is_some() => badge("calm", "muted"),
+        Severity::Critical => badge("bad", "critical"),
+        Severity::Warning => badge("warn", "warning"),
+        _ => badge("calm", "notice"),
+    }
+}
+
+fn describe(problem: &Problem) -> Markup {
+    html! {
+        p { (prose(&problem.message)) }
+        @if let Some(mute) = &problem.mute {
+            p.dim { "Muted by " (mute.by) ": " (mute.why) ". That ends " (time(mute.until_unix_ms)) "." }
+        }
+    }
+}
+
+pub(super) fn list(problems: &[Problem], most: usize) -> Markup {
+    html! {
+        ul.findings { @for it in problems.iter().take(most) { li {
+            (severity(it))
+            div { b { (it.code) } @if let Some(since) = it.since_unix_ms { (time(since)) } (describe(it)) }
+            a.button href=(link("problem", &[("code", &it.code), ("subject", &it.subject)])) { "What to do" }
+        } } }
+        (rest(problems.len(), most))
+    }
+}
+
+/// The problems of one node or device.
+pub(super) fn about(visit: &Visit<'_>, subjects: &[&str]) -> Markup {
+    let all = visit.status.iter().flat_map(|it| it.problems.iter().chain(&it.notices));
+    let own = Vec::from_iter(all.filter(|it| subjects.contains(&it.subject.as_str())).cloned());
+    html! { div.stack { @if !own.is_empty() { (card("Problems", "", list(&own, ROWS_MAX))) } } }
+}
+
+/// Whether something else than its own limit slows the volume.
+pub(super) fn is_hindered(volume: &SlowVolume) -> bool {
+    volume.causes.iter().any(|it| it.kind() != SlowCauseKind::Limit)
+}
+
+pub(super) fn slow_volume(volume: &SlowVolume) -> Markup {
+    html! { li {
+        @if is_hindered(volume) { (badge("warn", "slow")) } @else { (badge("calm", "limited")) }
+        div {
+            @if let Some(load) = &volume.load { (named("volume", &load.volume)) }
+            p.dim { (prose(&volume.message)) }
+            @for cause in volume.causes.iter().take(GLANCE_MAX) { p {
+                (prose(&cause.message))
+                @if let Some(name) = &cause.neighbour { " " a href=(link("volume", &[("name", name)])) { "Open " (name) } }
+                @else if let Some(uuid) = &cause.device { " " a href=(link("device", &[("name", uuid)])) { "Open the device" } }
+            } }
+        }
+    } }
+}
+
+pub(super) fn slow_volumes(slow: &Known<SlowExplanation>, most: usize) -> Markup {
+    let volumes = slow.as_ref().map_or(&[][..], |it| &it.volumes[..]);
+    let body = html! { ul.findings { @for it in volumes.iter().take(most) { (slow_volume(it)) } } (rest(volumes.len(), most)) };
+    html! { @if !volumes.is_empty() { (card("Slow volumes", prose("`cairn explain slow`"), body)) } }
+}
+
+pub(super) async fn all(visit: &Visit<'_>) -> Result<Page, Failure> {
+    let status = visit.status.clone()?;
+    let (slow, heal) = tokio::join!(visit.explain_slow(""), visit.explain_heal(""));
+    let all = [&status.problems[..], &status.notices[..]].concat();
+    let (shown, pager) = paged(&visit.params, &all, ROWS_MAX);
+    let body = html! {
+        (heading("Problems", "The most urgent first. Each leads to its section of the runbook.", ""))
+        section.card { @if all.is_empty() { p.empty { "The cluster reports no problem." } } (list(shown, ROWS_MAX)) (pager) }
+        (slow_volumes(&slow, ROWS_MAX))
+        (repairs::reasons(&heal))
+    };
+    Ok(Page::new("Problems", "Problems", body))
+}
+
+/// One problem with its section of the runbook. It needs no metadata server.
+pub(super) async fn one(visit: &Visit<'_>) -> Result<Page, Failure> {
+    let (code, subject) = (visit.params.get("code"), visit.params.get("subject"));
+    let (nodes, heal) = tokio::join!(visit.nodes(), visit.explain_heal(""));
+    let mut all = visit.status.iter().flat_map(|it| it.problems.iter().chain(&it.notices));
+    let problem = all.find(|it| it.code == code && (subject.is_empty() || it.subject == subject));
+    let subject = problem.map_or(subject, |it| &it.subject);
+    let section = guide::section(code, subject).ok_or_else(|| not_found("section of the runbook for", code))?;
+    let selector = |subject: &str| {
+        if subject.is_empty() {
+            code.to_string()
+        } else {
+            format!("{code}:{subject}")
+        }
+    };
+    let nodes = nodes.unwrap_or_default();
+    let kind = find_node(&nodes, subject)
+        .map(|_| "node")
+        .or(find_device(&nodes, subject).map(|_| "device"));
+    let tools = html! {
+        @if let Ok(kind) = kind { a.button href=(link(kind, &[("name", subject)])) { "Open the " (kind) } }
+        @if let Some(problem) = problem {
+            @if let Some(mute) = &problem.mute { (button(visit, "unmute", &selector(&mute.subject))) }
+            @else { (button(visit, "mute", &selector(subject))) }
+        }
+    };
+    let about = html! { @if let Some(since) = problem.and_then(|it| it.since_unix_ms) { "Began " (time(since)) } };
+    let body = html! {
+        (heading(code, about, tools))
+        div.stack {
+            @if let Some(it) = problem { ul.card.findings { li { (severity(it)) div { (describe(it)) } } } }
+            @else if visit.away.is_none() { p.banner.good { "The cluster does not report this problem now." } }
+        }
+        (card("Runbook", html! { a href={ "guide#" (code) } { "All sections" } }, html! { article.guide { (section) } }))
+        (repairs::reasons(&heal))
+    };
+    Ok(Page::new("Problems", code, body))
+}
+
+pub(super) fn runbook(visit: &Visit<'_>) -> Page {
+    let (name, page) = *guide::PAGES
+        .iter()
+        .find(|it| it.0 == visit.params.get("name"))
+        .unwrap_or(&guide::PAGES[0]);
+    let body = html! { div.book {
+        article.card.guide { (guide::render(name, page, "")) }
+        nav aria-label="Guide" { @for (other, page) in guide::PAGES {
+            a href={ "guide?name=" (other) } aria-current=[(*other == name).then_some("page")] { (guide::title(page)) }
+        } }
+    } };
+    Page {
+        is_live: false,
+        ..Page::new("Runbook", guide::title(page), body)
+    }
+}

@@ -1,0 +1,104 @@
+//! Rebuilds, moves and drains: how far they are, and what they wait for.
+
+use cairn_api::admin::*;
+use maud::{Markup, html};
+
+use crate::limits::GLANCE_MAX;
+use crate::source::Known;
+use crate::text::{self, bytes, count, span};
+use crate::widgets::*;
+
+fn row(what: Markup, doing: &str, percent: Option<u64>, left: Option<String>) -> Markup {
+    html! { tr {
+        td { (what) } td { (doing) }
+        td.gauge { @if let Some(percent) = percent { (bar("", percent)) } }
+        td.num { (left.as_deref().unwrap_or(text::DASH)) }
+    } }
+}
+
+/// One row for all repairs of a volume. The one that is furthest on speaks for them.
+fn of_volume(volume: &VolumeHealth) -> Markup {
+    let Some(first) = volume.repairs.iter().max_by_key(|it| (it.state, it.remaining_ms)) else {
+        return html! {};
+    };
+    let sum = |part: fn(&Repair) -> u64| volume.repairs.iter().map(part).fold(0, u64::saturating_add);
+    let (copied, node) = (sum(|it| it.copied_bytes), first.node());
+    let percent = text::percent(copied, copied.saturating_add(sum(|it| it.remaining_bytes)));
+    let (doing, percent) = match first.state() {
+        RepairState::AwaitingReturn => (format!("waits for {node}, then is rebuilt elsewhere"), None),
+        RepairState::NoSpare => ("no device can take a replica".to_string(), None),
+        RepairState::Comparing => (format!("comparing on {node}"), Some(percent)),
+        RepairState::Copying => (format!("copying to {node}"), Some(percent)),
+        _ => ("waiting".to_string(), None),
+    };
+    row(
+        named("volume", &volume.volume),
+        &doing,
+        percent,
+        first.remaining_ms.map(span),
+    )
+}
+
+fn of_drain(drain: &Drain) -> Markup {
+    let doing = match drain.state() {
+        DrainState::Empty => "drained: it may be removed",
+        DrainState::NoPlace => "draining: no device can take its replicas",
+        _ => "draining",
+    };
+    let what = html! { (named("node", &drain.node)) @if let Some(uuid) = &drain.device { " " (device_link(uuid)) } };
+    let percent = 100u64.saturating_sub(text::percent(drain.replicas_left, drain.replicas_at_start));
+    row(what, doing, Some(percent), Some(count(drain.replicas_left, "replica")))
+}
+
+fn of_move(it: &ReplicaMove) -> Markup {
+    let doing = format!("moving from {} to {} ({})", it.from_node, it.to_node, it.purpose);
+    let left = it.size_bytes.map(|size| bytes(size.saturating_sub(it.copied_bytes)));
+    row(
+        named("volume", &it.volume),
+        &doing,
+        Some(text::percent(it.copied_bytes, it.size_bytes())),
+        left,
+    )
+}
+
+pub(super) fn under_way(status: &ClusterStatus, balance: Option<&Balance>) -> Markup {
+    let rows = html! {
+        @for it in status.maintenance.iter().take(GLANCE_MAX) {
+            (row(named("node", &it.node), "in maintenance", None, it.until_unix_ms.map(|ms| format!("ends {}", text::relative(ms)))))
+        }
+        @for it in status.drains.iter().take(GLANCE_MAX) { (of_drain(it)) }
+        @for it in status.unhealthy.iter().take(GLANCE_MAX) { (of_volume(it)) }
+        @for it in balance.iter().flat_map(|it| &it.moves).take(GLANCE_MAX) { (of_move(it)) }
+    };
+    let total = html! {
+        @if status.repairs > 0 { (count(status.repairs, "replica")) }
+        @if status.repair_remaining_bytes > 0 {
+            " · " (bytes(status.repair_remaining_bytes)) " to copy"
+            @if let Some(ms) = status.repair_remaining_ms { " · about " (span(ms)) " left" }
+        }
+    };
+    html! { @if !rows.0.is_empty() { (card("Rebuilds and moves", total, table(&["What", "State", "", ">Left"], "", rows))) } }
+}
+
+pub(super) fn reasons(heal: &Known<ExplainHealResponse>) -> Markup {
+    // Many groups have the same answer.
+    let mut alike: Vec<(&ReplicaExplanation, u64)> = Vec::new();
+    for it in heal.iter().flat_map(|it| &it.replicas) {
+        match alike
+            .iter_mut()
+            .find(|(other, _)| (&other.device, &other.reason) == (&it.device, &it.reason))
+        {
+            Some((_, more)) => *more += 1,
+            None => alike.push((it, 0)),
+        }
+    }
+    let body = html! { ul.findings { @for (it, more) in &alike { li {
+        (badge("calm", &format!("{} of {}", it.replicas_reachable, it.replicas_wanted)))
+        div {
+            (named("volume", &it.volume)) " on " (named("node", &it.node)) " " (device_link(&it.device))
+            @if *more > 0 { span.dim { " and " (count(*more, "more replica")) } }
+            p { (prose(&it.message)) ". " @if let Some(advice) = &it.advice { (prose(advice)) "." } }
+        }
+    } } } };
+    html! { @if !alike.is_empty() { (card("What replicas wait for", prose("`cairn explain heal`"), body)) } }
+}

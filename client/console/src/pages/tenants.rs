@@ -1,0 +1,60 @@
+//! Tenants, with their quotas and default limits.
+
+use cairn_api::admin::*;
+use cairn_ops::Failure;
+use maud::{Markup, html};
+
+use crate::layout::Page;
+use crate::limits::ROWS_MAX;
+use crate::params::link;
+use crate::source::Visit;
+use crate::text::{self, bytes, number};
+use crate::widgets::*;
+
+pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
+    let answer = visit.tenants().await?;
+    let tenants = Vec::from_iter(
+        answer
+            .tenants
+            .iter()
+            .filter(|it| it.name.contains(visit.params.get("q"))),
+    );
+    let (shown, pager) = paged(&visit.params, &tenants, ROWS_MAX);
+    let headings = [
+        "Tenant",
+        "Used",
+        "Provisioned",
+        "Volumes",
+        "Snapshots",
+        "Default limits",
+    ];
+    let none = "No tenant to show. `cairn tenant create NAME` makes one.";
+    let body = html! {
+        (heading("Tenants", "What each has, and its quotas. Sizes count one replica.", search(&visit.params, "Search tenants", "")))
+        section.card { (table(&headings, none, html! { @for it in shown { (row(it)) } })) (pager) }
+    };
+    Ok(Page::new("Tenants", "Tenants", body))
+}
+
+fn row(tenant: &Tenant) -> Markup {
+    let quotas = tenant.quotas.unwrap_or_default();
+    html! { tr {
+        td {
+            a.name href=(link("volumes", &[("q", &format!("{}/", tenant.name))])) { (tenant.name) }
+            @if tenant.full { " " (badge("bad", "full")) }
+        }
+        (quota(tenant.used_bytes, quotas.used_bytes, bytes))
+        (quota(Some(tenant.provisioned_bytes), quotas.provisioned_bytes, bytes))
+        (quota(Some(tenant.volumes), quotas.volumes, number))
+        (quota(Some(tenant.snapshots), quotas.snapshots, number))
+        td.dim { (text::limits(tenant.limits)) }
+    } }
+}
+
+fn quota(has: Option<u64>, most: Option<u64>, show: fn(u64) -> String) -> Markup {
+    let percent = text::percent(has.unwrap_or(0), most.unwrap_or(0));
+    html! { td.quota {
+        (has.map_or(text::DASH.to_string(), show))
+        @if let Some(most) = most { span.dim { " of " (show(most)) } (bar(fullness(percent), percent)) }
+    } }
+}

@@ -1,0 +1,172 @@
+//! One volume.
+
+use cairn_api::admin::*;
+use cairn_ops::Failure;
+use maud::{Markup, html};
+
+use super::{events, problems, repairs};
+use crate::actions::button;
+use crate::calls::Row;
+use crate::chart::{charts, stages};
+use crate::layout::Page;
+use crate::limits::{GLANCE_MAX, ROWS_MAX};
+use crate::params::link;
+use crate::source::{Known, Visit};
+use crate::text::{self, bytes};
+use crate::widgets::*;
+use std::collections::BTreeMap;
+
+pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
+    let name = visit.params.get("name");
+    let (volume, history, slow, heal, snapshots, recent) = tokio::join!(
+        visit.volume(name),
+        visit.history(name, ""),
+        visit.explain_slow(name),
+        visit.explain_heal(name),
+        visit.snapshots(name),
+        visit.events(name, GLANCE_MAX),
+    );
+    let volume = volume?;
+    let has_clones = snapshots
+        .as_ref()
+        .is_ok_and(|it| it.snapshots.iter().any(|it| it.clones > 0));
+    let all = if has_clones { visit.volumes("").await.ok() } else { None };
+    let clones = Vec::from_iter(
+        all.iter()
+            .flat_map(|it| &it.rows)
+            .filter(|it| it.origin.is_some_and(|(id, _)| id == volume.id)),
+    );
+    let about = html! {
+        @if let Some(it) = &volume.health { (health(it.state())) " " }
+        @if let Some(used) = volume.used_bytes { (bytes(used)) " used of " } (bytes(volume.size_bytes))
+    };
+    let family = snapshots.map_or_else(|why| failure(&why), |it| tree(visit, &volume, &it.snapshots, &clones));
+    let body = html! {
+        (heading(name, about, html! { @for id in ["snapshot", "resize", "limit", "delete"] { (button(visit, id, name)) } }))
+        div.stack {
+            @if let Some(it) = &volume.health {
+                @if let Some(wait) = &it.wait { p.banner.bad { (prose(&wait.message)) } }
+                @if it.device_full { p.banner.bad { "A device is full, and refuses new data. " a href="problems" { "What to do" } } }
+                @if it.damaged { p.banner.warn { "Some damage is not repaired yet. " a href="problems" { "What to do" } } }
+            }
+            (repairs::reasons(&heal))
+        }
+        (charts(&history))
+        div.columns {
+            div.stack {
+                (card("Where its time goes", "", time_spent(&slow)))
+                (card("Snapshots and clones", "", family))
+                (events::recent(&recent, name))
+            }
+            div.stack {
+                (card("Details", "", details(&volume)))
+                @if let Some(it) = &volume.placement { (card("Replicas", text::count(it.groups.len() as u64, "group"), replicas(it))) }
+            }
+        }
+    };
+    Ok(Page::new("Volumes", name, body))
+}
+
+fn time_spent(slow: &Known<SlowExplanation>) -> Markup {
+    match slow
+        .as_ref()
+        .map(|it| it.volumes.first().and_then(|it| Some((it, it.load.as_ref()?))))
+    {
+        Err(why) => failure(why),
+        Ok(None) => html! { p.empty { "The volume has no I/O now." } },
+        Ok(Some((volume, load))) => html! {
+            (stages("Reads", load.read, load.read_stages))
+            (stages("Writes", load.write, load.write_stages))
+            @if volume.causes.is_empty() { p.note { "Nothing unusual slows it." } }
+            @else { ul.findings { (problems::slow_volume(volume)) } }
+        },
+    }
+}
+
+fn details(volume: &Volume) -> Markup {
+    html! { dl {
+        (fact("Description", &volume.description))
+        (fact("Guest", volume.guest.as_ref().map_or("", |it| it.description.as_str())))
+        (fact("Attached by", volume.attachment.as_ref().map_or("nobody", |it| it.address.as_str())))
+        (fact("Limits", text::limits(volume.limits)))
+        (fact("Replicas", format!("{}, write quorum {}", volume.replicas, volume.write_quorum)))
+        (fact("Failure domain", word(volume.failure_domain())))
+        (fact("Medium", volume.medium()))
+        (fact("Profile", volume.profile()))
+        (fact("Tenant", volume.tenant()))
+        (fact("Encryption key", volume.key.as_ref().map_or("", |it| it.kek.as_str())))
+        @for it in &volume.schedules { (fact("Schedule", format!("{}: every {}, keeps {}", it.name, text::span(it.every_ms), it.keep))) }
+        (fact("Labels", html! { @for (key, value) in &volume.labels { span.tag { (key) "=" (value) } } }))
+        (fact("Created", time(volume.created_unix_ms)))
+    } }
+}
+
+/// A row for each device and role, those that need attention first.
+fn replicas(placement: &Placement) -> Markup {
+    let mut devices = BTreeMap::new();
+    for group in &placement.groups {
+        for (role, tone, list) in [
+            ("in sync", "good", &group.in_sync),
+            ("joining", "warn", &group.joining),
+            ("stale", "warn", &group.stale),
+        ] {
+            for it in list {
+                let is_well = tone == "good" && it.state() == State::Up;
+                devices
+                    .entry((is_well, it.host(), &it.device, role))
+                    .or_insert((it, role, tone, 0u32))
+                    .3 += 1;
+            }
+        }
+    }
+    let rows = html! { @for (it, role, tone, groups) in devices.values().take(ROWS_MAX) { tr {
+        td { (it.host()) } td { (device_link(&it.device)) } td.num { (groups) }
+        td.num { @if it.state() == State::Up { (badge(tone, role)) } @else { (state(it.state())) } }
+    } } };
+    html! { (table(&["Host", "Device", ">Groups", ">State"], "", rows)) (rest(devices.len(), ROWS_MAX)) }
+}
+
+fn tree(visit: &Visit<'_>, volume: &Volume, snapshots: &[Snapshot], clones: &[&Row]) -> Markup {
+    let newest_first = Vec::from_iter(snapshots.iter().rev());
+    let (shown, pager) = paged(&visit.params, &newest_first, ROWS_MAX);
+    let own = html! { li {
+        div { b { (volume.name) } @if snapshots.is_empty() { span.dim { "has no snapshot" } } }
+        ul { @for it in shown { (snapshot(visit, it, clones)) } }
+    } };
+    html! {
+        ul.tree {
+            @if let Some((source, name)) = volume.origin.as_ref().and_then(|it| it.name().split_once('@')) {
+                li { div { a.name href=(link("volume", &[("name", source)])) { (source) "@" (name) } span.tag { "origin" } } ul { (own) } }
+            } @else { (own) }
+        }
+        (pager)
+    }
+}
+
+fn snapshot(visit: &Visit<'_>, it: &Snapshot, clones: &[&Row]) -> Markup {
+    let own = Vec::from_iter(
+        clones
+            .iter()
+            .filter(|clone| clone.origin == Some((it.volume_id, it.layer)))
+            .take(GLANCE_MAX),
+    );
+    let tags = [
+        ("bookmark", it.bookmark),
+        ("hidden", it.hidden),
+        ("public", it.public),
+        ("locked", it.locked_until_unix_ms.is_some()),
+    ];
+    html! { li {
+        div {
+            b { "@" (it.name) }
+            @for (tag, holds) in tags { @if holds { span.tag { (tag) } } }
+            (time(it.taken_unix_ms))
+            @if let Some(own) = it.exclusive_bytes { span.dim title="What deleting it frees" { (bytes(own)) } }
+            @if !it.bookmark && !it.hidden { (button(visit, "clone", &format!("{}@{}", it.volume, it.name))) }
+        }
+        ul {
+            @for clone in &own { li { div { (named("volume", &clone.name)) span.tag { "clone" } } } }
+            @if it.clones as usize > own.len() { li { div.dim { (text::count(u64::from(it.clones) - own.len() as u64, "other clone")) } } }
+        }
+    } }
+}

@@ -1,0 +1,120 @@
+//! The list of volumes, and the trash.
+
+use cairn_api::admin::*;
+use cairn_ops::Failure;
+use maud::{Markup, html};
+
+use crate::actions::button;
+use crate::calls::Row;
+use crate::layout::Page;
+use crate::limits::ROWS_MAX;
+use crate::source::Visit;
+use crate::text::{self, bytes};
+use crate::widgets::*;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
+    let (params, status) = (&visit.params, visit.status.clone()?);
+    let (wanted, sort) = (params.get("q"), params.get("sort"));
+    let order = if sort == "latency" {
+        LoadOrder::Latency
+    } else {
+        LoadOrder::Iops
+    };
+    let (all, loads) = tokio::join!(visit.volumes(""), visit.volume_loads(order, wanted));
+    let all = all?;
+    let searched = if all.more && !wanted.is_empty() {
+        visit.volumes(wanted).await?
+    } else {
+        all.clone()
+    };
+    let loads = BTreeMap::from_iter(
+        loads
+            .iter()
+            .flat_map(|it| &it.volumes)
+            .map(|it| (it.volume_id, text::both(it.read, it.write))),
+    );
+    let mut rows = Vec::from_iter(searched.rows.iter().filter(|it| it.name.contains(wanted)));
+    rows.sort_by_cached_key(|row| {
+        Reverse(match sort {
+            "use" => row.used_bytes,
+            "iops" => loads.get(&row.id).map(|it| it.iops),
+            "latency" => loads.get(&row.id).map(|it| it.mean_us),
+            _ => None,
+        })
+    });
+    let (shown, pager) = paged(params, &rows, ROWS_MAX);
+    let headings = [
+        "Volume",
+        "State",
+        ">Used",
+        "",
+        ">Size",
+        ">IOPS",
+        ">Bandwidth",
+        ">Latency",
+    ];
+    let about = html! {
+        @if all.more { "These are only the first volumes. Search by the start of a name to find others." }
+        @else { (text::count(all.rows.len() as u64, "volume")) ", " (all.rows.iter().filter(|it| it.is_attached).count()) " attached" }
+    };
+    let tools =
+        html! { @if visit.may("ListTrash") { a.button href="trash" { "Trash" } } (button(visit, "create", "")) };
+    let body = html! {
+        (heading("Volumes", about, tools))
+        section.card {
+            header { (search(params, "Search volumes", "sort")) (switch(params, "Sort by", "sort", &["Name", "Use", "IOPS", "Latency"])) }
+            (table(&headings, "No volume to show.", html! { @for it in shown { (row(it, &status, loads.get(&it.id).copied())) } }))
+            (pager)
+        }
+    };
+    Ok(Page::new("Volumes", "Volumes", body))
+}
+
+fn row(volume: &Row, status: &ClusterStatus, load: Option<IoLoad>) -> Markup {
+    // The status names only some of the volumes that are not healthy.
+    let names_all = status.volumes_unhealthy <= status.unhealthy.len() as u64 && status.state() != Health::Unknown;
+    let listed = status
+        .unhealthy
+        .iter()
+        .find(|it| it.volume_id == volume.id)
+        .map(VolumeHealth::state);
+    html! { tr {
+        td {
+            (named("volume", &volume.name))
+            @if volume.is_attached { span.tag { "attached" } }
+            @if volume.origin.is_some() { span.tag { "clone" } }
+            @if volume.is_encrypted { span.tag { "encrypted" } }
+            @if let Some(limits) = &volume.limits { span.tag title=(text::limits(Some(**limits))) { "limits" } }
+        }
+        td { (health(listed.unwrap_or(if names_all { Health::Healthy } else { Health::Unknown }))) }
+        td.num { (volume.used_bytes.map_or(text::DASH.to_string(), bytes)) }
+        td.gauge { (bar("", text::percent(volume.used_bytes.unwrap_or(0), volume.size_bytes))) }
+        td.num.dim { (bytes(volume.size_bytes)) }
+        (load_cells(load))
+    } }
+}
+
+pub(super) async fn trash(visit: &Visit<'_>) -> Result<Page, Failure> {
+    let answer = visit.trash(visit.params.get("after").parse().unwrap_or(0)).await?;
+    let shown = &answer.volumes[..answer.volumes.len().min(ROWS_MAX)];
+    let rows = html! { @for it in shown { tr {
+        td { b { (it.name) } }
+        td.num.dim { (it.id) }
+        td.num { (bytes(it.size_bytes)) }
+        td { (time(it.trashed_unix_ms())) }
+        td { @if let Some(at) = it.purge_unix_ms { (time(at)) } }
+        td.num { (button(visit, "restore", &it.id.to_string())) }
+    } } };
+    let body = html! {
+        (heading("Trash", "A deleted volume can be restored until it is purged.", ""))
+        section.card {
+            (table(&["Volume", ">Id", ">Size", "Deleted", "Purged", ""], "The trash is empty.", rows))
+            @if let Some(last) = shown.last().filter(|_| answer.more || answer.volumes.len() > ROWS_MAX) {
+                nav.pager { a.button href={ "?after=" (last.id) } { "Next" } }
+            }
+        }
+    };
+    Ok(Page::new("Volumes", "Trash", body))
+}

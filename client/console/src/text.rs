@@ -1,0 +1,97 @@
+//! Numbers and times for people.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use cairn_api::admin::{IoLoad, Limits};
+use cairn_proto::qos::Qos;
+use cairn_proto::units::ByteSize;
+
+/// Stands for a value that is absent.
+pub(crate) const DASH: &str = "–";
+
+pub(crate) fn bytes(count: u64) -> String {
+    ByteSize(count).to_string()
+}
+
+pub(crate) fn bandwidth(bytes_per_second: u64) -> String {
+    format!("{}/s", ByteSize(bytes_per_second))
+}
+
+/// `12,345`.
+pub(crate) fn number(value: u64) -> String {
+    match value {
+        0..1000 => value.to_string(),
+        _ => format!("{},{:03}", number(value / 1000), value % 1000),
+    }
+}
+
+/// `1 node`, `2 nodes`.
+pub(crate) fn count(value: u64, one: &str) -> String {
+    format!("{} {one}{}", number(value), if value == 1 { "" } else { "s" })
+}
+
+pub(crate) fn latency(us: u64) -> String {
+    match us {
+        0 => DASH.to_string(),
+        1..1000 => format!("{us} µs"),
+        1000..1_000_000 => format!("{} ms", (us / 100) as f64 / 10.0),
+        _ => format!("{} s", (us / 100_000) as f64 / 10.0),
+    }
+}
+
+pub(crate) fn span(ms: u64) -> String {
+    match ms / 1000 {
+        s @ 0..120 => format!("{s} s"),
+        s @ 120..7200 => format!("{} min", (s + 30) / 60),
+        s @ 7200..172_800 => format!("{} h", (s + 1800) / 3600),
+        s => format!("{} d", (s + 43_200) / 86_400),
+    }
+}
+
+/// `5 s ago`, `in 2 h`.
+#[allow(clippy::disallowed_methods, reason = "a page is about the present")]
+pub(crate) fn relative(unix_ms: u64) -> String {
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_millis() as u64;
+    let distance = span(now.abs_diff(unix_ms));
+    if unix_ms > now + 1000 {
+        format!("in {distance}")
+    } else {
+        format!("{distance} ago")
+    }
+}
+
+pub(crate) fn percent(part: u64, whole: u64) -> u64 {
+    (u128::from(part) * 100).checked_div(u128::from(whole)).unwrap_or(0) as u64
+}
+
+pub(crate) fn limits(limits: Option<Limits>) -> String {
+    Qos::from(limits.unwrap_or_default()).to_string()
+}
+
+/// One word for a shell. People paste the commands of a page, and a node or a tenant may have chosen the word.
+pub(crate) fn quoted(word: &str) -> String {
+    match !word.is_empty()
+        && word
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_./:@=+,".contains(c))
+    {
+        true => word.to_string(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
+
+/// Reads and writes together, without percentiles.
+pub(crate) fn both(read: Option<IoLoad>, write: Option<IoLoad>) -> IoLoad {
+    let (read, write) = (read.unwrap_or_default(), write.unwrap_or_default());
+    let iops = read.iops.saturating_add(write.iops);
+    let time = |it: IoLoad| it.iops as f64 * it.mean_us as f64;
+    IoLoad {
+        iops,
+        bytes_per_second: read.bytes_per_second.saturating_add(write.bytes_per_second),
+        mean_us: ((time(read) + time(write)) / iops.max(1) as f64) as u64,
+        ..Default::default()
+    }
+}

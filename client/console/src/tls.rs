@@ -1,0 +1,66 @@
+//! TLS for browsers. They accept no Ed25519 certificate, so that of the credential is of no use here.
+
+use std::fmt::Display;
+use std::path::Path;
+use std::sync::Arc;
+
+use cairn_ops::Failure;
+use cairn_trust::rustls::pki_types::pem::PemObject as _;
+use cairn_trust::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use cairn_trust::rustls::server::ParsedCertificate;
+use cairn_trust::rustls::{self, ServerConfig};
+use cairn_trust::secret_file;
+
+/// A certificate of the operator's choice, with its key.
+#[derive(Debug)]
+pub struct Tls {
+    pub(crate) config: Arc<ServerConfig>,
+    certificate: CertificateDer<'static>,
+}
+
+impl Tls {
+    /// Reads a chain of certificates and its key, both as PEM.
+    ///
+    /// # Errors
+    /// A file can't be read, the key is open to others, or the two don't belong together.
+    pub fn load(chain_file: &Path, key_file: &Path) -> Result<Tls, Failure> {
+        let unusable = |path: &Path, why: &dyn Display| {
+            Failure::usage(format!("can't use {} for TLS: {why}", path.display()))
+                .hint("Name a certificate and its ECDSA or RSA key, both as PEM.")
+        };
+        let chain = CertificateDer::pem_file_iter(chain_file).and_then(|all| all.collect::<Result<Vec<_>, _>>());
+        let chain = chain.map_err(|error| unusable(chain_file, &error))?;
+        let certificate = chain
+            .first()
+            .cloned()
+            .ok_or_else(|| unusable(chain_file, &"it has no certificate"))?;
+        let key = PrivateKeyDer::from_pem_slice(&secret_file::read(key_file)?)
+            .map_err(|_| unusable(key_file, &"it has no key"))?;
+        #[expect(
+            deprecated,
+            reason = "`ring` has no post-quantum key exchange, here as on all other ports"
+        )]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let config = ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+            .map_err(|error| unusable(key_file, &error))?;
+        Ok(Tls {
+            config: Arc::new(config),
+            certificate,
+        })
+    }
+
+    /// Whether the certificate has the name in this value of a `Host` header.
+    pub(crate) fn names(&self, host: &str) -> bool {
+        let with_port = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+        let name = with_port.map_or(host, |(name, _)| name).trim_matches(['[', ']']);
+        match (
+            ParsedCertificate::try_from(&self.certificate),
+            ServerName::try_from(name),
+        ) {
+            (Ok(certificate), Ok(name)) => rustls::client::verify_server_name(&certificate, &name).is_ok(),
+            _ => false,
+        }
+    }
+}

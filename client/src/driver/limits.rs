@@ -58,6 +58,8 @@ pub const HOMES_MAX: usize = 65_536;
 pub const VOLUMES_MAX: usize = 1024;
 /// Devices that the metrics of one thread name. Further ones share their series.
 pub const NAMED_DEVICES_MAX: usize = 128;
+/// Open volumes that the metrics of one process name. Further ones share their series.
+pub const NAMED_VOLUMES_MAX: usize = 512;
 
 /// Bytes read ahead on a device's connection.
 pub const FRAME_READ_AHEAD_BYTES: usize = 128 << 10;

@@ -61,6 +61,8 @@ impl Driver {
         let busy_percent = percent(micros(std::mem::take(&mut load.busy)).into(), micros(span).into());
         let samples = Vec::from_iter(load.volumes.drain().filter_map(|(handle, latencies)| {
             let (id, trips) = self.core.take_trips(handle)?;
+            let limited = Duration::from_micros(trips.limited_us.iter().sum());
+            self.metrics.by_volume.limited(handle, limited);
             let [read, write] = latencies.each_ref().map(Latencies::sample);
             Some(VolumeSample {
                 volume_id: id.0,

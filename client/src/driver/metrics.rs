@@ -14,11 +14,12 @@ use super::DeviceLoad;
 use super::directory::ThreadIndex;
 use super::limits::NAMED_DEVICES_MAX;
 use super::socket::Calls;
+use super::volume_metrics::VolumeMetrics;
 use crate::core::api::Notice;
 use crate::volume::api::{AheadBytes, VolumeOp};
 
 /// The label of all devices or volumes beyond the bound. No name has brackets.
-const OTHERS: &str = "(other)";
+pub(super) const OTHERS: &str = "(other)";
 
 /// The kinds of operations, as metrics tell them apart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -90,6 +91,7 @@ pub(super) struct Metrics {
     thread_operations: Counter,
     thread_volumes: Share,
     kinds: [KindMetrics; KINDS.len()],
+    pub(super) by_volume: VolumeMetrics,
     pub(super) in_flight: Share,
     pub(super) guest_bytes: Share,
     volumes: Share,
@@ -164,6 +166,7 @@ impl Metrics {
             damaged: counter!("cairn_client_damaged_bytes_total"),
             repaired: counter!("cairn_client_repaired_bytes_total"),
             round_trips: BTreeMap::new(),
+            by_volume: VolumeMetrics::default(),
             queue: stage("queue"),
             read: stage("read"),
             write: stage("write"),
@@ -258,6 +261,7 @@ impl Metrics {
 
     /// Shows what was counted since the last time.
     pub(super) fn publish(&mut self) {
+        self.by_volume.publish();
         self.thread_busy.increment(std::mem::take(&mut self.busy).as_secs_f64());
         self.thread_operations.increment(std::mem::take(&mut self.operations));
         let stages = [&mut self.queue, &mut self.read, &mut self.write, &mut self.flush];

@@ -34,6 +34,7 @@ mod sessions;
 mod snapshots;
 mod thread;
 mod unlock;
+mod volume_metrics;
 pub(crate) mod volumes;
 
 use cairn_proto::ids::VolumeId;

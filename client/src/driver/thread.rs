@@ -483,18 +483,16 @@ impl Driver {
             return;
         };
         self.metrics.operations += 1;
+        let took = self.now.saturating_since(pending.since);
         let metrics = self.metrics.kind(pending.kind);
-        metrics.seconds.record(self.now.saturating_since(pending.since));
+        metrics.seconds.record(took);
         match &result {
             Ok(_) => metrics.bytes.increment(pending.bytes),
             Err(_) => metrics.errors.increment(1),
         }
-        self.load.ended(
-            pending.volume,
-            pending.kind,
-            pending.bytes,
-            self.now.saturating_since(pending.since),
-        );
+        self.load.ended(pending.volume, pending.kind, pending.bytes, took);
+        let done = result.is_ok().then_some(pending.bytes);
+        self.metrics.by_volume.ended(pending.volume, pending.kind, done, took);
         let (id, tag) = pending.origin;
         if let Some(entry) = self.entry(id) {
             entry.frontend.complete(tag, result);
@@ -506,6 +504,7 @@ impl Driver {
     pub(super) fn enter(&mut self, user: User, description: &VolumeDescription) -> Result<(), OpenError> {
         let is_over = |volume| self.core.is_over(volume);
         for event in self.volumes.enter(user, description, is_over)? {
+            self.metrics.by_volume.follow(&event);
             self.core.handle(self.now, event);
         }
         self.metrics.open_volumes(self.volumes.len());
@@ -527,8 +526,10 @@ impl Driver {
             let _ = repairing.reply.send(repairing.ended);
             return;
         }
+        self.metrics.by_volume.closed(volume);
         for (user, event) in self.volumes.closed(volume) {
             if let Some(event) = event {
+                self.metrics.by_volume.follow(&event);
                 self.core.handle(self.now, event);
             }
             self.resumed.insert(user);

@@ -132,7 +132,9 @@ pub(super) fn problems(world: &World<'_>, access: &Access) -> Vec<Problem> {
             "export `{name}` is down, so guests can't reach {volumes}. Start it. If its host is gone for good, start \
              the guests elsewhere, and run `cairn export remove {name}`"
         );
-        Problem::new(ProblemCode::ExportDown, message).about(name)
+        Problem::new(ProblemCode::ExportDown, message)
+            .about(name)
+            .with_extent(volume_count)
     }))
 }
 

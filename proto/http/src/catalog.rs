@@ -180,6 +180,12 @@ pub const ALL: &[(&str, &[Metric])] = &[
         counter("cairn_export_broken_rings_total", "vhost-user rings that broke the protocol."),
         counter("cairn_export_freeze_failures_total", "Guests that could not be frozen for a snapshot."),
     ]),
+    ("Exports, for each open `volume`. The label `op` is `read` or `write`.", &[
+        histogram("cairn_volume_operation_seconds", "The latency that the volume's guests see."),
+        counter("cairn_volume_bytes_total", "Data that they have read and written."),
+        counter("cairn_volume_errors_total", "Reads and writes that ended with an error."),
+        counter("cairn_volume_limited_seconds_total", "The time that operations have waited for the volume's limits, added up."),
+    ]),
     ("Every process.", &[
         gauge("cairn_build_info", "Always 1. The labels have the `service` and its `version`."),
         counter("cairn_http_refused_total", "HTTP requests that were refused."),

@@ -137,6 +137,9 @@ impl Bundle<'_> {
         add!("tenants", meta.list_tenants(Default::default()));
         add!("balance", meta.get_balance(Default::default()));
         add!("explain-heal", meta.explain_heal(Default::default()));
+        add!("explain-slow", meta.explain_slow(Default::default()));
+        add!("load", meta.get_load_history(Default::default()));
+        add!("device-load", meta.list_device_loads(Default::default()));
         let nodes = add!("nodes", meta.all_nodes()).nodes;
         let exports = add!("exports", meta.all_exports()).exports;
 

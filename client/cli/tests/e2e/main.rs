@@ -33,6 +33,7 @@ mod members;
 mod memory;
 mod migrate;
 mod missing_copy;
+mod monitoring;
 mod nbd_clients;
 mod nodes;
 mod on_full;

@@ -139,6 +139,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Health(crate::commands::problems::HealthCommand),
     Events(Events),
+    Console(crate::serve::console::Console),
     Top(Top),
     /// Ask what would happen, and why something does not
     #[command(subcommand)]
@@ -149,7 +150,7 @@ pub(crate) enum Command {
     /// Create, back up or recover a cluster; list and remove metadata servers
     #[command(subcommand)]
     Meta(MetaCommand),
-    /// Run a metadata server, a storage node or an export
+    /// Run a metadata server, a storage node, an export or a console
     #[command(subcommand)]
     Serve(ServeCommand),
     /// Make keys for encrypted volumes
@@ -248,6 +249,7 @@ mod tests {
                 "src",
                 "../src",
                 "../ops",
+                "../console",
                 "../export",
                 "../guide",
                 "../../meta/src",

@@ -96,6 +96,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Health(command) => commands::problems::run(global, command),
         Command::Status(args) => commands::status::run(global, args),
         Command::Events(args) => commands::events::run(global, args),
+        Command::Console(args) => serve::console::run_own(global, args),
         Command::Key(command) => commands::key::run(global, command),
         Command::SupportBundle(args) => commands::support::run(global, args),
         Command::Completion(args) => commands::completion::run(args),
@@ -108,5 +109,6 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Serve(ServeCommand::Linger(args)) => serve::linger::run(global, args),
         Command::Serve(ServeCommand::Node(args)) => serve::node::run(global, args),
         Command::Serve(ServeCommand::Export(args)) => serve::export::run(global, args),
+        Command::Serve(ServeCommand::Console(args)) => serve::console::run_team(global, args),
     }
 }

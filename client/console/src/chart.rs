@@ -51,7 +51,9 @@ fn round_up(value: u64) -> u64 {
 
 /// IOPS, bandwidth and latency of up to an hour.
 pub(crate) fn charts(history: &Known<LoadHistory>) -> Markup {
-    html! { @if let Ok(history) = history { div.charts { @for measure in &MEASURES { (chart(measure, &history.points)) } } } }
+    html! {
+        @if let Ok(history) = history { div.charts { @for measure in &MEASURES { (chart(measure, &history.points)) } } }
+    }
 }
 
 fn chart(measure: &Measure, points: &[LoadPoint]) -> Markup {
@@ -70,15 +72,24 @@ fn chart(measure: &Measure, points: &[LoadPoint]) -> Markup {
     let y = |value: u64| (SIDE - SIDE * value as f64 / top as f64).round();
     let line = |kind: usize| String::from_iter(points.iter().map(|it| format!("{},{} ", x(it), y(values(it)[kind]))));
     let hovered = Vec::from_iter(points.iter().step_by(points.len().div_ceil(HOVERS).max(1)));
-    let (show, now) = (measure.text, values(&last));
+    // A busy volume may have no history, so that is not the same as no load.
+    let show = |value| {
+        if points.is_empty() {
+            text::DASH.to_string()
+        } else {
+            (measure.text)(value)
+        }
+    };
+    let now = values(&last);
     html! { section.card.chart {
         header {
             div { h2 { (measure.title) } p.figure { (show((measure.value)(text::both(last.read, last.write)))) } }
             ul.legend { li.read { "read " b { (show(now[0])) } } li.write { "write " b { (show(now[1])) } } }
         }
         div.plot {
-            span { @if points.is_empty() { "No history yet" } @else { (show(top)) } }
-            svg viewBox="0 0 1000 1000" preserveAspectRatio="none" role="img" aria-label={ (measure.title) " over time" } {
+            span { @if points.is_empty() { "No history" } @else { (show(top)) } }
+            svg viewBox="0 0 1000 1000" preserveAspectRatio="none" role="img"
+                aria-label={ (measure.title) " over time" } {
                 path.rule d="M0 0H1000M0 500H1000M0 1000H1000" {}
                 @for (kind, name) in ["read", "write"].into_iter().enumerate() { g class=(name) {
                     polygon points={ (x(&first)) ",1000 " (line(kind)) "1000,1000" } {}
@@ -86,7 +97,8 @@ fn chart(measure: &Measure, points: &[LoadPoint]) -> Markup {
                 } }
                 @for pair in hovered.windows(2) {
                     rect x=(x(pair[0])) width=(x(pair[1]) - x(pair[0])) height="1000" { title {
-                        (utc(pair[1].unix_ms)) ": read " (show(values(pair[1])[0])) ", write " (show(values(pair[1])[1]))
+                        (utc(pair[1].unix_ms)) ": read " (show(values(pair[1])[0]))
+                        ", write " (show(values(pair[1])[1]))
                     } }
                 }
             }
@@ -109,11 +121,15 @@ pub(crate) fn stages(title: &str, load: Option<IoLoad>, stages: Option<Stages>) 
     let sum = |count: usize| parts[..count].iter().map(|(_, us)| *us as f64).sum::<f64>();
     let share = |us: f64| format!("{:.1}%", 100.0 * us / sum(parts.len()).max(1.0));
     html! { @if load.iops > 0 { div.stages {
-        p.spread { b { (title) } span.dim { "mean " (text::latency(load.mean_us)) " · p99 " (text::latency(load.p99_us)) } }
+        p.spread {
+            b { (title) } span.dim { "mean " (text::latency(load.mean_us)) " · p99 " (text::latency(load.p99_us)) }
+        }
         svg.bar aria-hidden="true" { @for (index, (name, us)) in parts.into_iter().enumerate() {
             rect class=(name) x=(share(sum(index))) width=(share(us as f64)) height="100%" {}
         } }
-        ul.legend { @for (name, us) in parts { @if us > 0 { li class=(name) { (name) " " b { (text::latency(us)) } } } } }
+        ul.legend {
+            @for (name, us) in parts { @if us > 0 { li class=(name) { (name) " " b { (text::latency(us)) } } } }
+        }
     } } }
 }
 

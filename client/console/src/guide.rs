@@ -13,11 +13,11 @@ macro_rules! pages {
 
 /// Names and texts. The runbook is the first.
 pub(crate) const PAGES: &[(&str, &str)] = pages! {
-    "operate": "troubleshooting" "monitoring" "replace-disk" "add-node" "maintenance" "space" "qos" "tenants";
+    "operate": "troubleshooting" "monitoring" "slow" "replace-disk" "add-node" "maintenance" "space" "qos" "tenants";
     "operate": "credentials" "new-root" "lost-metadata" "console";
     "install": "upgrade";
     "use": "qemu" "snapshots" "backup" "encryption";
-    "reference": "devices";
+    "reference": "devices" "services";
 };
 
 pub(crate) fn title(page: &str) -> &str {

@@ -82,12 +82,17 @@ pub(crate) fn render(visit: &Visit<'_>, page: Page) -> Response {
 }
 
 fn away(visit: &Visit<'_>) -> Markup {
-    html! { @if let Some(failure) = visit.away.as_ref().filter(|it| it.kind != Kind::Denied) {
+    html! { @if visit.away.as_ref().is_some_and(|it| it.kind != Kind::Denied) {
         div.banner.bad id="away" {
             b { "The metadata servers do not answer. " }
-            @if visit.status.is_ok() { "This is what the console knew " (text::span(visit.age().as_millis() as u64)) " ago. " }
+            @if visit.status.is_ok() {
+                "This is what the console knew " (text::span(visit.age().as_millis() as u64)) " ago. "
+            }
             a href="problem?code=no-leader" { "What to do" }
-            p.dim { (widgets::prose(&failure.what)) ". Volumes that are in use go on meanwhile." }
+            p.dim {
+                "No leader answers at " (visit.console.config.meta.endpoints().join(", "))
+                ". Volumes that are in use go on meanwhile."
+            }
         }
     } }
 }
@@ -105,7 +110,9 @@ fn sidebar(visit: &Visit<'_>, page: &Page) -> Markup {
             }
         } } }
         footer {
-            p.age { @if visit.age() > 2 * LONG_WAIT { "Figures up to " (text::span(visit.age().as_millis() as u64)) " old" } }
+            p.age {
+                @if visit.age() > 2 * LONG_WAIT { "Figures up to " (text::span(visit.age().as_millis() as u64)) " old" }
+            }
             p { b { (key.claims.name) } span { (key.claims.roles.to_string()) } }
             form method="post" action="sign-out" { button { "Sign out" } }
         }

@@ -48,6 +48,8 @@ pub struct Config {
     pub program: PathBuf,
     /// Options that give that program the credential of `meta`.
     pub options: Vec<OsString>,
+    /// How this cluster differs from what the runbook expects. It stands below each section.
+    pub runbook_note: Option<String>,
 }
 
 /// What all requests share.

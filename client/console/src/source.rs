@@ -180,9 +180,14 @@ impl<'a> Visit<'a> {
         if slot.send_if_modified(|it| it.begin(changes)) {
             let (slot, endpoints) = (slot.clone(), self.console.config.meta.endpoints());
             tokio::spawn(async move {
-                let answer = question
-                    .await
-                    .map_err(|error| Failure::of_meta(&doing, &endpoints, &error));
+                let answer = question.await.map_err(|error| {
+                    // A question changes nothing, whatever became of it.
+                    let error = ClientError {
+                        outcome_unknown: false,
+                        ..error
+                    };
+                    Failure::of_meta(&doing, &endpoints, &error)
+                });
                 slot.send_modify(|it| it.end(changes, answer));
             });
         }

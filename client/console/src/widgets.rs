@@ -124,7 +124,8 @@ pub(crate) fn switch(params: &Params, title: &str, key: &str, labels: &[&str]) -
     html! { nav.switch aria-label=(title) {
         span { (title) }
         @for (index, label) in labels.iter().enumerate() {
-            a href=(params.with(key, &label.to_lowercase())) aria-current=[(index == chosen).then_some("true")] { (label) }
+            a href=(params.with(key, &label.to_lowercase()))
+                aria-current=[(index == chosen).then_some("true")] { (label) }
         }
     } }
 }

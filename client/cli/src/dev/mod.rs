@@ -43,7 +43,7 @@ use crate::limits::{
 };
 use crate::output::{self, count};
 use crate::serve::export::socket_access;
-use crate::serve::{StopSignals, refuse_canary};
+use crate::serve::{StopSignals, console, refuse_canary};
 
 /// Metadata servers and storage nodes of a new cluster.
 const COUNTS: (u32, u32) = (3, 3);
@@ -214,6 +214,8 @@ impl Cluster<'_> {
         self.memory.store(&self.layout.state())?;
         let mut sockets = Sockets::new(self.layout, self.meta.clone());
         sockets.attach_all(volumes.iter().map(String::as_str)).await;
+        let operator = self.layout.credential(credentials::OPERATOR);
+        console::start_on_loopback(0, |url| say!("the console is at {url}"), &self.meta, operator).await?;
         self.announce(&volumes)?;
         let following = sockets.follow();
         tokio::pin!(following);

@@ -15,6 +15,7 @@ pub(crate) enum ServeCommand {
     Meta(Meta),
     Node(Node),
     Export(Export),
+    Console(super::console::TeamConsole),
     Linger(super::linger::Linger),
 }
 
@@ -129,7 +130,7 @@ pub(crate) struct Export {
 }
 
 /// What every process does beside its task.
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 #[command(next_help_heading = "Process options")]
 pub(crate) struct Process {
     /// Serve metrics for Prometheus at http://ADDR/metrics; any address but loopback has TLS, and needs a token

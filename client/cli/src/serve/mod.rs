@@ -4,6 +4,7 @@
 //! the process id file, signals) is here.
 
 pub(crate) mod args;
+pub(crate) mod console;
 mod credential;
 mod descriptors;
 pub(crate) mod diagnostics;

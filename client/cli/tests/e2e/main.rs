@@ -15,6 +15,7 @@ mod balance;
 mod cli;
 mod clocks;
 mod clones;
+mod console;
 mod damage;
 mod dev;
 mod edges;

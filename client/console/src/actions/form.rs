@@ -55,14 +55,17 @@ pub(super) async fn render(visit: &Visit<'_>, action: &Action, refusal: Option<F
             input type="hidden" name="on" value=(on);
             @for (index, (key, label, example)) in action.fields.iter().enumerate() { label.field {
                 span { (label) @if !action.needs(key) { small { "optional" } } }
-                input name=(key) value=(sent.get(key)) placeholder=(example) required[action.needs(key)] autofocus[index == 0];
+                input name=(key) value=(sent.get(key)) placeholder=(example)
+                    required[action.needs(key)] autofocus[index == 0];
             } }
             @if action.is_dangerous { label.field {
                 span { "Type " code { (on) } " to confirm" }
                 input name="confirm" required autofocus[action.fields.is_empty()];
             } }
             div.field.wide { "The same as a command" pre id="command" { (command_line(&words)) } }
-            div.tools.wide { button.primary.danger[action.is_dangerous] { (action.label) } a.button href=(back) { "Cancel" } }
+            div.tools.wide {
+                button.primary.danger[action.is_dangerous] { (action.label) } a.button href=(back) { "Cancel" }
+            }
         }
     } };
     Page {

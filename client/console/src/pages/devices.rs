@@ -86,22 +86,36 @@ pub(super) async fn grid(visit: &Visit<'_>) -> Result<Page, Failure> {
     }
     tiles.sort_by_key(|&(node, device)| (place(node), node.id, device.map(Device::path)));
     let (shown, pager) = paged(params, &tiles, TILES_MAX);
-    let tools = html! { (search(params, "Node, rack or room", "colour")) (switch(params, "Colour by", "colour", &["Use", "Latency"])) };
+    let racks = shown.chunk_by(|a, b| place(a.0)[..2] == place(b.0)[..2]);
+    let bounds = if by_latency {
+        SHADES_US.map(text::latency)
+    } else {
+        SHADES_PERCENT.map(|it| format!("{it} %"))
+    };
+    let tools = html! {
+        (search(params, "Node, rack or room", "colour"))
+        (switch(params, "Colour by", "colour", &["Use", "Latency"]))
+    };
     let body = html! {
         (heading("Devices", count(tiles.iter().filter(|it| it.1.is_some()).count() as u64, "device"), tools))
-        @for rack in shown.chunk_by(|a, b| place(a.0)[..2] == place(b.0)[..2]) { section.rack.small[tiles.len() > LARGE_TILES_MAX] {
+        @for rack in racks { section.rack.small[tiles.len() > LARGE_TILES_MAX] {
             h2 { (place_text(&place(rack[0].0)[..2])) }
             @for own in rack.chunk_by(|a, b| a.0.id == b.0.id) { div.card {
                 @let node = own[0].0;
                 header {
-                    div { (named("node", &node.name)) @if place(node)[2] != node.name { span.dim { " on " (place(node)[2]) } } }
+                    div {
+                        (named("node", &node.name)) @if place(node)[2] != node.name {
+                            span.dim { " on " (place(node)[2]) }
+                        }
+                    }
                     div { (node_state(node)) }
                 }
-                div.tiles { @for it in own.iter().filter_map(|it| it.1) { (tile(it, loads.get(&it.uuid), by_latency)) } }
+                div.tiles {
+                    @for it in own.iter().filter_map(|it| it.1) { (tile(it, loads.get(&it.uuid), by_latency)) }
+                }
             } }
         } }
         ul.legend.shades {
-            @let bounds = if by_latency { SHADES_US.map(text::latency) } else { SHADES_PERCENT.map(|it| format!("{it} %")) };
             li.shade0 { "below " (bounds[0]) }
             @for (index, bound) in bounds.iter().enumerate() { li class={ "shade" (index + 1) } { "from " (bound) } }
             li.warn { "slow or nearly full" }
@@ -194,12 +208,18 @@ fn users(load: Option<&DeviceLoad>) -> Markup {
     let Some(load) = load else {
         return html! { p.empty { "The device has no I/O now." } };
     };
-    let row = |who: Markup, percent: u32| html! { tr { td { (who) } td.gauge { (bar("", percent.into())) } td.num { (percent) " %" } } };
+    let row = |who: Markup, percent: u32| {
+        html! {
+            tr { td { (who) } td.gauge { (bar("", percent.into())) } td.num { (percent) " %" } }
+        }
+    };
     let rows = html! {
         @for it in &load.volumes { (row(named("volume", &it.volume), it.percent)) }
         (row(html! { "Rebuilds and moves" }, load.repair_percent))
     };
-    html! { (table(&["Who", "", ">Share"], "", rows)) p.note { "Mean wait in its queue: " (text::latency(load.queue_us)) } }
+    html! {
+        (table(&["Who", "", ">Share"], "", rows)) p.note { "Mean wait in its queue: " (text::latency(load.queue_us)) }
+    }
 }
 
 fn details(device: &Device) -> Markup {
@@ -211,8 +231,13 @@ fn details(device: &Device) -> Markup {
         (fact("Model", device.model()))
         (fact("Serial number", device.serial()))
         (fact("Weight", device.weight))
-        (fact("Reserved IOPS", format!("{} of {}", text::number(device.floor_iops), text::number(device.floor_iops_max))))
-        @if let Some(it) = &device.memory { (fact("Index memory", format!("{} of {}", bytes(it.used_bytes), bytes(it.limit_bytes)))) }
+        (fact(
+            "Reserved IOPS",
+            format!("{} of {}", text::number(device.floor_iops), text::number(device.floor_iops_max)),
+        ))
+        @if let Some(it) = &device.memory {
+            (fact("Index memory", format!("{} of {}", bytes(it.used_bytes), bytes(it.limit_bytes))))
+        }
         @if let Some(it) = &device.scrub {
             (fact("Last scrub", it.finished_unix_ms.map_or(html! { "none yet" }, time)))
             (fact("Damaged blocks", it.damaged_blocks))

@@ -38,7 +38,13 @@ pub(super) fn recent(events: &Known<ListEventsResponse>, volume: &str) -> Markup
     let body = match events {
         Ok(answer) if answer.events.is_empty() => html! { p.empty { "No recent event." } },
         Ok(answer) => {
-            html! { ul.feed { @for it in answer.events.iter().rev() { li { p { (prose(&it.message)) } (time(it.unix_ms)) } } } }
+            html! {
+                ul.feed {
+                    @for it in answer.events.iter().rev() {
+                        li { p { (prose(&gist(&it.message))) } (time(it.unix_ms)) }
+                    }
+                }
+            }
         }
         Err(why) => failure(why),
     };
@@ -47,4 +53,16 @@ pub(super) fn recent(events: &Known<ListEventsResponse>, volume: &str) -> Markup
         html! { a href=(link("events", &[("volume", volume)])) { "All events" } },
         body,
     )
+}
+
+/// A message without what stands in parentheses: mostly ids, which the page of all events has.
+fn gist(message: &str) -> String {
+    let mut depth = 0usize;
+    let is_outside = |c: &char| {
+        depth += usize::from(*c == '(');
+        let is_outside = depth == 0;
+        depth = depth.saturating_sub(usize::from(*c == ')'));
+        is_outside
+    };
+    message.replace(" (", "(").chars().filter(is_outside).collect()
 }

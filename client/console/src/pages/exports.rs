@@ -23,10 +23,19 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     let headings = ["Export", "State", "Guests", ">Volumes", ">Heard", "Version"];
     let none = "No export to show. `cairn serve export` starts one.";
     let body = html! {
-        (heading("Exports", "An export serves volumes to the VMs of its host.", search(&visit.params, "Search exports", "")))
+        (heading(
+            "Exports",
+            "An export serves volumes to the VMs of its host.",
+            search(&visit.params, "Search exports", ""),
+        ))
         section.card { (table(&headings, none, html! { @for it in shown { (row(it)) } })) (pager) }
     };
     Ok(Page::new("Exports", "Exports", body))
+}
+
+/// Without the name of its export.
+fn guest(it: &ExportGuest) -> &str {
+    it.guest().split(" at cairn ").next().unwrap_or_default()
 }
 
 fn row(export: &Export) -> Markup {
@@ -34,7 +43,9 @@ fn row(export: &Export) -> Markup {
         td { b { (export.name) } }
         td { (state(export.state())) }
         td.long {
-            @for it in export.guests.iter().take(GLANCE_MAX) { p { (named("volume", &it.volume)) " " span.dim { (it.guest()) } } }
+            @for it in export.guests.iter().take(GLANCE_MAX) {
+                p { (named("volume", &it.volume)) " " span.dim { (guest(it)) } }
+            }
             (rest(export.volume_count as usize, GLANCE_MAX))
         }
         td.num { (export.volume_count) }

@@ -42,11 +42,15 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     let body = html! {
         header class={ "verdict " (tone) } {
             h1 { (sentence) }
-            p { "Cluster " span.mono { (format!("{:.8}", status.cluster_id())) } " · Cairn " (status.version) }
+            p { "Cluster " span.mono { (format!("{:.8}", status.cluster_id())) } " · " (count(status.nodes, "node")) }
         }
         div.stack {
             @if !status.problems.is_empty() {
-                (card("Problems", html! { a href="problems" { "All problems" } }, problems::list(&status.problems, GLANCE_MAX)))
+                (card(
+                    "Problems",
+                    html! { a href="problems" { "All problems" } },
+                    problems::list(&status.problems, GLANCE_MAX),
+                ))
             }
             (problems::slow_volumes(&slow, GLANCE_MAX / 2))
         }
@@ -54,7 +58,11 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
         (charts(&history))
         div.stack { (repairs::under_way(&status, balance.as_deref().ok())) }
         div.columns {
-            (card("Busiest volumes", html! { a href="volumes?sort=iops" { "All volumes" } }, loads.map_or_else(|why| failure(&why), |it| busiest(&it))))
+            (card(
+                "Busiest volumes",
+                html! { a href="volumes?sort=iops" { "All volumes" } },
+                loads.map_or_else(|why| failure(&why), |it| busiest(&it)),
+            ))
             (card("Space", "", html! { @for it in &status.pools { (pool(it)) } }))
             (events::recent(&recent, ""))
             (members(&status))
@@ -108,10 +116,17 @@ fn figures(visit: &Visit<'_>, status: &ClusterStatus, exports: Option<&ListExpor
     let devices = visit.may("ListNodes").then_some("devices");
     html! { div.card.figures {
         a href="volumes" { span { "Volumes" } b.figure { (number(status.volumes)) } }
-        a href=[devices] { span { "Used" } b.figure { (bytes(status.used_bytes)) small { " of " (bytes(status.capacity_bytes)) } } }
+        a href=[devices] {
+            span { "Used" } b.figure { (bytes(status.used_bytes)) small { " of " (bytes(status.capacity_bytes)) } }
+        }
         a href=[devices] { span { "Devices" } (up(status.devices_up(), status.devices)) }
         @if let Some(all) = exports.map(|it| &it.exports) {
-            a href="exports" { span { "Exports" } (up(all.iter().filter(|it| it.state() == State::Up).count() as u64, all.len() as u64)) }
+            a href="exports" {
+                span { "Exports" } (up(
+                    all.iter().filter(|it| it.state() == State::Up).count() as u64,
+                    all.len() as u64,
+                ))
+            }
         }
     } }
 }
@@ -141,7 +156,7 @@ fn pool(pool: &Pool) -> Markup {
             (fact("Guests can still write", bytes(pool.writable_bytes)))
             (fact("Forecast", forecast.as_deref().unwrap_or("no daily growth seen yet")))
             (fact("Promised to volumes", format!("{} %", text::percent(pool.promised_bytes, pool.capacity_bytes))))
-            (fact("Fullest device", html! { (pool.fullest_percent) " % " (named("node", &pool.fullest_node)) }))
+            (fact("Fullest device", html! { (pool.fullest_percent) " % on " (named("node", &pool.fullest_node)) }))
             @if pool.balance() == BalanceState::Balanced { (fact("Balance", "balanced")) }
             @else { (fact("Balance", prose(&pool.balance_message))) }
         }
@@ -156,7 +171,7 @@ fn members(status: &ClusterStatus) -> Markup {
     } } };
     card(
         "Metadata servers",
-        "",
+        format!("Cairn {}", status.version),
         table(&["Server", "Address", ">State"], "", rows),
     )
 }

@@ -62,8 +62,12 @@ pub(super) fn slow_volume(volume: &SlowVolume) -> Markup {
             p.dim { (prose(&volume.message)) }
             @for cause in volume.causes.iter().take(GLANCE_MAX) { p {
                 (prose(&cause.message))
-                @if let Some(name) = &cause.neighbour { " " a href=(link("volume", &[("name", name)])) { "Open " (name) } }
-                @else if let Some(uuid) = &cause.device { " " a href=(link("device", &[("name", uuid)])) { "Open the device" } }
+                @if let Some(name) = &cause.neighbour {
+                    " " a href=(link("volume", &[("name", name)])) { "Open " (name) }
+                }
+                @else if let Some(uuid) = &cause.device {
+                    " " a href=(link("device", &[("name", uuid)])) { "Open the device" }
+                }
             } }
         }
     } }
@@ -71,8 +75,12 @@ pub(super) fn slow_volume(volume: &SlowVolume) -> Markup {
 
 pub(super) fn slow_volumes(slow: &Known<SlowExplanation>, most: usize) -> Markup {
     let volumes = slow.as_ref().map_or(&[][..], |it| &it.volumes[..]);
-    let body = html! { ul.findings { @for it in volumes.iter().take(most) { (slow_volume(it)) } } (rest(volumes.len(), most)) };
-    html! { @if !volumes.is_empty() { (card("Slow volumes", prose("`cairn explain slow`"), body)) } }
+    let body = html! {
+        ul.findings { @for it in volumes.iter().take(most) { (slow_volume(it)) } } (rest(volumes.len(), most))
+    };
+    html! {
+        @if !volumes.is_empty() { (card("Slow volumes", html! { a href="guide?name=slow" { "What to do" } }, body)) }
+    }
 }
 
 pub(super) async fn all(visit: &Visit<'_>) -> Result<Page, Failure> {
@@ -82,7 +90,11 @@ pub(super) async fn all(visit: &Visit<'_>) -> Result<Page, Failure> {
     let (shown, pager) = paged(&visit.params, &all, ROWS_MAX);
     let body = html! {
         (heading("Problems", "The most urgent first. Each leads to its section of the runbook.", ""))
-        section.card { @if all.is_empty() { p.empty { "The cluster reports no problem." } } (list(shown, ROWS_MAX)) (pager) }
+        section.card {
+            @if all.is_empty() { p.empty { "The cluster has reported no problem." } }
+            (list(shown, ROWS_MAX))
+            (pager)
+        }
         (slow_volumes(&slow, ROWS_MAX))
         (repairs::reasons(&heal))
     };
@@ -97,6 +109,10 @@ pub(super) async fn one(visit: &Visit<'_>) -> Result<Page, Failure> {
     let problem = all.find(|it| it.code == code && (subject.is_empty() || it.subject == subject));
     let subject = problem.map_or(subject, |it| &it.subject);
     let section = guide::section(code, subject).ok_or_else(|| not_found("section of the runbook for", code))?;
+    let section = html! {
+        article.guide { (section) }
+        @if let Some(note) = &visit.console.config.runbook_note { p.note { (prose(note)) } }
+    };
     let selector = |subject: &str| {
         if subject.is_empty() {
             code.to_string()
@@ -122,7 +138,7 @@ pub(super) async fn one(visit: &Visit<'_>) -> Result<Page, Failure> {
             @if let Some(it) = problem { ul.card.findings { li { (severity(it)) div { (describe(it)) } } } }
             @else if visit.away.is_none() { p.banner.good { "The cluster does not report this problem now." } }
         }
-        (card("Runbook", html! { a href={ "guide#" (code) } { "All sections" } }, html! { article.guide { (section) } }))
+        (card("Runbook", html! { a href={ "guide#" (code) } { "All sections" } }, section))
         (repairs::reasons(&heal))
     };
     Ok(Page::new("Problems", code, body))

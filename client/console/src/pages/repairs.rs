@@ -64,7 +64,12 @@ fn of_move(it: &ReplicaMove) -> Markup {
 pub(super) fn under_way(status: &ClusterStatus, balance: Option<&Balance>) -> Markup {
     let rows = html! {
         @for it in status.maintenance.iter().take(GLANCE_MAX) {
-            (row(named("node", &it.node), "in maintenance", None, it.until_unix_ms.map(|ms| format!("ends {}", text::relative(ms)))))
+            (row(
+                named("node", &it.node),
+                "in maintenance",
+                None,
+                it.until_unix_ms.map(|ms| format!("ends {}", text::relative(ms))),
+            ))
         }
         @for it in status.drains.iter().take(GLANCE_MAX) { (of_drain(it)) }
         @for it in status.unhealthy.iter().take(GLANCE_MAX) { (of_volume(it)) }
@@ -77,7 +82,9 @@ pub(super) fn under_way(status: &ClusterStatus, balance: Option<&Balance>) -> Ma
             @if let Some(ms) = status.repair_remaining_ms { " · about " (span(ms)) " left" }
         }
     };
-    html! { @if !rows.0.is_empty() { (card("Rebuilds and moves", total, table(&["What", "State", "", ">Left"], "", rows))) } }
+    html! {
+        @if !rows.0.is_empty() { (card("Rebuilds and moves", total, table(&["What", "State", "", ">Left"], "", rows))) }
+    }
 }
 
 pub(super) fn reasons(heal: &Known<ExplainHealResponse>) -> Markup {

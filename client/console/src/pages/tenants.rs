@@ -30,7 +30,11 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     ];
     let none = "No tenant to show. `cairn tenant create NAME` makes one.";
     let body = html! {
-        (heading("Tenants", "What each has, and its quotas. Sizes count one replica.", search(&visit.params, "Search tenants", "")))
+        (heading(
+            "Tenants",
+            "What each has, and its quotas. Sizes count one replica.",
+            search(&visit.params, "Search tenants", ""),
+        ))
         section.card { (table(&headings, none, html! { @for it in shown { (row(it)) } })) (pager) }
     };
     Ok(Page::new("Tenants", "Tenants", body))

@@ -42,12 +42,20 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     };
     let family = snapshots.map_or_else(|why| failure(&why), |it| tree(visit, &volume, &it.snapshots, &clones));
     let body = html! {
-        (heading(name, about, html! { @for id in ["snapshot", "resize", "limit", "delete"] { (button(visit, id, name)) } }))
+        (heading(
+            name,
+            about,
+            html! { @for id in ["snapshot", "resize", "limit", "delete"] { (button(visit, id, name)) } },
+        ))
         div.stack {
             @if let Some(it) = &volume.health {
                 @if let Some(wait) = &it.wait { p.banner.bad { (prose(&wait.message)) } }
-                @if it.device_full { p.banner.bad { "A device is full, and refuses new data. " a href="problems" { "What to do" } } }
-                @if it.damaged { p.banner.warn { "Some damage is not repaired yet. " a href="problems" { "What to do" } } }
+                @if it.device_full {
+                    p.banner.bad { "A device is full, and refuses new data. " a href="problems" { "What to do" } }
+                }
+                @if it.damaged {
+                    p.banner.warn { "Some damage is not repaired yet. " a href="problems" { "What to do" } }
+                }
             }
             (repairs::reasons(&heal))
         }
@@ -60,7 +68,9 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
             }
             div.stack {
                 (card("Details", "", details(&volume)))
-                @if let Some(it) = &volume.placement { (card("Replicas", text::count(it.groups.len() as u64, "group"), replicas(it))) }
+                @if let Some(it) = &volume.placement {
+                    (card("Replicas", text::count(it.groups.len() as u64, "group"), replicas(it)))
+                }
             }
         }
     };
@@ -95,7 +105,9 @@ fn details(volume: &Volume) -> Markup {
         (fact("Profile", volume.profile()))
         (fact("Tenant", volume.tenant()))
         (fact("Encryption key", volume.key.as_ref().map_or("", |it| it.kek.as_str())))
-        @for it in &volume.schedules { (fact("Schedule", format!("{}: every {}, keeps {}", it.name, text::span(it.every_ms), it.keep))) }
+        @for it in &volume.schedules {
+            (fact("Schedule", format!("{}: every {}, keeps {}", it.name, text::span(it.every_ms), it.keep)))
+        }
         (fact("Labels", html! { @for (key, value) in &volume.labels { span.tag { (key) "=" (value) } } }))
         (fact("Created", time(volume.created_unix_ms)))
     } }
@@ -136,7 +148,11 @@ fn tree(visit: &Visit<'_>, volume: &Volume, snapshots: &[Snapshot], clones: &[&R
     html! {
         ul.tree {
             @if let Some((source, name)) = volume.origin.as_ref().and_then(|it| it.name().split_once('@')) {
-                li { div { a.name href=(link("volume", &[("name", source)])) { (source) "@" (name) } span.tag { "origin" } } ul { (own) } }
+                li {
+                    div {
+                        a.name href=(link("volume", &[("name", source)])) { (source) "@" (name) } span.tag { "origin" }
+                    } ul { (own) }
+                }
             } @else { (own) }
         }
         (pager)
@@ -166,7 +182,9 @@ fn snapshot(visit: &Visit<'_>, it: &Snapshot, clones: &[&Row]) -> Markup {
         }
         ul {
             @for clone in &own { li { div { (named("volume", &clone.name)) span.tag { "clone" } } } }
-            @if it.clones as usize > own.len() { li { div.dim { (text::count(u64::from(it.clones) - own.len() as u64, "other clone")) } } }
+            @if it.clones as usize > own.len() {
+                li { div.dim { (text::count(u64::from(it.clones) - own.len() as u64, "other clone")) } }
+            }
         }
     } }
 }

@@ -57,15 +57,27 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     ];
     let about = html! {
         @if all.more { "These are only the first volumes. Search by the start of a name to find others." }
-        @else { (text::count(all.rows.len() as u64, "volume")) ", " (all.rows.iter().filter(|it| it.is_attached).count()) " attached" }
+        @else {
+            (text::count(
+                all.rows.len() as u64,
+                "volume",
+            )) ", " (all.rows.iter().filter(|it| it.is_attached).count()) " attached"
+        }
     };
     let tools =
         html! { @if visit.may("ListTrash") { a.button href="trash" { "Trash" } } (button(visit, "create", "")) };
     let body = html! {
         (heading("Volumes", about, tools))
         section.card {
-            header { (search(params, "Search volumes", "sort")) (switch(params, "Sort by", "sort", &["Name", "Use", "IOPS", "Latency"])) }
-            (table(&headings, "No volume to show.", html! { @for it in shown { (row(it, &status, loads.get(&it.id).copied())) } }))
+            header {
+                (search(params, "Search volumes", "sort"))
+                (switch(params, "Sort by", "sort", &["Name", "Use", "IOPS", "Latency"]))
+            }
+            (table(
+                &headings,
+                "No volume to show.",
+                html! { @for it in shown { (row(it, &status, loads.get(&it.id).copied())) } },
+            ))
             (pager)
         }
     };

@@ -1,0 +1,179 @@
+//! `cairn console`, `cairn serve console`, and the console of `cairn dev`.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use cairn_api::MetaClient;
+use cairn_console::{SignIn, Tls};
+use cairn_http::TokenHash;
+use cairn_meta::state::access::{Access, Rpc};
+use cairn_ops::{Failure, Kind};
+use cairn_trust::Role;
+use clap::Args;
+use tokio::net::TcpListener;
+
+use super::credential::{self, Follower};
+use super::{Settings, StopSignals, shutdown_requested};
+use crate::args::Global;
+use crate::context::{self, Found};
+use crate::limits::{CREDENTIAL_INTERVAL, META_DEADLINE};
+use crate::output;
+
+/// Show the cluster in a browser on this host, with your own credential.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+It prints an address that works once, and a new one after each use. Ctrl-C stops it.
+
+Examples:
+  cairn console
+  ssh -t -L 7480:127.0.0.1:7480 host-1 cairn console --port 7480")]
+pub(crate) struct Console {
+    /// The port on 127.0.0.1 [default: any free one]
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
+}
+
+/// Run a web console for a team, with TLS and a token.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Everybody with the token acts as the console's credential.
+
+Example:
+  cairn access create console --role observer --out console.cairn
+  cairn serve console --credential console.cairn --listen 0.0.0.0:7480 \\
+    --token-file token --tls-cert cert.pem --tls-key key.pem")]
+pub(crate) struct TeamConsole {
+    /// Where it listens
+    #[arg(long, value_name = "ADDR")]
+    listen: SocketAddr,
+    /// File with the token that people sign in with
+    #[arg(long, value_name = "FILE")]
+    token_file: PathBuf,
+    /// Its certificate and chain, as PEM. It answers only to the names in the certificate
+    #[arg(long, value_name = "FILE")]
+    tls_cert: PathBuf,
+    /// The ECDSA or RSA key of the certificate, as PEM
+    #[arg(long, value_name = "FILE")]
+    tls_key: PathBuf,
+}
+
+pub(crate) fn run_own(global: &Global, args: &Console) -> Result<(), Failure> {
+    let found = context::credential(global, &context::command_config(global)?)?;
+    let announce: fn(&str) = match global.json {
+        true => |url| drop(output::print(&format!("{}\n", serde_json::json!({ "url": url })))),
+        false => |url| drop(output::print(&format!("Open {url}\n"))),
+    };
+    crate::commands::block_on(async {
+        let (mut signals, meta) = (StopSignals::listen()?, context::client_of(&found.credential));
+        start_on_loopback(args.port.unwrap_or(0), announce, &meta, found.path).await?;
+        signals.next().await;
+        Ok(())
+    })
+}
+
+pub(crate) fn run_team(global: &Global, args: &TeamConsole) -> Result<(), Failure> {
+    let found = context::credential(global, &context::named_config(global)?)?;
+    let meta = credential::client(
+        &found,
+        &[Role::Observer, Role::Operator, Role::Provisioner],
+        "serve a console",
+    )?;
+    let sign_in = SignIn::Team(
+        Tls::load(&args.tls_cert, &args.tls_key)?,
+        TokenHash::read(&args.token_file)?,
+    );
+    let settings = Settings::new(global.log.as_deref(), &Default::default(), &Default::default());
+    super::run("console", &settings, |shutdown| async move {
+        let address = start(args.listen, sign_in, &meta, found.path.clone()).await?;
+        tracing::info!("serving the console on https://{address}/");
+        follow(found, meta);
+        super::systemd::ready();
+        shutdown_requested(shutdown).await;
+        Ok(())
+    })
+}
+
+/// Takes a new key from the credential file, until the process ends.
+fn follow(found: Found, meta: MetaClient) {
+    let mut follower = Follower::new(found, meta);
+    std::thread::spawn(move || {
+        loop {
+            std::thread::sleep(CREDENTIAL_INTERVAL);
+            follower.step(None, "console");
+        }
+    });
+}
+
+/// Serves a console until the runtime ends. `announce` shows each one-time address.
+pub(crate) async fn start_on_loopback(
+    port: u16,
+    announce: fn(&str),
+    meta: &MetaClient,
+    credential: PathBuf,
+) -> Result<SocketAddr, Failure> {
+    start(
+        (Ipv4Addr::LOCALHOST, port).into(),
+        SignIn::Once(announce),
+        meta,
+        credential,
+    )
+    .await
+}
+
+async fn start(
+    address: SocketAddr,
+    sign_in: SignIn,
+    meta: &MetaClient,
+    credential: PathBuf,
+) -> Result<SocketAddr, Failure> {
+    let occupied = |error: std::io::Error| {
+        Failure::new(Kind::Occupied, format!("can't serve the console on {address}: {error}"))
+            .hint("Choose another port, or end what uses it.")
+    };
+    let listener = TcpListener::bind(address).await.map_err(occupied)?;
+    let bound = listener.local_addr().map_err(occupied)?;
+    let claims = meta.identity().key().claims.clone();
+    let access = Access {
+        name: claims.name,
+        roles: claims.roles,
+        tenants: claims.tenants,
+    };
+    let allowed = Rpc::ALL.iter().filter(|rpc| access.check(**rpc).is_ok());
+    let config = cairn_console::Config {
+        meta: meta.clone().with_deadline(META_DEADLINE),
+        allowed: allowed.map(|rpc| format!("{rpc:?}")).collect(),
+        runbook_note: credential
+            .parent()
+            .filter(|_| crate::dev::owns(&credential))
+            .map(dev_note),
+        // This very binary, also after an upgrade has replaced its file.
+        program: "/proc/self/exe".into(),
+        options: vec!["--credential".into(), credential.into()],
+    };
+    tokio::spawn(cairn_console::serve(listener, sign_in, config));
+    Ok(bound)
+}
+
+fn dev_note(dir: &Path) -> String {
+    let dir = dir.display();
+    format!(
+        "This cluster is a `cairn dev`, without systemd. Commands need `--config {dir}/cairn.toml`. The logs are in \
+         `{dir}/log`. Start a process by hand, such as `cairn serve node --config {dir}/conf/node-1.toml`."
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[test]
+    fn each_action_of_the_console_is_a_command_and_a_call() {
+        for (call, words) in cairn_console::examples() {
+            assert!(Rpc::ALL.iter().any(|rpc| format!("{rpc:?}") == call), "{call}");
+            let line = ["cairn".to_string()].into_iter().chain(words);
+            crate::args::Cli::try_parse_from(line).unwrap_or_else(|error| panic!("{call}: {error}"));
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Headless Chromium, driven over WebDriver.
+
+use std::fs;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use base64::Engine as _;
+use cairn_testkit::process::run;
+use cairn_testkit::wait::{wait_for, wait_until};
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde_json::{Value, json};
+
+use super::{Server, curl};
+
+/// How long a page may take to show something.
+const BOUND: Duration = Duration::from_secs(60);
+pub(super) const TAB: &str = "\u{e004}";
+pub(super) const ENTER: &str = "\u{e007}";
+
+pub(super) struct Browser {
+    url: String,
+    driver: Server,
+    _home: tempfile::TempDir,
+}
+
+impl Browser {
+    /// Without `scripts` the pages run no JavaScript.
+    pub(super) fn start(scripts: bool) -> Browser {
+        let (home, mut command) = (tempfile::tempdir().unwrap(), Command::new("chromedriver"));
+        command
+            .arg("--port=0")
+            .process_group(0)
+            .env("HOME", home.path())
+            .env("TMPDIR", home.path());
+        let driver = Server::start(&mut command);
+        let port = driver.word_after("successfully on port ");
+        let url = format!("http://127.0.0.1:{}/session", port.trim_end_matches('.'));
+        let mut browser = Browser {
+            url,
+            driver,
+            _home: home,
+        };
+        let options = json!({
+            "args": ["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-proxy-server"],
+            "prefs": { "profile.managed_default_content_settings.javascript": if scripts { 1 } else { 2 } },
+        });
+        let wanted = json!({ "acceptInsecureCerts": true, "goog:chromeOptions": options });
+        let session = browser.call("", json!({ "capabilities": { "alwaysMatch": wanted } }));
+        browser.url += &format!("/{}", session["sessionId"].as_str().unwrap());
+        browser.resize(1280, 900);
+        browser
+    }
+
+    fn try_call(&self, path: &str, body: Value) -> Result<Value, Value> {
+        let ran = run(curl(&format!("{}{path}", self.url)).args(["--json", &body.to_string()])).expect_success();
+        let value = serde_json::from_str::<Value>(&ran.out).unwrap()["value"].take();
+        if value["error"].is_null() {
+            Ok(value)
+        } else {
+            Err(value)
+        }
+    }
+
+    #[track_caller]
+    fn call(&self, path: &str, body: Value) -> Value {
+        self.try_call(path, body).unwrap()
+    }
+
+    fn devtools(&self, command: &str, params: Value) -> Value {
+        self.call("/goog/cdp/execute", json!({ "cmd": command, "params": params }))
+    }
+
+    fn resize(&self, width: u64, height: u64) {
+        let metrics = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.devtools("Emulation.setDeviceMetricsOverride", metrics);
+    }
+
+    pub(super) fn open(&self, url: &str) {
+        self.call("/url", json!({ "url": url }));
+    }
+
+    /// Null while a page is being left.
+    pub(super) fn eval(&self, expression: &str) -> Value {
+        self.try_call(
+            "/execute/sync",
+            json!({ "script": format!("return {expression}"), "args": [] }),
+        )
+        .unwrap_or_default()
+    }
+
+    pub(super) fn text(&self, selector: &str) -> String {
+        let text = self.eval(&format!("document.querySelector({selector:?}).innerText"));
+        text.as_str().unwrap_or_default().to_string()
+    }
+
+    /// Waits until the element has these words. It reloads nothing.
+    #[track_caller]
+    pub(super) fn sees(&self, selector: &str, words: &str) {
+        let is_there = wait_until(BOUND, || self.text(selector).contains(words));
+        assert!(is_there, "no `{words}` in {selector}:\n{}", self.text("body"));
+    }
+
+    #[track_caller]
+    fn on(&self, xpath: &str, verb: &str, body: Value) {
+        let find = || {
+            self.try_call("/element", json!({ "using": "xpath", "value": xpath }))
+                .ok()
+        };
+        let Some(Value::Object(found)) = wait_for(BOUND, find) else {
+            panic!("no {xpath}:\n{}", self.text("body"));
+        };
+        self.call(
+            &format!("/element/{}/{verb}", found.values().next().unwrap().as_str().unwrap()),
+            body,
+        );
+    }
+
+    /// Clicks the first link with this text, or with this in its address.
+    #[track_caller]
+    pub(super) fn click(&self, label: &str) {
+        self.on(
+            &format!("//a[text()='{label}' or contains(@href, '?{label}')]"),
+            "click",
+            json!({}),
+        );
+    }
+
+    /// Fills in the form of the page, and clicks its button.
+    #[track_caller]
+    pub(super) fn submit(&self, fields: &[(&str, &str)]) {
+        for (name, text) in fields {
+            self.on(&format!("//input[@name='{name}']"), "value", json!({ "text": text }));
+        }
+        self.on("//main//button", "click", json!({}));
+    }
+
+    /// Presses keys, wherever the focus is.
+    pub(super) fn press(&self, keys: &str) {
+        let strokes = keys
+            .chars()
+            .flat_map(|key| ["keyDown", "keyUp"].map(|it| json!({ "type": it, "value": key })));
+        let keyboard = json!({ "type": "key", "id": "keys", "actions": Vec::from_iter(strokes) });
+        self.call("/actions", json!({ "actions": [keyboard] }));
+    }
+
+    /// Saves the page at both widths, light and dark. It must fit, and break no rule of its security policy.
+    #[track_caller]
+    pub(super) fn screenshots(&self, name: &str) {
+        let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("console");
+        fs::create_dir_all(&dir).unwrap();
+        for width in [400, 1280] {
+            self.resize(width, 900);
+            let needed = self.eval("document.documentElement.scrollWidth").as_u64().unwrap();
+            assert!(needed <= width, "{name} needs {needed} px of {width}");
+            let [dark, light] = ["dark", "light"].map(|scheme| {
+                let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
+                self.devtools("Emulation.setEmulatedMedia", features);
+                let shot = self.devtools("Page.captureScreenshot", json!({ "optimizeForSpeed": true }));
+                let png = base64::prelude::BASE64_STANDARD
+                    .decode(shot["data"].as_str().unwrap())
+                    .unwrap();
+                fs::write(dir.join(format!("{name}-{width}-{scheme}.png")), png).unwrap();
+                self.eval("getComputedStyle(document.body).backgroundColor")
+            });
+            assert_ne!(dark, light);
+        }
+        let log = self.call("/se/log", json!({ "type": "browser" }));
+        // A refusal is logged too, by its status code.
+        let is_fault = |it: &Value| it["level"] == "SEVERE" && it["source"] != "network";
+        assert!(!log.as_array().unwrap().iter().any(is_fault), "{log:#}");
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        let _ = kill_process_group(Pid::from_raw(self.driver.process.pid()).unwrap(), Signal::KILL);
+    }
+}

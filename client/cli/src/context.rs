@@ -130,7 +130,8 @@ pub(crate) fn ops(global: &Global) -> Result<Ops, Failure> {
     let credential = credential(global, &config)?.credential;
     Ok(Ops {
         meta: client_of(&credential).with_deadline(META_DEADLINE),
-        credential,
+        // The own key of a metadata host may have no role that attaches volumes.
+        credential: credential.self_made(Role::Operator).unwrap_or(credential),
         keys: config.keks(),
         host: crate::serve::host_name(),
         observer: std::sync::Arc::new(crate::commands::progress::Terminal),

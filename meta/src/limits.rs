@@ -366,7 +366,7 @@ pub const SLOW_FACTOR_OF_FASTEST: f32 = 10.0;
 /// Fewer busy devices of a medium are not compared.
 pub const SLOW_PEERS_MIN: usize = 3;
 /// Fewer operations say nothing about a disk, unless each takes a tenth of the sample's span.
-pub const SLOW_OPERATIONS_MIN: u64 = 4;
+pub const SLOW_OPERATIONS_MIN: u64 = 3;
 /// A speed counts once it was seen for so long.
 pub const SLOW_SEEN_MIN: Duration = Duration::from_secs(4);
 /// The past of a device is the mean of about so much busy time.

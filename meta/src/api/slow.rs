@@ -205,7 +205,7 @@ fn words(cause: Cause, names: &Names<'_>) -> (Kind, String, String) {
         }
         Cause::Rebuild { percent } => (
             Kind::Rebuild,
-            format!("rebuilds or moves cause {percent} % of the work of {device}"),
+            format!("rebuilds, moves or comparisons cause {percent} % of the work of {device}"),
             "That ends by itself: `cairn status` shows when".into(),
         ),
         Cause::Index { percent } => (

@@ -82,11 +82,7 @@ fn describe_slow(volume: &admin::SlowVolume) -> String {
     let load = volume.load.clone().unwrap_or_default();
     let mut text = format!("{}: {}.\n", load.volume, volume.message);
     for cause in &volume.causes {
-        text += &format!(
-            "  {}: {}.\n",
-            format!("{:?}", cause.kind()).to_lowercase(),
-            cause.message.replace(". ", ".\n    ")
-        );
+        text += &format!("  - {}.\n", cause.message.replace(". ", ".\n    "));
     }
     let kinds = [
         ("  reads", load.read, load.read_stages),

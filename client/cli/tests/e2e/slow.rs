@@ -1,6 +1,6 @@
 //! `cairn explain slow` names each cause and no other, and `status` is true meanwhile. Also `cairn top`.
 //!
-//! The faults are gross, and sound disks take 10 ms here, so that a busy machine changes no verdict for long.
+//! The faults are gross, and sound disks take 40 ms here, so that a busy machine changes no verdict for long.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -27,6 +27,7 @@ use crate::support::runbook::Runbook;
 use crate::support::{cairn, cluster_dir};
 
 const DEVICE_BYTES: u64 = 1 << 30;
+const SOUND_MS: u64 = 40;
 const WRITE: Command = Command::Write { fua: false };
 
 /// The fields end in this order.
@@ -62,7 +63,7 @@ impl Rig {
         let mut rig = Rig::new(3);
         (1..=3).for_each(|node| rig.equip(node));
         rig.begin();
-        (1..=3).for_each(|node| rig.disk_takes(node, 10));
+        (1..=3).for_each(|node| rig.disk_takes(node, SOUND_MS));
         rig.cairn("volume create vm 256M");
         rig
     }
@@ -91,7 +92,7 @@ impl Rig {
         self.equip(4);
         self.cluster.start(part).unwrap();
         assert!(wait_until(WHOLE_BOUND, || self.json("status")["devices_up"] == 4));
-        self.disk_takes(4, 10);
+        self.disk_takes(4, SOUND_MS);
     }
 
     fn disk_takes(&self, node: usize, ms: u64) {
@@ -179,7 +180,7 @@ impl Rig {
                 points
                     .iter()
                     .skip(1)
-                    .any(|point| point.write.unwrap().mean_us >= 10_000)
+                    .any(|point| point.write.unwrap().mean_us >= SOUND_MS * 1000)
             }));
         }
     }
@@ -230,19 +231,20 @@ fn one_slow_disk_and_two_slow_disks_are_named_and_cured() {
         return;
     }
     let mut rig = Rig::with_faults();
-    rig.cairn("setting set slow-after 8s");
-    let _guest = rig.guest("vm", 1, 4096, 50);
+    rig.cairn("setting set slow-after 10s");
+    // With shorter pauses, writes would queue at a single slow disk until it is ejected.
+    let _guest = rig.guest("vm", 1, 4096, 300);
     rig.wait_for_a_past();
     rig.finds(&[], &[]);
 
     // They are the median, and under ten times the third: only their past tells.
-    rig.disk_takes(1, 90);
-    rig.disk_takes(2, 90);
+    rig.disk_takes(1, 300);
+    rig.disk_takes(2, 300);
     let found = rig.finds(&["device node-1", "device node-2"], &["device-slow"; 2]);
-    assert!(stage_ms(&found, "device") >= 80, "{found}");
+    assert!(stage_ms(&found, "device") >= 250, "{found}");
     assert!(rig.cairn("explain slow").contains("used to take"));
 
-    rig.disk_takes(1, 10);
+    rig.disk_takes(1, SOUND_MS);
     let found = rig.finds(&["device node-2"], &["device-slow"]);
     let credential = rig.cluster.credential(Part::Meta(1));
     let seen = Runbook::new(rig.cluster.dir(), "CAIRN_CREDENTIAL", &credential).sees("device-slow");
@@ -257,15 +259,17 @@ fn a_limit_a_slow_link_a_loud_neighbour_and_a_rebuild_are_named() {
         return;
     }
     let mut rig = Rig::with_faults();
-    let guest = rig.guest("vm", 1, 4096, 20);
+    // That makes the rebuild last. It holds from the start, or these disks would be slower than their past.
+    (1..=3).for_each(|node| rig.delay(node, Kind::Read, 500));
+    let guest = rig.guest("vm", 1, 4096, 150);
     rig.finds(&[], &[]);
 
-    rig.cairn("volume limit vm --iops 3");
+    rig.cairn("volume limit vm --iops 1");
     rig.finds(&["limit"], &[]);
     rig.cairn("volume limit vm --none");
 
     let delay = Fault::Delay {
-        fixed: Duration::from_millis(35),
+        fixed: Duration::from_millis(100),
         jitter: Duration::ZERO,
     };
     rig.links[2].set(delay).unwrap();
@@ -274,7 +278,7 @@ fn a_limit_a_slow_link_a_loud_neighbour_and_a_rebuild_are_named() {
 
     rig.cairn("tenant create acme");
     rig.cairn("volume create acme/loud 64M");
-    let loud = rig.guest("acme/loud", 32, 16 << 10, 20);
+    let loud = rig.guest("acme/loud", 32, 16 << 10, 150);
     assert_eq!(rig.finds(&["neighbour"], &[])["causes"][0]["neighbour"], "acme/loud");
     let names = |top: &Value| Vec::from_iter(top["volumes"].as_array().unwrap().iter().map(|it| it["volume"].clone()));
     assert!(wait_until(WHOLE_BOUND, || names(&rig.json("top")) == ["acme/loud", "vm"]));
@@ -284,7 +288,7 @@ fn a_limit_a_slow_link_a_loud_neighbour_and_a_rebuild_are_named() {
     drop((guest, loud));
 
     // A tenant learns that somebody is loud, but not who, nor where.
-    let guests = (rig.guest("vm", 32, 16 << 10, 20), rig.guest("acme/loud", 1, 4096, 20));
+    let guests = (rig.guest("vm", 32, 16 << 10, 150), rig.guest("acme/loud", 1, 4096, 150));
     rig.cairn("access create app --role provisioner --tenant acme --out app.cairn");
     let told = wait_for(WHOLE_BOUND, || {
         thread::sleep(Duration::from_millis(500));
@@ -298,10 +302,13 @@ fn a_limit_a_slow_link_a_loud_neighbour_and_a_rebuild_are_named() {
     drop(guests);
     rig.cairn("volume delete acme/loud --yes --now --force");
 
-    let _guest = rig.guest("vm", 1, 4096, 20);
-    write_each(&mut rig.open("vm"), 1..129, 1 << 20, 1 << 20);
+    let _guest = rig.guest("vm", 1, 4096, 150);
+    let mut nbd = rig.open("vm");
+    for first in (1..97).step_by(2) {
+        write_each(&mut nbd, first..first + 2, 1 << 20, 1 << 20);
+    }
     rig.add_spare();
-    (1..=2).for_each(|node| rig.delay(node, Kind::Read, 500));
+
     rig.cairn("setting set rebuild-after 1s");
     rig.cluster.kill(&[Part::Node(3)]);
     rig.finds(&["rebuild"], &["node-down", "volumes-degraded"]);
@@ -329,7 +336,7 @@ fn an_index_that_does_not_fit_and_a_starved_export_are_named() {
     let mut nbd = rig.open("vm");
     let _reader = Repeated::start(move || {
         nbd.read(0, 4096);
-        thread::sleep(Duration::from_millis(5));
+        thread::sleep(Duration::from_millis(15));
     });
     rig.finds(&[], &[]);
     let _hog = starve(rig.cluster.pid(Part::Export(1)));

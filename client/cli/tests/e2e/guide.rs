@@ -71,14 +71,11 @@ fn run_page(page: &Path, script: &str, nodes: &str) {
     let dev = start_with(options.args(&["--nodes", nodes, "--nbd-tcp", &tcp]));
     let (dir, work) = (dev.path().display(), dev.path().join("work"));
     fs::create_dir(&work).unwrap();
-    let node = fs::read_to_string(dev.path().join("conf/node-1.toml")).unwrap();
-    let metrics = node.lines().find_map(|line| line.strip_prefix("metrics = ")).unwrap();
     // Where the pages' paths and addresses are in this cluster.
     let script = script
         .replace("/tmp/c/", &format!("{dir}/"))
         .replace("/run/cairn/", &format!("{dir}/"))
         .replace("/etc/cairn/", &format!("{dir}/"))
-        .replace("127.0.0.1:9402", metrics.trim_matches('"'))
         .replace("10.0.0.", network.host(0).to_string().trim_end_matches('0'));
     let programs = Path::new(cairn()).parent().unwrap().display();
     let (scripts, path) = (page.parent().unwrap().display(), std::env::var("PATH").unwrap());

@@ -488,7 +488,7 @@ impl View {
 
     /// Whether a guest holds the volume, and has reported it lately. Call it after [`follow`](Self::follow), which
     /// forgets the reports of earlier holders.
-    pub(crate) fn has_reporting_guest(&self, id: VolumeId, volume: &Volume, now: Time) -> bool {
+    pub(super) fn has_reporting_guest(&self, id: VolumeId, volume: &Volume, now: Time) -> bool {
         volume.is_held_for_guest()
             && self
                 .reported_at(id)

@@ -30,11 +30,22 @@ pub fn learn(device: DeviceUuid, name: &str) {
     }
 }
 
-/// The line with a name in its field `device`, and the short UUID that commands take. `None` if no name is known.
-pub fn apply(line: &str) -> Option<String> {
-    let (before, rest) = line.rsplit_once("device=")?;
-    let (id, after) = rest.split_at(rest.find(' ').unwrap_or(rest.len()));
-    let device: DeviceUuid = id.split('#').next()?.parse().ok()?;
-    let names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
-    Some(format!("{before}device={} uuid={id:.8}{after}", names.get(&device)?))
+/// The line with `NAME[SHORT UUID]` for each known `UUID#INCARNATION` and `device=UUID`. Any other UUID stays, for it
+/// may be a part of a command.
+pub fn apply(line: &str) -> String {
+    let is_border = |c: char| !c.is_ascii_alphanumeric() && !"-#".contains(c);
+    let mut out = String::new();
+    for piece in line.split_inclusive(is_border) {
+        let word = piece.trim_end_matches(is_border);
+        let uuid = word
+            .split_once('#')
+            .map(|(uuid, _)| uuid)
+            .or(out.ends_with("device=").then_some(word));
+        let device = uuid.and_then(|uuid| uuid.parse::<DeviceUuid>().ok());
+        match device.and_then(|device| NAMES.lock().ok()?.get(&device).cloned()) {
+            Some(name) => out += &format!("{name}[{word:.8}]{}", &piece[word.len()..]),
+            None => out += piece,
+        }
+    }
+    out
 }

@@ -63,7 +63,7 @@ impl<'w> FormatFields<'w> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, mut out: Writer<'w>, fields: R) -> std::fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        let text = cairn_wire::device_names::apply(&text).unwrap_or(text);
+        let text = cairn_wire::device_names::apply(&text);
         out.write_str(&FreeText(&text).escaped().replace('\n', "\n  "))
     }
 }

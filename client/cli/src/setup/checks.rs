@@ -293,14 +293,14 @@ fn listen(plan: &Plan, Port { service, address, .. }: &Port, keep: Option<&mut V
             Ok(format!("{address} is free"))
         }
         (Ok(_), None) => wrong(
-            format!("the {service} does not listen on {address}"),
+            format!("cairn-{service} does not listen on {address}"),
             "Start or restart it.",
         ),
         (Err(error), _) if error.kind() != ErrorKind::AddrInUse => wrong(
             format!("can't listen on {address}: {error}"),
             "`ip address` lists the addresses of this host.",
         ),
-        _ if is_own() => Ok(format!("the {service} listens on {address}")),
+        _ if is_own() => Ok(format!("cairn-{service} listens on {address}")),
         _ => wrong(
             format!("{address} is taken"),
             format!("End what uses it: `ss -ltnp sport = {}` names that.", address.port()),

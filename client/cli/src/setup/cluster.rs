@@ -109,11 +109,11 @@ async fn credential(meta: &MetaClient, plan: &Plan, service: Service) -> Finding
         let all = meta.all_principals().await.map_err(failed(meta))?.principals;
         if all.iter().any(|other| other.name == name) && !plan.host.staged_key(service).exists() {
             let cure = format!(
-                "If it was this host's, name the file of `cairn access rotate {name}` too. Else create another credential."
+                "If it was this host's, name the file of `cairn access rotate {name}` too. Else choose another name."
             );
             return wrong(format!("the cluster has a credential `{name}` already"), cure);
         }
-        return Ok(format!("`{name}` is free for the {service}"));
+        return Ok(format!("`{name}` is free for cairn-{service}"));
     };
     let cure = format!(
         "Delete {} if it is there, and give `cairn setup join` a new credential.",
@@ -136,7 +136,7 @@ async fn credential(meta: &MetaClient, plan: &Plan, service: Service) -> Finding
             Err(failed(meta)(error))
         };
     }
-    Ok(format!("`{name}` is valid for the {service}"))
+    Ok(format!("`{name}` is valid for cairn-{service}"))
 }
 
 async fn route(meta: &MetaClient, address: &str) -> Finding {

@@ -159,7 +159,8 @@ fn farewell(plan: &Plan, command: &SetupCommand) -> String {
     }
     match command {
         SetupCommand::New { .. } => format!(
-            "{text}\n{} has the cluster key: keep a copy of it outside the cluster.\n\nAdd two more hosts, each like this:\n  \
+            "{text}\n{} has the cluster key: keep a copy of it outside the cluster.\n\n\
+             Add two more hosts, each like this:\n  \
              here:   cairn access create host2 --role meta,node,hypervisor > host2.cairn\n  \
              there:  cairn setup join host2.cairn --device DISK\n",
             host.credential(Service::Meta).display()

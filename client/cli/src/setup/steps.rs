@@ -38,6 +38,13 @@ pub(super) fn missing(plan: &Plan) -> Vec<Step> {
     let files = host.etc().read_dir().into_iter().flatten().flatten();
     let halves = files.filter(|file| file.file_name().to_string_lossy().starts_with(".new-"));
     steps.extend(halves.map(|file| Step::Remove(file.path())));
+    // Staged credentials without metadata were never in use.
+    let staged = Service::ALL.into_iter().map(|service| host.staged_credential(service));
+    steps.extend(
+        staged
+            .filter(|path| path.exists() && !plan.has_metadata())
+            .map(Step::Remove),
+    );
     steps.extend(plan.founds.then_some(Step::Found));
     let is_done = |service: &Service| {
         host.credential(*service).exists()
@@ -124,13 +131,11 @@ impl Step {
 }
 
 /// Stages the credentials, and then stores the metadata. So metadata always has its key, and an installed key without
-/// metadata means a loss, which no new cluster may cover up. Staged files without metadata were never in use.
+/// metadata means a loss, which no new cluster may cover up.
 fn found(plan: &mut Plan) -> Result<(), Failure> {
     let id = plan.config.meta.as_ref().and_then(|meta| meta.id).unwrap_or(1);
     let mut bootstrap = Bootstrap::new(id, &plan.advertised(Service::Meta).unwrap_or_default()).map_err(failure)?;
-    for service in Service::ALL {
-        remove(&plan.host.staged_credential(service))?;
-    }
+
     for service in plan.services() {
         let credential = bootstrap
             .principal(&plan.principal(service), &[service.role()], &[])

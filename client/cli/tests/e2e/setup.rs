@@ -113,7 +113,7 @@ impl Host {
         ]);
         shell
             .env("NOTIFY_SOCKET", sockets.path().join("notify"))
-            .env("WATCHDOG_USEC", "2000000");
+            .env("WATCHDOG_USEC", "200000");
         shell
             .env("JOURNAL_STREAM", stream)
             .stderr(log)
@@ -195,7 +195,7 @@ fn a_second_run_adds_only_what_is_new_and_never_replaces_lost_metadata() {
     other.leaves_all("new --role meta", 6, "meta.cairn is missing");
 }
 
-/// Kills `setup` at its `nth` sync. Each file has one before it gets its name, and one after. False if it has ended first.
+/// Kills `setup` at its `nth` sync. A file has one before and one after it gets its name. False if it has ended first.
 fn cut_off(host: &Host, line: &str, nth: u8) -> bool {
     let mut strace = Command::new("strace");
     strace.args([
@@ -221,26 +221,32 @@ fn a_setup_that_is_killed_at_any_step_can_be_run_again() {
         return;
     }
     let network = Loopback::lease();
+    let (new, mut leader) = ("new --device disk", Host::new(&network, 1));
+    leader.setup(new).expect_success();
+    leader.start("meta");
     for nth in 1.. {
-        let (mut first, second) = (Host::new(&network, 1), Host::new(&network, 2));
-        let (new, join) = ("new --device disk", "join host2.cairn --device disk");
+        let (mut first, second) = (Host::new(&network, 2), Host::new(&network, 3));
         let mut was_cut = cut_off(&first, new, nth);
         first.setup(new).expect_success();
+        // It starts only with the key of its metadata.
         first.start("meta");
-        first.invite(&second, "host2", "meta,node,hypervisor");
-        was_cut |= cut_off(&second, join, nth);
-        second.setup(join).expect_success();
-        for host in [&first, &second] {
-            for service in ["node", "export"] {
-                host.cairn(&format!("volume list --credential etc/cairn/{service}.cairn"))
-                    .expect_success();
-            }
-            assert!(
-                !host.files("etc").contains("etc/cairn/."),
-                "{nth}: a secret is left over: {}",
-                host.files("etc")
-            );
+        let join = format!("join try{nth}.cairn --device disk");
+        leader.invite(&second, &format!("try{nth}"), "meta,node,hypervisor");
+        was_cut |= cut_off(&second, &join, nth);
+        second.setup(&join).expect_success();
+        let cluster = |service: &str| {
+            Credential::load(first.path(&format!("etc/cairn/{service}.cairn")))
+                .unwrap()
+                .cluster
+        };
+        for service in ["node", "export"] {
+            assert_eq!(cluster(service), cluster("meta"));
+            second
+                .cairn(&format!("volume list --credential etc/cairn/{service}.cairn"))
+                .expect_success();
         }
+        let files = first.files("etc") + &second.files("etc");
+        assert!(!files.contains("etc/cairn/."), "{nth}: a secret is left over: {files}");
         if !was_cut {
             return assert!(nth > 20, "{nth}");
         }
@@ -332,11 +338,17 @@ fn three_hosts_are_set_up_and_only_one_may_leave_a_guest() {
     drop(guest);
     ends(third.cairn("serve linger"), 0, "no guest needs");
 
-    let name = format!("device=host2:{} uuid=", second.path("disk").display());
-    for log in [first.read("export.log"), second.read("node.log")] {
+    let (name, export) = (
+        format!("host2:{}[", second.path("disk").display()),
+        first.read("export.log"),
+    );
+    assert!(export.contains(&format!(" {name}")), "{export}");
+    for log in [export, second.read("node.log")] {
+        // `start` has closed the socket.
         assert!(
-            log.starts_with("<6>cairn::serve: cairn ") && log.contains("\n<4>") && log.contains(&name),
+            log.contains("\n<4>cairn::serve::systemd: can't notify") && log.starts_with("<6>cairn::"),
             "{log}"
         );
+        assert!(log.contains(&format!("device={name}")), "{log}");
     }
 }

@@ -130,11 +130,9 @@ fn needed(world: &World<'_>, node: Option<NodeId>, member: Option<u64>) -> Optio
     if world.is_anything_unknown() {
         return Some("a new leader is finding out who is there".to_string());
     }
+    // A guest that has only just attached has not reported yet, so each counts until it is known to be dead.
     let has_guest = |id: &VolumeId| {
-        world
-            .soft
-            .heal
-            .has_reporting_guest(*id, &state.volumes()[id], world.now)
+        state.volumes()[id].is_held_for_guest() && world.soft.heal.displaceable(*id, state, world.now).is_none()
     };
     held.find(|id| has_guest(id))?;
 

@@ -7,6 +7,11 @@ use cairn_proto::replication::ReplicationLimits;
 use super::pace::PaceLimits;
 use crate::volume::limits::VolumeLimits;
 
+/// So many answers for a volume are all timed in each report of its load.
+pub const TRIPS_EXACT: u64 = 512;
+/// Of the later ones, one in so many is. It is prime, so that it falls into step with few patterns.
+pub const TRIPS_THINNING: u64 = 13;
+
 /// Bounds of the client's core. They can be set tiny for tests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CoreLimits {

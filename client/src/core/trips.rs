@@ -8,6 +8,7 @@ use cairn_proto::time::Time;
 
 use super::ClientCore;
 use super::api::VolumeHandle;
+use super::limits::{TRIPS_EXACT, TRIPS_THINNING};
 
 /// The sums of one volume.
 #[derive(Debug, Default)]
@@ -17,6 +18,7 @@ pub struct Trips {
     /// The waits of reads, and of writes, for the volume's limit.
     pub(crate) limited_us: [u64; 2],
     pub(crate) paths: Map<DeviceId, Path>,
+    answers: u64,
     last: Option<Trip>,
 }
 
@@ -43,6 +45,8 @@ struct Trip {
     device: DeviceId,
     answered: Time,
     is_write: bool,
+    /// How many answers it stands for.
+    weight: u64,
     stages_us: [u64; 4],
 }
 
@@ -50,6 +54,13 @@ impl Trips {
     /// A device has answered what was sent at `sent`.
     #[inline]
     pub(super) fn answered(&mut self, now: Time, sent: Time, device: DeviceId, envelope: &Envelope) {
+        self.answers += 1;
+        self.last = None;
+        let weight = match self.answers {
+            ..=TRIPS_EXACT => 1,
+            _ if envelope.correlation.0.is_multiple_of(TRIPS_THINNING) => TRIPS_THINNING,
+            _ => return,
+        };
         let (is_write, within) = match (envelope.class, &envelope.message) {
             (Class::Guest, Message::Durable(it)) => (true, [it.queue_us, it.write_us, it.flush_us]),
             (Class::Guest, Message::ReadAnswer(it)) => (false, [it.queue_us, it.read_us, 0]),
@@ -59,14 +70,15 @@ impl Trips {
         let node_us = queue_us + device_us + flush_us;
         let network_us = ((now.as_nanos() - sent.as_nanos()) / 1000).saturating_sub(node_us);
         let path = self.paths.entry(device).or_default();
-        path.answers += 1;
-        path.network_us += network_us;
-        path.node_us += node_us;
+        path.answers += weight;
+        path.network_us += network_us * weight;
+        path.node_us += node_us * weight;
         self.last = Some(Trip {
             device,
             answered: now,
             is_write,
-            stages_us: [network_us, queue_us, device_us, flush_us],
+            weight,
+            stages_us: [network_us, queue_us, device_us, flush_us].map(|us| us * weight),
         });
     }
 
@@ -77,7 +89,7 @@ impl Trips {
             return;
         };
         let awaited = &mut self.awaited[usize::from(trip.is_write)];
-        awaited.count += 1;
+        awaited.count += trip.weight;
         for (sum, more) in awaited.stages_us.iter_mut().zip(trip.stages_us) {
             *sum += more;
         }
@@ -95,5 +107,43 @@ impl ClientCore {
         };
         volume.attachment()?;
         Some((volume.description.id, trips))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use cairn_proto::ids::Correlation;
+    use cairn_proto::message::Durable;
+
+    use super::*;
+
+    #[test]
+    fn stages_follow_the_answer_that_completes_the_quorum_also_when_few_are_counted() {
+        let mut trips = Trips::default();
+        for write in 0..10_000 {
+            // The exact answers at the start must not outweigh the later ones.
+            let second_us = if write < 5000 { 1000 } else { 3000 };
+            for write_us in [100, second_us, 50_000] {
+                let now = Time::ZERO + Duration::from_micros(u64::from(write_us) + 70);
+                let answer = Envelope::new(
+                    Correlation(write),
+                    Message::Durable(Durable {
+                        write_us,
+                        ..Default::default()
+                    }),
+                );
+                trips.answered(now, Time::ZERO, DeviceId::default(), &answer);
+                if write_us == second_us {
+                    trips.ended(now);
+                }
+            }
+        }
+        let Awaited { count, stages_us } = trips.awaited[1];
+        assert!(
+            matches!(stages_us.map(|sum| sum / count), [70, 0, 1990..=2010, 0]),
+            "{trips:?}"
+        );
     }
 }

@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cairn_client::driver::limits::DEADLINE_CHECK;
+use cairn_client::driver::socket::Stream;
 use cairn_client::frontend::Address;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -14,6 +15,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use crate::guests::Link;
 use crate::limits::{CONTROL_BYTES_MAX, CONTROL_DEADLINE};
 
 /// The name of the control socket in an export's directory.
@@ -87,11 +89,12 @@ pub(crate) struct Request {
     pub(crate) reply: oneshot::Sender<Result<PathBuf, AttachError>>,
 }
 
-#[derive(Clone, Copy)]
 pub(crate) enum Verb {
     Attach,
     /// Makes the socket also for a disk that is not served here. QEMU is then refused, and does not wait for ever.
     Offer,
+    /// Serves a connection that libvirt gives to this process.
+    Adopt(Stream, Link),
     Detach,
 }
 

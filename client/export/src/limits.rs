@@ -65,6 +65,10 @@ pub const OFFER_AGAIN: Duration = Duration::from_secs(600);
 pub const GUEST_REPORT_PAUSE: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
 /// How long one such report may take.
 pub const GUEST_REPORT_DEADLINE: Duration = Duration::from_secs(5);
+/// How long QEMU has to connect again by itself, and the pause between the export's attempts after that.
+pub const RECONNECT_PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10));
+/// How long one such attempt may take.
+pub const RECONNECT_DEADLINE: Duration = Duration::from_secs(30);
 /// Guests, and sizes of disks, that are remembered over a reboot.
 pub const REMEMBERED_MAX: usize = 4096;
 /// After so long a silence of meta, a starting VM gets the size that its disk had last.

@@ -14,7 +14,7 @@ use cairn_proto::units::ByteSize;
 
 use crate::access::{Access, SocketAccess};
 use crate::control::{self, CONTROL_SOCKET};
-use crate::guests::{self, Libvirt};
+use crate::guests::{self, Libvirt, Roster};
 use crate::limits::THREADS_DEFAULT_MAX;
 use crate::listen::{Listen, ListenError, Listener};
 use crate::shared::Shared;
@@ -72,6 +72,7 @@ pub enum ExportError {
 #[derive(Debug)]
 pub struct ExportServer {
     running: Running,
+    roster: Arc<Roster>,
     places: Vec<Listen>,
 }
 
@@ -111,7 +112,11 @@ impl ExportServer {
             });
         }
         let places = parts.places;
-        Ok(ExportServer { running, places })
+        Ok(ExportServer {
+            running,
+            roster: parts.export.roster.clone(),
+            places,
+        })
     }
 
     /// See [`Running::ids`].
@@ -138,7 +143,9 @@ impl ExportServer {
     /// # Errors
     /// A thread had died before.
     pub async fn shut_down(self) -> Result<Ended, Died> {
-        self.running.shut_down().await
+        let ended = self.running.shut_down().await;
+        self.roster.save();
+        ended
     }
 }
 

@@ -91,6 +91,15 @@ pub(crate) fn attach(global: &Global, args: &Attach) -> Result<(), Failure> {
     })
 }
 
+/// Has the export of this host make the socket of a new volume now, so that the next command can hot-plug it.
+pub(super) async fn hasten_socket(global: &Global, volume: &str) {
+    let export = command_config(global).ok().and_then(|config| config.export);
+    if let Some(dir) = export.filter(|export| export.libvirt).and_then(|export| export.dir) {
+        // If this fails, the export hears of the volume within a second.
+        let _ = cairn_export::attach(&dir, volume).await;
+    }
+}
+
 pub(crate) fn detach(global: &Global, Detach { attachment }: &Detach) -> Result<(), Failure> {
     let (dir, socket) = locate(global, attachment)?;
     let path =

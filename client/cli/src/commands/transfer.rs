@@ -201,6 +201,7 @@ pub(super) async fn import(global: &Global, ops: &Ops, args: &ImportVolume) -> R
         format,
         copied_bytes,
     } = import::run(ops, &Import { image, into }).await?;
+    super::attach::hasten_socket(global, &volume.name).await;
     let text = format!(
         "imported {} ({}) into volume {} ({}, {} of data)\n",
         args.file.display(),

@@ -401,6 +401,7 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
         Err(error) if error.code == Code::NameTaken && args.if_missing => (look_up_same(meta, &request).await?, false),
         Err(error) => return Err(failed(meta, format!("create volume `{}`", args.name), &error)),
     };
+    super::attach::hasten_socket(global, &volume.name).await;
     tell_coverage(global, &volume);
     output::show(
         global.json,
@@ -732,6 +733,7 @@ async fn clone(global: &Global, meta: &MetaClient, args: &CloneVolume) -> Result
         ..Default::default()
     };
     let volume = clones::create(meta, snapshots::named(&args.source), request).await?;
+    super::attach::hasten_socket(global, &volume.name).await;
     tell_coverage(global, &volume);
     output::show(global.json, &Json(&volume), || {
         format!(

@@ -111,9 +111,9 @@ pub struct ExportSection {
     /// Whether the export makes the vhost-user sockets by itself, and freezes guests for snapshots.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub libvirt: bool,
-    /// The socket of the service that freezes guests; by default `/run/cairn-freeze.sock`.
+    /// The socket of the service that uses libvirt for the export; by default `/run/cairn-libvirt.sock`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub freeze_socket: Option<PathBuf>,
+    pub helper_socket: Option<PathBuf>,
     /// Whether hypervisors of all users may share memory that is not sealed. Each of them can then stall the export.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub vhost_unsealed: bool,

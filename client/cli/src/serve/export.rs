@@ -204,7 +204,9 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         libvirt: section.libvirt.then(|| Libvirt {
             // systemd sets it.
             state_dir: std::env::var_os("STATE_DIRECTORY").map(Into::into),
-            freeze_socket: section.freeze_socket.unwrap_or_else(|| "/run/cairn-freeze.sock".into()),
+            helper_socket: section
+                .helper_socket
+                .unwrap_or_else(|| "/run/cairn-libvirt.sock".into()),
         }),
         only,
         access,

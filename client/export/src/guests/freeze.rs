@@ -1,6 +1,6 @@
-//! Passes the leader's orders to the service `cairn-freeze`, which has the right to use libvirt.
+//! Passes the leader's orders to the service `cairn-libvirt`, which has the right to use libvirt.
 //!
-//! A connection carries lines. The export sends the guest's process id, and hears `frozen`. It sends `thaw`, and hears
+//! A connection carries lines. The export sends `freeze PROCESS`, and hears `frozen`. It sends `thaw`, and hears
 //! `thawed`. Any other line says what has failed. The service thaws when the connection ends, and after 10 s.
 
 use std::collections::BTreeMap;
@@ -93,17 +93,18 @@ async fn hold(export: &Shared, guest: &Guest, thaw: &Notify, frozen: impl FnOnce
     let libvirt = libvirt.ok_or_else(|| io::Error::other("its host lacks `libvirt = true` under [export]"))?;
     let process = guest.process.filter(|process| !has_guest_ended(guest.name, *process));
     let process = process.ok_or_else(|| io::Error::other("the guest has ended"))?;
-    let stream = UnixStream::connect(&libvirt.freeze_socket).await;
+    let stream = UnixStream::connect(&libvirt.helper_socket).await;
     let mut stream =
-        stream.map_err(|error| io::Error::other(format!("start cairn-freeze.socket on its host: {error}")))?;
+        stream.map_err(|error| io::Error::other(format!("start cairn-libvirt.socket on its host: {error}")))?;
     let (reader, mut writer) = stream.split();
     let mut lines = BufReader::new(reader.take(CONTROL_BYTES_MAX)).lines();
-    let failure = |line: Option<String>| io::Error::other(line.unwrap_or_else(|| "cairn-freeze has ended".to_string()));
+    let failure =
+        |line: Option<String>| io::Error::other(line.unwrap_or_else(|| "cairn-libvirt has ended".to_string()));
     let expect = |word: &str, line: Option<String>| match line.as_deref() == Some(word) {
         true => Ok(()),
         false => Err(failure(line)),
     };
-    writer.write_all(format!("{process}\n").as_bytes()).await?;
+    writer.write_all(format!("freeze {process}\n").as_bytes()).await?;
     expect("frozen", lines.next_line().await?)?;
     frozen();
     tokio::select! {

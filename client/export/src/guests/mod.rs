@@ -5,6 +5,7 @@
 
 mod freeze;
 mod qemu;
+mod reconnect;
 mod roster;
 
 use std::path::PathBuf;
@@ -16,7 +17,7 @@ use cairn_proto::ids::ExportId;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::freeze::Freezes;
-pub(crate) use self::roster::{Plug, Roster};
+pub(crate) use self::roster::{Link, Plug, Roster};
 use crate::control::{Verb, ask_sockets};
 use crate::limits::{FULL_LOOK_EVERY, GUEST_REPORT_DEADLINE, GUEST_REPORT_PAUSE, OFFER_AGAIN, PROCESS_LOOK_PAUSE};
 use crate::shared::Shared;
@@ -26,15 +27,16 @@ use crate::shared::Shared;
 pub struct Libvirt {
     /// Where it remembers its guests and the sizes of their disks over a reboot.
     pub state_dir: Option<PathBuf>,
-    /// The socket of the service that freezes guests.
-    pub freeze_socket: PathBuf,
+    /// The socket of the service `cairn-libvirt`.
+    pub helper_socket: PathBuf,
 }
 
 /// Runs for as long as the export does.
 pub(crate) async fn tend(export: Arc<Shared>, meta: MetaClient, id: ExportId) {
     tokio::join!(
         report(&export, meta.with_deadline(GUEST_REPORT_DEADLINE), id),
-        look_around(&export)
+        look_around(&export),
+        reconnect::run(&export)
     );
 }
 

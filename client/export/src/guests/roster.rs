@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use cairn_api::internal::DeadGuest;
 use cairn_api::limits::REPORTED_GUESTS_MAX;
@@ -14,19 +13,22 @@ use cairn_proto::guests::Guest;
 use cairn_proto::ids::{GuestName, VolumeId};
 use slab::Slab;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::Libvirt;
-use crate::limits::{REMEMBERED_MAX, SIZE_GUESSED_AFTER, START_REFUSED_AFTER};
+use crate::limits::{RECONNECT_PAUSE, REMEMBERED_MAX, SIZE_GUESSED_AFTER, START_REFUSED_AFTER};
 
+#[derive(Debug)]
 pub(crate) struct Roster {
     is_for_libvirt: bool,
-    /// Has lines of `size NAME BYTES` and `guest VOLUME GUEST PROCESS`. No data depends on them.
-    file: Option<PathBuf>,
+    /// Has lines of `size NAME BYTES`, `guest VOLUME GUEST PROCESS` and `link SOCKET GUEST PROCESS USER`.
+    file: Option<Mutex<PathBuf>>,
     state: Mutex<State>,
     /// The leader should hear of it now.
     pub(super) changed: Notify,
 }
 
+#[derive(Debug)]
 struct State {
     /// Names of volumes, and words for their guests.
     plugged: Slab<(String, String)>,
@@ -34,9 +36,19 @@ struct State {
     sizes: Vec<(String, u64)>,
     /// The processes that meta may know as guests, and whether each has ended.
     guests: BTreeMap<(VolumeId, GuestName), (u32, bool)>,
+    /// By socket: its last domain, whether that is connected, and when to connect it again.
+    links: BTreeMap<String, (Link, Weak<()>, Option<Instant>)>,
     is_unsaved: bool,
     /// When the leader has answered last, or the export has started.
     heard: Instant,
+}
+
+/// The process of a domain, as the kernel has named it when it connected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Link {
+    pub(crate) name: GuestName,
+    pub(crate) process: u32,
+    pub(crate) user: u32,
 }
 
 /// A volume counts as plugged in until this is dropped.
@@ -59,6 +71,14 @@ impl State {
                     (process.parse().ok()?, false),
                 );
             }
+            ["link", socket, name, process, user] => {
+                let link = Link {
+                    name: name.parse().ok()?,
+                    process: process.parse().ok()?,
+                    user: user.parse().ok()?,
+                };
+                self.links.insert(socket.to_string(), (link, Weak::new(), None));
+            }
             _ => return None,
         }
         Some(())
@@ -72,6 +92,7 @@ impl Roster {
             plugged: Slab::new(),
             sizes: Vec::new(),
             guests: BTreeMap::new(),
+            links: BTreeMap::new(),
             is_unsaved: false,
             heard: Instant::now(),
         };
@@ -81,7 +102,7 @@ impl Roster {
         }
         Roster {
             is_for_libvirt: libvirt.is_some(),
-            file,
+            file: file.map(Mutex::new),
             state: Mutex::new(state),
             changed: Notify::new(),
         }
@@ -95,6 +116,47 @@ impl Roster {
         let key = self.state().plugged.insert((volume.to_string(), guest));
         self.changed.notify_one();
         Plug(self.clone(), key)
+    }
+
+    /// A process has connected. It counts as connected until the result is dropped.
+    pub(crate) fn link(&self, socket: &str, guest: &Guest, user: u32) -> Arc<()> {
+        let (mut state, connected) = (self.state(), Arc::new(()));
+        let has_room = state.links.len() < REMEMBERED_MAX || state.links.contains_key(socket);
+        if let Some(process) = guest.process
+            && self.is_for_libvirt
+            && has_room
+            && guest.words.starts_with("domain ")
+        {
+            let link = Link {
+                name: guest.name,
+                process,
+                user,
+            };
+            state
+                .links
+                .insert(socket.to_string(), (link, Arc::downgrade(&connected), None));
+            state.is_unsaved = true;
+        }
+        connected
+    }
+
+    /// The socket whose domain has been due longest for a new connection.
+    pub(super) fn next_broken_link(&self) -> Option<(String, Link)> {
+        let (mut state, now) = (self.state(), Instant::now());
+        let broken = state.links.iter_mut().filter(|(_, it)| it.1.strong_count() == 0);
+        let timed = broken.map(|(socket, (link, _, due))| (socket, *link, due.get_or_insert(now + RECONNECT_PAUSE.0)));
+        let (socket, link, due) = timed.min_by_key(|it| *it.2).filter(|it| *it.2 <= now)?;
+        *due = now + RECONNECT_PAUSE.1;
+        Some((socket.clone(), link))
+    }
+
+    /// Does nothing if a domain has connected meanwhile.
+    pub(super) fn forget_link(&self, socket: &str, link: Link) {
+        let mut state = self.state();
+        if state.links.get(socket).is_some_and(|it| it.0 == link && it.2.is_some()) {
+            state.links.remove(socket);
+            state.is_unsaved = true;
+        }
     }
 
     pub(crate) fn note_guest(&self, volume: VolumeId, guest: &Guest) {
@@ -179,19 +241,24 @@ impl Roster {
         }
     }
 
-    pub(super) fn save(&self) {
+    pub(crate) fn save(&self) {
+        let Some(file) = &self.file else { return };
+        let file = file.lock().unwrap_or_else(PoisonError::into_inner);
         let mut state = self.state();
-        let Some(file) = self.file.as_ref().filter(|_| std::mem::take(&mut state.is_unsaved)) else {
+        if !std::mem::take(&mut state.is_unsaved) {
             return;
-        };
-        let (sizes, guests) = (state.sizes.clone(), state.guests.clone());
+        }
+        let (sizes, guests, links) = (state.sizes.clone(), state.guests.clone(), state.links.clone());
         drop(state);
+        let links = links
+            .iter()
+            .map(|(socket, (it, ..))| format!("link {socket} {} {} {}\n", it.name, it.process, it.user));
         let sizes = sizes.iter().map(|(name, bytes)| format!("size {name} {bytes}\n"));
         let guests = guests
             .iter()
             .map(|((volume, name), (process, _))| format!("guest {} {name} {process}\n", volume.0));
-        if let Err(error) = replace(file, &String::from_iter(sizes.chain(guests))) {
-            tracing::warn!(%error, "can't write {}: after a reboot, VMs start only when the cluster answers", file.display());
+        if let Err(error) = replace(&file, &String::from_iter(sizes.chain(guests).chain(links))) {
+            tracing::warn!(%error, "can't write {}: hot-plugged disks may not outlast a restart", file.display());
         }
     }
 }

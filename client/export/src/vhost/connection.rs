@@ -26,7 +26,7 @@ use super::protocol::limits::RINGS_MAX;
 use super::protocol::{Action, Device, Header, Message, Token, Violation};
 use super::seat::{Seat, Sitting};
 use crate::access::Pass;
-use crate::guests::Plug;
+use crate::guests::{Link, Plug};
 use crate::limits::{REMOVED_MEMORY_KEPT, RING_REQUESTS_PER_TURN};
 use crate::shared::{Counted, Shared, split_name};
 
@@ -46,6 +46,7 @@ struct RingFiles {
 pub(super) struct Connection {
     export: Arc<Shared>,
     _counted: Counted,
+    _linked: Arc<()>,
     readiness: Readiness,
     sitting: Sitting,
     /// Keeps the volume from being deleted, until the guest's claim does.
@@ -147,25 +148,29 @@ impl Frontend for Connection {
 
 impl Connection {
     /// A connection that was accepted at the socket of this name. The error says why it is refused.
+    /// `link` names the peer of one that has come through libvirt.
     pub(super) fn new(
         cx: &Context<'_>,
         export: &Arc<Shared>,
         seat: &Seat,
         name: &str,
         stream: Stream,
+        link: Option<Link>,
     ) -> Result<Connection, String> {
         if let Some(client) = seat.client() {
             return Err(format!("{client} uses the socket"));
         }
         let (disk_name, id) = split_name(name);
         export.check_serves(&disk_name)?;
-        let user = cairn_wire::local::peer_user(&stream).map_err(|error| error.to_string())?;
+        let user = link
+            .map_or_else(|| cairn_wire::local::peer_user(&stream), |link| Ok(link.user))
+            .map_err(|error| error.to_string())?;
         let own_user = rustix::process::geteuid().as_raw();
         let pass = Pass::of_user(&export.config.access, own_user, user)?;
         if !pass.opens(&disk_name, None) {
             return Err(pass.refusal(&disk_name));
         }
-        let process = cairn_wire::local::peer_process(&stream);
+        let process = link.map_or_else(|| cairn_wire::local::peer_process(&stream), |link| Some(link.process));
         let guest = cx.name_guest(id.as_deref(), process, format_args!("user {user}"));
         if guest.name == GuestName::NONE && !export.config.read_only {
             let words = &guest.words;
@@ -175,6 +180,7 @@ impl Connection {
         Ok(Connection {
             export: export.clone(),
             _counted: Counted::new(&export.vhost_connections),
+            _linked: export.roster.link(name, &cx.name_guest(None, process, ""), user),
             readiness: Readiness::default(),
             sitting: sitting.map_err(|error| error.to_string())?,
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use cairn_client::driver::limits::ROUNDS_MAX;
+use cairn_client::driver::socket::Stream;
 use cairn_client::frontend::{Context, Event, FileEvent, Flow, Frontend, Interest};
 use cairn_proto::time::Time;
 use slab::Slab;
@@ -15,6 +16,7 @@ use slab::Slab;
 use super::connection::Connection;
 use super::seat::Seat;
 use crate::control::{AttachError, Request, Verb, is_socket_name};
+use crate::guests::Link;
 use crate::limits::{SOCKET_KEPT, SOCKETS_CHECKED_PER_TICK, VHOST_SOCKETS_MAX};
 use crate::listen::Listener;
 use crate::shared::{Shared, split_name};
@@ -75,6 +77,7 @@ impl Frontend for Sockets {
                             tracing::warn!(socket = name, "can't make a vhost-user socket: {error}");
                         }
                     }),
+                    Verb::Adopt(stream, link) => self.adopt(cx, &name, stream, link),
                     Verb::Detach => self.detach(cx, &name),
                 }));
                 Flow::Wait
@@ -114,7 +117,7 @@ impl Sockets {
         if !is_socket_name(name) {
             return refused("write NAME or NAME@SNAPSHOT; an ID has letters, digits, `-`, `_` and `.`".to_string());
         }
-        let path = self.dir.join(name.replace('/', SLASH) + SUFFIX);
+        let path = self.dir.join(socket_file(name));
         if let Some(key) = self.key_of(name) {
             self.sockets[key].wanted = cx.now();
             return self.mend(cx, key).map(|()| path);
@@ -135,6 +138,15 @@ impl Sockets {
             seat,
             wanted: cx.now(),
         });
+        Ok(path)
+    }
+
+    fn adopt(&mut self, cx: &mut Context<'_>, name: &str, stream: Stream, link: Link) -> Result<PathBuf, AttachError> {
+        let path = self.listen(cx, name)?;
+        let seat = &self.sockets[self.key_of(name).expect("it was just made")].seat;
+        let connection = Connection::new(cx, &self.export, seat, name, stream, Some(link));
+        cx.add(connection.map_err(AttachError::Refused)?)
+            .map_err(|error| failed(&error))?;
         Ok(path)
     }
 
@@ -212,7 +224,7 @@ impl Sockets {
             } = &self.sockets[*key];
             for _ in 0..ROUNDS_MAX {
                 let connection = match listener.accept() {
-                    Ok(Some(stream)) => Connection::new(cx, &self.export, seat, name, stream),
+                    Ok(Some(stream)) => Connection::new(cx, &self.export, seat, name, stream, None),
                     Ok(None) => return false,
                     Err(error) => {
                         tracing::warn!(%error, socket = name, "can't accept a vhost-user connection");
@@ -234,6 +246,10 @@ impl Sockets {
 
 fn failed(error: &dyn std::error::Error) -> AttachError {
     AttachError::Refused(error.to_string())
+}
+
+pub(crate) fn socket_file(name: &str) -> String {
+    name.replace('/', SLASH) + SUFFIX
 }
 
 /// The name of the socket that has this file.

@@ -21,7 +21,7 @@ use crate::support::start;
 fn start_export(dev: &Dev) -> Export {
     let (dir, file) = (dev.path().display(), dev.path().join("x.toml"));
     let common = fs::read_to_string(dev.path().join("cairn.toml")).unwrap();
-    let own = format!("[export]\nlibvirt = true\ndir = '{dir}/x'\nfreeze_socket = '{dir}/freeze.sock'");
+    let own = format!("[export]\nlibvirt = true\ndir = '{dir}/x'\nhelper_socket = '{dir}/freeze.sock'");
     fs::write(&file, format!("{common}\n{own}\n")).unwrap();
     let mut export = Command::new(dev.cairn(&[]).get_program());
     Export::start(
@@ -119,7 +119,7 @@ fn a_snapshot_is_cut_between_freeze_and_thaw_or_says_why_not() {
         }
     };
     write(1);
-    assert!(failure("demo@alone").contains("cairn-freeze.socket"));
+    assert!(failure("demo@alone").contains("cairn-libvirt.socket"));
 
     // This plays the service, and a guest that writes when it is frozen and when it is thawed.
     let service = UnixListener::bind(dev.path().join("freeze.sock")).unwrap();
@@ -128,7 +128,7 @@ fn a_snapshot_is_cut_between_freeze_and_thaw_or_says_why_not() {
     let mut serve = |last_word: &str| {
         let stream = service.accept().unwrap().0;
         let mut lines = BufReader::new(&stream).lines().map(Result::unwrap);
-        assert_eq!(lines.next().unwrap(), std::process::id().to_string());
+        assert_eq!(lines.next().unwrap(), format!("freeze {}", std::process::id()));
         write(2);
         writeln!(&stream, "frozen").unwrap();
         assert_eq!(lines.next().unwrap(), "thaw");

@@ -1,0 +1,58 @@
+//! Connects a hot-plugged disk again. libvirt 9.0 drops its `reconnect`, so its guest would wait for ever.
+//!
+//! The export sends `reconnect PROCESS PATH` to the service `cairn-libvirt`. That answers `n` if the domain has no such
+//! disk. Or it answers `y`, and gives its end of this very connection to QEMU.
+
+use std::io;
+
+use cairn_client::driver::has_guest_ended;
+use cairn_client::driver::socket::Stream;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::time::{sleep, timeout};
+
+use super::roster::Link;
+use crate::control::{Verb, ask_sockets};
+use crate::limits::{PROCESS_LOOK_PAUSE, RECONNECT_DEADLINE};
+use crate::shared::Shared;
+
+pub(super) async fn run(export: &Shared) {
+    if export.config.libvirt.is_none() {
+        return;
+    }
+    loop {
+        while let Some((socket, link)) = export.roster.next_broken_link() {
+            let asked = timeout(RECONNECT_DEADLINE, reconnect(export, &socket, link)).await;
+            match asked.unwrap_or_else(|late| Err(late.into())) {
+                Ok(true) => tracing::info!(socket, "libvirt connects the disk again"),
+                Ok(false) => export.roster.forget_link(&socket, link),
+                Err(error) => {
+                    tracing::warn!(socket, %error, "a disk may be disconnected: see `journalctl -t cairn-libvirt`")
+                }
+            }
+        }
+        sleep(PROCESS_LOOK_PAUSE).await;
+    }
+}
+
+/// Returns whether the domain still has the disk.
+async fn reconnect(export: &Shared, socket: &str, link: Link) -> io::Result<bool> {
+    let (Some(libvirt), Some(sockets)) = (&export.config.libvirt, export.vhost_sockets.get()) else {
+        return Ok(false);
+    };
+    if has_guest_ended(link.name, link.process) {
+        return Ok(false);
+    }
+    let file = crate::vhost::socket_file(socket);
+    let path = export.config.dir.clone().unwrap_or_default().join("vhost").join(file);
+    let mut stream = UnixStream::connect(&libvirt.helper_socket).await?;
+    let request = format!("reconnect {} {}\n", link.process, path.display());
+    stream.write_all(request.as_bytes()).await?;
+    if stream.read_u8().await? != b'y' {
+        return Ok(false);
+    }
+    let stream = Stream::Unix(mio::net::UnixStream::from_std(stream.into_std()?));
+    let answer = ask_sockets(sockets, socket.to_string(), Verb::Adopt(stream, link)).await;
+    answer.map_err(io::Error::other)?.map_err(io::Error::other)?;
+    Ok(true)
+}

@@ -32,13 +32,12 @@ impl World<'_> {
         }
     }
 
-    /// The exports in this state that guests depend on. Nobody waits for a revoked one.
+    /// The exports in this state that guests depend on.
     pub(crate) fn needed_exports(&self, wanted: State) -> impl Iterator<Item = (&String, &exports::Export)> {
-        self.state.exports.iter().filter(move |(name, export)| {
-            self.export_state(name) == wanted
-                && self.state.principals.contains_key(&export.principal)
-                && self.state.has_guests(export)
-        })
+        self.state
+            .exports
+            .iter()
+            .filter(move |(name, export)| self.export_state(name) == wanted && self.state.has_guests(export))
     }
 }
 

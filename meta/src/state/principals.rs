@@ -302,6 +302,10 @@ impl State {
     pub(super) fn remove_principal(&mut self, time_ms: u64, name: &str, key: Fingerprint) {
         self.principals.remove(name);
         self.recovery.returned.remove(name);
+        // Nobody waits for these, and the host's next credential shall get their names.
+        for export in Vec::from_iter(self.lookup().exports_by_principal.of(name).cloned()) {
+            self.exports.remove(&export);
+        }
         let volumes = Vec::from_iter(self.lookup().volumes_by_holder.of(name).copied());
         let held = volumes.len();
         for id in volumes {

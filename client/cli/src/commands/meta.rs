@@ -282,7 +282,7 @@ mod tests {
     fn the_list_has_stable_keys_for_programs() {
         assert_eq!(
             output::keys(&Json(&Member::default())),
-            "address directory id matched_index state\n"
+            "address directory id matched_index state version\n"
         );
     }
 }

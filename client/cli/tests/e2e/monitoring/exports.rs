@@ -71,6 +71,8 @@ fn an_export_that_is_down_under_a_guest_is_a_problem_until_it_returns_or_the_gue
     ends(&dev, 0, &format!("export remove {second}"));
     assert!(!ends(&dev, 0, "status").contains("export-down"));
     says(&dev, 0, "events", &format!("export `{second}` was removed"));
+    ends(&dev, 0, "access revoke export --yes");
+    says(&dev, 0, "export list", "there is no export");
 }
 
 #[test]

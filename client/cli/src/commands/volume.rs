@@ -511,7 +511,7 @@ fn table(volumes: &[Volume]) -> String {
 fn guest_words(guest: &Guest) -> String {
     let state = match guest.state() {
         GuestState::Dead => ": dead",
-        GuestState::Silent => ": silent",
+        GuestState::Unreachable => ": unreachable",
         GuestState::Served | GuestState::Unspecified => "",
     };
     format!("{}{state}", guest.description)

@@ -142,7 +142,7 @@ impl World<'_> {
             _ if reports.is_dead(id, guest.name) => GuestState::Dead,
             Some(holder) if reports.is_heard(&holder.principal, guest.export, self.now) => GuestState::Served,
             Some(_) if !has_listened => GuestState::Unspecified,
-            _ => GuestState::Silent,
+            _ => GuestState::Unreachable,
         }
     }
 }

@@ -554,7 +554,9 @@ commands! {
     AssignDevice = 25,
     /// Notes who reads a volume beside its holder.
     NoteProbe = 26,
+    /// Makes an export known.
     RegisterExport = 290,
+    /// Forgets an export.
     RemoveExport = 291,
     /// Notes who reads a snapshot.
     NoteRead = 238,

@@ -4,8 +4,6 @@ use std::time::Duration;
 
 /// Threads that an export chooses by itself: one for two cores, up to this many. The other cores are for the guests.
 pub const THREADS_DEFAULT_MAX: usize = 4;
-/// Connections that wait at a Unix socket until they are accepted.
-pub const BACKLOG_MAX: i32 = 4096;
 /// The pause before meta is asked again for guests that wait.
 pub const DESCRIBE_PAUSE: Duration = Duration::from_secs(1);
 /// Bytes of a request or an answer on the control socket.

@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use cairn_client::driver::socket::Stream;
+use cairn_wire::tcp::raise_backlog;
 use mio::net::{TcpListener, TcpStream, UnixListener};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 
 use crate::access::SocketAccess;
-use crate::limits::{BACKLOG_MAX, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
+use crate::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
 
 /// The longest path of a unix socket, in bytes, on Linux.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
@@ -139,6 +140,7 @@ impl Listener {
         let (socket, listen) = match listen {
             Listen::Tcp(address) => {
                 let socket = TcpListener::bind(*address).map_err(failed)?;
+                raise_backlog(&socket).map_err(failed)?;
                 let address = socket.local_addr().map_err(failed)?;
                 (Socket::Tcp(socket), Listen::Tcp(address))
             }
@@ -215,7 +217,7 @@ fn bind_unix(path: &Path, access: SocketAccess, replaces: bool) -> io::Result<Un
             })?;
         }
         fs::set_permissions(&draft, fs::Permissions::from_mode(access.mode))?;
-        rustix::net::listen(&socket, BACKLOG_MAX)?;
+        raise_backlog(&socket)?;
         if replaces {
             return fs::rename(&draft, path);
         }

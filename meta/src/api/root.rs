@@ -1,5 +1,7 @@
 //! The calls that replace the root. `state/root.rs` has the steps, and `server/root_steps.rs` who is waited for.
 
+use std::collections::BTreeSet;
+
 use cairn_api::admin::*;
 use cairn_trust::limits::CERTIFICATE_BYTES_MAX;
 use cairn_trust::{Role, RootStep};
@@ -89,6 +91,13 @@ pub(super) async fn finish_root_rotation(
     let without = request.without.clone();
     let read = call.read(move |world, _| {
         world.check_leads()?;
+        let nodes = BTreeSet::from_iter(world.state.nodes().values().map(|node| &node.name));
+        let is_known = |name: &String| world.state.principals.contains_key(name) || nodes.contains(name);
+        if let Some(name) = without.iter().find(|name| !is_known(name)) {
+            return Err(invalid(format!(
+                "no credential and no node is called `{name}`: see `cairn access list`"
+            )));
+        }
         Ok((
             world.root_rotation(&without).unwrap_or_default(),
             world.state.root_step(),

@@ -39,6 +39,7 @@ fn to_tenant(world: &World<'_>, name: &str, is_usage_known: bool) -> Option<Tena
         snapshots,
         provisioned_bytes,
         used_bytes,
+        floor_iops,
     } = tenant.quotas;
     Some(Tenant {
         name: name.to_string(),
@@ -47,11 +48,13 @@ fn to_tenant(world: &World<'_>, name: &str, is_usage_known: bool) -> Option<Tena
             snapshots,
             provisioned_bytes,
             used_bytes,
+            floor_iops,
         }),
         volumes: has.volumes,
         snapshots: has.snapshots,
         provisioned_bytes: has.provisioned_bytes.try_into().unwrap_or(u64::MAX),
         used_bytes: (is_usage_known || has.volumes == 0).then(|| world.soft.heal.usage.tenants.used_bytes(name)),
+        floor_iops: has.floor_iops,
         full: tenant.is_full,
         limits: Limits::of(tenant.qos),
     })
@@ -63,12 +66,14 @@ async fn set_tenant(call: Call, request: SetTenantRequest) -> Result<Tenant, Sta
         snapshots,
         provisioned_bytes,
         used_bytes,
+        floor_iops,
     } = request.set_quotas.unwrap_or_default();
     let mut quotas = tenants::Quotas {
         volumes,
         snapshots,
         provisioned_bytes,
         used_bytes,
+        floor_iops,
     };
     for name in &request.remove_quotas {
         let quota = match name.as_str() {
@@ -76,6 +81,7 @@ async fn set_tenant(call: Call, request: SetTenantRequest) -> Result<Tenant, Sta
             "snapshots" => &mut quotas.snapshots,
             "provisioned_bytes" => &mut quotas.provisioned_bytes,
             "used_bytes" => &mut quotas.used_bytes,
+            "floor_iops" => &mut quotas.floor_iops,
             _ => return Err(refuse(invalid("name the quotas to remove by the fields of `Quotas`"))),
         };
         *quota = Some(NO_QUOTA);

@@ -148,6 +148,7 @@ async fn run_until(
     shutdown: Boxed<'_, ()>,
 ) -> Result<(), MetaError> {
     check(&config)?;
+    cairn_wire::tcp::raise_backlog(&listener).map_err(|error| MetaError::Listen(config.listen, error))?;
     let credential = &config.credential;
     let Some(signer) = Signer::new(files, listed.identity().clone()) else {
         return Err(MetaError::Config(format!(

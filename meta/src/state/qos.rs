@@ -52,9 +52,13 @@ record! {
 }
 
 impl VolumeQos {
-    /// What counts.
+    /// What counts. Limit and floor may have different sources, and then the limit cuts the floor.
     pub fn effective(self) -> Qos {
-        self.own.or(self.inherited)
+        let mut qos = self.own.or(self.inherited);
+        if let limit @ 1.. = qos.rates.iops.per_second {
+            qos.share.floor_iops = qos.share.floor_iops.min(limit);
+        }
+        qos
     }
 
     pub(super) fn floor(self) -> u64 {
@@ -102,13 +106,14 @@ impl State {
         of_profile.unwrap_or_default().or(of_tenant.unwrap_or_default())
     }
 
-    /// Checks that the devices of a volume can keep its new floor. A floor may always stay or fall.
+    /// Checks that the quota and the devices of a volume allow its new floor. A floor may always stay or fall.
     pub(super) fn check_floor(&self, id: VolumeId, new: VolumeQos) -> Result<(), Refusal> {
         let volume = &self.volumes[&id];
         let (old, new) = (volume.qos.floor(), new.floor());
         if new <= old {
             return Ok(());
         }
+        self.check_floor_quota(&volume.tenant, new - old)?;
         let left = |device: &DeviceId| (self.devices[device].floors_max() + old).saturating_sub(self.floors_on(device));
         let devices = self.groups_of(id).flat_map(|(_, group)| group.named());
         match devices
@@ -156,6 +161,8 @@ impl State {
         revise(volume);
         if std::mem::replace(&mut volume.qos, new).floor() != new.floor() {
             self.reindex_volume(id);
+            // The quota of the next volume of a page counts this one.
+            self.follow_changes();
         }
     }
 
@@ -204,7 +211,10 @@ impl State {
                 ..volume.qos
             };
             if let Err(refusal) = self.check_floor(id, new) {
-                new.inherited.share.floor_iops = volume.qos.inherited.share.floor_iops;
+                // A higher limit raises a floor that the old limit has cut, even the volume's own.
+                let old = volume.qos.effective().share.floor_iops;
+                new.inherited.share.floor_iops = old;
+                new.own.share.floor_iops = new.own.share.floor_iops.min(old);
                 refused.push((id, refusal));
             }
             if new != volume.qos {

@@ -47,6 +47,8 @@ record! {
         pub provisioned_bytes: Option<u64>,
         /// The data of its volumes and snapshots.
         pub used_bytes: Option<u64>,
+        /// The sum of the floors of its volumes, in IOPS.
+        pub floor_iops: Option<u64>,
     }
 }
 
@@ -92,6 +94,7 @@ pub(crate) struct Tally {
     pub(crate) volumes: u64,
     pub(crate) snapshots: u64,
     pub(crate) provisioned_bytes: u128,
+    pub(crate) floor_iops: u64,
 }
 
 impl Tally {
@@ -102,6 +105,7 @@ impl Tally {
             tally.volumes += 1;
             tally.snapshots += new.history.snapshots.len() as u64;
             tally.provisioned_bytes += u128::from(new.extent_bytes());
+            tally.floor_iops += new.qos.floor();
         }
         if let Some(old) = old
             && let Some(tally) = tallies.get_mut(&old.tenant)
@@ -109,6 +113,7 @@ impl Tally {
             tally.volumes -= 1;
             tally.snapshots -= old.history.snapshots.len() as u64;
             tally.provisioned_bytes -= u128::from(old.extent_bytes());
+            tally.floor_iops -= old.qos.floor();
             if tally.volumes == 0 {
                 tallies.remove(&old.tenant);
             }
@@ -129,19 +134,20 @@ impl Quotas {
             snapshots: one(change.snapshots, self.snapshots),
             provisioned_bytes: one(change.provisioned_bytes, self.provisioned_bytes),
             used_bytes: one(change.used_bytes, self.used_bytes),
+            floor_iops: one(change.floor_iops, self.floor_iops),
         }
     }
 }
 
 impl std::fmt::Display for Quotas {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let [volumes, snapshots] =
-            [self.volumes, self.snapshots].map(|it| it.map_or("none".into(), |it| it.to_string()));
+        let [volumes, snapshots, floors] =
+            [self.volumes, self.snapshots, self.floor_iops].map(|it| it.map_or("none".into(), |it| it.to_string()));
         let [provisioned, used] =
             [self.provisioned_bytes, self.used_bytes].map(|it| it.map_or("none".into(), |it| size(it.into())));
         write!(
             f,
-            "volumes {volumes}, snapshots {snapshots}, provisioned {provisioned}, used {used}"
+            "volumes {volumes}, snapshots {snapshots}, provisioned {provisioned}, used {used}, floors {floors}"
         )
     }
 }
@@ -207,11 +213,30 @@ impl State {
             more.provisioned_bytes,
             size,
         )?;
+        let iops = |count| format!("{count} IOPS");
+        check(
+            "floors",
+            quotas.floor_iops,
+            has.floor_iops.into(),
+            more.floor_iops.into(),
+            iops,
+        )?;
         // Devices hear of a new volume only after a moment, in which it could take data.
         if tenant.is_full && more.volumes > 0 {
             return Err(Refusal::new(Code::QuotaExceeded, tenant.full_message(name)));
         }
         Ok(())
+    }
+
+    /// Checks that the floors of a tenant may rise by so many IOPS.
+    pub(super) fn check_floor_quota(&self, name: &str, floor_iops: u64) -> Result<(), Refusal> {
+        self.check_quotas(
+            name,
+            Tally {
+                floor_iops,
+                ..Tally::default()
+            },
+        )
     }
 
     pub(super) fn set_tenant(&mut self, time_ms: u64, command: &SetTenant) -> Result<Outcome, Refusal> {

@@ -113,8 +113,8 @@ impl State {
         self.check_name_is_free(name)?;
         let more = Tally {
             volumes: 1,
-            snapshots: 0,
             provisioned_bytes: command.size_bytes.into(),
+            ..Tally::default()
         };
         self.check_quotas(&command.tenant, more)?;
         if self.volumes.len() >= VOLUMES_MAX {
@@ -163,6 +163,7 @@ impl State {
             holder_revoked: false,
         };
         volume.qos.inherited = self.defaults_of(&volume);
+        self.check_floor_quota(&volume.tenant, volume.qos.floor())?;
         let placer = Placer::new(self, None, &volume, None, &command.silent);
         let chosen = || Layout::choose(command.size_bytes, wanted_group_bytes(placer.capacities()));
         volume.layout = command.layout.unwrap_or_else(chosen);

@@ -5,6 +5,15 @@ use std::os::fd::AsFd;
 
 use rustix::net::sockopt::{set_tcp_congestion, set_tcp_nodelay, tcp_congestion};
 
+/// Lets as many connections wait at a listening socket as the machine allows. With the usual 128, the kernel drops the
+/// others when all peers come back at once, and each of those loses a second.
+///
+/// # Errors
+/// The socket can't listen.
+pub fn raise_backlog(listener: impl AsFd) -> io::Result<()> {
+    Ok(rustix::net::listen(listener, i32::MAX)?)
+}
+
 /// What is sent leaves at once: nothing is held back to be sent with more, nor paced.
 ///
 /// A machine whose connections go to the internet may have BBR for all of them. It spreads what is sent over time, with

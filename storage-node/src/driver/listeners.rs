@@ -31,6 +31,7 @@ pub(super) struct Listeners {
 impl Listeners {
     pub(super) fn bind(address: SocketAddr) -> io::Result<Listeners> {
         let tcp = TcpListener::bind(address)?;
+        cairn_wire::tcp::raise_backlog(&tcp)?;
         tcp.set_nonblocking(true)?;
         let address = tcp.local_addr()?;
         let mut listeners = Listeners {

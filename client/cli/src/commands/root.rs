@@ -68,9 +68,6 @@ impl Asker {
         if all.root_rotation.is_some_and(|rotation| rotation.step == 2) {
             return Err(Failure::new(Kind::Refused, "a new root signs already")
                 .hint("Run `cairn access rotate-root --finish` first."));
-        } else if owners.is_empty() {
-            return Err(Failure::new(Kind::Refused, "no credential has role meta")
-                .hint("Run `cairn access create NAME --role meta` first."));
         }
         self.meta.follow_root(&[]).await.map_err(failed())?;
         let own = self
@@ -81,6 +78,10 @@ impl Asker {
             Failure::new(Kind::Denied, format!("`{}` lacks the cluster key", own.name))
                 .hint("Run this on a metadata host.")
         })?;
+        if owners.is_empty() {
+            return Err(Failure::new(Kind::Refused, "no credential has role meta")
+                .hint("Run `cairn access create NAME --role meta` first."));
+        }
         DirBuilder::new()
             .mode(0o700)
             .create(dir)

@@ -54,6 +54,9 @@ pub(crate) struct SetTenant {
     /// The quota of data in one replica, with snapshots; or `none`. Beyond it guests feel a full device
     #[arg(long, value_name = "SIZE")]
     used: Option<Quota<ByteSize>>,
+    /// The quota for the sum of the floors of its volumes; or `none`
+    #[arg(long, value_name = "IOPS")]
+    floors: Option<Quota<u64>>,
     #[command(flatten)]
     limits: LimitArgs,
 }
@@ -111,6 +114,7 @@ fn set(global: &Global, args: &SetTenant, create: bool) -> Result<Tenant, Failur
         snapshots: figure("snapshots", args.snapshots),
         provisioned_bytes: figure("provisioned_bytes", args.provisioned.map(bytes)),
         used_bytes: figure("used_bytes", args.used.map(bytes)),
+        floor_iops: figure("floor_iops", args.floors),
     };
     let request = SetTenantRequest {
         name: args.name.clone(),
@@ -123,7 +127,15 @@ fn set(global: &Global, args: &SetTenant, create: bool) -> Result<Tenant, Failur
     call(global, &doing, async |meta| meta.set_tenant(request).await)
 }
 
-const HEADINGS: [&str; 6] = ["NAME", "VOLUMES", "SNAPSHOTS", "PROVISIONED", "USED", "LIMITS"];
+const HEADINGS: [&str; 7] = [
+    "NAME",
+    "VOLUMES",
+    "SNAPSHOTS",
+    "PROVISIONED",
+    "USED",
+    "FLOORS",
+    "LIMITS",
+];
 
 fn cells(tenant: &Tenant) -> [String; HEADINGS.len()] {
     fn of(has: impl ToString, quota: Option<impl std::fmt::Display>) -> String {
@@ -140,6 +152,7 @@ fn cells(tenant: &Tenant) -> [String; HEADINGS.len()] {
         ),
         of(size_if_known(tenant.used_bytes), quotas.used_bytes.map(ByteSize))
             + if tenant.full { " (full)" } else { "" },
+        of(tenant.floor_iops, quotas.floor_iops),
         limit::text(tenant.limits),
     ]
 }

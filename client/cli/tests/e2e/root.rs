@@ -108,6 +108,12 @@ fn the_root_is_replaced_under_load_and_waits_for_a_host_that_is_away() {
     });
     ask(&dev, "access rotate-root --out new");
     fs::rename(dev.path().join("new/operator.cairn"), dev.path().join("operator.cairn")).unwrap();
+    says(
+        &dev,
+        2,
+        "access rotate-root --finish --without typo",
+        "no credential and no node",
+    );
     let mut finish = dev.cairn(&["access", "rotate-root", "--finish", "--without", "dormant"]);
     let mut finish = Guarded::new(finish.stdout(Stdio::null()).spawn().unwrap());
     wait_missing(

@@ -186,6 +186,19 @@ fn a_tenant_gets_no_more_than_its_quotas() {
     alpha(0, "tenant show alpha", "2 of 2");
     alpha(0, "trash purge alpha/b --yes", "deleted");
 
+    run_all(
+        &dev,
+        &["profile create gold --floor-iops 300", "tenant set alpha --floors 500"],
+    );
+    alpha(0, "volume set alpha/a --profile gold", "");
+    alpha(
+        6,
+        "volume create c 1M --profile gold",
+        "quota of 500 IOPS floors, has 300 IOPS, and asks for 300 IOPS more",
+    );
+    says(&dev, 6, "volume limit alpha/a --floor-iops 501", "--floors");
+    says(&dev, 0, "tenant set alpha --iops 200", "200 of 500");
+
     let mut guest = disk(&dev, "alpha/a");
     (0..5).for_each(|mib| guest.write(mib << 20, &data(1)));
     let write_new = |guest: &mut Connection| {

@@ -467,7 +467,10 @@ fn distrusted(status: &Status, address: &str) -> Option<ClientError> {
         }
         _ => (
             Code::Impostor,
-            format!("{address} is no metadata server of this cluster: nothing was sent; find out who listens there"),
+            format!(
+                "{address} is no metadata server of this cluster: nothing was sent; find out who listens there, \
+                 or ask for a new credential if the root was replaced"
+            ),
         ),
     };
     Some(ClientError {

@@ -144,3 +144,10 @@ pub(super) const ROOM_STEP_BLOCKS: u64 = 64;
 
 const _: () = assert!(STAGE_BYTES_PEER >= FRAME_HEADER_BYTES + FRAME_CONTROL_BYTES_MAX);
 const _: () = assert!(FRAME_DATA_BYTES_MAX <= 4 << 20);
+
+/// For this time a device counts the lines of its log about each credential.
+pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// How many of them may tell of refused requests.
+pub(super) const LOGGED_REFUSALS_MAX: u32 = 10;
+/// How many may tell of hellos, seals and traced requests. A hypervisor may start all its VMs at once.
+pub(super) const LOGGED_ANSWERS_MAX: u32 = 1000;

@@ -12,6 +12,7 @@ mod device;
 mod format;
 mod limits;
 mod listeners;
+mod log_quota;
 mod mailbox;
 mod measure;
 mod medium;

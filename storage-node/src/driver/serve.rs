@@ -21,7 +21,8 @@ use super::budget::Budget;
 use super::channels::Channel;
 use super::connection::Trust;
 use super::control::{Control, ControlQueue};
-use super::limits::{DRAIN_TIMEOUT, DriverLimits, LINGER, SWEEP_INTERVAL};
+use super::limits::{DRAIN_TIMEOUT, DriverLimits, LINGER, LOGGED_ANSWERS_MAX, LOGGED_REFUSALS_MAX, SWEEP_INTERVAL};
+use super::log_quota::LogQuota;
 use super::mailbox::{Batch, Receiver, ToDevice, ToRelay};
 use super::meters::Meters;
 use super::network::{Heard, Network};
@@ -53,6 +54,8 @@ pub(super) struct Serving {
     pub(super) meters: Meters,
     busy_poll: BusyPoll,
     run_queue: RunQueue,
+    logged_refusals: LogQuota,
+    logged_answers: LogQuota,
     /// Connections to other devices that are being made, and whom they are to reach.
     pub(super) reaching: BTreeMap<PeerId, Arc<DeviceCard>>,
     /// Threads that are at it, also for what nobody wants any more.
@@ -104,6 +107,8 @@ impl Serving {
             run_queue: RunQueue::default(),
             reaching: BTreeMap::new(),
             reach_threads: 0,
+            logged_refusals: LogQuota::default(),
+            logged_answers: LogQuota::default(),
             next_sweep: now,
             opened: now,
             trial: Trial::default(),
@@ -319,6 +324,11 @@ impl Serving {
         }
     }
 
+    fn may_log(&mut self, conn: ConnId) -> bool {
+        let address = self.address(conn).to_string();
+        self.logged_answers.allows(self.now, &address, LOGGED_ANSWERS_MAX)
+    }
+
     fn send(&mut self, conn: ConnId, envelope: Envelope) {
         self.meters.sent(&envelope);
         match &envelope.message {
@@ -326,20 +336,27 @@ impl Serving {
             Message::Hello(_) => {
                 self.network.trust(conn, Trust::Greeted);
                 let peer = self.host.peer(conn);
-                tracing::info!(device = %self.device, %conn, address = self.address(conn), ?peer, "peer");
+                if self.may_log(conn) {
+                    tracing::info!(device = %self.device, %conn, address = self.address(conn), ?peer, "peer");
+                }
             }
             Message::Sealed(sealed) => {
                 self.network.trust(conn, Trust::Holder);
                 let (volume, generation) = (sealed.holder.volume, sealed.holder.generation);
-                tracing::info!(device = %self.device, %conn, %volume, %generation, "sealed");
+                if self.may_log(conn) {
+                    tracing::info!(device = %self.device, %conn, %volume, %generation, "sealed");
+                }
             }
-            Message::Failed(failed) if failed.kind == FailureKind::Unauthorized => {
-                tracing::warn!(device = %self.device, %conn, address = self.address(conn), "refused: {failed}");
+            Message::Failed(failed) if matches!(failed.kind, FailureKind::Unauthorized | FailureKind::Invalid) => {
+                let address = self.address(conn).to_string();
+                if self.logged_refusals.allows(self.now, &address, LOGGED_REFUSALS_MAX) {
+                    tracing::warn!(device = %self.device, %conn, address, "refused: {failed}");
+                }
             }
             Message::Failed(failed) => tracing::debug!(device = %self.device, %conn, "refused: {failed}"),
             _ => {}
         }
-        if envelope.flags.trace {
+        if envelope.flags.trace && self.may_log(conn) {
             let (message, trace) = (envelope.message.name(), envelope.trace_id);
             tracing::info!(device = %self.device, %conn, message, trace = format_args!("{trace:016x}"), "answered");
         }

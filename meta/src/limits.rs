@@ -574,6 +574,10 @@ pub const MARK_HURRY_MS: (u32, u64) = (100, 2000);
 pub const MARKS_HURRIED_MAX: usize = 600;
 /// How often the request for a snapshot looks whether the devices have confirmed it.
 pub const MARK_POLL_MS: u64 = 50;
+/// About how many groups for each node the leader asks at a time, for snapshots that nobody waits for.
+pub const CONFIRMING_GROUPS_PER_NODE: usize = 32;
+/// After this time such a volume gives its place to the next one.
+pub const CONFIRMING_MS: u64 = 5000;
 /// How long a volume is first in the queue for repair workers after somebody has waited for it.
 pub const HOLDER_WANTED_MS: u64 = 10_000;
 /// After this long without a report the snapshots of a process count as closed.

@@ -223,8 +223,12 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     GoOnEarly = ("go-on-early", "meta"),
     /// A volume whose devices lack its table gets no repair worker.
     LeftUntold = ("left-untold", "meta"),
-/// Anybody may attach as a repair worker (rule T4).
-RepairWithoutTask = ("repair-without-task", "meta"),
+    /// One member's word confirms a snapshot (rule T2).
+    ConfirmedByOne = ("confirmed-by-one", "meta"),
+    /// The holder's word admits a joining member (rule T3).
+    AdmittedUnconfirmed = ("admitted-unconfirmed", "meta"),
+    /// Anybody may attach as a repair worker (rule T4).
+    RepairWithoutTask = ("repair-without-task", "meta"),
 }
 
 impl Planted {

@@ -201,7 +201,7 @@ impl Reporter {
                 used_bytes: bytes(status.used_blocks),
                 commit_seq: status.commit.0,
                 confirms_forgot: self.forgetful.contains(&opened.identity.device),
-                last_volume_id: status.last_volume.0,
+                last_volume: status.last_volume.as_ref().map(Into::into),
                 cluster_id: opened.identity.cluster.0.to_vec(),
             });
         }
@@ -350,18 +350,21 @@ impl Reporter {
         for page in 0..pages {
             let end = replicas.len().min((page + 1) * INVENTORY_PAGE);
             let held = replicas[page * INVENTORY_PAGE..end].iter().map(describe);
-            let answer = self
-                .meta
-                .report_inventory(internal::ReportInventoryRequest {
-                    node_id,
-                    run_id: self.run.to_vec(),
-                    device: Some(id.clone()),
-                    groups: held.collect(),
-                    page: u32::try_from(page).unwrap_or(u32::MAX),
-                    last: page + 1 == pages,
-                    inventory_digest: digest,
-                })
-                .await?;
+            let mut request = internal::ReportInventoryRequest {
+                node_id,
+                run_id: self.run.to_vec(),
+                device: Some(id.clone()),
+                groups: held.collect(),
+                page: u32::try_from(page).unwrap_or(u32::MAX),
+                last: page + 1 == pages,
+                inventory_digest: digest,
+                proof: None,
+            };
+            let mut answer = self.meta.report_inventory(request.clone()).await?;
+            if let Some(wanted) = answer.prove_volume_id {
+                request.proof = volumes.iter().find(|found| found.volume.0 == wanted).map(Into::into);
+                answer = self.meta.report_inventory(request).await?;
+            }
             let drop: Vec<HeldReplica> = answer.drop.iter().filter_map(held_of).collect();
             if !drop.is_empty() {
                 tracing::info!(path = %device.path.display(), replicas = drop.len(), "dropping what nobody needs");
@@ -442,7 +445,7 @@ fn report_of(device: &Device, disks: &Disks) -> Option<internal::DeviceHeartbeat
         capacity_bytes: bytes(status.capacity_blocks),
         used_bytes: bytes(status.used_blocks),
         commit_seq: status.commit.0,
-        last_volume_id: status.last_volume.0,
+        last_volume_id: status.last_volume.as_ref().map_or(0, |last| last.volume.0),
         inventory_digest: status.inventory_digest,
         failed: status.failed.is_some(),
         trouble: status.failed.clone().unwrap_or_default(),
@@ -553,7 +556,7 @@ mod tests {
         let volume = VolumeId(7);
         let generation = Generation::new(1).unwrap();
         HostStatus {
-            last_volume: VolumeId(0),
+            last_volume: None,
             capacity_blocks: 10,
             used_blocks: 1,
             commit: CommitSeq(1),

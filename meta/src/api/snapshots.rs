@@ -22,7 +22,7 @@ use crate::snapshot_jobs::Wish;
 use crate::state::access::{Access, Rpc};
 use crate::state::codec::Code as _;
 use crate::state::command::{self, Selector};
-use crate::state::history::{Details, Kind, RequestId, Target};
+use crate::state::history::{self, Details, Kind, RequestId, Target};
 use crate::state::{Refusal, model};
 
 service! {
@@ -65,6 +65,11 @@ pub(crate) fn layer_of(volume: &model::Volume, snapshot: &SnapshotSelector) -> R
         .ok_or_else(|| volume.no_snapshot(&format!("`{:.128}`", snapshot.name)))
 }
 
+/// The state learns of a confirmation a moment after the leader.
+fn is_unconfirmed(world: &World<'_>, id: VolumeId, snapshot: &history::Snapshot) -> bool {
+    snapshot.is_unconfirmed() && world.soft.heal.frozen_cut(world.state, id) < snapshot.cut
+}
+
 pub(crate) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Option<admin::Snapshot> {
     let volume = world.state.volumes().get(&id)?;
     let snapshot = volume.history.snapshots.get(&layer)?;
@@ -89,6 +94,7 @@ pub(crate) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Opti
         public: snapshot.public,
         frozen: snapshot.is_frozen,
         freeze_failure: snapshot.freeze_failure.clone(),
+        unconfirmed: is_unconfirmed(world, id, snapshot),
         labels: snapshot.labels.clone(),
         creator: present(&snapshot.creator),
         bookmark: snapshot.kind == Kind::Mark,
@@ -177,7 +183,8 @@ fn confirmed(world: &mut World<'_>, names: &[(VolumeId, String)]) -> Result<Crea
             .history
             .named(name)
             .ok_or_else(|| volume.no_snapshot(&format!("`{name}` any more")))?;
-        if !world.soft.heal.is_frozen(state, *id, snapshot.cut, world.now) {
+        if is_unconfirmed(world, *id, snapshot) {
+            world.soft.heal.want_frozen(state, *id, world.now);
             answer.waits_for = Some(format!("the devices of volume `{}` to confirm it", volume.name));
         }
         answer.snapshots.extend(to_snapshot(world, *id, layer));

@@ -534,6 +534,13 @@ pub(crate) fn retention(world: &mut World<'_>) -> Vec<command::Command> {
     plan.failures.iter().for_each(|failure| tracing::warn!("{failure}"));
     plan.commands
         .into_iter()
+        .chain(
+            world
+                .soft
+                .heal
+                .confirm_snapshots(world.state, world.now)
+                .map(Into::into),
+        )
         .chain(super::tenants::enforce(world))
         .collect()
 }

@@ -1,5 +1,5 @@
 //! The leader asks the devices what it must not believe a holder: that a snapshot is frozen (rule T2), and that a
-//! joining member has all snapshots (rule T3). Nothing here is durable: who waits asks again.
+//! joining member has all snapshots (rule T3). Only the confirmation of a snapshot is durable.
 //!
 //! An admission has three steps:
 //! 1. The members and the joiner say how far they are frozen.
@@ -10,14 +10,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_api::Code;
-use cairn_proto::ids::{DeviceId, Generation, GroupId, GroupIndex, NodeId, Version, VolumeId};
+use cairn_proto::ids::{DeviceId, GroupId, GroupIndex, NodeId, Version, VolumeId};
 use cairn_proto::limits::MARKS_MAX;
 use cairn_proto::marks::{Digest, Mark, Walk};
+use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::view::View;
-use crate::limits::{MARK_HURRY_MS, MARK_WANTED_MS, MARKS_HURRIED_MAX, NODE_HEARTBEAT_MS, NODE_SILENCE_MS};
-use crate::state::command::ConfigureGroups;
+use crate::limits::{
+    CONFIRMING_GROUPS_PER_NODE, CONFIRMING_MS, MARK_HURRY_MS, MARK_WANTED_MS, MARKS_HURRIED_MAX, NODE_HEARTBEAT_MS,
+    NODE_SILENCE_MS, SWEEP_MAX,
+};
+use crate::state::command::{ConfigureGroups, ConfirmSnapshots};
 use crate::state::{Refusal, State};
 
 const WANTED: Duration = Duration::from_millis(MARK_WANTED_MS);
@@ -28,6 +32,10 @@ pub(super) struct Marks {
     questions: BTreeMap<Key, Question>,
     admissions: BTreeMap<GroupId, BTreeMap<DeviceId, Admission>>,
     sweep_at: Time,
+    /// Volumes with unconfirmed snapshots whose devices are being asked, and until when.
+    confirming: BTreeMap<VolumeId, Time>,
+    /// The search for more goes on from here.
+    confirming_from: VolumeId,
 }
 
 type Key = (DeviceId, GroupId, Option<Walk>);
@@ -38,6 +46,8 @@ struct Question {
     sent: Time,
     /// When it was new, or got another answer.
     moved: Time,
+    /// Whether a caller waits, so that heartbeats hurry.
+    is_awaited: bool,
     expected: Option<Digest>,
     answer: Option<Mark>,
 }
@@ -54,10 +64,10 @@ struct Admission {
 
 impl Marks {
     fn ask(&mut self, key: Key, now: Time) -> &mut Question {
-        let question = self.questions.entry(key).or_insert(Question {
-            moved: now,
-            ..Question::default()
-        });
+        let question = self.questions.entry(key).or_default();
+        if !std::mem::replace(&mut question.is_awaited, true) {
+            question.moved = now;
+        }
         question.wanted = now;
         question
     }
@@ -78,29 +88,86 @@ impl Marks {
     }
 }
 
+/// The question to each in-sync replica of a volume how far it is frozen.
+fn members_of(state: &State, volume: VolumeId) -> impl Iterator<Item = Key> {
+    state.groups_of(volume).flat_map(move |(index, group)| {
+        group
+            .in_sync
+            .iter()
+            .map(move |device| (*device, GroupId { volume, index }, None))
+    })
+}
+
 impl View {
-    /// Whether a write quorum of each group has frozen the snapshot with this cut (rule T2). If not, they are asked.
-    pub fn is_frozen(&mut self, state: &State, id: VolumeId, cut: Version, now: Time) -> bool {
-        // Before the first attachment no device knows the volume, and none will join it without the table.
-        let Some(volume) = state
-            .volumes()
-            .get(&id)
-            .filter(|_| cut.generation() != Generation::NONE)
-        else {
-            return true;
+    /// Up to which cut a write quorum of each group has said that it is frozen (rule T2).
+    pub fn frozen_cut(&self, state: &State, id: VolumeId) -> Version {
+        let volume = &state.volumes()[&id];
+        let quorum = if self.planted.is(Planted::ConfirmedByOne) {
+            1
+        } else {
+            usize::from(volume.write_quorum)
         };
-        let mut is_frozen = true;
-        for (index, group) in state.groups_of(id) {
-            let frozen = group
-                .in_sync
-                .iter()
-                .filter(|device| self.marks.frozen(**device, GroupId { volume: id, index }, now) >= Some(cut));
-            is_frozen &= frozen.count() >= group.in_sync.len().min(volume.write_quorum.into());
+        let cuts = state.groups_of(id).map(|(index, group)| {
+            let answer = |device| {
+                self.marks
+                    .questions
+                    .get(&(device, GroupId { volume: id, index }, None))?
+                    .answer
+            };
+            let mut cuts = Vec::from_iter(
+                group
+                    .in_sync
+                    .iter()
+                    .map(|it| answer(*it).map_or(Version::ZERO, |it| it.frozen)),
+            );
+            cuts.sort_unstable();
+            cuts.get(cuts.len().saturating_sub(quorum)).copied().unwrap_or_default()
+        });
+        volume.history.table.cut_up_to(cuts.min().unwrap_or_default())
+    }
+
+    /// A caller waits until the devices confirm a snapshot of this volume.
+    pub fn want_frozen(&mut self, state: &State, id: VolumeId, now: Time) {
+        for key in members_of(state, id) {
+            self.marks.ask(key, now);
         }
-        if !is_frozen {
-            self.heard_reader(state, id, now);
+        self.marks
+            .confirming
+            .insert(id, now + Duration::from_millis(CONFIRMING_MS));
+        self.heard_reader(state, id, now);
+    }
+
+    /// Asks the devices about unconfirmed snapshots, some volumes at a time. Returns what they have confirmed.
+    pub fn confirm_snapshots(&mut self, state: &State, now: Time) -> Option<ConfirmSnapshots> {
+        let (due, marks) = (&state.watchlist().unconfirmed, &mut self.marks);
+        marks.confirming.retain(|id, until| now < *until && due.contains(id));
+        let groups_of = |id: &VolumeId| usize::from(state.volumes()[id].group_count());
+        let (from, mut groups) = (
+            marks.confirming_from,
+            marks.confirming.keys().map(groups_of).sum::<usize>(),
+        );
+        for id in due.range(from..).chain(due.range(..from)) {
+            if marks.confirming.len() >= SWEEP_MAX || groups >= CONFIRMING_GROUPS_PER_NODE * state.nodes().len() {
+                marks.confirming_from = *id;
+                break;
+            }
+            marks.confirming.entry(*id).or_insert_with(|| {
+                groups += groups_of(id);
+                members_of(state, *id).for_each(|key| marks.questions.entry(key).or_default().wanted = now);
+                now + Duration::from_millis(CONFIRMING_MS)
+            });
         }
-        is_frozen
+        let cuts = self
+            .marks
+            .confirming
+            .keys()
+            .map(|id| (*id, self.frozen_cut(state, *id)));
+        let news = cuts.filter(|(id, cut)| {
+            let mut snapshots = state.volumes()[id].history.snapshots.values();
+            snapshots.any(|it| it.is_unconfirmed() && it.cut <= *cut)
+        });
+        let cuts = Vec::from_iter(news.take(SWEEP_MAX));
+        (!cuts.is_empty()).then_some(ConfirmSnapshots { cuts })
     }
 
     /// Takes the admissions out of a holder's request that the devices have not confirmed yet (rule T3).
@@ -146,7 +213,7 @@ impl View {
                 };
                 are_whole &= self.go_on_admitting(state, (id, *joiner), admission, now);
             }
-            if !are_whole {
+            if !are_whole && !self.planted.is(Planted::AdmittedUnconfirmed) {
                 (change.in_sync, change.joining) = (group.in_sync.clone(), group.joining.clone());
             }
         }
@@ -274,7 +341,7 @@ impl View {
         for (_, key @ (device, group, walk)) in due.into_iter().take(MARKS_MAX) {
             let question = questions.get_mut(&key).expect("it was just listed");
             question.sent = now;
-            hurries |= now < question.moved + Duration::from_millis(MARK_HURRY_MS.1);
+            hurries |= question.is_awaited && now < question.moved + Duration::from_millis(MARK_HURRY_MS.1);
             asked.push((
                 device,
                 Mark {

@@ -2,18 +2,23 @@
 //!
 //! Such a state would give out ids and generations again. A new volume would read the data of another one, and a
 //! holder's writes would lose against older ones. Only a recovery mends that, so the server refuses and says so.
+//!
+//! A node may lie (rule T1). So a later id, epoch or table counts only with the root's signature. One such proof shows
+//! that the state is old, and then all members are believed. Devices keep no signature of a generation: that claim counts
+//! until the other members refute it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_api::internal::{HeldGroup, ReportInventoryRequest};
-use cairn_proto::ids::{DeviceId, VolumeId};
+use cairn_proto::found::FoundVolume;
+use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 use cairn_proto::time::Time;
 
 use super::driver::{World, unix_ms};
 use crate::limits::START_DOUBT_MS;
-use crate::state::model::Group;
+use crate::state::model::{Group, Volume};
 use crate::state::{Refusal, State};
 
 /// What devices have shown this leader.
@@ -22,56 +27,144 @@ pub(crate) struct Evidence {
     /// Devices with a volume that this state has not created.
     later_ids: BTreeSet<DeviceId>,
     /// For each device, the volumes of which it has a higher generation, epoch or table than this state.
-    later_changes: BTreeMap<DeviceId, BTreeSet<VolumeId>>,
+    later_changes: BTreeMap<DeviceId, BTreeMap<VolumeId, Claim>>,
+    /// Devices that have shown a later configuration or table with the root's signature.
+    proven: BTreeSet<DeviceId>,
+    /// Nodes that have registered with this leader.
+    registered: BTreeSet<NodeId>,
     /// Devices whose whole inventory was compared.
     compared: BTreeSet<DeviceId>,
 }
 
+/// What a device says to know of a volume, beyond the state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Claim {
+    generation: bool,
+    epoch_or_table: bool,
+}
+
 impl Evidence {
-    pub(crate) fn heard_last_volume(&mut self, state: &State, device: DeviceId, id: u64) {
-        match id > state.last_volume {
-            true => self.later_ids.insert(device),
-            false => self.later_ids.remove(&device),
-        };
+    /// Takes the highest volume for which each device has shown a signed configuration.
+    pub(crate) fn heard_registration(
+        &mut self,
+        state: &State,
+        node: NodeId,
+        proven: impl Iterator<Item = (DeviceId, Option<VolumeId>)>,
+    ) {
+        self.registered.insert(node);
+        let later = proven.filter(|(_, last)| last.is_some_and(|id| id.0 > state.last_volume));
+        self.later_ids.extend(later.map(|(device, _)| device));
     }
 
-    /// Compares a page of an inventory. The state must be read after the page was listed.
-    pub(crate) fn heard_inventory(&mut self, state: &State, device: DeviceId, page: &ReportInventoryRequest) {
+    /// Refuses a heartbeat that names an unknown volume. Only a registration has room for the proof.
+    pub(crate) fn check_proof_was_asked(&self, state: &State, node: NodeId, id: u64) -> Result<(), Refusal> {
+        if id <= state.last_volume || self.registered.contains(&node) {
+            return Ok(());
+        }
+        let words = format!("node {node} has volume {id}, which the metadata lacks: register it again");
+        Err(Refusal::new(Code::NodeNotFound, words))
+    }
+
+    pub(crate) fn heard_last_volume(&mut self, state: &State, device: DeviceId, id: u64) {
+        if id <= state.last_volume {
+            self.later_ids.remove(&device);
+        }
+    }
+
+    /// Compares a page of an inventory. The state must be read after the page was listed. `signed` is what the root has
+    /// signed of the page's proof. Returns a volume if the page must come again with a proof of it.
+    pub(crate) fn heard_inventory(
+        &mut self,
+        state: &State,
+        device: DeviceId,
+        page: &ReportInventoryRequest,
+        signed: Option<&FoundVolume>,
+    ) -> Option<VolumeId> {
+        let claims = page
+            .groups
+            .iter()
+            .filter_map(|held| Some((VolumeId(held.volume_id), claim_of(state, &device, held)?)));
+        let claims = Vec::from_iter(claims);
+        if let Some((id, _)) = claims
+            .iter()
+            .find(|(_, claim)| claim.epoch_or_table && signed.is_none())
+        {
+            return Some(*id);
+        }
         if page.page == 0 {
             self.later_changes.remove(&device);
+            self.proven.remove(&device);
         }
-        for held in page.groups.iter().filter(|held| is_later(state, &device, held)) {
-            self.later_changes
-                .entry(device)
-                .or_default()
-                .insert(VolumeId(held.volume_id));
+        self.proven
+            .extend(signed.filter(|signed| is_proof(state, signed)).map(|_| device));
+        if !claims.is_empty() {
+            self.later_changes.entry(device).or_default().extend(claims);
         }
         self.compared.extend(page.last.then_some(device));
+        None
+    }
+
+    /// Whether the device has a claim on this volume that counts.
+    fn doubts(&self, state: &State, device: &DeviceId, id: VolumeId) -> bool {
+        let claim = |device: &DeviceId| self.later_changes.get(device)?.get(&id);
+        let Some((own, volume)) = claim(device).zip(state.volumes().get(&id)) else {
+            return false;
+        };
+        // A holder writes to a group only after a quorum of it is sealed.
+        let may_be_sealed = |group: &Group| {
+            let members = group
+                .in_sync
+                .iter()
+                .filter(|it| claim(it).is_some() || !self.compared.contains(it));
+            group.has(device) && members.count() >= volume.quorums().seal(group.in_sync.len())
+        };
+        let is_old = !self.proven.is_empty() || !self.later_ids.is_empty();
+        is_old || (own.generation && state.groups_of(id).any(|(_, group)| may_be_sealed(group)))
     }
 }
 
-/// Only a member is believed. It could stop the volume anyway.
-fn is_later(state: &State, device: &DeviceId, held: &HeldGroup) -> bool {
+/// Only a member has a claim.
+fn claim_of(state: &State, device: &DeviceId, held: &HeldGroup) -> Option<Claim> {
     let id = VolumeId(held.volume_id);
-    let Some(volume) = state.volumes().get(&id).filter(|_| !state.wants_found(device)) else {
-        return false;
+    let volume = state.volumes().get(&id).filter(|_| !state.wants_found(device))?;
+    let mut groups = state.groups_of(id).filter(|(_, group)| group.has(device)).peekable();
+    groups.peek()?;
+    let claim = Claim {
+        generation: held.sealed > volume.generation.get() && held.sealed >= volume.generation_floor,
+        epoch_or_table: is_later_table(volume, held.table_revision, held.table_generation)
+            || groups.any(|(index, group)| held.index == u32::from(index.0) && held.epoch > group.epoch.0),
     };
-    let is_granted_again = held.sealed > volume.generation.get() && held.sealed >= volume.generation_floor;
-    // The next holder would send the old table, and the devices would free the later snapshots.
-    let has_later_table =
-        held.table_revision > volume.history.table.revision().0 && held.table_generation >= volume.generation_floor;
-    let mut groups = state.groups_of(id).filter(|(_, group)| group.has(device));
-    groups.any(|(index, group)| {
-        is_granted_again || has_later_table || (held.index == u32::from(index.0) && held.epoch > group.epoch.0)
-    })
+    (claim.generation || claim.epoch_or_table).then_some(claim)
+}
+
+/// The next holder would send the old table, and the devices would free the later snapshots.
+fn is_later_table(volume: &Volume, revision: u32, generation: u32) -> bool {
+    revision > volume.history.table.revision().0 && generation >= volume.generation_floor
+}
+
+/// What was signed before a recovery proves nothing: a node can keep that.
+fn is_proof(state: &State, signed: &FoundVolume) -> bool {
+    let has_later_epoch = signed.groups.iter().any(|(index, config)| {
+        let known = state.groups().get(&GroupId {
+            volume: signed.volume,
+            index: *index,
+        });
+        known.is_some_and(|known| config.age() > known.config().age())
+    });
+    let table = state.volumes().get(&signed.volume).zip(signed.table.as_ref());
+    has_later_epoch
+        || table.is_some_and(|(volume, it)| is_later_table(volume, it.table.revision().0, it.stamp.generation.get()))
 }
 
 impl World<'_> {
     /// Refuses if any device knows more than the state.
     pub(crate) fn check_not_behind(&self) -> Result<(), Refusal> {
         self.check_ids_are_new()?;
-        let later = self.soft.evidence.later_changes.iter();
-        self.check_none(later.map(|(device, volumes)| (device, volumes.first().copied())))
+        let evidence = &self.soft.evidence;
+        self.check_none(evidence.later_changes.iter().filter_map(|(device, claims)| {
+            let id = claims.keys().find(|id| evidence.doubts(self.state, device, **id))?;
+            Some((device, Some(*id)))
+        }))
     }
 
     /// Refuses if the next volume would get a used id.
@@ -85,7 +178,7 @@ impl World<'_> {
         let later = evidence
             .later_changes
             .iter()
-            .filter(|(_, volumes)| volumes.contains(&id));
+            .filter(|(device, _)| evidence.doubts(self.state, device, id));
         self.check_none(later.map(|(device, _)| (device, Some(id))))
             .map_err(|why| Refusal::new(Code::Recovering, why.message))?;
         let uptime = self.now.saturating_since(Time::ZERO);
@@ -144,8 +237,8 @@ mod tests {
             table_revision: 1,
             table_generation: 1,
         };
-        assert!(is_later(&fixture.0, &device(1), &held));
+        assert!(claim_of(&fixture.0, &device(1), &held).is_some());
         fixture.take(VolumeId(1), "s");
-        assert!(!is_later(&fixture.0, &device(1), &held));
+        assert_eq!(claim_of(&fixture.0, &device(1), &held), None);
     }
 }

@@ -126,7 +126,7 @@ impl Cluster {
 
 fn device(number: u8) -> RegisterDevice {
     RegisterDevice {
-        last_volume_id: 0,
+        last_volume: None,
         confirms_forgot: false,
         id: Some(DeviceId {
             uuid: vec![number; 16],
@@ -334,6 +334,7 @@ async fn inventory_of_a_deleted_volume(client: &MetaClient, node_id: u64, volume
         ..HeartbeatRequest::default()
     };
     let inventory = |digest| ReportInventoryRequest {
+        proof: None,
         node_id,
         run_id: vec![1; 16],
         device: device(1).id,

@@ -463,6 +463,7 @@ impl State {
             | Command::Expire(_)
             | Command::AdvanceLockClock(_)
             | Command::EndLocks(_)
+            | Command::ConfirmSnapshots(_)
             | Command::NoteTenantUsage(_)
             | Command::MoveMember(_)
             | Command::NumberLayers(_)

@@ -8,7 +8,7 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::*;
 use cairn_proto::layout::Layout;
 
-pub use super::history::{AdvanceLockClock, EndLocks, LockSnapshot, PublishSnapshot, UndoImport};
+pub use super::history::{AdvanceLockClock, ConfirmSnapshots, EndLocks, LockSnapshot, PublishSnapshot, UndoImport};
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
 use crate::state::codec::{Code, record};
@@ -590,6 +590,8 @@ commands! {
     EndAttempt = 141,
     /// Commits snapshots of one instant.
     CreateSnapshots = 142,
+    /// Notes that devices have frozen snapshots.
+    ConfirmSnapshots = 229,
     /// Deletes snapshots and bookmarks.
     DeleteSnapshots = 143,
     /// Locks a snapshot.

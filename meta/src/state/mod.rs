@@ -227,6 +227,7 @@ impl State {
             Command::LockSnapshot(command) => self.lock_snapshot(time_ms, command),
             Command::AdvanceLockClock(command) => self.advance_lock_clock(command),
             Command::EndLocks(command) => self.end_locks(command),
+            Command::ConfirmSnapshots(command) => self.confirm_snapshots(command),
             Command::PublishSnapshot(command) => self.publish_snapshot(time_ms, command),
             Command::CloseSpans(command) => self.close_spans(command),
             Command::EvictGuests(command) => self.evict_guests(time_ms, command),

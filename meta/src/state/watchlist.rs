@@ -26,6 +26,8 @@ pub(crate) struct Watchlist {
     pub(crate) ageing: Set<VolumeId>,
     /// They have a locked snapshot.
     pub(crate) locked: Set<VolumeId>,
+    /// They have a snapshot that their devices have not confirmed.
+    pub(crate) unconfirmed: Set<VolumeId>,
     /// They have a public snapshot.
     pub(crate) public: Set<VolumeId>,
     /// They have schedules of their own.
@@ -67,6 +69,9 @@ impl Watchlist {
             it.trash.is_some() || snapshots.any(|it| it.expires_ms.is_some() || !it.schedule.is_empty())
         });
         follow(&mut self.locked, |it| it.history.locked_until_ms().is_some());
+        follow(&mut self.unconfirmed, |it| {
+            it.history.snapshots.values().any(|it| it.is_unconfirmed())
+        });
         follow(&mut self.public, Volume::has_public);
         follow(&mut self.scheduled, |it| !it.notes.schedules.is_empty());
         follow(&mut self.schedulable, |it| {

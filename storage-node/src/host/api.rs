@@ -263,8 +263,8 @@ pub struct HostStatus {
     pub inventory_digest: u64,
     /// The incarnation of the cluster that is durable here.
     pub incarnation: Option<IncarnationCard>,
-    /// The highest id of a volume that it has a replica of; 0 for none.
-    pub last_volume: cairn_proto::ids::VolumeId,
+    /// The volume with the highest id that it has a replica of, with only one signed configuration.
+    pub last_volume: Option<cairn_proto::found::FoundVolume>,
     /// Connections that have said hello.
     pub peers: usize,
     /// Connections that have not.

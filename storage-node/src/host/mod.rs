@@ -288,7 +288,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             failed: self.store.failed().map(|error| error.to_string()),
             incarnation: self.cards.durable.clone(),
             inventory_digest: digest(&replicas),
-            last_volume: replicas.iter().map(|held| held.group.volume).max().unwrap_or_default(),
+            last_volume: replicas
+                .iter()
+                .map(|held| held.group)
+                .max()
+                .map(|group| self.found_group(group)),
             peers,
             unauthenticated_peers: self.connections.len() - peers,
             requests: self.requests(),
@@ -488,7 +492,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let request = Request {
             conn,
             correlation: envelope.correlation,
-            class: envelope.class,
+            // Scrubs keep no pace beside guests, so only the device itself may queue one.
+            class: if envelope.class == Class::Scrub {
+                Class::Repair
+            } else {
+                envelope.class
+            },
             flags: envelope.flags,
             trace_id: envelope.trace_id,
             holder: holder_of(&envelope.message),

@@ -127,6 +127,17 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
+    /// The least that proves that the group's volume exists.
+    pub(super) fn found_group(&self, group: GroupId) -> FoundVolume {
+        FoundVolume {
+            volume: group.volume,
+            sealed: self.rules.seen(group.volume),
+            descriptor: None,
+            groups: Vec::from_iter(self.stored_config(group).map(|config| (group.index, config))),
+            table: None,
+        }
+    }
+
     fn found_volume(&self, volume: VolumeId) -> FoundVolume {
         let note = self.store.note(Subject::Volume(volume));
         FoundVolume {

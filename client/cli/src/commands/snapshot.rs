@@ -167,7 +167,10 @@ pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Fail
                 };
                 let answer = meta.lock_snapshot(request).await;
                 let locked = answer.map_err(|error| failed(meta, format!("lock {snapshot}"), &error))?;
-                let text = format!("{snapshot} is locked until {}\n", utc(locked.locked_until_unix_ms()));
+                let mut text = format!("{snapshot} is locked until {}\n", utc(locked.locked_until_unix_ms()));
+                if locked.unconfirmed {
+                    text += "Its devices have not confirmed it yet: see `cairn snapshot list`.\n";
+                }
                 show(global, &[locked], text)
             }
             SnapshotCommand::Set { snapshot, public } => {
@@ -246,6 +249,7 @@ fn table(snapshots: &[admin::Snapshot]) -> String {
         let notes = [
             snapshot.frozen.then(|| "frozen".to_string()),
             snapshot.freeze_failure.as_ref().map(|why| format!("not frozen: {why}")),
+            snapshot.unconfirmed.then(|| "unconfirmed".to_string()),
             snapshot.public.then(|| "public".to_string()),
             snapshot
                 .locked_until_unix_ms

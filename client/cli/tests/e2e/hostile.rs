@@ -1,10 +1,12 @@
 //! A hypervisor with a valid credential speaks the protocols itself (rules T1 to T4). The stories share one cluster.
 
+mod node;
+
 use std::collections::BTreeMap;
 
 use cairn_api::admin::VolumeSelector;
 use cairn_api::client::MetaClient;
-use cairn_api::{Code, internal};
+use cairn_api::{Code, admin, internal};
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::capability::Capability;
 use cairn_proto::checksum::range_checksums;
@@ -25,11 +27,12 @@ use crate::refusals::{devices, greet, read_frame, send};
 use crate::support::cluster::{WHOLE_BOUND, ends, json, log_of, wait_healthy};
 use crate::support::{start, start_with_one_group};
 
+const DEMO: &str = "alpha/demo";
 const GROUP: GroupIndex = GroupIndex(0);
 const CLIENT: [u8; 16] = [0xbb; 16];
 const REFUSED: Option<FailureKind> = Some(FailureKind::Unauthorized);
 
-/// The holder of `demo`, with a connection to each device.
+/// The holder of `alpha/demo`, with a connection to each device.
 struct Attacker {
     runtime: tokio::runtime::Runtime,
     meta: MetaClient,
@@ -60,7 +63,10 @@ impl Attacker {
         ends(
             dev,
             0,
-            &format!("access create hostile --role hypervisor --out {}", file.display()),
+            &format!(
+                "access create hostile --role hypervisor --tenant alpha --out {}",
+                file.display()
+            ),
         );
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -69,7 +75,7 @@ impl Attacker {
             .unwrap();
         let meta = runtime.block_on(async { MetaClient::of(&Credential::load(file).unwrap()) });
         let granted = runtime
-            .block_on(meta.attach(attachment(VolumeSelector::name("demo"), false)))
+            .block_on(meta.attach(attachment(VolumeSelector::name(DEMO), false)))
             .unwrap();
         let capability = Capability::decode(&mut Reader::new(&granted.capability)).unwrap();
         let (cluster, devices) = devices(dev);
@@ -95,10 +101,22 @@ impl Attacker {
         attacker
     }
 
+    /// A device closes an idle connection that holds no volume.
+    fn connect(&mut self, dev: &Dev, device: DeviceId) {
+        let (cluster, devices) = devices(dev);
+        let (stream, _) = greet(
+            self.meta.identity(),
+            &BTreeMap::from_iter(devices)[&device],
+            device,
+            cluster,
+        );
+        self.streams.insert(device, stream);
+    }
+
     /// What meta signs now.
     fn look(&self) -> (GroupConfig, VolumeViews) {
         let request = internal::GetGroupsRequest {
-            volume: VolumeSelector::name("demo"),
+            volume: VolumeSelector::name(DEMO),
             client_id: CLIENT.to_vec(),
             probe: false,
         };
@@ -200,7 +218,7 @@ impl Attacker {
             ..Default::default()
         };
         let request = internal::ConfigureGroupsRequest {
-            volume: VolumeSelector::name("demo"),
+            volume: VolumeSelector::name(DEMO),
             generation: self.holder.generation.get(),
             changes: vec![change],
         };
@@ -222,7 +240,7 @@ impl Attacker {
 
 #[track_caller]
 fn assert_unharmed(dev: &Dev) {
-    for disk in ["demo@a", "clone"] {
+    for disk in ["alpha/demo@a", "beta/clone"] {
         assert!(
             Connection::open(&dev.socket(), disk).unwrap().read(0, 4096) == [1; 4096],
             "{disk}"
@@ -233,25 +251,37 @@ fn assert_unharmed(dev: &Dev) {
 #[test]
 fn a_hostile_holder_reaches_the_head_and_nothing_more() {
     let dev = start_with_one_group("64M", &["--nodes", "4", "--metas", "1"]);
-    Connection::open(&dev.socket(), "demo").unwrap().write(0, &[1; 4096]);
-    ends(&dev, 0, "snapshot create demo@a");
-    ends(&dev, 0, "volume clone demo@a clone");
+    for line in [
+        "tenant create alpha",
+        "tenant create beta",
+        "volume create alpha/demo 64M --group-size 64M",
+    ] {
+        ends(&dev, 0, line);
+    }
+    Connection::open(&dev.socket(), DEMO).unwrap().write(0, &[1; 4096]);
+    ends(&dev, 0, "snapshot create alpha/demo@a");
+    ends(&dev, 0, "volume clone alpha/demo@a beta/clone");
     let mut attacker = Attacker::attach(&dev);
     // The command has waited only for a write quorum.
     let views = attacker.look().1;
     attacker.members_answer(attacker.views(views.clone(), views.table.last_cut()), None);
 
+    // The holder tells no device of this lock.
+    ends(&dev, 0, "snapshot lock alpha/demo@a --until 1d");
+
     it_joins_only_its_own_groups_and_devices(&mut attacker);
     it_invents_no_epoch(&dev, &mut attacker);
     it_changes_no_snapshot(&dev, &mut attacker);
     it_takes_no_snapshot_out_of_the_table(&dev, &mut attacker);
+    it_is_named_in_the_log_and_does_not_fill_it(&dev, &mut attacker);
+    it_reaches_no_lock_and_no_other_tenant(&dev, &attacker);
     it_is_no_repair_worker(&dev, &attacker);
     it_ends_no_origin(&dev, &attacker);
     its_false_snapshot_is_not_confirmed_and_harms_no_other(&dev, &mut attacker);
     it_has_no_empty_replica_admitted(&dev, &mut attacker);
 
     let spare = attacker.outsider();
-    let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
+    let mut guest = Connection::open(&dev.socket(), DEMO).unwrap();
     guest.write(0, &[2; 4096]);
     assert!(
         wait_until(WHOLE_BOUND, || attacker.look().0.in_sync.contains(&spare)),
@@ -310,14 +340,67 @@ fn it_takes_no_snapshot_out_of_the_table(dev: &Dev, attacker: &mut Attacker) {
     attacker.new_table(views, None);
 }
 
+fn it_is_named_in_the_log_and_does_not_fill_it(dev: &Dev, attacker: &mut Attacker) {
+    let (outsider, seal) = (attacker.outsider(), Message::Seal(Seal::new(attacker.capability)));
+    attacker.connect(dev, outsider);
+    for _ in 0..1000 {
+        assert_eq!(attacker.ask(outsider, seal.clone()), REFUSED);
+    }
+    let logs = String::from_iter((1..=4).map(|number| log_of(dev, &format!("node-{number}"))));
+    let lines = logs
+        .lines()
+        .filter(|line| line.contains("does not name this device") && line.contains("`hostile`"))
+        .count();
+    assert!((1..500).contains(&lines), "{lines} lines");
+}
+
+fn it_reaches_no_lock_and_no_other_tenant(dev: &Dev, Attacker { runtime, meta, .. }: &Attacker) {
+    let request = admin::DeleteSnapshotsRequest {
+        snapshots: vec![admin::SnapshotSelector {
+            volume: VolumeSelector::name(DEMO),
+            name: "a".into(),
+            ..Default::default()
+        }],
+        force: true,
+        when_unused: true,
+        ..Default::default()
+    };
+    assert_eq!(
+        runtime.block_on(meta.delete_snapshots(request)).unwrap_err().code,
+        Code::Denied
+    );
+    let ran = run(&mut dev.cairn(&[
+        "snapshot",
+        "delete",
+        "alpha/demo@a",
+        "--yes",
+        "--force",
+        "--when-unused",
+    ]));
+    assert!(!ran.status.success() && ran.err.contains("is locked until"), "{ran:?}");
+    let attached = runtime.block_on(meta.attach(attachment(VolumeSelector::name("beta/clone"), false)));
+    assert_eq!(attached.unwrap_err().code, Code::VolumeNotFound);
+}
+
+/// For each snapshot of a volume, whether lists call it unconfirmed.
+fn unconfirmed(dev: &Dev, volume: &str) -> Vec<bool> {
+    let listed = json(dev, &["snapshot", "list", volume]);
+    listed["snapshots"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| it["unconfirmed"].as_bool().unwrap())
+        .collect()
+}
+
 fn it_is_no_repair_worker(dev: &Dev, attacker: &Attacker) {
-    ends(dev, 0, "volume create old 1M");
+    ends(dev, 0, "volume create alpha/old 1M");
     let id = attacker
         .runtime
-        .block_on(attacker.meta.get_volume(VolumeSelector::name("old").into()))
+        .block_on(attacker.meta.get_volume(VolumeSelector::name("alpha/old").into()))
         .unwrap()
         .id;
-    ends(dev, 0, "volume delete old --yes");
+    ends(dev, 0, "volume delete alpha/old --yes");
     let attached = attacker
         .runtime
         .block_on(attacker.meta.attach(attachment(VolumeSelector::id(id), true)));
@@ -325,18 +408,18 @@ fn it_is_no_repair_worker(dev: &Dev, attacker: &Attacker) {
 }
 
 fn it_ends_no_origin(dev: &Dev, Attacker { runtime, meta, .. }: &Attacker) {
-    ends(dev, 0, "volume clone demo@a own");
+    ends(dev, 0, "volume clone alpha/demo@a alpha/own");
     let granted = runtime
-        .block_on(meta.attach(attachment(VolumeSelector::name("own"), false)))
+        .block_on(meta.attach(attachment(VolumeSelector::name("alpha/own"), false)))
         .unwrap();
     let request = internal::EndOriginRequest {
-        volume: VolumeSelector::name("own"),
+        volume: VolumeSelector::name("alpha/own"),
         generation: granted.generation,
         epochs: granted.groups.iter().map(|group| group.epoch).collect(),
     };
     let error = runtime.block_on(meta.end_origin(request)).unwrap_err();
     assert!(error.message.contains("is not being flattened"), "{error}");
-    ends(dev, 0, "volume delete own --yes --now --force");
+    ends(dev, 0, "volume delete alpha/own --yes --now --force");
 }
 
 /// It names a cut below a write, and withholds the table.
@@ -344,7 +427,7 @@ fn its_false_snapshot_is_not_confirmed_and_harms_no_other(dev: &Dev, attacker: &
     let (Holder { volume, generation }, head) = (attacker.holder, attacker.look().1.table.head());
     let [cut, above] = [1, 2].map(|seq| Version::new(generation, Seq::new(seq).unwrap()));
     attacker.members_answer(attacker.copy(head, above), None);
-    let mut command = dev.cairn(&["snapshot", "create", "demo@b", "--timeout", "5s"]);
+    let mut command = dev.cairn(&["snapshot", "create", "alpha/demo@b", "--timeout", "5s"]);
     let taking = std::thread::spawn(move || run(&mut command));
     let committed = wait_for(WHOLE_BOUND, || {
         let views = attacker.look().1;
@@ -363,8 +446,9 @@ fn its_false_snapshot_is_not_confirmed_and_harms_no_other(dev: &Dev, attacker: &
     let ran = taking.join().unwrap();
     assert!(!ran.status.success() && ran.err.contains("to confirm it"), "{ran:?}");
     attacker.new_table(committed.unwrap(), REFUSED);
+    assert_eq!(unconfirmed(dev, DEMO), [false, true]);
     assert_unharmed(dev);
-    ends(dev, 0, "snapshot delete demo@b --yes");
+    ends(dev, 0, "snapshot delete alpha/demo@b --yes");
     attacker.new_table(attacker.look().1, None);
 }
 
@@ -373,18 +457,7 @@ fn it_has_no_empty_replica_admitted(dev: &Dev, attacker: &mut Attacker) {
     ends(dev, 0, &format!("device drain {} --yes", config.in_sync[0].uuid));
     assert!(wait_until(WHOLE_BOUND, || attacker.look().0.stale.contains(&spare)));
     attacker.configure(&config.in_sync, &[spare]).unwrap();
-    // The device may have closed the idle connection.
-    let (cluster, devices) = devices(dev);
-    attacker.streams.insert(
-        spare,
-        greet(
-            attacker.meta.identity(),
-            &BTreeMap::from_iter(devices)[&spare],
-            spare,
-            cluster,
-        )
-        .0,
-    );
+    attacker.connect(dev, spare);
     attacker.enter(spare, ReplicaRole::Joining);
     let cut = views.table.last_cut();
     assert_eq!(attacker.ask(spare, attacker.copy(Layer(0), cut)), REFUSED);

@@ -117,6 +117,19 @@ fn may_displace(world: &World<'_>, node: &str, uuid: DeviceUuid) -> Result<bool,
     Ok(is_free)
 }
 
+/// What the root has signed of a node's proof that the metadata is an old copy (rule T1).
+async fn signed_part(
+    call: &Call,
+    told: Option<&FoundVolume>,
+) -> Result<Option<cairn_proto::found::FoundVolume>, Status> {
+    let Some(told) = told else { return Ok(None) };
+    let (mut found, own) = (recovery::found_volume(told).map_err(refuse)?, call.calls.identity());
+    found.retain_signed(&own.roots(), own.cluster());
+    // Heartbeats share this thread.
+    tokio::task::yield_now().await;
+    Ok(Some(found))
+}
+
 async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<RegisterNodeResponse, Status> {
     if request.devices.len() > DEVICES_PER_NODE_MAX {
         return Err(refuse(invalid(format!(
@@ -132,6 +145,11 @@ async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<Regis
         feature_level: request.feature_level,
         devices: devices.map_err(refuse)?,
     };
+    let mut last_volumes = Vec::new();
+    for device in &request.devices {
+        let signed = signed_part(&call, device.last_volume.as_ref()).await?;
+        last_volumes.push(signed.filter(|it| !it.groups.is_empty()).map(|it| it.volume));
+    }
     let run = register.run;
     let incarnation = call.calls.succession().card_bytes();
     let answer = call.propose(
@@ -145,16 +163,12 @@ async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<Regis
             let Outcome::Registered { node, devices } = outcome else {
                 unreachable!("not the outcome of a registration: {outcome:?}")
             };
-            for (device, told) in devices
+            let proven = devices
                 .iter()
-                .zip(&request.devices)
-                .filter(|(device, _)| device.refusal.is_none())
-            {
-                world
-                    .soft
-                    .evidence
-                    .heard_last_volume(world.state, device.id, told.last_volume_id);
-            }
+                .zip(last_volumes)
+                .filter(|(device, _)| device.refusal.is_none());
+            let proven = proven.map(|(device, last)| (device.id, last));
+            world.soft.evidence.heard_registration(world.state, node, proven);
             let served = devices.iter().filter(|device| device.refusal.is_none());
             let served: BTreeSet<DeviceId> = served.map(|device| device.id).collect();
             let (state, now) = (world.state, world.now);
@@ -226,6 +240,11 @@ pub(super) fn take_heartbeat(
         world.soft.heal.heard_goodbye(node, run, state, now);
         return Ok(HeartbeatResponse::default());
     }
+    let last_volume = request.devices.iter().map(|device| device.last_volume_id).max();
+    world
+        .soft
+        .evidence
+        .check_proof_was_asked(state, node, last_volume.unwrap_or(0))?;
     world.soft.heard_node(node, now);
     world
         .soft
@@ -386,11 +405,21 @@ async fn report_inventory(call: Call, request: ReportInventoryRequest) -> Result
     }
     let run = run_id(&request.run_id).map_err(refuse)?;
     let device = device_id(request.device.as_ref()).map_err(refuse)?;
+    let proof = signed_part(&call, request.proof.as_ref()).await?;
     // A linearizable read: a Join that has reached the device before the page was begun is in the state then.
     let answer = call.read(move |world, access| {
         check_node(world, access, NodeId(request.node_id), run)?;
         check_own(world, access, NodeId(request.node_id), &device)?;
-        world.soft.evidence.heard_inventory(world.state, device, &request);
+        if let Some(id) = world
+            .soft
+            .evidence
+            .heard_inventory(world.state, device, &request, proof.as_ref())
+        {
+            return Ok(ReportInventoryResponse {
+                drop: Vec::new(),
+                prove_volume_id: Some(id.0),
+            });
+        }
         let looked = Looked::at(&device, request.inventory_digest, world.state, &world.soft.heal);
         world
             .soft
@@ -410,6 +439,7 @@ async fn report_inventory(call: Call, request: ReportInventoryRequest) -> Result
             is_unneeded
         };
         Ok(ReportInventoryResponse {
+            prove_volume_id: None,
             drop: request
                 .groups
                 .iter()

@@ -34,7 +34,7 @@ pub(super) use locks::check_lock_length;
 pub use locks::{AdvanceLockClock, EndLocks, Lock, LockSnapshot, LockSpan};
 pub use public::PublishSnapshot;
 pub use rollback::{EvictGuests, LastRollback, RollBack, Target};
-pub use take::{Closed, CreateSnapshots, Details, EndAttempt, NewSnapshot, NumberLayers};
+pub use take::{Closed, ConfirmSnapshots, CreateSnapshots, Details, EndAttempt, NewSnapshot, NumberLayers};
 
 use super::codec::{numbered, record};
 use super::command::Selector;
@@ -127,6 +127,8 @@ record! {
         pub lock: Option<Lock>,
         /// Whether all tenants may read and clone it.
         pub public: bool,
+        /// Whether its devices have frozen it (rule T2).
+        pub confirmed: bool,
         /// The schedule that made it; empty for none.
         pub schedule: String,
         /// Notes for programs.
@@ -158,6 +160,8 @@ impl Snapshot {
             expires_ms: None,
             lock: None,
             public: false,
+            // Before the first attachment no device knows the volume, and none will join it without the table.
+            confirmed: cut.generation() == Generation::NONE,
             schedule: String::new(),
             labels: BTreeMap::new(),
             creator: String::new(),
@@ -175,6 +179,11 @@ impl Snapshot {
     /// Whether it is known to show the same disk as another snapshot of its volume.
     pub fn equals(&self, other: &Snapshot) -> bool {
         self.changes.is_some() && (self.changes, self.size_bytes) == (other.changes, other.size_bytes)
+    }
+
+    /// Whether it has data that its devices have not confirmed.
+    pub fn is_unconfirmed(&self) -> bool {
+        !self.confirmed && self.kind != Kind::Mark
     }
 
     /// Whether a clone may need it.

@@ -98,7 +98,28 @@ record! {
     }
 }
 
+record! {
+    /// Notes that devices have frozen snapshots (rule T2).
+    pub struct ConfirmSnapshots {
+        /// For each volume, up to which cut.
+        pub cuts: Vec<(VolumeId, Version)>,
+    }
+}
+
 impl State {
+    pub(in crate::state) fn confirm_snapshots(&mut self, command: &ConfirmSnapshots) -> Result<Outcome, Refusal> {
+        for (id, cut) in &command.cuts {
+            if let Some(volume) = self.volumes.get_mut(id) {
+                volume
+                    .history
+                    .snapshots
+                    .values_mut()
+                    .for_each(|it| it.confirmed |= it.cut <= *cut);
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
     pub(in crate::state) fn number_layers(&mut self, command: &NumberLayers) -> Result<Outcome, Refusal> {
         check_distinct(command.volumes.iter().map(|(id, _)| *id))?;
         let mut numbers = BTreeMap::new();

@@ -162,6 +162,10 @@ impl TryFrom<&internal::FoundVolume> for FoundVolume {
             let index = u8::try_from(group.index).map_err(|_| DecodeError::Invalid("group"))?;
             Ok((GroupIndex(index), group.read()?))
         };
+        // Each one has a signature to verify.
+        if found.groups.len() > usize::from(cairn_proto::limits::GROUPS_PER_VOLUME_MAX) {
+            return Err(DecodeError::Invalid("groups"));
+        }
         Ok(FoundVolume {
             volume: VolumeId(found.volume_id),
             sealed: Generation::new(found.sealed).ok_or(DecodeError::Invalid("generation"))?,

@@ -95,7 +95,7 @@ impl Cluster {
             .unwrap();
         for n in 1..=count {
             let device = internal::RegisterDevice {
-                last_volume_id: 0,
+                last_volume: None,
                 confirms_forgot: false,
                 id: Some(internal::DeviceId {
                     uuid: vec![n; 16],

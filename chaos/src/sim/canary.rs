@@ -93,6 +93,8 @@ fn focus_of(planted: Planted) -> Option<Focus> {
         | P::OlderTableTaken
         | P::UnsignedTableTaken
         | P::FrozenViewChanged
+        | P::ConfirmedByOne
+        | P::AdmittedUnconfirmed
         | P::CopyAcrossMerge
         | P::LateTable
         | P::EarlyProposal
@@ -139,6 +141,7 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::BalanceCloser => Some(15),
         Planted::DigestUnchecked => Some(26),
         Planted::RepairWithoutTask => Some(6),
+        Planted::AdmittedUnconfirmed => Some(16),
         _ => None,
     }
 }
@@ -161,6 +164,8 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         Planted::UnsignedConfigTaken
             | Planted::UnsignedTableTaken
             | Planted::FrozenViewChanged
+            | Planted::ConfirmedByOne
+            | Planted::AdmittedUnconfirmed
             | Planted::RepairWithoutTask
     );
     options.names &= matches!(planted, Planted::NameOfRun | Planted::ReleaseIsGoodbye);

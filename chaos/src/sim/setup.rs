@@ -28,6 +28,7 @@ use cairn_testkit::rng::{Rng, mix};
 
 use super::actors::Actor;
 use super::actors::client::{ClientActor, ClientSetup};
+use super::actors::lies::Lies;
 use super::actors::meta::{MetaActor, MetaSetup};
 use super::actors::node::{NodeActor, NodeSetup, StoreChoice};
 use super::actors::operator::OperatorActor;
@@ -261,6 +262,7 @@ impl Setup {
                 cluster: self.cluster,
                 snapshots: self.meta_snapshots,
                 flush: self.meta_flush,
+                lies: self.hostile.map(|seed| Lies::new(seed, index, run)),
                 heal: self.heal,
                 sizes: self.sizes,
                 log: self.logs.remove(&process).expect("its earlier run gave the log back"),

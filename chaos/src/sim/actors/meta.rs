@@ -22,6 +22,7 @@ use cairn_testkit::rng::Rng;
 
 pub use self::orders::Order;
 use super::healing::Healing;
+use super::lies::Lies;
 use super::{Ctx, Input, Output};
 use crate::sim::balance::{Sizes, judge_move};
 use crate::sim::msg::{Answer, Msg, Placed, Request};
@@ -50,6 +51,8 @@ pub struct MetaSetup {
     pub rng: Rng,
     /// A planted bug of healing.
     pub planted: Planted,
+    /// Of a seed with a hostile holder and a hostile node.
+    pub lies: Option<Lies>,
 }
 
 /// Who asked, and what, to be answered under a ticket.
@@ -74,6 +77,7 @@ pub struct MetaActor {
     /// Whether it has heard of a later incarnation. Then it only says so.
     is_superseded: bool,
     healing: Healing,
+    lies: Option<Lies>,
     sizes: Option<Sizes>,
     orders: orders::Orders,
 }
@@ -92,6 +96,7 @@ impl MetaActor {
             cluster: setup.cluster,
             flush: setup.flush,
             sizes: setup.sizes,
+            lies: setup.lies,
             rng: setup.rng,
             writing_until: None,
             waiting: VecDeque::new(),
@@ -188,7 +193,14 @@ impl MetaActor {
 
     /// Does what the leader should do about devices that are lost.
     fn heal(&mut self, ctx: &mut Ctx<'_>) {
-        let commands = self.healing.decide(self.node.state(), ctx.now);
+        let (state, is_due) = (self.node.state(), self.healing.due() <= ctx.now);
+        let mut commands = self.healing.decide(state, ctx.now);
+        if let Some(lies) = self.lies.as_ref().filter(|_| is_due)
+            && let Some(confirm) = self.healing.view.confirm_snapshots(state, ctx.now)
+        {
+            ctx.out.push(lies.check(state, &confirm));
+            commands.push(confirm.into());
+        }
         if commands.is_empty() {
             return;
         }
@@ -224,6 +236,9 @@ impl MetaActor {
                 }
             }
             Msg::Call { id, mut request } => {
+                if let Some(lies) = self.lies.as_mut().filter(|_| self.node.leads()) {
+                    lies.tell(ctx, self.node.state(), &mut self.healing.view, from, &mut request);
+                }
                 if self.node.leads()
                     && let Some(answer) = self
                         .healing

@@ -5,6 +5,7 @@ pub mod client;
 pub mod following;
 pub mod healing;
 mod hostile;
+pub mod lies;
 pub mod meta;
 pub mod node;
 pub mod operator;

@@ -1,0 +1,208 @@
+//! What the hostile node and the hostile holder tell meta (rules T2 and T3). Their calls change as they reach a leader.
+//!
+//! The node serves its device honestly, because it could forge its own replicas anyway. The holder asks to admit each
+//! joiner at once. The leader judges that, and has the devices compare their indexes. But it proposes nothing: the
+//! joiner may lack writes to the head, which no rule protects.
+
+use std::collections::BTreeMap;
+
+use cairn_client::core::api::AttachmentReport;
+use cairn_meta::heal::View;
+use cairn_meta::state::command::{ConfigureGroups, ConfirmSnapshots, GroupChange, Selector};
+use cairn_meta::state::model::State;
+use cairn_proto::ids::{DeviceId, Epoch, Generation, GroupId, Version};
+use cairn_proto::marks::Mark;
+use cairn_proto::time::Time;
+use cairn_testkit::rng::Rng;
+
+use super::{Ctx, Output};
+use crate::sim::msg::{Heartbeat, Request};
+use crate::sim::process::Process;
+
+/// So many calls to one run of a server are false. Then the cluster must come to rest.
+const LIES_MAX: u32 = 60;
+
+/// The liars, and the truth that the checks need.
+pub struct Lies {
+    rng: Rng,
+    node: Process,
+    left: u32,
+    said: BTreeMap<(GroupId, DeviceId), Said>,
+    /// For each joiner: no member has named a lower cut since it first joined.
+    owed: BTreeMap<(GroupId, DeviceId), Version>,
+}
+
+/// How far a device has called a replica frozen.
+#[derive(Default)]
+struct Said {
+    last: Version,
+    highest: Version,
+}
+
+impl Lies {
+    /// For one run of a metadata server.
+    pub fn new(seed: u64, index: u8, run: u32) -> Lies {
+        Lies {
+            rng: Rng::stream(seed, &format!("lies-{index}-{run}")),
+            node: Process::Node((seed % 3) as u8),
+            left: LIES_MAX,
+            said: BTreeMap::new(),
+            owed: BTreeMap::new(),
+        }
+    }
+
+    /// A call reaches the leader.
+    pub(super) fn tell(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        state: &State,
+        view: &mut View,
+        from: Process,
+        request: &mut Request,
+    ) {
+        self.admit_all(ctx, state, view);
+        let is_liar = from == self.node || matches!(request, Request::Report(..));
+        if is_liar && self.left > 0 && self.rng.permille(400) && self.falsify(state, view, ctx.now, request) {
+            self.left -= 1;
+            ctx.note(format_args!("hears a lie of {from}: {request:?}"));
+            ctx.out.push(Output::Attacked(None));
+        }
+        if let Request::Heartbeat(heartbeat) = request {
+            self.note(state, heartbeat);
+        }
+    }
+
+    fn falsify(&mut self, state: &State, view: &mut View, now: Time, request: &mut Request) -> bool {
+        let rng = &mut self.rng;
+        match request {
+            Request::Heartbeat(heartbeat) => false_heartbeat(rng, state, heartbeat),
+            Request::Report(_, reports) => reports.iter_mut().for_each(|report| false_report(rng, report)),
+            // It claims each group, and ignores the answer.
+            Request::Inventory(device, _) => {
+                for group in state.groups().keys() {
+                    view.is_unneeded(
+                        state,
+                        *group,
+                        device,
+                        Epoch(*rng.pick(&[0, 1, 1_000_000, u64::MAX])),
+                        now,
+                    );
+                }
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    fn note(&mut self, state: &State, heartbeat: &Heartbeat) {
+        let device = heartbeat.device.id;
+        for mark in &heartbeat.marks {
+            let said = self.said.entry((mark.group, device)).or_default();
+            said.highest = said.highest.max(mark.frozen);
+            // The leader ignores an earlier run of a node, and keeps the answer that it has.
+            let is_heard = state
+                .nodes()
+                .get(&heartbeat.node)
+                .is_some_and(|it| it.run == heartbeat.run);
+            if mark.walk.is_none() && is_heard {
+                said.last = mark.frozen;
+            }
+        }
+        self.lower_owed(state);
+    }
+
+    fn lower_owed(&mut self, state: &State) {
+        for (id, group) in state.groups() {
+            let cuts = group
+                .in_sync
+                .iter()
+                .filter_map(|member| Some(self.said.get(&(*id, *member))?.last));
+            let Some(lowest) = cuts.min() else { continue };
+            for joiner in &group.joining {
+                let owed = self.owed.entry((*id, *joiner)).or_insert(lowest);
+                *owed = lowest.min(*owed);
+            }
+        }
+    }
+
+    /// Rule T3: no joiner passes that lacks a snapshot which all members have.
+    fn admit_all(&mut self, ctx: &mut Ctx<'_>, state: &State, view: &mut View) {
+        self.lower_owed(state);
+        for (id, group) in state.groups().iter().filter(|(_, group)| !group.joining.is_empty()) {
+            let volume = &state.volumes()[&id.volume];
+            if volume.holder.is_none() || state.is_recovering() {
+                continue;
+            }
+            let change = GroupChange {
+                index: id.index,
+                epoch: group.epoch,
+                in_sync: [&group.in_sync[..], &group.joining[..]].concat(),
+                joining: Vec::new(),
+                cause: String::new(),
+            };
+            let mut command = ConfigureGroups {
+                volume: Selector::Id(id.volume),
+                generation: volume.generation,
+                changes: vec![change],
+            };
+            if view.defer_admissions(state, &mut command, ctx.now).is_err() || !command.changes[0].joining.is_empty() {
+                continue;
+            }
+            for joiner in &group.joining {
+                let key = (*id, *joiner);
+                let cut = volume
+                    .history
+                    .table
+                    .cut_up_to(self.owed.get(&key).copied().unwrap_or_default());
+                if cut.generation() != Generation::NONE && self.said.get(&key).is_some_and(|said| said.highest < cut) {
+                    ctx.out.push(Output::Attacked(Some(format!(
+                        "group {id} admits {joiner}, which is not whole up to {cut}"
+                    ))));
+                }
+            }
+        }
+    }
+
+    /// Rule T2: the liar is only one voice of a write quorum.
+    pub(super) fn check(&self, state: &State, command: &ConfirmSnapshots) -> Output {
+        let wrong = command.cuts.iter().find_map(|&(volume, cut)| {
+            let quorum = usize::from(state.volumes()[&volume].write_quorum);
+            state.groups_of(volume).find_map(|(index, group)| {
+                let id = GroupId { volume, index };
+                let said = group.in_sync.iter().filter_map(|member| self.said.get(&(id, *member)));
+                let count = said.filter(|said| said.highest >= cut).count();
+                (count < quorum.min(group.in_sync.len()))
+                    .then(|| format!("{count} members of group {id} confirm the cut {cut}"))
+            })
+        });
+        Output::Attacked(wrong)
+    }
+}
+
+fn false_heartbeat(rng: &mut Rng, state: &State, heartbeat: &mut Heartbeat) {
+    let unasked = state.groups().keys().map(|&group| Mark {
+        group,
+        walk: None,
+        frozen: Version::ZERO,
+        digest: None,
+    });
+    heartbeat.marks.extend(unasked);
+    let frozen = *rng.pick(&[Version::ZERO, Version::MAX]);
+    for mark in &mut heartbeat.marks {
+        (mark.frozen, mark.digest) = (frozen, rng.permille(500).then_some([0xbb; 32]));
+    }
+    heartbeat
+        .damaged
+        .extend(state.volumes().keys().filter(|_| rng.permille(100)));
+}
+
+fn false_report(rng: &mut Rng, report: &mut AttachmentReport) {
+    report.mark = 0;
+    for group in &mut report.groups {
+        group.epoch = *rng.pick(&[group.epoch, Epoch(0), Epoch(u64::MAX)]);
+        for member in &mut group.members {
+            [member.connected, member.complete, member.comparing] = [(); 3].map(|()| rng.permille(500));
+            [member.lacking_blocks, member.copied_blocks] = [(); 2].map(|()| *rng.pick(&[0, 1, u64::MAX]));
+        }
+    }
+}

@@ -746,6 +746,8 @@ fn the_layout_of_a_fetch_is_final_and_its_address_is_bounded() {
     assert_eq!(control[56..184], capability);
     let mut card = Vec::new();
     fetch.from.encode(&mut card);
+    // No block is expected.
+    card.extend([0; 4]);
     assert_eq!(control[184..], card);
     let decode = |control: &[u8], data: Bytes| {
         let mut reader = Reader::new(control);

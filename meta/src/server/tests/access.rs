@@ -535,8 +535,20 @@ async fn only_the_holder_gets_a_task_and_only_its_answer_counts() {
             .all(|task| task.views.table.is_first())
         {}
     });
-    let (taken, answered) = tokio::join!(take(&admin, "own/v", "s"), answering);
-    assert_eq!((taken.unwrap().cut, answered), (cut, Ok(())));
+    tokio::select! {
+        taken = take(&admin, "own/v", "s") => panic!("no device has confirmed it (rule T2): {taken:?}"),
+        answered = answering => answered.unwrap(),
+    }
+    let listed = admin
+        .list_snapshots(ListSnapshotsRequest {
+            volume: by_name("own/v"),
+            ..Default::default()
+        })
+        .await
+        .unwrap()
+        .snapshots;
+    let taken = listed.iter().find(|it| it.name == "s").unwrap();
+    assert_eq!((taken.cut, taken.unconfirmed), (cut, true));
     assert!(stolen.try_recv().is_err());
 }
 

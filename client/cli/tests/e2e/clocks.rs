@@ -156,7 +156,7 @@ fn lead(dev: &mut Dev, is_first: bool) {
 
 /// Shows that the leader has looked for what is over.
 fn let_brief_snapshot_expire(dev: &Dev) {
-    ask(dev, "operator.cairn", "snapshot create demo@brief --expire 1s").expect_success();
+    ask(dev, "operator.cairn", "snapshot create demo@brief --expire 5s").expect_success();
     let has_gone = || {
         !ask(dev, "operator.cairn", "snapshot list demo")
             .expect_success()

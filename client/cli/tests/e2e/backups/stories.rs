@@ -149,7 +149,7 @@ fn a_snapshot_goes_with_its_last_clone(sh: &Shell) {
 
 fn the_leader_keeps_time(sh: &Shell) {
     sh.ok(
-        "cairn volume create s 8M; truncate -s 8M s.raw; io s 'write 0 64k'; cairn snapshot create s@brief --expire 1s
+        "cairn volume create s 8M; truncate -s 8M s.raw; io s 'write 0 64k'; cairn snapshot create s@brief --expire 5s
            cairn schedule set yearly --label tier=gold --every 366d --keep 2; cairn volume set s --label tier=gold",
     );
     let becomes = |key: &str, value: serde_json::Value| {

@@ -23,7 +23,7 @@ pub(crate) const ANSWERS_MAX: usize = 256;
 pub(crate) const FRESH: Duration = Duration::from_secs(1);
 /// Nor within so many times the time that its answer took. That bounds the console's share of the leader.
 pub(crate) const REST_FACTOR: u32 = 10;
-/// The longest such rest, and the age at which a page waits for a new answer.
+/// The longest such rest.
 pub(crate) const REST_MAX: Duration = Duration::from_secs(30);
 /// How long a page waits for answers if it has recent ones.
 pub(crate) const SHORT_WAIT: Duration = Duration::from_millis(80);

@@ -169,7 +169,8 @@ impl<'a> Visit<'a> {
             slot.borrow().clone(),
             self.console.source.changes.load(Ordering::SeqCst),
         );
-        let is_recent = old.value.is_some_and(|(_, at)| at.elapsed() < REST_MAX + LONG_WAIT);
+        // After a pause an answer is too old to pass for the present.
+        let is_recent = old.value.is_some() && old.rests_until.is_some_and(|due| due.elapsed() < LONG_WAIT);
         let can_do_without = old.changes >= changes && (is_recent || old.failure.is_some());
         let end = self.began + if can_do_without { SHORT_WAIT } else { LONG_WAIT };
         let mut watcher = slot.subscribe();

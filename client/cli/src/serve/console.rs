@@ -158,7 +158,7 @@ fn dev_note(dir: &Path) -> String {
     let dir = dir.display();
     format!(
         "This cluster is a `cairn dev`, without systemd. Commands need `--config {dir}/cairn.toml`. The logs are in \
-         `{dir}/log`. Start a process by hand, such as `cairn serve node --config {dir}/conf/node-1.toml`."
+         `{dir}/log`. Instead of `systemctl`, start node N with `cairn serve node --config {dir}/conf/node-N.toml`."
     )
 }
 

@@ -49,7 +49,7 @@ pub(super) async fn render(visit: &Visit<'_>, action: &Action, refusal: Option<F
         @if let Some(refusal) = refusal {
             div.banner.bad id="refusal" role="alert" { samp { (refusal.what) "\n" (refusal.hint.unwrap_or_default()) } }
         }
-        @if let Some(preview) = preview { (card("If it stopped now", "", preview)) }
+        @if let Some(preview) = preview { (card("What would stop", "", preview)) }
         form.card id="form" method="post" action="do" autocomplete="off" spellcheck="false" {
             input type="hidden" name="what" value=(action.id);
             input type="hidden" name="on" value=(on);

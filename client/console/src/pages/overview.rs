@@ -39,17 +39,18 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
         Some(_) => ("calm", "The state of the cluster is unknown.".to_string()),
         None => verdict(&status, all, slow_count as u64),
     };
+    let findings = Vec::from_iter(status.problems.iter().chain(full_tenants(&status)).cloned());
     let body = html! {
         header class={ "verdict " (tone) } {
             h1 { (sentence) }
             p { "Cluster " span.mono { (format!("{:.8}", status.cluster_id())) } " · " (count(status.nodes, "node")) }
         }
         div.stack {
-            @if !status.problems.is_empty() {
+            @if !findings.is_empty() {
                 (card(
                     "Problems",
                     html! { a href="problems" { "All problems" } },
-                    problems::list(&status.problems, GLANCE_MAX),
+                    problems::list(&findings, GLANCE_MAX),
                 ))
             }
             (problems::slow_volumes(&slow, GLANCE_MAX / 2))
@@ -71,6 +72,14 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Overview", "Overview", body))
 }
 
+/// They are no fault of the cluster, but their guests can't write.
+fn full_tenants(status: &ClusterStatus) -> impl Iterator<Item = &Problem> {
+    status
+        .notices
+        .iter()
+        .filter(|it| it.code == "tenant-full" && it.mute.is_none())
+}
+
 /// The tone and the sentence on top. It promises that a host may fail only if `volumes` has all of them.
 fn verdict(status: &ClusterStatus, volumes: Option<&[Row]>, slow: u64) -> (&'static str, String) {
     let are = |value: u64| format!("{} {}", count(value, "volume"), if value == 1 { "is" } else { "are" });
@@ -87,6 +96,7 @@ fn verdict(status: &ClusterStatus, volumes: Option<&[Row]>, slow: u64) -> (&'sta
         _ if status.groups_degraded > 0 => ("warn", "Some volumes are degraded.".to_string()),
         _ if status.state() == Health::Unknown => ("calm", "The leader has not heard everybody yet.".to_string()),
         _ if in_state(Health::Unknown) > 0 => ("calm", "Some replicas are not compared yet.".to_string()),
+        _ if full_tenants(status).next().is_some() => ("warn", "A tenant has used up its quota.".to_string()),
         _ if slow > 0 => ("warn", "Some I/O is slow.".to_string()),
         _ if !status.problems.is_empty() => ("warn", String::new()),
         _ if status.volumes == 0 => return ("good", "The cluster is ready for its first volume.".to_string()),
@@ -206,7 +216,13 @@ mod tests {
                     .ends_with("1 volume may stop if a host fails.")
             );
         }
-        let flaws: [fn(&mut ClusterStatus); 5] = [
+        let flaws: [fn(&mut ClusterStatus); 6] = [
+            |it| {
+                it.notices.push(Problem {
+                    code: "tenant-full".into(),
+                    ..Default::default()
+                })
+            },
             |it| it.members.truncate(2),
             |it| it.groups_degraded = 1,
             |it| it.maintenance.push(Maintenance::default()),

@@ -25,7 +25,7 @@ fn of_volume(volume: &VolumeHealth) -> Markup {
     let (copied, node) = (sum(|it| it.copied_bytes), first.node());
     let percent = text::percent(copied, copied.saturating_add(sum(|it| it.remaining_bytes)));
     let (doing, percent) = match first.state() {
-        RepairState::AwaitingReturn => (format!("waits for {node}, then is rebuilt elsewhere"), None),
+        RepairState::AwaitingReturn => (format!("waits for {node}, then needs a spare device"), None),
         RepairState::NoSpare => ("no device can take a replica".to_string(), None),
         RepairState::Comparing => (format!("comparing on {node}"), Some(percent)),
         RepairState::Copying => (format!("copying to {node}"), Some(percent)),

@@ -59,6 +59,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
             }
             (repairs::reasons(&heal))
         }
+        @if let Some((tenant, _)) = name.split_once('/') { (super::problems::about(visit, &[tenant])) }
         (charts(&history))
         div.columns {
             div.stack {

@@ -115,7 +115,7 @@ fn lose_a_node(dev: &mut Dev, browser: &Browser) {
     browser.click("code=node-down");
     browser.sees("article", "A storage node sends no heartbeat");
     browser.sees("article pre", "node-2");
-    browser.sees(".note", "conf/node-1.toml");
+    browser.sees(".note", "conf/node-N.toml");
     browser.screenshots("problem");
     act(
         browser,

@@ -479,6 +479,13 @@ fn a_volume_far_larger_than_the_memory_of_its_devices_comes_back_at_a_bounded_co
 }
 
 #[test]
+fn a_false_mark_of_the_future_says_nothing_of_later_snapshots() {
+    let mut options = Options::of_seed(80_090_661);
+    options.hostile = true;
+    assert_kept(&run(options, Keep::Hash).0);
+}
+
+#[test]
 fn the_lost_target_of_a_drain_does_not_hold_up_the_rebuild_of_another_replica() {
     assert_kept(&run_seed(80_060_569, Keep::Hash).0);
 }

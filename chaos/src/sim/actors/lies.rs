@@ -118,6 +118,8 @@ impl Lies {
                 .iter()
                 .filter_map(|member| Some(self.said.get(&(*id, *member))?.last));
             let Some(lowest) = cuts.min() else { continue };
+            // A liar can name a version of the future. That says nothing of snapshots that come later.
+            let lowest = state.volumes()[&id.volume].history.table.cut_up_to(lowest);
             for joiner in &group.joining {
                 let owed = self.owed.entry((*id, *joiner)).or_insert(lowest);
                 *owed = lowest.min(*owed);

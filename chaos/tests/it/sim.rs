@@ -478,11 +478,22 @@ fn a_volume_far_larger_than_the_memory_of_its_devices_comes_back_at_a_bounded_co
     }
 }
 
+fn run_hostile(seed: u64) -> Report {
+    let given = Given {
+        hostile: true,
+        ..Given::default()
+    };
+    run_seed_with(seed, given, Keep::Hash).0
+}
+
 #[test]
 fn a_false_mark_of_the_future_says_nothing_of_later_snapshots() {
-    let mut options = Options::of_seed(80_090_661);
-    options.hostile = true;
-    assert_kept(&run(options, Keep::Hash).0);
+    assert_kept(&run_hostile(80_090_661));
+}
+
+#[test]
+fn a_leader_that_is_just_elected_refuses_a_repair_worker_without_a_task() {
+    assert_kept(&run_hostile(80_091_703));
 }
 
 #[test]

@@ -248,6 +248,14 @@ impl MetaActor {
                     let msg = Msg::Answer { id, answer };
                     return ctx.send(from, msg);
                 }
+                // A new leader takes proposals before its state is complete. The server checks those too.
+                if self.lies.is_some()
+                    && !self.node.leads()
+                    && self.node.status().leader == self.node.status().id
+                    && let Some(answer) = self.healing.judge(self.node.state(), ctx.now, &mut request)
+                {
+                    return ctx.send(from, Msg::Answer { id, answer });
+                }
                 let ticket = self.ticket();
                 match &request {
                     Request::Command(command) => {

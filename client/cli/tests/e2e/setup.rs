@@ -308,11 +308,13 @@ fn three_hosts_are_set_up_and_only_one_may_leave_a_guest() {
     let mut guest = Connection::open(&first.path("run/cairn/nbd.sock"), "vm").unwrap();
     let mut region = Stamped::new(0, 20, 1);
     region.write_all(&mut guest).unwrap();
-    ends(
-        first.cairn("doctor --prefix ."),
-        8,
-        "does not hear this host's metadata server",
-    );
+    // The closed port shows at once. The leader misses the server only after some seconds.
+    let is_missed = || {
+        let ran = first.cairn("doctor --prefix .");
+        assert_eq!(ran.status.code(), Some(8), "{ran:#?}");
+        ran.out.contains("does not hear this host's metadata server")
+    };
+    assert!(wait_until(WHOLE_BOUND, is_missed));
     let stays = |host: &Host, why: &str| {
         let says_why = || {
             let ran = host.cairn("serve linger --timeout 1s");

@@ -173,7 +173,7 @@ impl View {
     /// Takes the admissions out of a holder's request that the devices have not confirmed yet (rule T3).
     ///
     /// Such a change keeps the members, and still takes an epoch. *Why no refusal:* 1. The holder asks twice. 2. One
-    /// request is refused, so the holder stops waiting for the joiner's writes. 3. The other one comes late, and passes.
+    /// request is refused, so the holder stops waiting for the joiner's writes. 3. The other comes late, and passes.
     ///
     /// # Errors
     /// `busy`, if the request follows a configuration that this server has not applied.

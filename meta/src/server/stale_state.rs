@@ -4,7 +4,7 @@
 //! holder's writes would lose against older ones. Only a recovery mends that, so the server refuses and says so.
 //!
 //! A node may lie (rule T1). So a later id, epoch or table counts only with the root's signature. One such proof shows
-//! that the state is old, and then all members are believed. Devices keep no signature of a generation: that claim counts
+//! that the state is old, and then all members are believed. Devices keep no signature of a generation: it counts
 //! until the other members refute it.
 
 use std::collections::{BTreeMap, BTreeSet};

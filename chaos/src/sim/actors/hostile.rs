@@ -1,7 +1,7 @@
 //! A hostile holder and a hostile node beside the honest guests (rules T1 to T4).
 //!
 //! The holder has the key and the capability of each client, and all that meta has signed for it. It leaves the head
-//! alone, which it may overwrite, so the guests' histories must stay right. The node sends the same messages with its own
+//! alone, which it may overwrite, so the guests' histories must stay right. The node sends the same with its own
 //! key, and asks meta for volumes. A device must refuse most of them. The rest must change no snapshot: the checkers of
 //! snapshots see to that.
 

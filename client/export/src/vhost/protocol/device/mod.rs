@@ -328,7 +328,7 @@ impl<M: Memory> Device<M> {
         matches!(self.awaited, Some((_, Awaited::Config { .. })))
     }
 
-    /// Lets it go on with a size that may be old. Requests still wait for the disk, and the guest hears the true size then.
+    /// Lets it go on with a size that may be old. Requests still wait for the disk, which tells the true size.
     pub fn guess_size(&mut self, bytes: u64) {
         // The configuration does not name the volume.
         self.reply_config(Disk {

@@ -132,6 +132,14 @@ impl Failure {
         }
     }
 
+    /// Why a job has not succeeded. `job` names it for people.
+    pub fn of_job(job: &str, failure: &cairn_api::admin::JobFailure) -> Failure {
+        Failure::new(
+            kind_of(failure.known_code()),
+            format!("{job} has failed: {} ({})", failure.message, failure.code),
+        )
+    }
+
     /// As an object for programs.
     pub fn to_json(&self) -> serde_json::Value {
         json!({ "error": { "kind": self.kind.name(), "message": self.what, "hint": self.hint } })
@@ -149,6 +157,8 @@ fn kind_of(code: Code) -> Kind {
         Code::InvalidArgument | Code::InvalidName | Code::InvalidSize | Code::InvalidMember => Kind::Usage,
         Code::VolumeNotFound
         | Code::SnapshotNotFound
+        | Code::BackupNotFound
+        | Code::JobNotFound
         | Code::DeviceNotFound
         | Code::NodeNotFound
         | Code::ExportNotFound
@@ -156,10 +166,18 @@ fn kind_of(code: Code) -> Kind {
         | Code::TenantNotFound
         | Code::PrincipalNotFound => Kind::NotFound,
         Code::NameTaken => Kind::Exists,
+        Code::BackupDamaged => Kind::Damaged,
+        Code::StoreDenied => Kind::Denied,
+        Code::StoreUnreachable => Kind::Unreachable,
         Code::Unreachable | Code::Timeout | Code::NotLeader | Code::NotReady | Code::Busy => Kind::Unreachable,
         Code::VolumeAttached
         | Code::Checked
         | Code::HasClones
+        | Code::StoreMissing
+        | Code::StoreBehind
+        | Code::StoreFormat
+        | Code::SeriesTakenOver
+        | Code::NoMover
         | Code::SnapshotInUse
         | Code::SnapshotLocked
         | Code::PrivateOrigin

@@ -36,7 +36,7 @@ enum Scope {
     All,
     /// The volumes of its tenants.
     Own,
-    /// The volumes that meta gave it to repair.
+    /// The volumes that meta gave it to repair, or to restore.
     Task,
 }
 
@@ -53,7 +53,7 @@ macro_rules! table {
             pub const ALL: &[Rpc] = &[$(Rpc::$rpc,)*];
 
             /// The scopes in the order of [`Role::ALL`], and words for a refusal. A guest may call nothing.
-            fn line(self) -> ([Scope; 8], &'static str) {
+            fn line(self) -> ([Scope; 9], &'static str) {
                 match self { $(Rpc::$rpc => ([$(Scope::$scope,)* Scope::No], $doing),)* }
             }
         }
@@ -61,112 +61,126 @@ macro_rules! table {
 }
 
 table! {
-    //                 operator observer hypervisor provisioner backup node meta
-    GetStatus:         All      All      All        All         All    All  All  "ask for the status";
-    RefreshCredential: All      All      All        All         All    All  No   "ask for the root";
-    GetVolume:         All      Own      Own        Own         Own    Task No   "look at volumes";
-    ListVolumes:       All      Own      Own        Own         Own    Task No   "list volumes";
-    ListEvents:        All      Own      Own        Own         Own    Task No   "list events";
-    ListNodes:         All      All      No         No          No     No   No   "list nodes";
-    ListExports:       All      All      No         No          No     No   No   "list exports";
-    ListDevices:       All      All      No         No          No     No   No   "list devices";
-    ExplainStop:       All      All      No         No          No     No   No   "ask what would stop";
-    ExplainHeal:       All      Own      No         No          No     No   No   "ask why replicas wait";
-    ExplainSlow:       All      Own      Own        Own         No     No   No   "ask why volumes are slow";
-    GetLoadHistory:    All      Own      Own        Own         No     No   No   "look at the past load";
-    ListVolumeLoads:   All      Own      Own        Own         No     No   No   "look at the load of volumes";
-    ListDeviceLoads:   All      All      No         No          No     No   No   "look at the load of devices";
-    GetBalance:        All      All      No         No          No     No   No   "look at balancing";
-    ListProfiles:      All      All      No         All         No     No   No   "list profiles";
-    ListTenants:       All      Own      Own        Own         Own    No   No   "list tenants";
-    GetTenant:         All      Own      Own        Own         Own    No   No   "look at tenants";
-    ListPrincipals:    All      Own      No         No          No     No   No   "list credentials";
-    GetGroups:         All      Own      Own        No          Own    Task No   "see where replicas are";
-    Attach:            All      No       Own        No          No     Task No   "attach volumes";
-    Detach:            All      No       Own        No          No     Task No   "detach volumes";
-    ConfigureGroups:   All      No       Own        No          No     Task No   "change groups";
-    SetVolumeKey:      All      No       Own        No          No     No   No   "set the keys of volumes";
-    ClaimVolume:       All      No       Own        No          No     No   No   "attach volumes for guests";
-    Watch:             All      No       Own        No          Own    Task No   "serve volumes";
-    ReportAttachments: All      No       Own        No          Own    Task No   "report attachments";
-    CreateVolume:      All      No       No         Own         No     No   No   "create volumes";
-    ResizeVolume:      All      No       No         Own         No     No   No   "resize volumes";
-    UpdateVolume:      All      No       No         Own         No     No   No   "change volumes";
-    SetVolumeLimits:   All      No       No         No          No     No   No   "change the limits of volumes";
-    TrashVolume:       All      No       No         Own         No     No   No   "delete volumes";
-    RestoreVolume:     All      No       No         Own         No     No   No   "restore volumes";
-    PurgeVolume:       All      No       No         Own         No     No   No   "purge the trash";
-    ListTrash:         All      Own      No         Own         No     No   No   "list the trash";
-    ListSchedules:     All      Own      No         Own         Own    No   No   "list schedules";
-    ChangeSchedules:   All      No       No         No          No     No   No   "change the schedules of labels";
-    RekeyVolume:       All      No       No         Own         No     No   No   "rekey volumes";
-    DeleteVolume:      All      No       No         Own         No     No   No   "delete volumes";
-    CreateSnapshots:   All      No       No         Own         Own    No   No   "take snapshots";
-    DeleteSnapshots:   All      No       No         Own         Own    No   No   "delete snapshots";
-    LockSnapshot:      All      No       No         Own         Own    No   No   "lock snapshots";
-    PublishSnapshot:   All      No       No         Own         No     No   No   "publish snapshots";
-    ListSnapshots:     All      Own      Own        Own         Own    Task No   "list snapshots";
-    RollBack:          All      No       No         Own         No     No   No   "roll volumes back";
-    CloneVolume:       All      No       No         Own         No     No   No   "clone snapshots";
-    FlattenVolume:     All      No       No         Own         No     No   No   "flatten clones";
-    OpenSnapshot:      All      No       Own        No          Own    Task No   "read snapshots";
-    ReportReading:     All      No       Own        No          Own    No   No   "read snapshots";
-    ReportGuests:      All      No       Own        No          No     No   No   "report guests";
-    AnswerTask:        All      No       Own        No          No     Task No   "answer tasks";
-    ReportVolumeLoad:  All      No       Own        No          No     No   No   "report the load of volumes";
-    EndAttempt:        All      No       Own        No          No     Task No   "act for attachments";
-    CloseSpans:        All      No       Own        No          No     Task No   "act for attachments";
-    EndOrigin:         All      No       Own        No          No     Task No   "act for attachments";
-    ReportExport:      All      No       All        No          No     No   No   "run an export";
-    ReportDiagnostics: All      No       All        No          No     All  No   "send diagnostics";
-    CollectDiagnostics: All     No       No         No          No     No   No   "collect the logs of servers";
-    DrainNode:         All      No       No         No          No     No   No   "drain nodes";
-    DrainDevice:       All      No       No         No          No     No   No   "drain devices";
-    RemoveNode:        All      No       No         No          No     No   No   "remove nodes";
-    RemoveExport:      All      No       No         No          No     No   No   "remove exports";
-    RemoveDevice:      All      No       No         No          No     No   No   "remove devices";
-    LocateDevice:      All      No       No         No          No     No   No   "light the slots of devices";
-    SetMaintenance:    All      No       No         No          No     No   No   "put nodes in maintenance";
-    ChangeSettings:    All      No       No         No          No     No   No   "change settings";
-    MuteProblem:       All      No       No         No          No     No   No   "mute problems";
-    UnmuteProblem:     All      No       No         No          No     No   No   "unmute problems";
-    SetProfile:        All      No       No         No          No     No   No   "change profiles";
-    DeleteProfile:     All      No       No         No          No     No   No   "delete profiles";
-    SetTenant:         All      No       No         No          No     No   No   "create or change tenants";
-    DeleteTenant:      All      No       No         No          No     No   No   "delete tenants";
-    UpdateDevice:      All      No       No         No          No     No   No   "change devices";
-    UpdateNode:        All      No       No         No          No     No   No   "change nodes";
-    ScrubDevices:      All      No       No         No          No     No   No   "scrub devices";
-    AssignDevice:      All      No       No         No          No     No   No   "assign devices";
-    CreatePrincipal:   All      No       No         No          No     No   No   "create credentials";
-    RotatePrincipal:   All      No       No         No          No     No   No   "rotate credentials";
-    FinishRotation:    All      No       No         No          No     No   No   "finish rotations";
-    RevokePrincipal:   All      No       No         No          No     No   No   "revoke credentials";
-    ConfirmPrincipal:  All      No       No         No          No     No   No   "confirm credentials";
-    RotateRoot:        All      No       No         No          No     No   No   "replace the root";
-    FinishRootRotation: All     No       No         No          No     No   No   "finish replacing the root";
-    RemoveMember:      All      No       No         No          No     No   All  "remove metadata servers";
-    AddMember:         No       No       No         No          No     No   All  "add metadata servers";
-    Deliver:           No       No       No         No          No     No   All  "send Raft messages";
-    Relay:             No       No       No         No          No     No   All  "relay heartbeats";
-    FetchSnapshot:     No       No       No         No          No     No   All  "fetch a Raft snapshot";
-    CheckHost:         All      No       All        No          No     All  No   "check a host";
-    Leave:             All      No       No         No          No     All  No   "speak for a storage host";
-    RegisterNode:      No       No       No         No          No     All  No   "serve devices";
-    Heartbeat:         No       No       No         No          No     All  No   "send heartbeats";
-    ReportInventory:   No       No       No         No          No     All  No   "report inventories";
-    ReportUsage:       No       No       No         No          No     All  No   "report usage";
-    ReportDeviceLoad:  No       No       No         No          No     All  No   "report the load of devices";
-    GetPolicy:         No       No       No         No          No     All  No   "ask what devices must refuse";
-    ReportFound:       No       No       No         No          No     All  No   "report what devices hold";
-    GetRevoked:        No       No       No         No          No     All  No   "fetch the signed list of revoked keys";
-    ReportHolding:     All      No       Own        No          No     Task No   "hold volumes";
-    GetIncarnation:    All      All      All        All         All    All  All  "ask for the incarnation";
-    Backup:            All      No       No         No          No     No   No   "back up the metadata";
-    GetRecovery:       All      No       No         No          No     No   No   "look at a recovery";
-    FinishRecovery:    All      No       No         No          No     No   No   "finish a recovery";
-    AdoptVolume:       All      No       No         No          No     No   No   "adopt volumes";
-    DiscardFound:      All      No       No         No          No     No   No   "discard replicas";
+    //                 operator observer hypervisor provisioner backup node meta mover
+    GetStatus:         All      All      All        All         All    All  All  All   "ask for the status";
+    RefreshCredential: All      All      All        All         All    All  No   All   "ask for the root";
+    GetVolume:         All      Own      Own        Own         Own    Task No   All   "look at volumes";
+    ListVolumes:       All      Own      Own        Own         Own    Task No   All   "list volumes";
+    ListEvents:        All      Own      Own        Own         Own    Task No   No    "list events";
+    ListNodes:         All      All      No         No          No     No   No   No    "list nodes";
+    ListExports:       All      All      No         No          No     No   No   No    "list exports";
+    ListDevices:       All      All      No         No          No     No   No   No    "list devices";
+    ExplainStop:       All      All      No         No          No     No   No   No    "ask what would stop";
+    ExplainHeal:       All      Own      No         No          No     No   No   No    "ask why replicas wait";
+    ExplainSlow:       All      Own      Own        Own         No     No   No   No    "ask why volumes are slow";
+    GetLoadHistory:    All      Own      Own        Own         No     No   No   No    "look at the past load";
+    ListVolumeLoads:   All      Own      Own        Own         No     No   No   No    "look at the load of volumes";
+    ListDeviceLoads:   All      All      No         No          No     No   No   No    "look at the load of devices";
+    GetBalance:        All      All      No         No          No     No   No   No    "look at balancing";
+    ListProfiles:      All      All      No         All         No     No   No   All   "list profiles";
+    ListTenants:       All      Own      Own        Own         Own    No   No   No    "list tenants";
+    GetTenant:         All      Own      Own        Own         Own    No   No   No    "look at tenants";
+    ListPrincipals:    All      Own      No         No          No     No   No   No    "list credentials";
+    GetGroups:         All      Own      Own        No          Own    Task No   All   "see where replicas are";
+    Attach:            All      No       Own        No          No     Task No   Task  "attach volumes";
+    Detach:            All      No       Own        No          No     Task No   Task  "detach volumes";
+    ConfigureGroups:   All      No       Own        No          No     Task No   Task  "change groups";
+    SetVolumeKey:      All      No       Own        No          No     No   No   Task  "set the keys of volumes";
+    ClaimVolume:       All      No       Own        No          No     No   No   Task  "attach volumes for guests";
+    Watch:             All      No       Own        No          Own    Task No   All   "serve volumes";
+    ReportAttachments: All      No       Own        No          Own    Task No   All   "report attachments";
+    CreateVolume:      All      No       No         Own         No     No   No   Task  "create volumes";
+    ResizeVolume:      All      No       No         Own         No     No   No   No    "resize volumes";
+    UpdateVolume:      All      No       No         Own         No     No   No   Task  "change volumes";
+    SetVolumeLimits:   All      No       No         No          No     No   No   No    "change the limits of volumes";
+    TrashVolume:       All      No       No         Own         No     No   No   No    "delete volumes";
+    RestoreVolume:     All      No       No         Own         No     No   No   No    "restore volumes";
+    PurgeVolume:       All      No       No         Own         No     No   No   No    "purge the trash";
+    ListTrash:         All      Own      No         Own         No     No   No   No    "list the trash";
+    ListSchedules:     All      Own      No         Own         Own    No   No   No    "list schedules";
+    ChangeSchedules:   All      No       No         No          No     No   No   No    "change the schedules of labels";
+    RekeyVolume:       All      No       No         Own         No     No   No   No    "rekey volumes";
+    DeleteVolume:      All      No       No         Own         No     No   No   Task  "delete volumes";
+    CreateSnapshots:   All      No       No         Own         Own    No   No   No    "take snapshots";
+    DeleteSnapshots:   All      No       No         Own         Own    No   No   No    "delete snapshots";
+    LockSnapshot:      All      No       No         Own         Own    No   No   No    "lock snapshots";
+    PublishSnapshot:   All      No       No         Own         No     No   No   No    "publish snapshots";
+    ListSnapshots:     All      Own      Own        Own         Own    Task No   All   "list snapshots";
+    RollBack:          All      No       No         Own         No     No   No   No    "roll volumes back";
+    CloneVolume:       All      No       No         Own         No     No   No   No    "clone snapshots";
+    FlattenVolume:     All      No       No         Own         No     No   No   No    "flatten clones";
+    OpenSnapshot:      All      No       Own        No          Own    Task No   All   "read snapshots";
+    ReportReading:     All      No       Own        No          Own    No   No   All   "read snapshots";
+    CreateBackups:     All      No       No         Own         Own    No   No   No    "make backups";
+    ListBackups:       All      Own      No         Own         Own    No   No   No    "list backups";
+    ListSeries:        All      Own      No         Own         Own    No   No   No    "list backups";
+    RestoreBackup:     All      No       No         Own         No     No   No   No    "restore backups";
+    DeleteBackup:      All      No       No         Own         No     No   No   No    "delete backups";
+    VerifyBackups:     All      No       No         Own         Own    No   No   No    "verify backups";
+    ListJobs:          All      Own      No         Own         Own    No   No   No    "list jobs";
+    CancelJob:         All      No       No         Own         Own    No   No   No    "cancel jobs";
+    ListStores:        All      All      No         All         All    No   No   No    "list stores";
+    SweepStore:        All      No       No         No          No     No   No   No    "sweep stores";
+    ForgetStore:       All      No       No         No          No     No   No   No    "forget stores";
+    Attend:            No       No       No         No          No     No   No   All   "run a mover";
+    FinishJob:         No       No       No         No          No     No   No   All   "run a mover";
+    AnswerQuery:       No       No       No         No          No     No   No   All   "run a mover";
+    ReportGuests:      All      No       Own        No          No     No   No   Task  "report guests";
+    AnswerTask:        All      No       Own        No          No     Task No   Task  "answer tasks";
+    ReportVolumeLoad:  All      No       Own        No          No     No   No   Task  "report the load of volumes";
+    EndAttempt:        All      No       Own        No          No     Task No   Task  "act for attachments";
+    CloseSpans:        All      No       Own        No          No     Task No   Task  "act for attachments";
+    EndOrigin:         All      No       Own        No          No     Task No   No    "act for attachments";
+    ReportExport:      All      No       All        No          No     No   No   No    "run an export";
+    ReportDiagnostics: All      No       All        No          No     All  No   All   "send diagnostics";
+    CollectDiagnostics: All     No       No         No          No     No   No   No    "collect the logs of servers";
+    DrainNode:         All      No       No         No          No     No   No   No    "drain nodes";
+    DrainDevice:       All      No       No         No          No     No   No   No    "drain devices";
+    RemoveNode:        All      No       No         No          No     No   No   No    "remove nodes";
+    RemoveExport:      All      No       No         No          No     No   No   No    "remove exports";
+    RemoveDevice:      All      No       No         No          No     No   No   No    "remove devices";
+    LocateDevice:      All      No       No         No          No     No   No   No    "light the slots of devices";
+    SetMaintenance:    All      No       No         No          No     No   No   No    "put nodes in maintenance";
+    ChangeSettings:    All      No       No         No          No     No   No   No    "change settings";
+    MuteProblem:       All      No       No         No          No     No   No   No    "mute problems";
+    UnmuteProblem:     All      No       No         No          No     No   No   No    "unmute problems";
+    SetProfile:        All      No       No         No          No     No   No   No    "change profiles";
+    DeleteProfile:     All      No       No         No          No     No   No   No    "delete profiles";
+    SetTenant:         All      No       No         No          No     No   No   No    "create or change tenants";
+    DeleteTenant:      All      No       No         No          No     No   No   No    "delete tenants";
+    UpdateDevice:      All      No       No         No          No     No   No   No    "change devices";
+    UpdateNode:        All      No       No         No          No     No   No   No    "change nodes";
+    ScrubDevices:      All      No       No         No          No     No   No   No    "scrub devices";
+    AssignDevice:      All      No       No         No          No     No   No   No    "assign devices";
+    CreatePrincipal:   All      No       No         No          No     No   No   No    "create credentials";
+    RotatePrincipal:   All      No       No         No          No     No   No   No    "rotate credentials";
+    FinishRotation:    All      No       No         No          No     No   No   No    "finish rotations";
+    RevokePrincipal:   All      No       No         No          No     No   No   No    "revoke credentials";
+    ConfirmPrincipal:  All      No       No         No          No     No   No   No    "confirm credentials";
+    RotateRoot:        All      No       No         No          No     No   No   No    "replace the root";
+    FinishRootRotation: All     No       No         No          No     No   No   No    "finish replacing the root";
+    RemoveMember:      All      No       No         No          No     No   All  No    "remove metadata servers";
+    AddMember:         No       No       No         No          No     No   All  No    "add metadata servers";
+    Deliver:           No       No       No         No          No     No   All  No    "send Raft messages";
+    Relay:             No       No       No         No          No     No   All  No    "relay heartbeats";
+    FetchSnapshot:     No       No       No         No          No     No   All  No    "fetch a Raft snapshot";
+    CheckHost:         All      No       All        No          No     All  No   All   "check a host";
+    Leave:             All      No       No         No          No     All  No   No    "speak for a storage host";
+    RegisterNode:      No       No       No         No          No     All  No   No    "serve devices";
+    Heartbeat:         No       No       No         No          No     All  No   No    "send heartbeats";
+    ReportInventory:   No       No       No         No          No     All  No   No    "report inventories";
+    ReportUsage:       No       No       No         No          No     All  No   No    "report usage";
+    ReportDeviceLoad:  No       No       No         No          No     All  No   No    "report the load of devices";
+    GetPolicy:         No       No       No         No          No     All  No   No    "ask what devices must refuse";
+    ReportFound:       No       No       No         No          No     All  No   No    "report what devices hold";
+    GetRevoked:        No       No       No         No          No     All  No   No    "fetch the signed list of revoked keys";
+    ReportHolding:     All      No       Own        No          No     Task No   Task  "hold volumes";
+    GetIncarnation:    All      All      All        All         All    All  All  All   "ask for the incarnation";
+    Backup:            All      No       No         No          No     No   No   All   "back up the metadata";
+    GetRecovery:       All      No       No         No          No     No   No   No    "look at a recovery";
+    FinishRecovery:    All      No       No         No          No     No   No   No    "finish a recovery";
+    AdoptVolume:       All      No       No         No          No     No   No   No    "adopt volumes";
+    DiscardFound:      All      No       No         No          No     No   No   No    "discard replicas";
 }
 
 /// What a caller may do.

@@ -424,8 +424,8 @@ fn check_profile(profile: &Profile, lifetime_ms: Option<u64>) -> Result<(), Refu
     if roles.has(Role::Guest) == volumes.is_empty() {
         return refuse("--role guest and --volume go together: give both, or limit other roles with --tenant");
     }
-    if !tenants.is_empty() && has_any(&[Role::Operator, Role::Meta, Role::Guest]) {
-        return refuse("tenants can't limit the roles operator, meta and guest: leave --tenant out");
+    if !tenants.is_empty() && has_any(&[Role::Operator, Role::Meta, Role::Mover, Role::Guest]) {
+        return refuse("tenants can't limit the roles operator, meta, mover and guest: leave --tenant out");
     }
     if lifetime_ms.is_some() && has_any(&[Role::Meta, Role::Node, Role::Hypervisor]) {
         return refuse("the roles meta, node and hypervisor never expire, or disks would stop: leave --expires out");

@@ -1,5 +1,7 @@
 //! The stable codes of errors, and the keys of gRPC metadata.
 
+use crate::admin::JobFailure;
+
 /// Metadata key of the stable code that every error carries.
 pub const CODE_KEY: &str = "cairn-code";
 /// Metadata key of the leader's address, in errors with code [`Code::NotLeader`].
@@ -10,6 +12,21 @@ pub const REVOKED_KEY: &str = "cairn-revoked";
 pub const INCARNATION_KEY: &str = "cairn-incarnation-bin";
 /// Metadata key by which a caller asks only whether a change would be made. If so, the answer is [`Code::Checked`].
 pub const CHECK_KEY: &str = "cairn-check";
+
+impl JobFailure {
+    /// `message` says what has failed, and what to do.
+    pub fn new(code: Code, message: impl Into<String>) -> JobFailure {
+        JobFailure {
+            code: code.as_str().to_string(),
+            message: message.into(),
+        }
+    }
+
+    /// Its code. That of a later version counts as `job-failed`.
+    pub fn known_code(&self) -> Code {
+        Code::from_text(&self.code).unwrap_or(Code::JobFailed)
+    }
+}
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $text:literal / $grpc:ident,)*) => {
@@ -83,6 +100,30 @@ codes! {
     SnapshotLocked = "snapshot-locked" / FailedPrecondition,
     /// The snapshot can't be public, because its volume is a clone of a private one.
     PrivateOrigin = "private-origin" / FailedPrecondition,
+    /// There is no such backup.
+    BackupNotFound = "backup-not-found" / NotFound,
+    /// An object of a backup is missing or changed.
+    BackupDamaged = "backup-damaged" / DataLoss,
+    /// There is no store at its URL, or another one.
+    StoreMissing = "store-missing" / FailedPrecondition,
+    /// The store lacks a run that was confirmed.
+    StoreBehind = "store-behind" / FailedPrecondition,
+    /// A later version has written the store.
+    StoreFormat = "store-format" / FailedPrecondition,
+    /// The store's server refuses the mover's secret or clock.
+    StoreDenied = "store-denied" / FailedPrecondition,
+    /// The store's server does not answer.
+    StoreUnreachable = "store-unreachable" / FailedPrecondition,
+    /// Another volume owns the series now.
+    SeriesTakenOver = "series-taken-over" / FailedPrecondition,
+    /// No running mover has the store.
+    NoMover = "no-mover" / FailedPrecondition,
+    /// There is no such job, or it is not this mover's.
+    JobNotFound = "job-not-found" / NotFound,
+    /// A mover has failed for a reason that has no code of its own.
+    JobFailed = "job-failed" / Aborted,
+    /// The job was cancelled.
+    Cancelled = "cancelled" / Aborted,
     /// There is no such tenant.
     TenantNotFound = "tenant-not-found" / NotFound,
     /// The tenant has a volume or a credential.

@@ -43,3 +43,16 @@ pub const LOAD_SAMPLES_MAX: usize = 128;
 pub const LOAD_PATHS_MAX: usize = 8;
 /// Volumes that the sample of a device names.
 pub const LOAD_SHARES_MAX: usize = 5;
+
+/// Jobs that one mover works on at the same time.
+pub const JOBS_PER_MOVER_MAX: usize = 4;
+/// Stores of one mover, and of one cluster.
+pub const STORES_MAX: usize = 16;
+/// Bytes in the name of a store.
+pub const STORE_NAME_BYTES_MAX: usize = 32;
+/// Damaged series that one job reports.
+pub const DAMAGED_SERIES_MAX: usize = 64;
+/// Damaged packs that the cluster remembers of one series. With so many, its next backup is a full one.
+pub const DAMAGED_PACKS_MAX: usize = 64;
+/// Bytes that the cluster keeps of a text about a job.
+pub const JOB_TEXT_BYTES_MAX: usize = 2048;

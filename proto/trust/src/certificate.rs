@@ -217,7 +217,12 @@ impl Authority {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         // QEMU and Prometheus know no roles, and every certificate has the name `cairn`. With this usage a guest could
         // pose as an export to other guests.
-        let serves = |role| matches!(role, Role::Meta | Role::Node | Role::Hypervisor | Role::Operator);
+        let serves = |role| {
+            matches!(
+                role,
+                Role::Meta | Role::Node | Role::Hypervisor | Role::Mover | Role::Operator
+            )
+        };
         if claims.roles.iter().any(serves) {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }

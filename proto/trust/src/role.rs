@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 /// What the owner of a credential does. The numbers are bits in the metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[repr(u8)]
+#[repr(u16)]
 pub enum Role {
     /// Runs the cluster.
     Operator = 1,
@@ -23,13 +23,25 @@ pub enum Role {
     Meta = 64,
     /// Opens the volumes of its certificate over NBD.
     Guest = 128,
+    /// Copies all volumes to stores, and restores backups into new volumes.
+    Mover = 256,
 }
 
 impl Role {
     /// Every role.
-    pub const ALL: [Role; 8] = {
+    pub const ALL: [Role; 9] = {
         use Role::*;
-        [Operator, Observer, Hypervisor, Provisioner, Backup, Node, Meta, Guest]
+        [
+            Operator,
+            Observer,
+            Hypervisor,
+            Provisioner,
+            Backup,
+            Node,
+            Meta,
+            Mover,
+            Guest,
+        ]
     };
 
     /// The name in commands and certificates.
@@ -42,6 +54,7 @@ impl Role {
             Role::Backup => "backup",
             Role::Node => "node",
             Role::Meta => "meta",
+            Role::Mover => "mover",
             Role::Guest => "guest",
         }
     }
@@ -64,7 +77,7 @@ impl FromStr for Role {
 
 /// A set of roles, as bits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Roles(pub u8);
+pub struct Roles(pub u16);
 
 impl Roles {
     /// The set of these roles.
@@ -74,17 +87,17 @@ impl Roles {
 
     /// Whether the role is in the set.
     pub fn has(self, role: Role) -> bool {
-        self.0 & role as u8 != 0
+        self.0 & role as u16 != 0
     }
 
     /// The set with one more role.
     pub fn with(self, role: Role) -> Roles {
-        Roles(self.0 | role as u8)
+        Roles(self.0 | role as u16)
     }
 
     /// The set without a role.
     pub fn without(self, role: Role) -> Roles {
-        Roles(self.0 & !(role as u8))
+        Roles(self.0 & !(role as u16))
     }
 
     /// The roles, in the order of [`Role::ALL`].

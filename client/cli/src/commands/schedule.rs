@@ -20,7 +20,8 @@ The first snapshot comes at once. None is taken while nobody has used the volume
 
 Example:
   cairn schedule set hourly --volume demo --every 1h --keep 24
-  cairn schedule set daily --label tier=gold --every 1d --keep 7")]
+  cairn schedule set daily --label tier=gold --every 1d --keep 7
+  cairn schedule set nightly --label tier=gold --every 1d --keep 30 --to local")]
     Set {
         /// A name for the schedule
         name: String,
@@ -33,7 +34,7 @@ Example:
         /// The time between two snapshots, as 15m, 1h or 7d
         #[arg(long, value_name = "TIME")]
         every: Span,
-        /// How many of its snapshots stay; older ones are deleted
+        /// How many of its snapshots or backups stay; older ones are deleted
         #[arg(long, value_name = "N")]
         keep: u32,
         /// Lock each snapshot for this time, as 30d. Nobody can delete it earlier
@@ -42,6 +43,9 @@ Example:
         /// Freeze the guest's file systems for each snapshot, through libvirt and the guest agent
         #[arg(long)]
         freeze: bool,
+        /// Make backups in this store instead of snapshots. With `--volume _metadata`: of the cluster's metadata
+        #[arg(long, value_name = "STORE", conflicts_with = "lock")]
+        to: Option<String>,
     },
     /// List all schedules
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn schedule list")]
@@ -74,6 +78,7 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
             keep,
             lock,
             freeze,
+            to,
         } => {
             let set = [Schedule {
                 name: name.clone(),
@@ -82,6 +87,7 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
                 every_ms: every.as_ms(),
                 keep: *keep,
                 freeze: *freeze,
+                store: to.clone(),
                 lock_ms: lock.as_ref().map(|it| it.as_ms()),
             }];
             change(global, volume.as_deref(), set.to_vec(), Vec::new())?;
@@ -101,14 +107,16 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
                 })?;
             change(global, volume.as_deref(), Vec::new(), vec![name.clone()])?;
             output::show(global.json, &Json(known), || {
-                format!("removed schedule {name}; its snapshots stay\n")
+                let made = known.store.as_ref().map_or("snapshots", |_| "backups");
+                format!("removed schedule {name}; its {made} stay\n")
             })
         }
     }
 }
 
-/// Changes the schedules of a volume, or else those of labels.
+/// Changes the schedules of a volume, or else those of labels and of the metadata.
 fn change(global: &Global, volume: Option<&str>, set: Vec<Schedule>, remove: Vec<String>) -> Result<(), Failure> {
+    let volume = volume.filter(|name| *name != cairn_api::names::METADATA);
     call(global, "change the schedule", async |meta| match volume {
         Some(name) => {
             let request = UpdateVolumeRequest {
@@ -138,7 +146,8 @@ fn table(schedules: &[Schedule]) -> String {
     if schedules.is_empty() {
         return "there is no schedule: `cairn schedule set` makes one\n".to_string();
     }
-    let mut table = Table::new(&["SCHEDULE", "VOLUME", "LABEL", "EVERY", "KEEP", "LOCK", "FREEZE"]).right(&[3, 4, 5]);
+    let mut table =
+        Table::new(&["SCHEDULE", "VOLUME", "LABEL", "EVERY", "KEEP", "LOCK", "FREEZE", "TO"]).right(&[3, 4, 5]);
     for it in schedules {
         let every = Span(Duration::from_millis(it.every_ms)).to_string();
         table.row([
@@ -149,6 +158,7 @@ fn table(schedules: &[Schedule]) -> String {
             &it.keep.to_string(),
             or_dash(&it.lock_ms.map(|ms| Span(Duration::from_millis(ms)).to_string())),
             if it.freeze { "yes" } else { "-" },
+            or_dash(&it.store),
         ]);
     }
     table.render()

@@ -263,7 +263,7 @@ const ROLES: &str = "\
 Which role may make which call. [Credentials](../operate/credentials.md) explains the roles. A test tries each cell
 against a real server.
 
-- *t*: only for the volumes of its tenants. *r*: only for volumes that it was asked to repair.
+- *t*: only for the volumes of its tenants. *r*: only for volumes that it was asked to repair or to restore.
 - *meta* is a running metadata server. Role `guest` may call nothing.
 - Role `backup` deletes only the snapshots that its own credential has taken.
 - All tenants may list, read and clone a snapshot with `--public`.

@@ -107,6 +107,7 @@ pub(crate) enum Command {
     Trash(TrashCommand),
     Attach(Attach),
     Detach(Detach),
+    Csi(crate::serve::csi::Csi),
     /// List, show, label, scrub, drain and remove storage nodes
     #[command(subcommand)]
     Node(NodeCommand),

@@ -84,6 +84,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Export(command) => commands::export::run(global, command),
         Command::Attach(args) => commands::attach::attach(global, args),
         Command::Detach(args) => commands::attach::detach(global, args),
+        Command::Csi(args) => serve::csi::run(global, args),
         Command::Device(command) => commands::device::run(global, command),
         Command::Explain(command) => commands::explain::run(global, command),
         Command::Top(args) => commands::top::run(global, args),

@@ -6,6 +6,7 @@
 pub(crate) mod args;
 pub(crate) mod console;
 mod credential;
+pub(crate) mod csi;
 mod descriptors;
 pub(crate) mod diagnostics;
 pub(crate) mod export;

@@ -1,0 +1,90 @@
+//! `cairn csi`.
+
+use std::io::ErrorKind;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use cairn_csi::server::Plugin;
+use cairn_ops::{Failure, Kind};
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Args};
+use tokio::net::{UnixListener, UnixSocket};
+
+use super::{Settings, shutdown_requested};
+use crate::args::Global;
+use crate::limits::CSI_BACKLOG;
+
+/// Run the CSI plugin, by which Kubernetes and Nomad create and mount volumes.
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("services").required(true).multiple(true))]
+#[command(after_help = "\
+Examples:
+  cairn access create csi --role provisioner --out csi.cairn
+  cairn csi --endpoint unix:///csi/csi.sock --controller --credential csi.cairn
+  cairn csi --endpoint unix:///csi/csi.sock --node host-1")]
+pub(crate) struct Csi {
+    /// The socket to listen on, as unix:///PATH
+    #[arg(long, value_name = "URL", env = "CSI_ENDPOINT", hide_env_values = true, value_parser = socket_path)]
+    endpoint: PathBuf,
+    /// Create, expand and delete volumes and snapshots. It needs a credential with role provisioner
+    #[arg(long, group = "services")]
+    controller: bool,
+    /// Mount volumes on this host, which has this name in Kubernetes or Nomad. It needs the host's export
+    #[arg(long, value_name = "NAME", group = "services", value_parser = NonEmptyStringValueParser::new())]
+    node: Option<String>,
+}
+
+pub(crate) fn run(global: &Global, args: &Csi) -> Result<(), Failure> {
+    let mut plugin = Plugin::default();
+    let settings = Settings::new(global.log.as_deref(), &Default::default(), &Default::default());
+    super::run("csi", &settings, |shutdown| async move {
+        let listener = listen(&args.endpoint)?;
+        tracing::info!("serving CSI on unix://{}", args.endpoint.display());
+        super::systemd::ready();
+        // Open calls are not awaited: each may be cut off and repeated (C1).
+        let result = tokio::select! {
+            result = plugin.serve(listener) => result,
+            () = shutdown_requested(shutdown) => Ok(()),
+        };
+        remove_if_dead(&args.endpoint);
+        result.map_err(|error| Failure::failed(format!("can't serve CSI: {error}")))
+    })
+}
+
+fn socket_path(text: &str) -> Result<PathBuf, &'static str> {
+    match text
+        .strip_prefix("unix://")
+        .or(text.strip_prefix("unix:"))
+        .unwrap_or(text)
+    {
+        path if path.is_empty() || path.contains("://") => Err("CSI needs a Unix socket, such as unix:///csi/csi.sock"),
+        path => Ok(path.into()),
+    }
+}
+
+/// Whoever can connect acts with the plugin's rights. So only its user and its group can.
+fn listen(path: &Path) -> Result<UnixListener, Failure> {
+    remove_if_dead(path);
+    let listener = UnixSocket::new_stream().and_then(|socket| {
+        socket.bind(path)?;
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))?;
+        socket.listen(CSI_BACKLOG)
+    });
+    listener.map_err(|error| {
+        let what = format!("can't listen on {}: {error}", path.display());
+        match error.kind() {
+            ErrorKind::AddrInUse => Failure::new(Kind::Occupied, what).hint("Stop what uses it, or name another path."),
+            _ => Failure::failed(what).hint("Name a short path in a directory that this user may write."),
+        }
+    })
+}
+
+/// Removes a socket on which nobody listens.
+fn remove_if_dead(path: &Path) {
+    let is_socket = path.symlink_metadata().is_ok_and(|it| it.file_type().is_socket());
+    let refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
+    if is_socket && std::os::unix::net::UnixStream::connect(path).is_err_and(refused) {
+        // If it stays, the next `bind` says so.
+        let _ = std::fs::remove_file(path);
+    }
+}

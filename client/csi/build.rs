@@ -1,0 +1,7 @@
+//! Generates the messages and services of `csi.proto`. It needs no `protoc`.
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    println!("cargo::rerun-if-changed=csi.proto");
+    let descriptors = protox::compile(["csi.proto"], ["."])?;
+    Ok(tonic_prost_build::configure().btree_map(".").compile_fds(descriptors)?)
+}

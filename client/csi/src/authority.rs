@@ -1,0 +1,125 @@
+//! Many gRPC clients send the path of a Unix socket as `:authority`, plain or percent-encoded. The crate `h2` resets
+//! such a call before a service sees it. So a relay in front of the server drops that header.
+//!
+//! The frames are those of RFC 9113, and the headers those of RFC 7541.
+
+use std::io;
+
+use loona_hpack::Decoder;
+use loona_hpack::encoder::encode_integer;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream};
+use tokio::net::UnixStream;
+
+use crate::limits::{FRAME_BYTES_MAX, HEADER_TABLE_BYTES_MAX};
+
+const PREFACE_BYTES: usize = 24;
+const HEADERS: u8 = 1;
+const CONTINUATION: u8 = 9;
+const END_STREAM: u8 = 0x01;
+const END_HEADERS: u8 = 0x04;
+const PADDED: u8 = 0x08;
+const PRIORITY: u8 = 0x20;
+
+/// The client's connection, without `:authority`.
+pub(crate) fn strip(mut client: UnixStream) -> DuplexStream {
+    let (served, server) = tokio::io::duplex(FRAME_BYTES_MAX);
+    tokio::spawn(async move {
+        let (from_client, mut to_client) = client.split();
+        let (mut from_server, to_server) = tokio::io::split(server);
+        tokio::select! {
+            Err(error) = relay(BufReader::new(from_client), to_server) => tracing::debug!("a client has left: {error}"),
+            _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
+        }
+    });
+    served
+}
+
+struct Frame {
+    kind: u8,
+    flags: u8,
+    stream: u32,
+    payload: Vec<u8>,
+}
+
+impl Frame {
+    async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
+        let (head, flags, stream) = (from.read_u32().await?, from.read_u8().await?, from.read_u32().await?);
+        let (length, kind) = ((head >> 8) as usize, head as u8);
+        if length > FRAME_BYTES_MAX {
+            return Err(malformed());
+        }
+        let mut payload = vec![0; length];
+        from.read_exact(&mut payload).await?;
+        Ok(Frame {
+            kind,
+            flags,
+            stream,
+            payload,
+        })
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let length = (self.payload.len() as u32).to_be_bytes();
+        [
+            &length[1..],
+            &[self.kind, self.flags],
+            &self.stream.to_be_bytes(),
+            &self.payload,
+        ]
+        .concat()
+    }
+
+    /// The headers in a `HEADERS` frame.
+    fn fragment(&self) -> Option<&[u8]> {
+        let (padding, rest) = match self.flags & PADDED {
+            0 => (&0, &self.payload[..]),
+            _ => self.payload.split_first()?,
+        };
+        let begin = if self.flags & PRIORITY == 0 { 0 } else { 5 };
+        rest.get(begin..rest.len().checked_sub(usize::from(*padding))?)
+    }
+}
+
+async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+    let mut preface = [0; PREFACE_BYTES];
+    from.read_exact(&mut preface).await?;
+    to.write_all(&preface).await?;
+    let mut decoder = Decoder::new();
+    decoder.set_max_allowed_table_size(HEADER_TABLE_BYTES_MAX);
+    loop {
+        let mut frame = Frame::read(&mut from).await?;
+        if frame.kind == HEADERS {
+            let (mut block, mut flags) = (frame.fragment().ok_or_else(malformed)?.to_vec(), frame.flags);
+            while flags & END_HEADERS == 0 {
+                let more = Frame::read(&mut from).await?;
+                if (more.kind, more.stream) != (CONTINUATION, frame.stream) || block.len() > FRAME_BYTES_MAX {
+                    return Err(malformed());
+                }
+                block.extend(more.payload);
+                flags = more.flags;
+            }
+            frame.payload = rewrite(&mut decoder, &block).ok_or_else(malformed)?;
+            frame.flags = (frame.flags & END_STREAM) | END_HEADERS;
+        }
+        to.write_all(&frame.encode()).await?;
+    }
+}
+
+/// The other headers, as literals without indexing. So the server's table stays empty.
+fn rewrite(decoder: &mut Decoder<'_>, block: &[u8]) -> Option<Vec<u8>> {
+    let mut literals = Vec::new();
+    let decoded = decoder.decode_with_cb(block, |name, value| {
+        if name[..] != b":authority"[..] && literals.len() <= FRAME_BYTES_MAX {
+            literals.push(0);
+            for text in [&name[..], &value[..]] {
+                literals.extend(encode_integer(text.len(), 7));
+                literals.extend_from_slice(text);
+            }
+        }
+    });
+    (decoded.is_ok() && literals.len() <= FRAME_BYTES_MAX).then_some(literals)
+}
+
+fn malformed() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "a frame is malformed or too large")
+}

@@ -1,0 +1,41 @@
+//! The Identity service.
+
+use tonic::{Request, Response};
+
+use crate::errors::Answer;
+use crate::v1::plugin_capability::{Service, Type, VolumeExpansion, service, volume_expansion};
+use crate::v1::*;
+
+pub(crate) struct Identity;
+
+#[tonic::async_trait]
+impl identity_server::Identity for Identity {
+    async fn get_plugin_info(&self, _: Request<GetPluginInfoRequest>) -> Answer<GetPluginInfoResponse> {
+        Ok(Response::new(GetPluginInfoResponse {
+            name: crate::PLUGIN_NAME.into(),
+            vendor_version: cairn_api::version().into(),
+        }))
+    }
+
+    /// The specification demands the same answer of all instances, whichever services they serve.
+    async fn get_plugin_capabilities(
+        &self,
+        _: Request<GetPluginCapabilitiesRequest>,
+    ) -> Answer<GetPluginCapabilitiesResponse> {
+        let serves = |it: service::Type| Type::Service(Service { r#type: it.into() });
+        let all = [
+            serves(service::Type::ControllerService),
+            serves(service::Type::GroupControllerService),
+            Type::VolumeExpansion(VolumeExpansion {
+                r#type: volume_expansion::Type::Online.into(),
+            }),
+        ];
+        let capabilities = all.map(|it| PluginCapability { r#type: Some(it) }).into();
+        Ok(Response::new(GetPluginCapabilitiesResponse { capabilities }))
+    }
+
+    /// It asks neither the cluster nor the export. A failed probe restarts the plugin, which would mend neither.
+    async fn probe(&self, _: Request<ProbeRequest>) -> Answer<ProbeResponse> {
+        Ok(Response::new(ProbeResponse { ready: Some(true) }))
+    }
+}

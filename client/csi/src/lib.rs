@@ -1,0 +1,25 @@
+//! The plugin of the Container Storage Interface (CSI), by which Kubernetes and Nomad create and mount volumes.
+//! `DESIGN.md` has its rules.
+//!
+//! Reading order: [`ids`], [`capability`], [`turns`], [`server`], and then the services.
+
+#![forbid(unsafe_code)]
+#![allow(clippy::disallowed_methods, reason = "calls wait for a real cluster in real time")]
+
+mod authority;
+pub mod capability;
+pub mod errors;
+mod identity;
+pub mod ids;
+mod limits;
+pub mod server;
+pub mod turns;
+
+/// The name by which storage classes and volumes refer to the plugin.
+pub const PLUGIN_NAME: &str = "cairn.csi";
+
+/// Package `csi.v1`, generated from `csi.proto`.
+#[allow(missing_docs, unreachable_pub, clippy::all, clippy::unwrap_used)]
+pub mod v1 {
+    include!(concat!(env!("OUT_DIR"), "/csi.v1.rs"));
+}

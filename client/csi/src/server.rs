@@ -1,0 +1,43 @@
+//! Serves the plugin's services on a Unix socket.
+
+use tokio::net::UnixListener;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::UnixListenerStream;
+use tonic::service::Routes;
+use tonic::transport::{Error, Server};
+
+use crate::authority;
+use crate::identity::Identity;
+use crate::limits::{ACCEPT_PAUSE, CALLS_PER_CONNECTION_MAX};
+use crate::v1::identity_server::IdentityServer;
+
+/// The services of one process. A call of any other service is `UNIMPLEMENTED`.
+pub struct Plugin(Routes);
+
+impl Default for Plugin {
+    /// Only the Identity service.
+    fn default() -> Plugin {
+        Plugin(Routes::new(IdentityServer::new(Identity)))
+    }
+}
+
+impl Plugin {
+    /// Serves until the future is dropped.
+    ///
+    /// # Errors
+    /// The gRPC server has failed.
+    pub async fn serve(self, listener: UnixListener) -> Result<(), Error> {
+        let connections = UnixListenerStream::new(listener).then(|accepted| async {
+            if let Err(error) = &accepted {
+                tracing::warn!("can't accept a connection: {error}");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+            accepted.map(authority::strip)
+        });
+        let mut server = Server::builder().max_concurrent_streams(CALLS_PER_CONNECTION_MAX);
+        server
+            .add_routes(self.0)
+            .serve_with_incoming(connections.filter(Result::is_ok))
+            .await
+    }
+}

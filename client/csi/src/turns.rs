@@ -1,0 +1,196 @@
+//! Rule C10: calls for one volume take turns, and none holds up another volume. A call that waits says for what.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use tonic::{Request, Response, Status};
+
+use crate::errors::Answer;
+use crate::limits::{CALL_TIME_MAX, DEADLINE_MARGIN, TURNS_MAX};
+
+/// The calls under way in one service, by volume. Clones share them.
+#[derive(Clone, Default)]
+pub struct Turns(Arc<Mutex<BTreeMap<String, watch::Receiver<Work>>>>);
+
+/// A call that has arrived.
+#[derive(Clone, Copy, Debug)]
+pub struct Call {
+    name: &'static str,
+    answer_by: Instant,
+}
+
+/// The right to work on a volume. It ends when the work has ended and the last clone is dropped.
+#[derive(Clone)]
+pub struct Turn(Arc<Held>);
+
+struct Held {
+    turns: Turns,
+    key: String,
+    work: watch::Sender<Work>,
+}
+
+struct Work {
+    call: &'static str,
+    since: Instant,
+    waits_for: String,
+}
+
+impl Call {
+    /// Takes a request apart. `name` is the call's name in the specification.
+    pub fn of<T>(name: &'static str, request: Request<T>) -> (Call, T) {
+        let timeout = request.metadata().get("grpc-timeout");
+        let timeout = timeout.and_then(|it| parse_timeout(it.to_str().ok()?));
+        let time = timeout.map_or(CALL_TIME_MAX, |it| it - DEADLINE_MARGIN.min(it / 4));
+        let answer_by = Instant::now() + time.min(CALL_TIME_MAX);
+        (Call { name, answer_by }, request.into_inner())
+    }
+}
+
+impl Turns {
+    /// Does `work` once no other call works on `key`. Work that has begun runs to its end, even if the caller leaves:
+    /// half a `mkfs` must not meet the next call.
+    ///
+    /// # Errors
+    /// That of the work. Or, just before the caller's deadline, `ABORTED` with what the work in turn waits for.
+    pub async fn run<T, F>(&self, call: Call, key: impl ToString, work: impl FnOnce(Turn) -> F) -> Answer<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Status>> + Send + 'static,
+    {
+        let key = key.to_string();
+        let turn = self.take(call, &key).await?;
+        let (seen, work) = (turn.0.work.subscribe(), work(turn.clone()));
+        let task = tokio::spawn(async move {
+            let result = work.await;
+            match &result {
+                Ok(_) => tracing::info!("{} of `{}` is done", call.name, turn.0.key),
+                Err(status) => tracing::warn!("{} of `{}` has failed: {}", call.name, turn.0.key, status.message()),
+            }
+            result
+        });
+        match timeout_at(call.answer_by, task).await {
+            Ok(Ok(result)) => result.map(Response::new),
+            Ok(Err(error)) => Err(Status::internal(format!("{} has failed: {error}", call.name))),
+            Err(_) => Err(pending(&key, &seen)),
+        }
+    }
+
+    /// Waits for the turn of `key`. Work that needs a second volume calls this.
+    ///
+    /// # Errors
+    /// As [`run`](Self::run).
+    pub async fn take(&self, call: Call, key: &str) -> Result<Turn, Status> {
+        loop {
+            let mut other = {
+                let mut all = self.lock();
+                match all.get(key) {
+                    Some(other) => other.clone(),
+                    None if all.len() >= TURNS_MAX => {
+                        return Err(Status::unavailable(format!(
+                            "{TURNS_MAX} calls are under way: try again"
+                        )));
+                    }
+                    None => {
+                        let (work, seen) = watch::channel(Work {
+                            call: call.name,
+                            since: Instant::now(),
+                            waits_for: "its first step".into(),
+                        });
+                        all.insert(key.into(), seen);
+                        let (turns, key) = (self.clone(), key.into());
+                        return Ok(Turn(Arc::new(Held { turns, key, work })));
+                    }
+                }
+            };
+            let ended = async { while other.changed().await.is_ok() {} };
+            if timeout_at(call.answer_by, ended).await.is_err() {
+                return Err(pending(key, &other));
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, watch::Receiver<Work>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Turn {
+    /// Names the step that begins. The words complete "it waits for …".
+    pub fn waits_for(&self, what: impl Into<String>) {
+        self.0.work.send_modify(|work| work.waits_for = what.into());
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.turns.lock().remove(&self.key);
+    }
+}
+
+fn pending(key: &str, seen: &watch::Receiver<Work>) -> Status {
+    let Work { call, since, waits_for } = &*seen.borrow();
+    let seconds = since.elapsed().as_secs();
+    Status::aborted(format!(
+        "{call} of `{key}` began {seconds} s ago, and waits for {waits_for}"
+    ))
+}
+
+/// The header `grpc-timeout`: up to eight digits, and a unit.
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(count.parse().ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    fn call(name: &'static str, timeout_ms: u64) -> Call {
+        let mut request = Request::new(());
+        request.set_timeout(Duration::from_millis(timeout_ms));
+        Call::of(name, request).0
+    }
+
+    #[tokio::test]
+    async fn work_outlives_its_call_holds_up_only_its_volume_and_says_why() {
+        let (turns, (finish, finished)) = (Turns::default(), oneshot::channel::<()>());
+        let first = turns.run(call("Stage", 20), "a", |turn| {
+            turn.waits_for("mkfs");
+            async { Ok(finished.await) }
+        });
+        let first = first.await.unwrap_err();
+        let second = turns.run(call("Unstage", 20), "a", |_| async { Ok(()) });
+        for status in [first, second.await.unwrap_err()] {
+            let words = status.message();
+            assert_eq!(status.code(), tonic::Code::Aborted);
+            assert!(
+                words.starts_with("Stage of `a`") && words.ends_with("waits for mkfs"),
+                "{words}"
+            );
+        }
+        turns
+            .run(call("Stage", 60_000), "b", |_| async { Ok(()) })
+            .await
+            .unwrap();
+        finish.send(()).unwrap();
+        turns
+            .run(call("Unstage", 60_000), "a", |_| async { Ok(()) })
+            .await
+            .unwrap();
+        assert!(turns.lock().is_empty());
+    }
+}

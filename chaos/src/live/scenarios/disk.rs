@@ -100,7 +100,7 @@ pub(super) fn cut(run: &mut Run, parts: &[Part], by: Option<CutBy>) -> Result<()
         let cut = match part {
             Part::Node(k) => run.shims.get(k).map(|shim| shim.power_cut(by)),
             Part::Meta(k) => run.meta_disks.get(k).map(|disk| disk.power_cut(by)),
-            Part::Export(_) => None,
+            Part::Export(_) | Part::Mover(_) => None,
         };
         let Some(cut) = cut else { continue };
         let cut = cut
@@ -124,7 +124,7 @@ pub(super) fn cut(run: &mut Run, parts: &[Part], by: Option<CutBy>) -> Result<()
                         .map_err(|words| Failure::new(FailureKind::Setup, words))?;
                 }
             }
-            Part::Export(_) => {}
+            Part::Export(_) | Part::Mover(_) => {}
         }
     }
     run.timeline.note(format!(

@@ -1,10 +1,8 @@
-//! The credentials of a cluster. Each node and each export is a principal of its own, with the name of its part.
+//! The credentials of a cluster. Each node, export and mover is a principal of its own, with the name of its part.
 
 use std::error::Error;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-
-use cairn_trust::Role;
 
 use super::{Cluster, ClusterError, Part, READY_BOUND};
 use crate::process::run;
@@ -13,11 +11,12 @@ use crate::wait::wait_for;
 /// Exports that get their credentials when the cluster is created.
 const FIRST_EXPORTS: u8 = 3;
 
-fn role(part: Part) -> Role {
+fn role(part: Part) -> &'static str {
     match part {
-        Part::Meta(_) => Role::Meta,
-        Part::Node(_) => Role::Node,
-        Part::Export(_) => Role::Hypervisor,
+        Part::Meta(_) => "meta",
+        Part::Node(_) => "node",
+        Part::Export(_) => "hypervisor",
+        Part::Mover(_) => "mover",
     }
 }
 
@@ -40,7 +39,7 @@ impl Cluster {
             return Ok(());
         }
         let (name, path) = (part.to_string(), self.credential(part).display().to_string());
-        let role = role(part).as_str();
+        let role = role(part);
         self.ask_leader(&["access", "create", &name, "--role", role, "--replace", "--out", &path])
     }
 

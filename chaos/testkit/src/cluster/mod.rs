@@ -44,6 +44,8 @@ pub enum Part {
     Node(u8),
     /// An export, from 1.
     Export(u8),
+    /// A mover, from 1. See [`Cluster::configure_movers`].
+    Mover(u8),
 }
 
 impl fmt::Display for Part {
@@ -52,6 +54,7 @@ impl fmt::Display for Part {
             Part::Meta(k) => write!(f, "meta-{k}"),
             Part::Node(k) => write!(f, "node-{k}"),
             Part::Export(k) => write!(f, "export-{k}"),
+            Part::Mover(k) => write!(f, "mover-{k}"),
         }
     }
 }
@@ -258,6 +261,20 @@ impl Cluster {
         written.map_err(|error| ClusterError(format!("the configuration of nodes can't be written: {error}")))
     }
 
+    /// All movers have these sections, such as `[stores.s3]`. Returns the file, for `cairn --config FILE store init`.
+    ///
+    /// # Errors
+    /// The file can't be written.
+    pub fn configure_movers(&self, sections: &str) -> Result<PathBuf, ClusterError> {
+        let written = fs::write(self.mover_config(), format!("version = 1\n{sections}\n"));
+        written.map_err(|error| ClusterError(format!("the configuration of movers can't be written: {error}")))?;
+        Ok(self.mover_config())
+    }
+
+    fn mover_config(&self) -> PathBuf {
+        self.options.dir.join("mover.toml")
+    }
+
     fn node_config(&self) -> PathBuf {
         self.options.dir.join("node.toml")
     }
@@ -312,18 +329,19 @@ impl Cluster {
         (1..=self.options.nodes).map(Part::Node)
     }
 
-    /// Where a part listens; an export's is that of its metrics.
+    /// Where a part listens; an export or a mover listens only for its metrics.
     pub fn address(&self, part: Part) -> String {
         let (kind, k, port) = match part {
             Part::Meta(k) => (1, k, META_PORT),
             Part::Node(k) => (2, k, NODE_PORT),
             Part::Export(k) => (3, k, METRICS_PORT),
+            Part::Mover(k) => (0, k, METRICS_PORT),
         };
         let ways = self.ways.as_ref();
         if let Some((ways, at)) = ways.and_then(|ways| Some((ways, *ways.of.get(&part)?))) {
             return format!("{}:{port}", ways.network.address(at));
         }
-        // Three kinds of parts share the last number.
+        // Four kinds of parts share the last number.
         format!("{}:{port}", self.network.host(kind * 64 + k))
     }
 
@@ -476,6 +494,11 @@ impl Cluster {
                 if let Some(rack) = self.racks.get(&k) {
                     command.args(["--rack", rack]);
                 }
+                command.args(["--meta", &self.meta_addresses()]);
+            }
+            Part::Mover(_) => {
+                command.args(["serve", "mover", "--name", &part.to_string()]);
+                command.arg("--config").arg(self.mover_config());
                 command.args(["--meta", &self.meta_addresses()]);
             }
             Part::Export(k) => {

@@ -72,6 +72,7 @@ impl CoreLimits {
             cache_bytes: 256 << 20,
             maps_max: 32 << 10,
             requests_max: 128,
+            is_background: false,
         },
         replication: ReplicationLimits::DEFAULT,
     };
@@ -92,6 +93,8 @@ pub struct SnapshotLimits {
     pub maps_max: usize,
     /// Unanswered requests at one device; at least 1.
     pub requests_max: usize,
+    /// Whether all reads give way to guests, as repairs do.
+    pub is_background: bool,
 }
 
 /// How long a volume that is closed waits for a grant that it has asked for, to give it back.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use cairn_api::MetaClient;
-use cairn_proto::ids::GuestName;
+use cairn_proto::ids::{GuestName, Layer, VolumeId};
 use cairn_proto::units::ByteSize;
 use cairn_trust::Credential;
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
@@ -19,7 +19,7 @@ use super::limits::{GUEST_ID_SHOWN_MAX, LIBRARY_BYTES_MAX, LIBRARY_OPS_MAX, LIBR
 use super::mailbox::{Command, Waiter};
 use super::{Died, Ended, OpenError, Running, Settings, StartError};
 use crate::core::api::VolumeDescription;
-use crate::frontend::Event;
+use crate::frontend::{Event, disk_id};
 use crate::keys::Keks;
 use crate::volume::api::{OP_BYTES_MAX, StatusExtent, VolumeError, VolumeOp, VolumeReply};
 
@@ -67,6 +67,25 @@ impl Client {
     /// As [`start`](Self::start).
     pub async fn start_command(credential: &Credential, words: &str, keys: Keks) -> Result<Client, StartError> {
         Client::start_program(credential, words, keys, Program::Command).await
+    }
+
+    /// Like [`start_command`](Self::start_command), for a job of a server. Its reads of snapshots give way to guests,
+    /// and it follows the key and the addresses of `meta`.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub async fn start_in_background(meta: MetaClient, words: &str, keys: Keks) -> Result<Client, StartError> {
+        let settings = Settings {
+            is_command: true,
+            is_background: true,
+            keys,
+            ..Settings::default()
+        };
+        let running = Arc::new(Running::start(meta, words, settings, Vec::new()).await?);
+        Ok(Client {
+            running,
+            program: Program::Command,
+        })
     }
 
     async fn start_program(
@@ -174,6 +193,11 @@ impl Volume {
     /// Its name.
     pub fn name(&self) -> &str {
         &self.description.name
+    }
+
+    /// The id of the volume, and the layer if this is a snapshot. Unlike names, they never pass to another disk.
+    pub fn id(&self) -> (VolumeId, Option<Layer>) {
+        disk_id(&self.description)
     }
 
     /// Its size when it was opened.

@@ -44,6 +44,8 @@ pub struct Settings {
     pub checks_certificates: bool,
     /// It is a command, which has no guest.
     pub is_command: bool,
+    /// Its reads of snapshots give way to guests, as repairs do.
+    pub is_background: bool,
     /// Of a repair worker: the node that it runs on; else 0.
     pub node_id: u64,
 }
@@ -207,6 +209,7 @@ impl Running {
             .collect();
         let mut limits = CoreLimits::default();
         limits.replication.planted = crate::planted::chosen();
+        limits.snapshots.is_background = settings.is_background;
         if let Some(size) = settings.snapshot_cache {
             limits.snapshots.cache_bytes = size.0;
         }

@@ -263,7 +263,7 @@ impl Fetcher {
                     at: self.now,
                 },
             );
-            let class = if fetch.lane == Lane::Copy {
+            let class = if fetch.lane == Lane::Copy || self.limits.snapshots.is_background {
                 Class::Repair
             } else {
                 Class::Guest

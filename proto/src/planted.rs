@@ -217,6 +217,34 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     CloneDiscardsAsAbsence = ("clone-discards-as-absence", "client"),
     /// A clone's origin ends before each member has all its blocks.
     OriginEndedEarly = ("origin-ended-early", "client"),
+    /// A run puts its catalog before its manifest (rule BK1).
+    CatalogFirst = ("catalog-first", "backup"),
+    /// A run chooses its parent before it begins (rule BK2).
+    ParentBeforeBegin = ("parent-before-begin", "backup"),
+    /// A run reports success although a higher one has begun (rule BK2).
+    RunUnconfirmed = ("run-unconfirmed", "backup"),
+    /// Two runs can have one name (rule BK3).
+    RunNameReused = ("run-name-reused", "backup"),
+    /// A backup builds on a manifest that it finds in the store (rule BK4).
+    BaseNotFromParent = ("base-not-from-parent", "backup"),
+    /// An increment starts from any bookmark that the volume has (rule BK5).
+    BaseByAnyBookmark = ("base-by-any-bookmark", "backup"),
+    /// A backup keeps the old data of a discarded block (rule BK6).
+    DiscardNotBackedUp = ("discard-not-backed-up", "backup"),
+    /// An unfinished backup resumes with a newer snapshot (rule BK7).
+    ResumeNewerSnapshot = ("resume-newer-snapshot", "backup"),
+    /// The sweep runs although the highest run has no catalog (rule BK8).
+    SweepUnsettled = ("sweep-unsettled", "backup"),
+    /// The sweep deletes objects of higher runs (rule BK8).
+    SweepHigherRuns = ("sweep-higher-runs", "backup"),
+    /// The sweep goes on without a manifest that it can't read (rule BK9).
+    SweepFailsOpen = ("sweep-fails-open", "backup"),
+    /// A run goes on from a log that is behind meta's (rule BK9).
+    LogBehindAccepted = ("log-behind-accepted", "backup"),
+    /// The sweep keeps only what the highest catalog names (rule BK10).
+    SweepWithoutGrace = ("sweep-without-grace", "backup"),
+    /// A former owner still adds backups to a series (rule BK14).
+    OwnerNotChecked = ("owner-not-checked", "backup"),
     /// A layer number is given out twice (rule V11).
     ReusedNumber = ("reused-number", "meta"),
     /// Holders are told to go on before all volumes have closed their heads.

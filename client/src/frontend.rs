@@ -14,7 +14,7 @@
 use std::any::Any;
 use std::io;
 
-use cairn_proto::ids::{RingPosition, VolumeId};
+use cairn_proto::ids::{GuestName, RingPosition, VolumeId};
 pub use mio::Interest;
 pub use mio::event::Event as FileEvent;
 
@@ -24,6 +24,7 @@ pub use crate::driver::context::Context;
 pub use crate::driver::mailbox::{Address, Waiter};
 pub use crate::driver::meta::snapshots::{Base, Bases};
 pub use crate::driver::volumes::{DiskId, disk_id};
+pub use crate::fencing::api::{DeviceState, Plug};
 use crate::volume::api::{VolumeError, VolumeOp, VolumeReply};
 
 /// One connection of a guest, with at most one open volume; or a listener that [adds](Context::add) such connections.
@@ -82,6 +83,8 @@ pub enum Event {
     Bases(Tag, Result<Bases, MetaError>),
     /// Meta has noted the handover with which the last session ended.
     HandedOver,
+    /// The state of the [block device](Context::begin_device) has changed.
+    Device(DeviceState),
     /// Another thread of this process wants an operation done. Unlike a message, it costs no allocation.
     Request(VolumeOp, Waiter),
     /// From [`Address::send`].
@@ -122,6 +125,19 @@ pub enum Lookup {
     Name,
     /// By this id, whatever its name is now.
     Id(VolumeId),
+}
+
+/// A block device of the host as a guest (rules D7 and D8).
+#[derive(Clone, Debug)]
+pub struct BlockDevice {
+    /// Drawn when the device is made. It is never used again after the goodbye.
+    pub name: GuestName,
+    /// Names one run of a VM over all its migrations.
+    pub family: Option<String>,
+    /// How it comes to the disk.
+    pub plug: Plug,
+    /// What the platform calls this host. Refusals of other devices show it.
+    pub node: Option<String>,
 }
 
 /// How a session ends.

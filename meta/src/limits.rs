@@ -395,7 +395,10 @@ pub const NEIGHBOURS_PERCENT: u32 = 60;
 /// After this long without any sign of life the holder of a volume is held for dead, so that a repair worker may take
 /// over. Nothing of a living client may be silent for so long: it reports every 10 s, and its connections show its
 /// generation to the nodes all the time.
+/// It is the default of the setting `dead-after`.
 pub const HOLDER_SILENCE_MS: u64 = 60_000;
+/// What that setting may be.
+pub const DEAD_AFTER_MS_RANGE: std::ops::RangeInclusive<u64> = NODE_SILENCE_MS..=7 * 86_400_000;
 /// After this long without a report another repair worker may take over from a repair worker. It reports every 10 s at
 /// the least.
 pub const REPAIR_WORKER_SILENCE_MS: u64 = 30_000;

@@ -1,8 +1,8 @@
-//! One disk, one guest: what an export asks meta about a guest, and what meta answers. See RULES.md, D1 to D6.
+//! One disk, one guest: what an export asks meta about a guest, and what meta answers. See RULES.md, D1 to D8.
 
 use ring::digest::{Context, SHA256};
 
-use crate::ids::{ClaimNumber, ClientId, ExportId, Generation, GuestName, GuestTurn, RingPosition};
+use crate::ids::{ClaimNumber, ClientId, ExportId, Family, Generation, GuestName, GuestTurn, RingPosition};
 
 /// An export's request for one guest of a volume. Sent twice, it takes effect once.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -36,6 +36,8 @@ pub struct Guest {
     pub export: ExportId,
     /// Its process id on the export's host, if the name is that of a process.
     pub process: Option<u32>,
+    /// Of a block device: the VM that uses it, if that VM may be migrated (D8).
+    pub family: Option<Family>,
     /// For people; at most [`GUEST_MESSAGE_BYTES_MAX`](crate::limits::GUEST_MESSAGE_BYTES_MAX).
     pub words: String,
 }
@@ -59,6 +61,12 @@ pub enum Want {
     Ended = 7,
     /// The guest has stopped for a live migration. Its name stays, because the migration may fail (D6).
     Handover = 8,
+    /// A new block device. Take the disk from no living guest (D7), and follow one of the same family (D8).
+    Plug = 9,
+    /// A block device that has had an answer. Keep what it has; a follower takes the disk once that is vacant.
+    Resume = 10,
+    /// A follower writes. Take the disk if nobody has had it since the followed guest (D8).
+    Follow = 11,
 }
 
 /// What meta decides about a claim.
@@ -68,6 +76,10 @@ pub enum Verdict {
     Granted,
     /// The guest may read beside another one.
     Beside,
+    /// The block device may read by probes, and take the disk later (D8).
+    Following,
+    /// Another guest keeps the disk (D7). The words say who.
+    Busy(String),
     /// The guest has lost the disk. The words say who took it, and when.
     Lost(String),
     /// The claim asked for no right, or the export's knowledge was too old.
@@ -91,7 +103,7 @@ pub struct Ruling {
 
 impl Want {
     /// All of them.
-    pub const ALL: [Want; 8] = [
+    pub const ALL: [Want; 11] = [
         Want::Take,
         Want::Read,
         Want::Beside,
@@ -100,6 +112,9 @@ impl Want {
         Want::Goodbye,
         Want::Ended,
         Want::Handover,
+        Want::Plug,
+        Want::Resume,
+        Want::Follow,
     ];
 
     /// `None` for a number that this version does not know.
@@ -129,10 +144,19 @@ impl GuestName {
     }
 }
 
+impl Family {
+    /// The family with this ID.
+    pub fn of_id(id: &str) -> Family {
+        Family(hash(&[b"family", id.as_bytes()]))
+    }
+}
+
 impl ExportId {
-    /// The export that listens at this Unix socket, until its host boots again.
-    pub fn of_socket(boot_id: &str, path: &[u8]) -> ExportId {
-        ExportId(hash(&[b"export", boot_id.as_bytes(), path]))
+    /// The export that listens at this Unix socket, until its host boots again. Containers of one kernel may use the
+    /// same path, so the device and inode of the socket's directory count too.
+    pub fn of_socket(boot_id: &str, path: &[u8], directory: [u64; 2]) -> ExportId {
+        let [device, inode] = directory.map(u64::to_le_bytes);
+        ExportId(hash(&[b"export", boot_id.as_bytes(), path, &device, &inode]))
     }
 }
 

@@ -75,6 +75,10 @@ uuid! {
     GuestName
 }
 uuid! {
+    /// One run of a VM over all its migrations (D8).
+    Family
+}
+uuid! {
     /// An export in all its runs on one host.
     ExportId
 }

@@ -163,12 +163,20 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     ReleaseIsGoodbye = ("release-is-goodbye", "client"),
     /// The target of a migration is taken for a guest that has just started.
     HandoverIgnored = ("handover-ignored", "client"),
+    /// A new block device takes the disk from a living guest (rule D7).
+    DeviceTakesAtOnce = ("device-takes-at-once", "client"),
+    /// A block device follows a guest of any family (rule D8).
+    FamilyIgnored = ("family-ignored", "client"),
+    /// A follower takes the disk before it writes (rule D8).
+    FollowerTakesEarly = ("follower-takes-early", "client"),
     /// Blocks that were read ahead are kept when they are written.
     AheadAfterWrite = ("ahead-after-write", "client"),
     /// Blocks that were read ahead are returned although no member confirms the holder.
     AheadUnconfirmed = ("ahead-unconfirmed", "client"),
     /// A volume that was given back with unequal replicas, or whose holder has died, gets no repair worker.
     LeftUnsettled = ("left-unsettled", "meta"),
+    /// A guest counts as dead as soon as its export has released the volume (rule D7).
+    ReleaseIsDeath = ("release-is-death", "meta"),
     /// Copies that stand too close to each other stay there.
     LeftClose = ("left-close", "meta"),
     /// A node that is to hold nothing keeps its replicas.

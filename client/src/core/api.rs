@@ -24,7 +24,7 @@ pub use cairn_proto::replication::{
 use cairn_proto::tasks::{Task, TaskAnswer};
 use cairn_proto::units::ByteSize;
 
-use crate::fencing::api::{GuestAction, GuestEvent, SessionId};
+use crate::fencing::api::{Arrival, GuestAction, GuestEvent, SessionId};
 use crate::volume::api::{OpId, VolumeError, VolumeOp, VolumeReply};
 pub use crate::volume::crypt::Encryption;
 
@@ -118,6 +118,8 @@ pub enum Event {
     },
     /// Something about the guests of a volume. Its sessions must have left before it is closed.
     Guest(VolumeId, Box<GuestEvent>),
+    /// The session of a block device begins on this open volume. It takes the place of [`GuestEvent::Arrived`].
+    Plugged(VolumeHandle, SessionId, Box<Arrival>),
     /// Do this for a guest, if the volume's [gate](crate::fencing) allows it. Answered with exactly one [`Action::Reply`].
     Request {
         /// On which volume.
@@ -593,6 +595,8 @@ pub struct Advice {
     pub id: VolumeId,
     /// A repair worker shall release it.
     pub give_way: bool,
+    /// The volume's last grant.
+    pub generation: Generation,
     /// Some group has a newer configuration than was reported.
     pub look: bool,
     /// The metadata is being recovered, or the recovery has not heard of this holder.

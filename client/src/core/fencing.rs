@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use cairn_proto::guests::{Ruling, Verdict};
-use cairn_proto::ids::{ClaimNumber, Generation, GuestName, GuestTurn, VolumeId};
+use cairn_proto::guests::{Ruling, Verdict, Want};
+use cairn_proto::ids::{ClaimNumber, Family, Generation, GuestName, GuestTurn, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 use cairn_proto::timers::Timers;
@@ -12,7 +12,7 @@ use super::ClientCore;
 use super::api::{Action, MetaCall, MetaError, VolumeHandle};
 use super::phase::Phase;
 use crate::fencing::Gate;
-use crate::fencing::api::{Effect, GuestEvent, Need, SessionId};
+use crate::fencing::api::{Arrival, ClaimMode, Effect, GuestAction, GuestEvent, Need, Plug, SessionId};
 use crate::volume::api::{OpId, VolumeError, VolumeOp};
 
 type Request = (VolumeHandle, OpId, VolumeOp);
@@ -47,6 +47,15 @@ impl Gates {
 
     pub(super) fn is_orphaned(&self, id: VolumeId, session: SessionId) -> bool {
         self.by_id[&id].gate.is_orphaned(session)
+    }
+
+    /// See [`Gate::device_turn`].
+    pub(super) fn device_turn(&self, id: VolumeId, handle: VolumeHandle) -> Option<GuestTurn> {
+        self.by_id
+            .get(&id)
+            .filter(|entry| entry.handle == Some(handle))?
+            .gate
+            .device_turn()
     }
 
     /// A guest's write has ended.
@@ -90,6 +99,44 @@ impl ClientCore {
         }
         entry.gate.handle(self.now, event);
         self.gates.touched.insert(id);
+    }
+
+    pub(super) fn plugged(&mut self, handle: VolumeHandle, session: SessionId, mut arrival: Arrival) {
+        let planted = self.config.limits.replication.planted;
+        if planted.is(Planted::DeviceTakesAtOnce) && arrival.mode == ClaimMode::Device(Plug::New) {
+            arrival.mode = ClaimMode::Device(Plug::Forced);
+        } else if planted.is(Planted::FamilyIgnored) {
+            arrival.guest.family = Some(Family::default());
+        }
+        let volume = &self.volumes[&handle];
+        let error = match &volume.phase {
+            Phase::Gone(why) => Some(VolumeError::Gone(why.clone())),
+            Phase::Fenced => Some(VolumeError::Fenced),
+            _ => None,
+        };
+        let id = volume.description.id;
+        self.guest_event(id, GuestEvent::Arrived(session, arrival));
+        self.entry(id).handle = Some(handle);
+        if let Some(error) = error {
+            self.entry(id).gate.fail(&error);
+        }
+    }
+
+    /// Replaces the fenced attachment of a block device, if meta has not just refused that. *Why:* 1. A host is cut
+    /// off for two minutes. 2. A repair worker displaces it. 3. The host returns. Its open writes would fail, and its
+    /// file system would turn read-only, although no other guest has had the disk.
+    pub(super) fn attach_again_for_device(&mut self, handle: VolumeHandle) -> bool {
+        let volume = &self.volumes[&handle];
+        let is_refused = matches!(&volume.phase, Phase::Asking(asking) if asking.question.turn().is_some());
+        let Some(turn) = self
+            .gates
+            .device_turn(volume.description.id, handle)
+            .filter(|_| !is_refused)
+        else {
+            return false;
+        };
+        self.attach_for_guest(handle, turn, None);
+        true
     }
 
     /// Passes on the ruling that waits for this volume's descriptor. Without the descriptor the gate claims again.
@@ -209,9 +256,15 @@ impl ClientCore {
         }
     }
 
-    fn do_for_gate(&mut self, id: VolumeId, effect: Effect<Request>) {
+    fn do_for_gate(&mut self, id: VolumeId, mut effect: Effect<Request>) {
+        if self.config.limits.replication.planted.is(Planted::FollowerTakesEarly)
+            && let Effect::Driver(GuestAction::Claim(claim)) = &mut effect
+            && claim.want == Want::Resume
+        {
+            claim.want = Want::Follow;
+        }
         let handle = self.entry(id).handle;
-        let handle = || handle.expect("a guest has submitted an operation");
+        let handle = || handle.expect("a guest has named its open volume");
         match effect {
             Effect::Start(session, need, request) => self.start_request(session, need, request),
             Effect::Fail((volume, op, _), error) => self.actions.push_back(Action::Reply {

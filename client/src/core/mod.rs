@@ -145,6 +145,7 @@ impl ClientCore {
                     self.touched.insert(handle);
                 }
             }
+            Event::Plugged(volume, session, arrival) => self.plugged(volume, session, *arrival),
             Event::Guest(id, event) => self.guest_event(id, *event),
             Event::Request {
                 volume,
@@ -445,6 +446,9 @@ impl ClientCore {
             self.report_soon(handle);
         }
         self.actions.push_back(Action::Notice { volume: handle, notice });
+        if fenced && self.attach_again_for_device(handle) {
+            return;
+        }
         let has_guests = fenced && self.tell_gate(handle, Gate::detached);
         let volume = &self.volumes[&handle];
         if fenced && volume.only_probes && !volume.is_repair {

@@ -146,9 +146,14 @@ impl ClientCore {
                         attachment.meta_recovers(now);
                     }
                 }
+                // An idle block device would not notice that it was fenced.
+                let is_old = volume
+                    .coordinator()
+                    .is_some_and(|it| it.generation() < advice.generation);
+                let looks = advice.look || (is_old && self.gates.device_turn(advice.id, *handle).is_some());
                 if advice.give_way && volume.is_repair {
                     give_way.push(*handle);
-                } else if let Some(coordinator) = volume.coordinator().filter(|_| advice.look) {
+                } else if let Some(coordinator) = volume.coordinator().filter(|_| looks) {
                     coordinator.handle(now, replication::Event::Look);
                     self.touched.insert(*handle);
                 }

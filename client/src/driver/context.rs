@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, AsRawFd as _};
 use std::time::Duration;
 
 use cairn_proto::guests::Guest;
-use cairn_proto::ids::{GuestName, RingPosition, VolumeId};
+use cairn_proto::ids::{Family, GuestName, RingPosition, VolumeId};
 use cairn_proto::time::Time;
 use cairn_trust::Identity;
 use mio::Interest;
@@ -14,7 +14,7 @@ use mio::unix::SourceFd;
 use tokio::sync::oneshot;
 
 use super::frontends::{Slot, file_token};
-use super::limits::{GUEST_BYTES_KEPT, GUEST_BYTES_MAX, WARNING_PERIOD, WARNINGS_MAX};
+use super::limits::{GUEST_BYTES_KEPT, GUEST_BYTES_MAX, GUEST_ID_SHOWN_MAX, WARNING_PERIOD, WARNINGS_MAX};
 use super::mailbox::{Address, Command};
 use super::meta::Job;
 use super::meta::snapshots::{select_id, select_name};
@@ -22,9 +22,9 @@ use super::snapshots::BasesRequest;
 use super::socket::Calls;
 use super::thread::{Driver, Phase};
 use super::volumes::disk_id;
-use crate::core::api::{MetaError, VolumeDescription};
+use crate::core::api::{self, MetaError, VolumeDescription};
 use crate::fencing::api::{ClaimMode, GuestEvent, SessionId};
-use crate::frontend::{Departure, Frontend, Lookup, Tag};
+use crate::frontend::{BlockDevice, Departure, DeviceState, Event, Frontend, Lookup, Tag};
 use crate::volume::api::VolumeOp;
 
 /// What a [`Frontend`] borrows from its thread for one event. No call blocks: answers come as later
@@ -158,7 +158,7 @@ impl Context<'_> {
     }
 
     /// Leaves the volume, and tells when its attachment is released, or at once if others use it.
-    pub(super) fn leave_and_tell(&mut self, reply: oneshot::Sender<()>) {
+    pub fn leave_and_tell(&mut self, reply: oneshot::Sender<()>) {
         if let Some(entry) = self.leave_volume() {
             self.driver.volumes.when_closed(entry, reply);
         }
@@ -196,8 +196,44 @@ impl Context<'_> {
             None => self.slot.id.serial,
             Some(_) => self.driver.peers.next_serial(),
         });
-        self.driver.arrive(session, volume, guest, mode, rings);
+        let arrival = self.driver.arrival(volume, guest, mode, rings);
+        if let ClaimMode::Device(_) = mode {
+            let handle = self
+                .driver
+                .volumes
+                .handle_of_user(self.slot.id.key)
+                .expect("the volume is open");
+            self.driver
+                .core
+                .handle(self.driver.now, api::Event::Plugged(handle, session, Box::new(arrival)));
+        } else {
+            self.driver.tell_gate(volume.id, GuestEvent::Arrived(session, arrival));
+        }
         (self.slot.session, self.slot.is_in_session) = (Some(session), true);
+    }
+
+    /// Begins the session of a block device, in place of [`begin_session`](Self::begin_session). It claims and holds the
+    /// volume without a request. It begins as [`DeviceState::Waiting`], and [`Event::Device`] tells each change.
+    ///
+    /// # Panics
+    /// The volume is not [open](Self::is_open).
+    pub fn begin_device(&mut self, device: &BlockDevice) {
+        if self.volume().kind.snapshot().is_some() {
+            return self.address().tell(Event::Device(DeviceState::Serving));
+        }
+        let node = device.node.as_ref().map_or(String::new(), |node| {
+            format!(
+                " of node {}",
+                String::from_iter(node.escape_debug().take(GUEST_ID_SHOWN_MAX))
+            )
+        });
+        let guest = Guest {
+            name: device.name,
+            family: device.family.as_deref().map(Family::of_id),
+            words: format!("a block device{node}"),
+            ..Guest::default()
+        };
+        self.begin_session(guest, ClaimMode::Device(device.plug), None);
     }
 
     /// Ends the session, if there is one. The end of a frontend that has not called this is [`Departure::Lost`].

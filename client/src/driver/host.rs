@@ -173,8 +173,10 @@ impl Host {
             .unwrap_or_else(|_| socket.to_path_buf())
             .into_os_string();
         let boot_id = boot_id().map(str::to_string);
+        let directory = Path::new(&path).parent().and_then(|it| fs::metadata(it).ok());
+        let directory = directory.map_or([0; 2], |it| [it.dev(), it.ino()]);
         let export = match &boot_id {
-            Some(boot_id) => ExportId::of_socket(boot_id, path.as_bytes()),
+            Some(boot_id) => ExportId::of_socket(boot_id, path.as_bytes(), directory),
             None => ExportId(*cairn_trust::random()),
         };
         path.push(".readers");
@@ -272,6 +274,21 @@ impl Host {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_export_keeps_its_id_only_in_the_same_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("run");
+        let start = || {
+            fs::create_dir_all(&dir).unwrap();
+            Host::new(&dir.join("sock")).unwrap().export
+        };
+        let first = start();
+        assert_eq!(start(), first);
+        // So it looks from another container: the same kernel and path, and another directory.
+        fs::rename(&dir, root.path().join("other")).unwrap();
+        assert_ne!(start(), first);
+    }
 
     #[test]
     fn a_program_cannot_forge_its_state_with_its_name() {

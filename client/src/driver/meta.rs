@@ -367,6 +367,7 @@ fn advice(advice: &internal::AttachmentAdvice) -> Advice {
     Advice {
         id: VolumeId(advice.volume_id),
         give_way: advice.give_way,
+        generation: Generation::new(advice.generation).unwrap_or_default(),
         look: !advice.look.is_empty(),
         recovering: advice.recovering,
         revision: Revision(advice.revision),

@@ -10,7 +10,7 @@ use super::limits::GUEST_ID_SHOWN_MAX;
 use super::meta::Job;
 use super::thread::Driver;
 use crate::core::api::{Event, VolumeDescription};
-use crate::fencing::api::{Arrival, ClaimMode, GuestAction, GuestEvent, SessionId};
+use crate::fencing::api::{Arrival, ClaimMode, GuestAction, GuestEvent};
 use crate::frontend::{self, Cause};
 
 impl Driver {
@@ -33,15 +33,14 @@ impl Driver {
         }
     }
 
-    /// Begins a session. The guest must not have sent a request before `volume` was read.
-    pub(super) fn arrive(
+    /// Prepares a session. The guest must not have sent a request before `volume` was read.
+    pub(super) fn arrival(
         &mut self,
-        session: SessionId,
         volume: &VolumeDescription,
         mut guest: Guest,
         mode: ClaimMode,
         rings: Option<RingPosition>,
-    ) {
+    ) -> Arrival {
         guest.export = self.host.export;
         // The guest that meta knows may have ended while this export was down.
         if let Some(known) = volume.guest.as_ref().filter(|known| known.export == self.host.export)
@@ -50,14 +49,13 @@ impl Driver {
             self.watch(volume.id, known.name, process);
         }
         let is_marked = self.host.mark_of(volume.id, guest.name).is_some();
-        let arrival = Arrival {
+        Arrival {
             guest,
             mode,
             turn: volume.turn,
             is_marked,
             rings,
-        };
-        self.tell_gate(volume.id, GuestEvent::Arrived(session, arrival));
+        }
     }
 
     pub(super) fn tell_gate(&mut self, volume: VolumeId, event: GuestEvent) {
@@ -72,6 +70,7 @@ impl Driver {
             },
             GuestAction::Close(session) => self.tell_session(session, frontend::Event::Close(Cause::Outdated)),
             GuestAction::HandedOver(session) => self.tell_session(session, frontend::Event::HandedOver),
+            GuestAction::Device(session, state) => self.tell_session(session, frontend::Event::Device(state)),
             GuestAction::Watch(name, process) => self.watch(volume, name, process),
             GuestAction::Mark(name, process) => match self.host.mark(LocalGuest { volume, name, process }) {
                 Ok(()) => self.tell_gate(volume, GuestEvent::Marked(name)),

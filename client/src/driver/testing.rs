@@ -110,7 +110,7 @@ impl Core for TestCore {
                 shared.closing.push(volume);
                 "close".to_string()
             }
-            Event::Guest(..) => return,
+            Event::Guest(..) | Event::Plugged(..) => return,
             Event::Submit { .. } | Event::Probe { .. } => panic!("an operation has gone around the gate"),
             Event::Request {
                 volume, op, request, ..

@@ -21,6 +21,48 @@ pub enum ClaimMode {
     Direct,
     /// A command that writes. It takes only a disk that is not in use (D3).
     Command,
+    /// A block device of the host. It claims at once, and keeps the volume attached (D7, D8).
+    Device(Plug),
+}
+
+/// How a block device comes to its disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Plug {
+    /// It takes the disk from no living guest (D7), and follows one of its own family (D8).
+    New,
+    /// It takes the disk from whoever has it.
+    Forced,
+    /// It was served in an earlier session, and gets only what meta still knows as its own.
+    Resumed,
+    /// It reads by probes, and takes nothing.
+    ReadOnly,
+}
+
+/// How a block device is.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum DeviceState {
+    /// Its requests wait for meta.
+    Waiting,
+    /// It has the disk, or is read-only.
+    Serving,
+    /// It reads by probes. Its first write takes the disk (D8).
+    Following,
+    /// It is new, and a living guest keeps the disk (D7). The words say who, and what to do. This is final.
+    Busy(String),
+    /// All its requests fail, for this reason. This is final.
+    Lost(String),
+}
+
+impl DeviceState {
+    /// What commands call it.
+    pub fn as_str(&self) -> &'static str {
+        match self {
+            DeviceState::Waiting => "waiting",
+            DeviceState::Serving => "serving",
+            DeviceState::Following => "following",
+            DeviceState::Busy(_) | DeviceState::Lost(_) => "lost",
+        }
+    }
 }
 
 /// A new session.
@@ -98,6 +140,8 @@ pub enum GuestAction {
     Close(SessionId),
     /// Meta has heard the handover of this session, or need not hear it.
     HandedOver(SessionId),
+    /// The state of this block device has changed.
+    Device(SessionId, DeviceState),
     /// Tell when this process has ended.
     Watch(GuestName, u32),
     /// Meta is silent. Leave word for the export's next run that this process reads beside another guest.

@@ -5,7 +5,7 @@ use cairn_proto::ids::{ClaimNumber, GuestName, RingPosition};
 use cairn_proto::time::Time;
 
 use super::api::{ClaimMode, Effect, GuestAction, Need, SessionId};
-use super::limits::{CLAIM_PAUSE, HANDOVER_PAUSE};
+use super::limits::{CLAIM_PAUSE, FOLLOWER_PAUSE, HANDOVER_PAUSE};
 use super::{Gate, Link, Session, Stage, Standing};
 use crate::core::api::MetaError;
 use crate::volume::api::VolumeError;
@@ -78,12 +78,16 @@ impl<T> Gate<T> {
     }
 
     fn want_of(&self, session: &Session<T>) -> Option<Want> {
-        if session.stage != Stage::Fresh || session.ask_at.is_some() || self.is_entitled(session) {
+        if session.stage != Stage::Fresh || self.is_entitled(session) {
             return None;
         }
         let name = session.arrival.guest.name;
         let (known, need) = (&self.guests[&name], session.waiting.front().map(|(need, _)| *need));
+        if let Some(device) = &session.device {
+            return device.want(need, session.ask_at.is_none());
+        }
         match (known.standing, need, session.arrival.mode) {
+            _ if session.ask_at.is_some() => None,
             (Standing::Spoiled, ..) | (Standing::None, None, _) => None,
             (Standing::None, _, ClaimMode::Command) => Some(Want::Unused),
             (Standing::None, Some(Need::Read), ClaimMode::Local) if self.owner.is_some() => Some(Want::Beside),
@@ -223,7 +227,7 @@ impl<T> Gate<T> {
         if is_remote && is_old {
             return self.restage(|other, _| (other == id).then_some(Stage::Closed));
         }
-        let is_needless = self.link == Link::Free && session.waiting.is_empty();
+        let is_needless = self.link == Link::Free && session.waiting.is_empty() && session.device.is_none();
         match ruling.verdict {
             // D6: the source has not handed over yet.
             Verdict::Nothing if claim.may_wait && claim.want != Want::Look && ruling.turn == claim.turn => {
@@ -231,6 +235,16 @@ impl<T> Gate<T> {
                 return;
             }
             Verdict::Nothing => return,
+            Verdict::Following => {
+                self.session(id).ask_at = Some(now + FOLLOWER_PAUSE);
+                return self.session(id).note_admitted(true);
+            }
+            Verdict::Busy(why) => {
+                if let Some(device) = &mut self.session(id).device {
+                    device.is_busy = true;
+                }
+                return self.refuse(name, why);
+            }
             Verdict::Lost(why) => {
                 self.tell(GuestAction::Warn(format!("{} is refused: {why}", claim.guest.words)));
                 self.unmark(name);
@@ -246,6 +260,8 @@ impl<T> Gate<T> {
                 self.owner = (!ruling.is_shared).then_some(name);
                 self.known(name).standing = Standing::None;
                 self.session(id).stage = Stage::Granted;
+                self.session(id).note_admitted(false);
+                self.granted_turn = ruling.turn;
                 self.close_former(name, id);
             }
         }

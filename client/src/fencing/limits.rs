@@ -14,3 +14,5 @@ pub const GOODBYES_MAX: usize = 256;
 pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two of its claims.
 pub const HANDOVER_PAUSE: Duration = Duration::from_millis(100);
+/// How often a follower asks whether the followed guest has said goodbye (D8).
+pub const FOLLOWER_PAUSE: Duration = Duration::from_secs(1);

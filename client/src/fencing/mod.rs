@@ -1,4 +1,4 @@
-//! The export's half of "one disk, one guest" (`proto/RULES.md`, D1 to D6), without I/O.
+//! The export's half of "one disk, one guest" (`proto/RULES.md`, D1 to D8), without I/O.
 //!
 //! Each operation of a guest passes the gate of its volume. The gate starts it, refuses it, or holds it back until meta
 //! has judged the guest. Invariants:
@@ -8,10 +8,11 @@
 //! 3. A reader becomes the owner only if no write has run since its first read, all under one attachment.
 //! 4. The owner waits for meta only while a reader takes the disk, and meta has answered just before.
 //!
-//! Reading order: [`api`], this file (sessions and their operations), `claims` (what is asked of meta).
+//! Reading order: [`api`], this file (sessions and their operations), `claims` (what is asked of meta), `devices`.
 
 pub mod api;
 mod claims;
+mod devices;
 pub mod limits;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ use cairn_proto::time::Time;
 
 use self::api::{Arrival, ClaimMode, Effect, GuestAction, GuestEvent, Need, SessionId};
 use self::claims::{Goodbye, Pending};
+use self::devices::Device;
 use self::limits::{ABSENT_MAX, GOODBYES_MAX, HANDOVER_TIMEOUT, READER_TIMEOUT};
 use crate::volume::api::VolumeError;
 
@@ -33,6 +35,8 @@ pub struct Gate<T> {
     sessions: BTreeMap<SessionId, Session<T>>,
     guests: BTreeMap<GuestName, Known>,
     owner: Option<GuestName>,
+    /// The turn of the owner's grant.
+    granted_turn: GuestTurn,
     link: Link,
     /// The newest turn that meta has named.
     turn: GuestTurn,
@@ -58,6 +62,7 @@ enum Link {
 
 struct Session<T> {
     arrival: Arrival,
+    device: Option<Device>,
     stage: Stage,
     waiting: VecDeque<(Need, T)>,
     /// Since when some of its operations have waited without a break.
@@ -68,7 +73,7 @@ struct Session<T> {
     mark_at: Option<Time>,
     /// Until when it may wait for its handover (D6).
     patient_until: Option<Time>,
-    /// When it asks for its handover again.
+    /// When it asks again: for its handover, or as a follower.
     ask_at: Option<Time>,
 }
 
@@ -112,6 +117,8 @@ enum Standing {
 /// What becomes of the oldest operation of a session.
 enum Step {
     Start,
+    /// It starts as a probe.
+    Probe,
     Wait,
     Fail(VolumeError),
 }
@@ -124,6 +131,7 @@ impl<T> Gate<T> {
             sessions: BTreeMap::new(),
             guests: BTreeMap::new(),
             owner: None,
+            granted_turn: GuestTurn(0),
             link: Link::Free,
             turn: GuestTurn(0),
             is_shared: false,
@@ -297,7 +305,10 @@ impl<T> Gate<T> {
             is_answered: false,
             is_marked: arrival.is_marked,
         });
+        let device = Device::of(arrival.mode);
+        self.known(arrival.guest.name).is_answered |= device.is_some();
         let session = Session {
+            device,
             patient_until: arrival.rings.map(|_| now + HANDOVER_TIMEOUT),
             ask_at: None,
             arrival,
@@ -323,6 +334,7 @@ impl<T> Gate<T> {
             return;
         };
         self.orphans += session.writes;
+        let said = said.and_then(|want| session.device.as_ref().map_or(Some(want), Device::goodbye));
         let unstarted = session.waiting.into_iter();
         self.effects
             .extend(unstarted.map(|(_, op)| Effect::Fail(op, VolumeError::Shutdown)));
@@ -399,9 +411,10 @@ impl<T> Gate<T> {
 
     fn lose_link(&mut self) {
         (self.link, self.owner) = (Link::Free, None);
-        self.restage(|_, session| match session.stage {
-            Stage::Served => Some(Stage::Refused(VolumeError::Fenced)),
-            _ => Some(Stage::Fresh),
+        let is_shared = self.is_shared;
+        self.restage(|_, session| match session.ends_with_attachment(is_shared) {
+            true => Some(Stage::Refused(VolumeError::Fenced)),
+            false => Some(Stage::Fresh),
         });
         let sessions = &self.sessions;
         self.guests.retain(|name, known| {
@@ -442,16 +455,18 @@ impl<T> Gate<T> {
         self.abandon_claim();
         self.serve();
         self.claim(false);
+        self.tell_devices();
     }
 
     fn serve(&mut self) {
         let busy = self.sessions.iter().filter(|(_, session)| !session.waiting.is_empty());
         for id in busy.map(|(id, _)| *id).collect::<Vec<_>>() {
             while let Some(&(need, _)) = self.sessions[&id].waiting.front() {
-                let error = match self.step(id, need) {
+                let (need, error) = match self.step(id, need) {
                     Step::Wait => break,
-                    Step::Start => None,
-                    Step::Fail(error) => Some(error),
+                    Step::Start => (need, None),
+                    Step::Probe => (Need::Nothing, None),
+                    Step::Fail(error) => (need, Some(error)),
                 };
                 let writes = error.is_none() && need == Need::Write;
                 self.writes_started += u64::from(writes);
@@ -469,6 +484,11 @@ impl<T> Gate<T> {
     fn step(&mut self, id: SessionId, need: Need) -> Step {
         let session = &self.sessions[&id];
         let name = session.arrival.guest.name;
+        if session.stage == Stage::Fresh
+            && let Some(step) = session.device.as_ref().and_then(|device| device.step(need))
+        {
+            return step;
+        }
         match &session.stage {
             Stage::Refused(error) => return Step::Fail(error.clone()),
             Stage::Closed => return Step::Wait,

@@ -69,7 +69,9 @@ impl Bench {
 
     /// Meta answers the claim in flight.
     fn rule(&mut self) -> &mut Bench {
-        let ruling = self.meta.judge(1, &self.claim.take().unwrap(), Generation::new(1));
+        let ruling = self
+            .meta
+            .judge(1, &self.claim.take().unwrap(), Generation::new(1), false);
         self.tell(GuestEvent::Ruled(Ok(ruling)));
         self
     }
@@ -196,7 +198,7 @@ fn old_knowledge_neither_closes_a_connection_nor_ends_the_owner() {
     bench.arrive(2, 1, ClaimMode::Remote);
     let mut old = std::mem::replace(&mut bench.meta, present);
     bench.submit(2, Need::Write, 2).rule().submit(1, Need::Read, 3);
-    let ruling = old.judge(1, &bench.claim.take().unwrap(), None);
+    let ruling = old.judge(1, &bench.claim.take().unwrap(), None, false);
     bench.tell(GuestEvent::Ruled(Ok(ruling)));
     bench.submit(2, Need::Write, 4);
     assert_eq!((bench.started, bench.closed), (vec![1, 2, 4], vec![0]));

@@ -34,7 +34,8 @@ pub(crate) fn refuse(refusal: Refusal) -> Status {
 }
 
 /// The calls of which a caller may ask only whether they would be done.
-const CHECKABLE: [Rpc; 13] = [
+const CHECKABLE: [Rpc; 14] = [
+    Rpc::EvictVolume,
     Rpc::TrashVolume,
     Rpc::DeleteVolume,
     Rpc::PurgeVolume,

@@ -324,6 +324,7 @@ pub(crate) fn to_settings(state: &State) -> admin::Settings {
     admin::Settings {
         rebuild_after_ms: Some(state.settings().rebuild_after_ms),
         trash_keep_ms: Some(state.settings().trash_keep_ms),
+        dead_after_ms: Some(state.settings().dead_after_ms),
         slow_after_ms: Some(state.settings().slow_after_ms),
         purge_when_full: Some(state.settings().purge_when_full),
         overcommit_percent: Some(state.settings().overcommit_percent),

@@ -33,6 +33,7 @@ service! {
         GetVolume: get_volume(GetVolumeRequest) -> Volume;
         ListVolumes: list_volumes(ListVolumesRequest) -> ListVolumesResponse;
         ResizeVolume: resize_volume(ResizeVolumeRequest) -> Volume;
+        EvictVolume: evict_volume(EvictVolumeRequest) -> Volume;
         UpdateVolume: update_volume(UpdateVolumeRequest) -> Volume;
         SetVolumeLimits: set_volume_limits(SetVolumeLimitsRequest) -> Volume;
         RekeyVolume: rekey_volume(RekeyVolumeRequest) -> Volume;
@@ -253,6 +254,14 @@ async fn set_volume_limits(mut call: Call, request: SetVolumeLimitsRequest) -> R
         Ok(command::SetVolumeLimits { volume, own }.into())
     };
     call.propose(set, |outcome, _| volume_of(outcome)).await
+}
+
+async fn evict_volume(mut call: Call, request: EvictVolumeRequest) -> Result<Volume, Status> {
+    let (volume, turn) = (
+        call.about(request.volume)?,
+        cairn_proto::ids::GuestTurn(request.guest_turn),
+    );
+    change_volume(&call, command::EvictVolume { volume, turn }).await
 }
 
 async fn rekey_volume(mut call: Call, request: RekeyVolumeRequest) -> Result<Volume, Status> {

@@ -1,6 +1,6 @@
 //! Keeps the view in step with the state. The work follows what has changed, not what there is.
 
-use cairn_proto::ids::{DeviceId, VolumeId};
+use cairn_proto::ids::{DeviceId, GuestTurn, VolumeId};
 use cairn_proto::time::Time;
 
 use super::view::View;
@@ -15,6 +15,12 @@ fn grant_of(volume: &Volume) -> impl Eq + use<> {
         volume.unclaimed,
         is_held || volume.replicas_equal,
     )
+}
+
+/// The same for a guest without its holder. A follower's time begins at the goodbye of the guest before it.
+fn absence_of(volume: &Volume) -> Option<(GuestTurn, bool)> {
+    let guests = &volume.guests;
+    (guests.is_taken() && !volume.is_guest_held()).then_some((guests.turn, guests.guest.is_some()))
 }
 
 impl View {
@@ -32,6 +38,12 @@ impl View {
                 self.grants.remove(id);
             } else if old.map(grant_of) != new.map(grant_of) {
                 self.grants.insert(*id, now);
+            }
+            let absence = new.and_then(absence_of);
+            if absence.is_none() {
+                self.unheld.remove(id);
+            } else if old.and_then(absence_of) != absence {
+                self.unheld.insert(*id, now);
             }
             self.follow_volume(*id, state);
         }
@@ -115,6 +127,12 @@ impl View {
     pub(super) fn known_since(&self, id: VolumeId, volume: &Volume) -> Option<Time> {
         let (followed, since) = self.followed.as_ref()?;
         (grant_of(followed.volumes().get(&id)?) == grant_of(volume)).then(|| *self.grants.get(&id).unwrap_or(since))
+    }
+
+    /// Since when this leader knows that the volume's guest has no holder. `None` before it has looked.
+    pub(super) fn unheld_since(&self, id: VolumeId, volume: &Volume) -> Option<Time> {
+        let (followed, since) = self.followed.as_ref()?;
+        (absence_of(followed.volumes().get(&id)?) == absence_of(volume)).then(|| *self.unheld.get(&id).unwrap_or(since))
     }
 
     /// How often a group has ceased to name the device. Each time it may have a replica to drop.

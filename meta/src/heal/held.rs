@@ -86,15 +86,15 @@ impl View {
         list.digest
     }
 
-    /// Whether the node may have had an attachment in the last minute that this leader has not learnt of.
-    pub(super) fn doubts(&self, node: NodeId, now: Time) -> bool {
+    /// Whether the node may have had an attachment within this time that this leader has not learnt of.
+    pub(super) fn doubts(&self, node: NodeId, within_ms: u64, now: Time) -> bool {
         let doubted = self.held.get(&node).and_then(|list| list.doubted);
-        doubted.is_some_and(|at| now.saturating_since(at) < Duration::from_millis(HOLDER_SILENCE_MS))
+        doubted.is_some_and(|at| now.saturating_since(at) < Duration::from_millis(within_ms))
     }
 
     /// Whether this leader is sure that the node does not have the attachment.
     pub fn rules_out(&self, node: NodeId, holder: &Holder, now: Time) -> bool {
-        !self.doubts(node, now) && !self.held.get(&node).is_some_and(|list| list.has(holder))
+        !self.doubts(node, HOLDER_SILENCE_MS, now) && !self.held.get(&node).is_some_and(|list| list.has(holder))
     }
 
     /// Whether a node of the volume has had a living connection with its last generation within this time.

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cairn_proto::ids::{DeviceId, Epoch, Generation, GroupId, GroupIndex, NodeId, VolumeId};
+use cairn_proto::ids::{DeviceId, Epoch, Generation, GroupId, GroupIndex, GuestTurn, NodeId, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::GroupPhase;
 use cairn_proto::time::Time;
@@ -145,6 +145,8 @@ pub struct View {
     pub(super) unfollowed: BTreeSet<VolumeId>,
     /// When it saw the last grant or release of a volume, if that was after its first look.
     pub(super) grants: BTreeMap<VolumeId, Time>,
+    /// Likewise, when it saw that a guest is without its holder.
+    pub(super) unheld: BTreeMap<VolumeId, Time>,
     pub(super) dismissals: BTreeMap<DeviceId, u64>,
     pub(super) attachments: BTreeMap<VolumeId, Attachment>,
     /// Those in which some member lacks something, or is out of reach.
@@ -445,7 +447,7 @@ impl View {
     /// - For a minute it has sent no report, and no node has named its generation as that of a living connection.
     /// - It can't be at work out of hearing (`is_out_of_hearing`).
     ///
-    /// A living client may be displaced only if a forced rollback has taken the disk from its guest.
+    /// The minute is the setting `dead-after`. A living client may be displaced only if its guest was evicted.
     pub fn displaceable(&self, volume: VolumeId, state: &State, now: Time) -> Option<Generation> {
         let known = state.volumes().get(&volume)?;
         if known.is_evicted() {
@@ -466,9 +468,23 @@ impl View {
             silent_for(COMMAND_SILENCE_MS)
         } else {
             let mut groups = state.groups_of(volume);
-            silent_for(HOLDER_SILENCE_MS) && !groups.any(|(_, group)| self.is_out_of_hearing(state, known, group, now))
+            silent_for(state.settings().dead_after_ms)
+                && !groups.any(|(_, group)| self.is_out_of_hearing(state, known, group, now))
         };
         is_dead.then_some(generation)
+    }
+
+    /// The present turn, if its guest counts as dead (D7): its holder does, or it has had none for as long.
+    pub fn dead_guest(&self, volume: VolumeId, state: &State, now: Time) -> Option<GuestTurn> {
+        let known = state.volumes().get(&volume).filter(|known| known.guests.is_taken())?;
+        let is_dead = if known.is_guest_held() {
+            self.displaceable(volume, state, now).is_some()
+        } else {
+            known.guests.is_displaced
+                || self.planted.is(Planted::ReleaseIsDeath)
+                || now.saturating_since(self.unheld_since(volume, known)?) >= ms(state.settings().dead_after_ms)
+        };
+        is_dead.then_some(known.guests.turn)
     }
 
     /// Whether a client could write to the group without this leader hearing of it: a write quorum of members was
@@ -476,10 +492,11 @@ impl View {
     /// counts as lost with it.
     fn is_out_of_hearing(&self, state: &State, volume: &Volume, group: &Group, now: Time) -> bool {
         let quorum = usize::from(volume.write_quorum).min(group.in_sync.len());
+        let dead_after_ms = state.settings().dead_after_ms;
         let is_heard = |device: &DeviceId| {
             let served = self.served_for(device, now);
-            served.is_some_and(|served| served >= ms(HOLDER_SILENCE_MS))
-                && !self.doubts(state.devices()[device].node, now)
+            served.is_some_and(|served| served >= ms(dead_after_ms))
+                && !self.doubts(state.devices()[device].node, dead_after_ms, now)
         };
         let unheard = group.in_sync.iter().filter(|device| !is_heard(device));
         let is_lost = |device: &&DeviceId| self.silence(device, now) >= self.timeout;

@@ -91,6 +91,7 @@ table! {
     ReportAttachments: All      No       Own        No          Own    Task No   All   "report attachments";
     CreateVolume:      All      No       No         Own         No     No   No   Task  "create volumes";
     ResizeVolume:      All      No       No         Own         No     No   No   No    "resize volumes";
+    EvictVolume:       All      No       No         Own         No     No   No   No    "evict guests";
     UpdateVolume:      All      No       No         Own         No     No   No   Task  "change volumes";
     SetVolumeLimits:   All      No       No         No          No     No   No   No    "change the limits of volumes";
     TrashVolume:       All      No       No         Own         No     No   No   No    "delete volumes";
@@ -406,6 +407,7 @@ impl State {
                 as_holder(Rpc::EndOrigin, &end.volume, end.generation).and_then(|()| self.check_flattens(&end.volume))
             }
             Command::GrowVolume(grow) => on(Rpc::ResizeVolume, &grow.volume, false),
+            Command::EvictVolume(evict) => on(Rpc::EvictVolume, &evict.volume, false),
             Command::SetVolume(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::UpdateVolume(update) => on(Rpc::UpdateVolume, &update.volume, false),
             Command::TrashVolume(trash) => on(Rpc::TrashVolume, &trash.volume, false),

@@ -135,7 +135,7 @@ impl<T: Code + Ord> Code for std::collections::BTreeSet<T> {
 }
 
 newtypes! { PublicKey RootStep }
-newtypes! { GuestName ExportId RingPosition GuestTurn ClaimNumber }
+newtypes! { GuestName Family ExportId RingPosition GuestTurn ClaimNumber }
 
 impl Code for bool {
     fn encode(&self, out: &mut Vec<u8>) {

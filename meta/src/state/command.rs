@@ -14,7 +14,7 @@ use crate::state::access::Caller;
 use crate::state::codec::{Code, record};
 pub use crate::state::events::NoteWaits;
 pub use crate::state::exports::{RegisterExport, RemoveExport};
-pub use crate::state::guests::{ClaimVolume, SetVolume};
+pub use crate::state::guests::{ClaimVolume, EvictVolume, SetVolume};
 pub use crate::state::history::{
     CloneVolume, CloseSpans, CreateSnapshots, DeleteSnapshots, EndAttempt, EndOrigin, EvictGuests, FlattenVolume,
     NumberLayers, RollBack,
@@ -488,6 +488,8 @@ commands! {
     ClaimVolume = 90,
     /// Changes the settings of a volume.
     SetVolume = 91,
+    /// Takes the disk from its guest.
+    EvictVolume = 92,
     /// Changes the name or the notes of a volume.
     UpdateVolume = 170,
     /// Puts a volume into the trash.

@@ -26,6 +26,8 @@ numbered! {
         VolumeGrown = 2,
         /// A setting of a volume was changed.
         VolumeSet = 90,
+        /// `cairn volume evict` has taken a disk from its guest.
+        GuestEvicted = 89,
         /// A volume has another name.
         VolumeRenamed = 170,
         /// A volume was put into the trash.
@@ -207,6 +209,7 @@ impl EventKind {
             EventKind::VolumeCreated => "volume-created",
             EventKind::VolumeGrown => "volume-resized",
             EventKind::VolumeSet => "volume-set",
+            EventKind::GuestEvicted => "guest-evicted",
             EventKind::VolumeRenamed => "volume-renamed",
             EventKind::VolumeTrashed => "volume-trashed",
             EventKind::VolumeRestored => "volume-restored",

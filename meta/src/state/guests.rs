@@ -1,14 +1,16 @@
-//! One disk, one guest: who has a volume, and who has lost it. See `proto/RULES.md`, D1 to D6.
+//! One disk, one guest: who has a volume, and who has lost it. See `proto/RULES.md`, D1 to D8.
 
+mod devices;
 #[cfg(test)]
 mod tests;
 
 use cairn_api::Code;
 use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
-use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, GuestTurn, RingPosition};
+use cairn_proto::ids::{ClaimNumber, ClientId, Family, Generation, GuestName, GuestTurn, RingPosition};
 use cairn_proto::limits::{GUEST_MESSAGE_BYTES_MAX, LOST_GUESTS_MAX};
 
+pub use self::devices::EvictVolume;
 use super::codec::{self, fields, record};
 use super::command::Selector;
 use super::events::{Event, EventKind};
@@ -22,6 +24,8 @@ record! {
         pub volume: Selector,
         /// What the export asks.
         pub claim: Claim,
+        /// The turn whose guest the leader believes dead (D7).
+        pub dead: Option<GuestTurn>,
     }
 }
 
@@ -47,10 +51,14 @@ record! {
         pub turn: GuestTurn,
         /// The guest that uses the volume, or may come back.
         pub guest: Option<Owner>,
-        /// The last [`LOST_GUESTS_MAX`] names that lost it or read beside its guest, the oldest first.
+        /// The last [`LOST_GUESTS_MAX`] names that lost it, read beside its guest or follow it, the oldest first.
         pub lost: Vec<Loser>,
         /// Where the rings of the last guest have stopped, until the next turn (D6).
         pub handover: Option<RingPosition>,
+        /// The family of the last guest that had the disk, also after its goodbye (D8).
+        pub last_family: Option<Family>,
+        /// A repair worker has displaced the guest's holder as dead. So D7 does not wait once more.
+        pub is_displaced: bool,
     }
 }
 
@@ -87,6 +95,10 @@ record! {
         /// It began to read in this turn, while its export served no guest. Nobody writes until the next turn, so until
         /// then any run may serve it.
         pub quiet_turn: Option<GuestTurn>,
+        /// It follows the last guest that had the disk. Any run may serve it (D8).
+        pub follows: bool,
+        /// The family of its guest.
+        pub family: Option<Family>,
         /// Who took or had the disk, for people.
         pub to: String,
         /// When, as Unix time of the proposer in milliseconds; 0 if not known.
@@ -156,9 +168,10 @@ impl Guests {
     }
 
     /// Judges a claim. `held` is the grant under which the claim's run holds the volume, if it does.
-    pub fn judge(&mut self, time_ms: u64, claim: &Claim, held: Option<Generation>) -> Ruling {
+    /// `is_dead` is what the leader believes of the present guest.
+    pub fn judge(&mut self, time_ms: u64, claim: &Claim, held: Option<Generation>, is_dead: bool) -> Ruling {
         Ruling {
-            verdict: self.decide(time_ms, claim, held.is_some()),
+            verdict: self.decide(time_ms, claim, held.is_some(), is_dead),
             turn: self.turn,
             held,
             is_shared: self.shared,
@@ -166,7 +179,7 @@ impl Guests {
         }
     }
 
-    fn decide(&mut self, time_ms: u64, claim: &Claim, holds: bool) -> Verdict {
+    fn decide(&mut self, time_ms: u64, claim: &Claim, holds: bool, is_dead: bool) -> Verdict {
         let (name, last) = (claim.guest.name, LastClaim::of(claim));
         if claim.want.is_goodbye() {
             self.hear_goodbye(claim);
@@ -182,6 +195,9 @@ impl Guests {
         if self.shared {
             self.next_turn();
             return Verdict::Granted;
+        }
+        if matches!(claim.want, Want::Plug | Want::Resume | Want::Follow) {
+            return self.judge_device(time_ms, claim, is_dead);
         }
         if let Some(loser) = self.lost.iter_mut().find(|loser| loser.name == name) {
             let is_same_run = loser.last.run == claim.run;
@@ -203,10 +219,17 @@ impl Guests {
             self.note_reader(time_ms, claim);
             return Verdict::Beside;
         }
-        self.lost.retain(|loser| loser.name != name);
-        self.guest.take_if(|owner| owner.guest.name == name);
-        self.take_disk(&claim.guest.words, time_ms);
-        let guest = claim.guest.clone();
+        self.grant(time_ms, claim)
+    }
+
+    fn grant(&mut self, time_ms: u64, claim: &Claim) -> Verdict {
+        let (guest, last) = (claim.guest.clone(), LastClaim::of(claim));
+        self.lost.retain(|loser| loser.name != guest.name);
+        match self.name() == Some(guest.name) {
+            true => self.next_turn(),
+            false => self.take_disk(&guest.words, time_ms),
+        }
+        self.last_family = guest.family;
         self.guest = Some(Owner { guest, last });
         Verdict::Granted
     }
@@ -218,6 +241,7 @@ impl Guests {
         if self.guest.as_ref().is_some_and(is_leaving) {
             // The end of a process names no position. It must not undo the handover before it.
             self.handover = claim.rings.or(self.handover);
+            self.is_displaced = false;
         }
         if claim.want != Want::Handover {
             self.guest.take_if(|owner| is_leaving(owner));
@@ -256,17 +280,23 @@ impl Guests {
         }
     }
 
-    /// D1: moves the guest's name to `lost`.
+    /// D1: moves the guest's name to `lost`. D8: its followers lose the disk with it.
     pub(super) fn take_disk(&mut self, by: &str, time_ms: u64) {
-        if let Some(owner) = self.guest.take() {
-            self.lose(owner.guest.name, owner.last, by, time_ms);
+        if let Some(owner) = self.guest.take()
+            && let Some(loser) = self.lose(owner.guest.name, owner.last, by, time_ms)
+        {
+            loser.family = owner.guest.family;
         }
+        for follower in self.lost.iter_mut().filter(|loser| loser.follows) {
+            (follower.follows, follower.to, follower.time_ms) = (false, by.to_string(), time_ms);
+        }
+        self.last_family = None;
         self.next_turn();
     }
 
     fn next_turn(&mut self) {
         self.turn = GuestTurn(self.turn.0.wrapping_add(1));
-        self.handover = None;
+        (self.handover, self.is_displaced) = (None, false);
     }
 
     fn lose(&mut self, name: GuestName, last: LastClaim, to: &str, time_ms: u64) -> Option<&mut Loser> {
@@ -286,6 +316,8 @@ impl Guests {
             last,
             is_beside: false,
             quiet_turn: None,
+            follows: false,
+            family: None,
             to: to.to_string(),
             time_ms,
         });
@@ -364,8 +396,17 @@ impl State {
         let holder = volume.holder.as_ref();
         let own = holder.filter(|holder| holder.client == claim.run && holder.principal == by);
         let (former, names) = (volume.guests.guest.clone(), volume.guests.bare());
-        let is_handed_over = claim.rings.is_some() && claim.rings == volume.guests.handover;
-        let ruling = volume.guests.judge(time_ms, claim, own.map(|holder| holder.generation));
+        let is_handed_over =
+            claim.want == Want::Follow || (claim.rings.is_some() && claim.rings == volume.guests.handover);
+        let (held, is_dead) = (
+            own.map(|holder| holder.generation),
+            command.dead == Some(volume.guests.turn),
+        );
+        let mut ruling = volume.guests.judge(time_ms, claim, held, is_dead);
+        if let Verdict::Busy(words) = &mut ruling.verdict {
+            let advice = format!(", or take the disk from it with `cairn volume evict {}`", volume.name);
+            *words = volume.in_use(words, &advice).message;
+        }
         if volume.guests.bare() != names {
             volume.revise();
         }
@@ -408,7 +449,7 @@ impl State {
 }
 
 fields! {
-    Guest { name export process words }
+    Guest { name export process family words }
     Claim { run number guest want turn holds known_since rings may_wait }
 }
 

@@ -162,6 +162,7 @@ impl State {
             Command::ReportDevices(command) => self.report_devices(time_ms, command),
             Command::CreateVolume(command) => self.create_volume(time_ms, command),
             Command::GrowVolume(command) => self.grow_volume(time_ms, command),
+            Command::EvictVolume(command) => self.evict_volume(time_ms, command),
             Command::SetVolume(command) => self.set_volume(time_ms, command),
             Command::UpdateVolume(command) => self.update_volume(time_ms, command),
             Command::TrashVolume(command) => self.trash_volume(time_ms, command),

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use cairn_api::Code;
 
 use crate::limits::{
-    OVERCOMMIT_PERCENT, OVERCOMMIT_PERCENT_RANGE, REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, SLOW_AFTER_MS,
-    SLOW_AFTER_MS_RANGE, TRASH_KEEP_MS, TRASH_KEEP_MS_MAX,
+    DEAD_AFTER_MS_RANGE, HOLDER_SILENCE_MS, OVERCOMMIT_PERCENT, OVERCOMMIT_PERCENT_RANGE, REBUILD_AFTER_MS,
+    REBUILD_AFTER_MS_MAX, SLOW_AFTER_MS, SLOW_AFTER_MS_RANGE, TRASH_KEEP_MS, TRASH_KEEP_MS_MAX,
 };
 use crate::state::codec::record;
 use crate::state::events::{Event, EventKind};
@@ -23,6 +23,8 @@ record! {
         pub trash_keep_ms: u64,
         /// How long a device must be slow to be a problem.
         pub slow_after_ms: u64,
+        /// How long a guest's holder must be silent to count as dead.
+        pub dead_after_ms: u64,
         /// Whether the trash and scheduled snapshots may go before their time when devices are full.
         pub purge_when_full: bool,
         /// How much of its capacity a pool may promise to volumes.
@@ -48,6 +50,7 @@ impl Default for Settings {
             rebuild_after_ms: REBUILD_AFTER_MS.0,
             trash_keep_ms: TRASH_KEEP_MS,
             slow_after_ms: SLOW_AFTER_MS,
+            dead_after_ms: HOLDER_SILENCE_MS,
             purge_when_full: false,
             overcommit_percent: OVERCOMMIT_PERCENT,
             refuse_overcommit: true,
@@ -70,6 +73,8 @@ record! {
         pub trash_keep_ms: Option<u64>,
         /// See [`Settings::slow_after_ms`].
         pub slow_after_ms: Option<u64>,
+        /// See [`Settings::dead_after_ms`].
+        pub dead_after_ms: Option<u64>,
         /// See [`Settings::purge_when_full`].
         pub purge_when_full: Option<bool>,
         /// See [`Settings::overcommit_percent`].
@@ -107,6 +112,12 @@ impl State {
                 &mut new.slow_after_ms,
                 command.slow_after_ms,
                 SLOW_AFTER_MS_RANGE,
+            ),
+            (
+                "dead-after",
+                &mut new.dead_after_ms,
+                command.dead_after_ms,
+                DEAD_AFTER_MS_RANGE,
             ),
         ] {
             let Some(after) = wanted.filter(|after| after != setting) else {

@@ -306,9 +306,18 @@ impl State {
                     ),
                 )
             })?;
+        volume.guests.is_displaced |= command.repair_worker && volume.is_guest_held();
+        volume.guests.is_displaced &= command.turn.is_none();
+        // A holder that renews its attachment still serves the guest that was evicted.
+        let serves_loser = volume.guests.lost.iter().any(|loser| loser.last.run == command.client);
+        let evicted = volume
+            .history
+            .evicted
+            .filter(|_| volume.is_evicted() && serves_loser && command.turn.is_none());
         (volume.generation, volume.unclaimed) = (generation, false);
         (volume.replicas_equal, volume.holder_revoked) = (false, false);
         volume.history.granted(generation, command.repair_worker);
+        volume.history.evicted = evicted;
         let former = volume.holder.replace(Holder {
             client: command.client,
             principal: by.to_string(),

@@ -74,6 +74,7 @@ impl World {
                 name,
                 export: ExportId([export as u8 + 1; 16]),
                 process: (!self.is_tcp).then_some(vm as u32),
+                family: None,
                 words: String::new(),
             },
             mode: if self.is_tcp && !inherits {
@@ -220,7 +221,7 @@ impl World {
             .is_some_and(|first| first.export == claim.guest.export);
         let held = (self.holder == Some(claim.run)).then_some(self.generation);
         let handover = self.record.handover;
-        let ruling = self.record.judge(1, &claim, held);
+        let ruling = self.record.judge(1, &claim, held, false);
         if self.lacks(Rule::HandoverEnds) {
             self.record.handover = self.record.handover.or(handover);
         } else if self.lacks(Rule::HandoverOwner) && want == Want::Handover {
@@ -238,6 +239,8 @@ impl World {
                 "beside"
             }
             Verdict::Lost(_) => "lost",
+            Verdict::Following => "following",
+            Verdict::Busy(_) => "busy",
             Verdict::Nothing => "no right",
         };
         self.say(format_args!("meta judges {want:?} of G{vm}: {verdict}"));
@@ -383,7 +386,7 @@ impl World {
                     self.tell(export, GuestEvent::Marked(name));
                 }
                 GuestAction::Unmark(name) => state.marks.retain(|marked| *marked != name),
-                GuestAction::HandedOver(_) | GuestAction::Warn(_) => {}
+                GuestAction::HandedOver(_) | GuestAction::Device(..) | GuestAction::Warn(_) => {}
             }
         }
     }

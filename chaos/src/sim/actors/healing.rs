@@ -192,6 +192,7 @@ impl Healing {
             return Advice {
                 id: volume,
                 give_way: false,
+                generation: report.generation,
                 look: false,
                 recovering: true,
                 revision: Default::default(),
@@ -214,6 +215,11 @@ impl Healing {
             id: volume,
             give_way: repair_worker.is_some_and(|node| !is_last || !self.view.is_repaired_by(volume, node)),
             look: newer,
+            generation: state
+                .volumes()
+                .get(&volume)
+                .map(|known| known.generation)
+                .unwrap_or_default(),
             recovering: false,
             revision: state
                 .volumes()
@@ -248,6 +254,10 @@ impl Healing {
                 if let cairn_meta::state::command::Selector::Id(id) = attach.volume {
                     attach.displace = self.displaceable(state, id, now);
                 }
+            }
+            Command::ClaimVolume(claim) => {
+                let id = state.find(&claim.volume).ok().map(|(id, _)| id);
+                claim.dead = id.and_then(|id| self.view.dead_guest(id, state, now));
             }
             Command::DrainNode(drain) => {
                 // Production refuses while it does not know yet; here no place counts then, and the operator is refused

@@ -8,6 +8,7 @@ pub(crate) mod balance;
 pub(crate) mod completion;
 pub(crate) mod device;
 pub(crate) mod events;
+mod evict;
 pub(crate) mod explain;
 pub(crate) mod export;
 pub(crate) mod health;

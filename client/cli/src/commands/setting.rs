@@ -36,6 +36,8 @@ pub(crate) enum Setting {
     TrashKeep,
     /// How long a device must be slow to have the problem device-slow: 5s to 7d; default 5m
     SlowAfter,
+    /// How long an export must be silent before a block device or a repair takes its volumes: 5s to 7d; default 1m
+    DeadAfter,
     /// Whether the trash and scheduled snapshots may go early to free a full device: on or off; default off
     PurgeWhenFull,
     /// How many times their capacity the devices of a medium may promise to volumes: 0.1 to 1000; default 4
@@ -62,6 +64,7 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
                 (Setting::RebuildAfter, _) => change.rebuild_after_ms = Some(span()?),
                 (Setting::TrashKeep, _) => change.trash_keep_ms = Some(span()?),
                 (Setting::SlowAfter, _) => change.slow_after_ms = Some(span()?),
+                (Setting::DeadAfter, _) => change.dead_after_ms = Some(span()?),
                 (Setting::PurgeWhenFull, "on" | "off") => change.purge_when_full = Some(value == "on"),
                 (Setting::Overcommit, _) => {
                     let factor: f64 = value
@@ -80,10 +83,11 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
         }
     };
     output::show(global.json, &Json(&settings), || {
-        let [rebuild_after, trash_keep, slow_after] = [
+        let [rebuild_after, trash_keep, slow_after, dead_after] = [
             settings.rebuild_after_ms(),
             settings.trash_keep_ms(),
             settings.slow_after_ms(),
+            settings.dead_after_ms(),
         ]
         .map(|ms| Span(Duration::from_millis(ms)));
         let purge = if settings.purge_when_full() { "on" } else { "off" };
@@ -91,6 +95,7 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
         table.row(["rebuild-after", &rebuild_after.to_string()]);
         table.row(["trash-keep", &trash_keep.to_string()]);
         table.row(["slow-after", &slow_after.to_string()]);
+        table.row(["dead-after", &dead_after.to_string()]);
         table.row(["purge-when-full", purge]);
         table.row([
             "overcommit",

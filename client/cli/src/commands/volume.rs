@@ -16,6 +16,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 
 use super::balance::tell_coverage;
+use super::evict::{self, EvictVolume};
 use super::limit::{self, LimitVolume};
 use super::recover::{self, AdoptVolume};
 use super::transfer::{self, CopyVolume, ExportVolume, ImportVolume};
@@ -62,6 +63,8 @@ Example:
     Export(ExportVolume),
     /// Put an encrypted volume under another key-encryption key
     Rekey(RekeyVolume),
+    /// Take a volume from its guest, so that a block device elsewhere can have it
+    Evict(EvictVolume),
     /// Put a volume and its snapshots into the trash
     #[command(visible_alias = "rm")]
     Delete(DeleteVolume),
@@ -361,6 +364,7 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
             VolumeCommand::Clone(args) => clone(global, meta, args).await,
             VolumeCommand::Flatten(args) => flatten(global, ops, args).await,
             VolumeCommand::Rekey(args) => rekey(global, ops, args).await,
+            VolumeCommand::Evict(args) => evict::run(global, meta, args).await,
             VolumeCommand::Copy(args) => transfer::copy(global, ops, args).await,
             VolumeCommand::Import(args) => transfer::import(global, ops, args).await,
             VolumeCommand::Export(args) => transfer::export(global, ops, args).await,

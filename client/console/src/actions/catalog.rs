@@ -59,6 +59,11 @@ const ALL: &[Action] = &[
         ],
     },
     Action {
+        id: "evict", label: "Evict", call: "EvictVolume", then: "volume", is_dangerous: true,
+        about: "The guest loses the disk for good, and gets I/O errors. The next guest may start at once.",
+        command: "volume evict {on} --yes", fields: &[],
+    },
+    Action {
         id: "delete", label: "Delete", call: "TrashVolume", then: "volumes", is_dangerous: true,
         about: "The volume and its snapshots go into the trash.",
         command: "volume delete {on} --yes", fields: &[],

@@ -45,7 +45,10 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
         (heading(
             name,
             about,
-            html! { @for id in ["snapshot", "resize", "limit", "delete"] { (button(visit, id, name)) } },
+            html! {
+                @for id in ["snapshot", "resize", "limit", "delete"] { (button(visit, id, name)) }
+                @if volume.guest.is_some() { (button(visit, "evict", name)) }
+            },
         ))
         div.stack {
             @if let Some(it) = &volume.health {

@@ -167,7 +167,7 @@ impl Connection {
             Event::Close(Cause::Shutdown) => return Err(Over::Shutdown),
             Event::Close(Cause::Outdated) => return Err(Over::Outdated),
             Event::Close(Cause::Io(error)) => return Err(error.into()),
-            Event::Resume | Event::HandedOver | Event::Request(..) | Event::Message(_) => {}
+            Event::Resume | Event::HandedOver | Event::Device(_) | Event::Request(..) | Event::Message(_) => {}
         }
         self.drive(cx, false)
     }

@@ -60,6 +60,7 @@ fn nobody_asks_where_a_device_is_that_no_group_names_any_more() {
         revision: Revision(0),
         id,
         give_way: false,
+        generation: Default::default(),
         look: true,
     };
     bench.tell(Event::Advice(ids.map(advice).collect()));

@@ -110,6 +110,7 @@ impl Bench {
         self.tell(Event::Advice(vec![Advice {
             id,
             give_way: false,
+            generation: Default::default(),
             look: true,
             recovering: false,
             revision,

@@ -93,6 +93,7 @@ fn a_newer_configuration_is_asked_for_when_meta_says_that_there_is_one() {
         revision: Revision(0),
         id: VolumeId(5),
         give_way: true,
+        generation: Default::default(),
         look,
     };
     bench.tell(Event::Advice(vec![advice(false)]));
@@ -176,6 +177,7 @@ fn a_repair_worker_gives_way_when_it_is_told_to_and_ends_quietly_when_it_is_fenc
         revision: Revision(0),
         id: VolumeId(5),
         give_way: true,
+        generation: Default::default(),
         look: false,
     }]));
     assert!(bench.closed);

@@ -143,7 +143,7 @@ impl Frontend for Handle {
             },
             Event::Bases(tag, answer) => drop(self.listers.remove(tag.0).send(answer)),
             Event::Close(_) => return self.end(cx, None),
-            Event::Turn | Event::Resume | Event::Tick | Event::Listed(_) | Event::HandedOver => {}
+            Event::Turn | Event::Resume | Event::Tick | Event::Listed(_) | Event::HandedOver | Event::Device(_) => {}
         }
         if cx.is_draining() && self.waiters.is_empty() {
             return self.end(cx, None);

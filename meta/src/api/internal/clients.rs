@@ -156,7 +156,16 @@ async fn claim_volume(mut call: Call, mut request: ClaimVolumeRequest) -> Result
         .known()
         .ok_or_else(|| invalid("a field of the claim is missing or invalid"));
     let answer = call.propose(
-        |_, _| Ok(command::ClaimVolume { volume, claim: claim? }.into()),
+        |world, _| {
+            let id = world.state.find(&volume).ok().map(|(id, _)| id);
+            let dead = id.and_then(|id| world.soft.heal.dead_guest(id, world.state, world.now));
+            Ok(command::ClaimVolume {
+                volume,
+                claim: claim?,
+                dead,
+            }
+            .into())
+        },
         |outcome, _| match outcome {
             Outcome::Ruled(ruling) => ClaimVolumeResponse::from(ruling),
             other => unreachable!("not the outcome of a claim: {other:?}"),

@@ -32,6 +32,7 @@ impl Story {
                 name: GuestName([guest; 16]),
                 export: ExportId([1 + run % 2; 16]),
                 process: Some(guest.into()),
+                family: (guest > 1).then_some(Family([guest / 2; 16])),
                 words: format!("VM{guest}"),
             },
             want,
@@ -44,6 +45,7 @@ impl Story {
         ClaimVolume {
             volume: by_name("v"),
             claim,
+            dead: None,
         }
     }
 
@@ -129,7 +131,7 @@ fn the_oldest_loser_is_pushed_out_and_a_recovery_keeps_the_names() {
     );
     assert!(
         recovered
-            .judge(1, &story.claim(1, 66, Want::Goodbye).claim, None)
+            .judge(1, &story.claim(1, 66, Want::Goodbye).claim, None, false)
             .is_vacant
     );
 }
@@ -216,7 +218,9 @@ fn readers_push_out_no_zombie_and_take_nothing_after_a_recovery() {
         ..story.guests().bare().restored()
     };
     assert_eq!(
-        recovered.judge(1, &story.claim(3, 99, Want::Read).claim, None).verdict,
+        recovered
+            .judge(1, &story.claim(3, 99, Want::Read).claim, None, false)
+            .verdict,
         Verdict::Beside
     );
 }
@@ -318,7 +322,7 @@ fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, a
             assert!(before.lost_names().contains(&name) || (claim.rings.is_some() && claim.rings != before.handover));
             assert_eq!(after.guest, before.guest);
         }
-        Verdict::Nothing => assert_eq!(after.turn, before.turn),
+        Verdict::Following | Verdict::Busy(_) | Verdict::Nothing => assert_eq!(after.turn, before.turn),
     }
 }
 

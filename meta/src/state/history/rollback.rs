@@ -121,9 +121,7 @@ impl State {
         for target in &command.rollback.targets {
             let volume = self.volumes.get_mut(&target.volume).expect("it was just found");
             if volume.is_held_for_guest() && !volume.is_evicted() {
-                volume.guests.take_disk(TAKER, time_ms);
-                volume.history.evicted = Some(volume.guests.turn);
-                volume.revise();
+                volume.evict(TAKER, time_ms);
                 let message = format!("a forced rollback takes volume `{}` from its guest", volume.name);
                 self.note_of(target.volume, time_ms, EventKind::TakenOver, message);
             }
@@ -185,7 +183,7 @@ impl Volume {
         self.holder.as_ref().is_some_and(|holder| !holder.repair_worker)
     }
 
-    /// Whether its holder serves only guests from which a forced rollback has taken the disk.
+    /// Whether its holder serves only guests from which an eviction or a forced rollback has taken the disk.
     pub(crate) fn is_evicted(&self) -> bool {
         self.is_held_for_guest() && self.history.evicted == Some(self.guests.turn)
     }

@@ -2,7 +2,7 @@
 
 use cairn_proto::codec::Reader;
 use cairn_proto::descriptor::Descriptor;
-use cairn_proto::ids::{ClusterId, ClusterIncarnation, ExportId, Generation, GuestName, Revision, VolumeId};
+use cairn_proto::ids::{ClusterId, ClusterIncarnation, ExportId, Family, Generation, GuestName, Revision, VolumeId};
 use cairn_proto::keys::SecretKey;
 
 use crate::limits::PROFILE_NAME_BYTES_MAX;
@@ -25,6 +25,8 @@ record! {
         pub export: ExportId,
         /// Its process id there.
         pub process: Option<u32>,
+        /// Its family. Without it, the VM could not be migrated (D8).
+        pub family: Option<Family>,
         /// The guests that have lost it.
         pub lost: Vec<GuestName>,
     }
@@ -35,6 +37,7 @@ impl BareGuests {
         let mut guests = Guests::of_names(self.shared, self.name, &self.lost);
         if let Some(owner) = &mut guests.guest {
             (owner.guest.export, owner.guest.process) = (self.export, self.process);
+            (owner.guest.family, guests.last_family) = (self.family, self.family);
         }
         guests
     }
@@ -47,6 +50,7 @@ impl Guests {
             name: self.name(),
             export: self.named().map(|guest| guest.export).unwrap_or_default(),
             process: self.named().and_then(|guest| guest.process),
+            family: self.named().and_then(|guest| guest.family),
             lost: self.lost_names(),
         }
     }

@@ -11,6 +11,7 @@ impl From<Guest> for admin::Guest {
             id: guest.name.to_string(),
             export_id: guest.export.to_string(),
             process: guest.process,
+            family: guest.family.map(|family| family.to_string()),
             description: guest.words,
             state: admin::GuestState::Unspecified.into(),
         }
@@ -24,6 +25,7 @@ impl admin::Guest {
             name: self.id.parse().ok()?,
             export: self.export_id.parse().ok()?,
             process: self.process,
+            family: self.family.map(|family| family.parse()).transpose().ok()?,
             words: crate::FreeText(&self.description).to_line(),
         })
     }
@@ -67,6 +69,8 @@ impl From<Ruling> for internal::ClaimVolumeResponse {
         let (verdict, message) = match ruling.verdict {
             Verdict::Granted => ("granted", String::new()),
             Verdict::Beside => ("beside", String::new()),
+            Verdict::Following => ("following", String::new()),
+            Verdict::Busy(words) => ("busy", words),
             Verdict::Lost(words) => (Code::LostDisk.as_str(), words),
             Verdict::Nothing => ("nothing", String::new()),
         };
@@ -88,6 +92,8 @@ impl internal::ClaimVolumeResponse {
             verdict: match self.verdict.as_str() {
                 "granted" => Verdict::Granted,
                 "beside" => Verdict::Beside,
+                "following" => Verdict::Following,
+                "busy" => Verdict::Busy(self.message),
                 "nothing" => Verdict::Nothing,
                 code if code == Code::LostDisk.as_str() => Verdict::Lost(self.message),
                 _ => return None,

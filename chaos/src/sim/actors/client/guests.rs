@@ -87,7 +87,17 @@ impl ClientActor {
         ctx.note(format_args!("volume {id}: {action:?}"));
         if let GuestAction::Claim(claim) = action {
             let volume = Selector::Id(id);
-            let call = self.call(ctx, Request::Command(ClaimVolume { volume, claim }.into()));
+            let call = self.call(
+                ctx,
+                Request::Command(
+                    ClaimVolume {
+                        volume,
+                        claim,
+                        dead: None,
+                    }
+                    .into(),
+                ),
+            );
             self.guests.claims.insert(call, id);
         }
     }

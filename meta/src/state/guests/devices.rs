@@ -1,0 +1,119 @@
+//! Block devices take a disk from no living guest (D7), but may follow one (D8). An operator may evict any guest.
+
+use cairn_api::Code;
+use cairn_proto::guests::{Claim, Verdict, Want};
+use cairn_proto::ids::GuestTurn;
+
+use super::{Guests, LastClaim};
+use crate::state::codec::record;
+use crate::state::command::Selector;
+use crate::state::events::{Event, EventKind};
+use crate::state::model::{State, Volume};
+use crate::state::{Outcome, Refusal};
+
+record! {
+    /// Takes the disk from its guest, and lets a repair worker fence the holder.
+    pub struct EvictVolume {
+        /// Which volume.
+        pub volume: Selector,
+        /// The turn of the guest that is meant.
+        pub turn: GuestTurn,
+    }
+}
+
+impl Guests {
+    /// Whether a guest has the disk, or has just left it to a follower.
+    pub fn is_taken(&self) -> bool {
+        self.guest.is_some() || self.lost.iter().any(|loser| loser.follows)
+    }
+
+    pub(super) fn judge_device(&mut self, time_ms: u64, claim: &Claim, is_dead: bool) -> Verdict {
+        let name = claim.guest.name;
+        match self.lost.iter().find(|loser| loser.name == name) {
+            Some(loser) if !loser.follows => Verdict::Lost(loser.words(time_ms)),
+            Some(_) if claim.want != Want::Follow && self.guest.is_some() => Verdict::Following,
+            Some(_) => self.grant(time_ms, claim),
+            None if self.name() == Some(name) => self.grant(time_ms, claim),
+            None if claim.want == Want::Plug => self.plug(time_ms, claim, is_dead),
+            // It was pushed out of `lost`, or this claim comes after its goodbye.
+            None => Verdict::Lost("the metadata servers no longer know it".to_string()),
+        }
+    }
+
+    fn plug(&mut self, time_ms: u64, claim: &Claim, is_dead: bool) -> Verdict {
+        let family = claim.guest.family;
+        let is_kin = family.is_some() && family == self.last_family;
+        // 1. A VM loses its disk. 2. The new guest writes, and says goodbye. 3. The VM is migrated before it notices.
+        // 4. Its target would find the disk vacant.
+        if family.is_some()
+            && !is_kin
+            && let Some(loser) = self.lost.iter().rfind(|loser| loser.family == family)
+        {
+            return Verdict::Lost(loser.words(time_ms));
+        }
+        if is_dead || !self.is_taken() {
+            return self.grant(time_ms, claim);
+        }
+        let Some(words) = self.guest.as_ref().map(|owner| owner.guest.words.clone()) else {
+            return Verdict::Busy("the target of a live migration".to_string());
+        };
+        if is_kin && let Some(follower) = self.lose(claim.guest.name, LastClaim::of(claim), &words, time_ms) {
+            (follower.follows, follower.family) = (true, family);
+            return Verdict::Following;
+        }
+        Verdict::Busy(words)
+    }
+}
+
+impl Volume {
+    /// Whether the holder is the run that serves the guest, or may be so after a recovery. A holder that only probes
+    /// says nothing of the guest's life.
+    pub(crate) fn is_guest_held(&self) -> bool {
+        let holder = self.holder.as_ref().filter(|holder| !holder.repair_worker);
+        self.guests.guest.as_ref().is_some_and(|owner| {
+            let is_unknown = owner.last == LastClaim::default();
+            holder.map_or(is_unknown && self.unclaimed, |holder| {
+                is_unknown || holder.client == owner.last.run
+            })
+        })
+    }
+
+    /// Moves the guest's name to `lost`, and lets a repair worker fence the holder.
+    pub(crate) fn evict(&mut self, by: &str, time_ms: u64) {
+        self.guests.take_disk(by, time_ms);
+        self.history.evicted = Some(self.guests.turn);
+        self.revise();
+    }
+}
+
+impl State {
+    pub(in crate::state) fn evict_volume(&mut self, time_ms: u64, command: &EvictVolume) -> Result<Outcome, Refusal> {
+        self.find_live(&command.volume)?;
+        let (id, volume) = self.find_mut(&command.volume)?;
+        let holder = volume
+            .holder
+            .as_ref()
+            .filter(|it| !it.repair_worker && !volume.is_evicted());
+        if holder.is_none() && !volume.guests.is_taken() {
+            return Ok(Outcome::Volume(id, volume.clone()));
+        }
+        if command.turn != volume.guests.turn {
+            let words = format!(
+                "a guest has got volume `{}` since this request: look at it again",
+                volume.name
+            );
+            return Err(Refusal::new(Code::StaleGeneration, words));
+        }
+        let guest = volume.guests.guest.as_ref().map(|owner| &owner.guest.words);
+        let who = guest
+            .or(holder.map(|it| &it.address))
+            .map_or("a follower", String::as_str);
+        let message = format!("{who} was evicted from volume `{}`", volume.name);
+        volume.evict("`cairn volume evict`", time_ms);
+        // Otherwise a recovery of the metadata could give the disk back.
+        volume.revise_at_once();
+        let volume = volume.clone();
+        self.note(Event::new(time_ms, EventKind::GuestEvicted, message).of_volume(id, &volume.name));
+        Ok(Outcome::Volume(id, volume))
+    }
+}

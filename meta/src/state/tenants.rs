@@ -330,7 +330,7 @@ impl Tenant {
 }
 
 fn cure(tenant: &str, flag: &str) -> String {
-    format!("delete something and purge the trash, or ask an operator for `cairn tenant set {tenant} --{flag}`")
+    format!("delete something and purge the trash, or ask an operator for `cairn tenant set {tenant} --{flag} QUOTA`")
 }
 
 fn size(bytes: u128) -> String {

@@ -43,6 +43,9 @@ struct Summary {
     unix_ms: u64,
     processes: BTreeSet<String>,
     missing: Vec<String>,
+    /// A name in `--only` that no node or export has.
+    #[serde(skip)]
+    unknown: Option<String>,
 }
 
 pub(crate) fn run(global: &Global, args: &SupportBundle) -> Result<(), Failure> {
@@ -67,6 +70,12 @@ pub(crate) fn run(global: &Global, args: &SupportBundle) -> Result<(), Failure> 
         let status = meta.status().await.map_err(failed)?;
         bundle.fill(&meta, &status, &args.only).await.map_err(unwritable)
     })?;
+    if let Some(name) = &summary.unknown {
+        return Err(
+            Failure::new(Kind::NotFound, format!("there is no node or export `{name}`"))
+                .hint("`cairn node list` and `cairn export list` show the names."),
+        );
+    }
     draft
         .persist_noclobber(&args.file)
         .map_err(|error| unwritable(error.error))?;
@@ -140,16 +149,16 @@ impl Bundle<'_> {
         add!("explain-slow", meta.explain_slow(Default::default()));
         add!("load", meta.get_load_history(Default::default()));
         add!("device-load", meta.list_device_loads(Default::default()));
+        let missed = self.summary.missing.len();
         let nodes = add!("nodes", meta.all_nodes()).nodes;
         let exports = add!("exports", meta.all_exports()).exports;
 
         let nodes = nodes.iter().map(|it| ("node", &it.name, it.state()));
         let all = nodes.chain(exports.iter().map(|it| ("export", &it.name, it.state())));
-        for name in only
-            .iter()
-            .filter(|name| !all.clone().any(|(_, known, _)| known == *name))
-        {
-            self.miss(name, "there is no such node or export");
+        // A list that did not come proves nothing.
+        if self.summary.missing.len() == missed {
+            let is_unknown = |name: &&String| !all.clone().any(|(_, known, _)| known == *name);
+            self.summary.unknown = only.iter().find(is_unknown).cloned();
         }
         let mut processes = Vec::new();
         for (kind, name, state) in all.filter(|(_, name, _)| only.is_empty() || only.contains(name)) {

@@ -172,7 +172,7 @@ fn a_tenant_gets_no_more_than_its_quotas() {
     alpha(
         6,
         "volume clone alpha/b@s c",
-        "ask an operator for `cairn tenant set alpha --volumes`",
+        "ask an operator for `cairn tenant set alpha --volumes QUOTA`",
     );
     alpha(6, "snapshot create alpha/a@s", "quota of 1 snapshots, has 1");
     alpha(6, "snapshot rollback alpha/b@s --yes", "--no-undo");

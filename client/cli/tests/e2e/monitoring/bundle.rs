@@ -97,6 +97,15 @@ fn a_bundle_has_all_hosts_and_no_key_no_token_and_no_guest_data() {
     let files = bundle(&dev, "denied", &format!(" --credential {}", hypervisor.display()));
     assert!(files["bundle.json"].contains("may not collect") && !files.contains_key("meta/1/log.txt"));
 
+    let typo = dev.path().join("typo");
+    says(
+        &dev,
+        3,
+        &format!("support-bundle {} --only nod-1", typo.display()),
+        "no node or export `nod-1`",
+    );
+    assert!(!typo.exists());
+
     dev.kill("node-3");
     let files = bundle(&dev, "some", " --only node-1,node-3");
     assert!(files.contains_key("node/node-1/log.txt") && !files.contains_key("node/node-2/log.txt"));

@@ -52,7 +52,5 @@ pub const STORES_MAX: usize = 16;
 pub const STORE_NAME_BYTES_MAX: usize = 32;
 /// Damaged series that one job reports.
 pub const DAMAGED_SERIES_MAX: usize = 64;
-/// Damaged packs that the cluster remembers of one series. With so many, its next backup is a full one.
-pub const DAMAGED_PACKS_MAX: usize = 64;
 /// Bytes that the cluster keeps of a text about a job.
 pub const JOB_TEXT_BYTES_MAX: usize = 2048;

@@ -91,6 +91,9 @@ enum Command {
         /// Guests use vhost-user, and are migrated often; not in seeds about split holders or single faults
         #[arg(long, conflicts_with = "recover")]
         vhost: bool,
+        /// Whether most guests are block devices; without it, each seed chooses
+        #[arg(long, conflicts_with_all = ["recover", "vhost", "strays", "size"])]
+        devices: Option<bool>,
         /// Whether users work with snapshots, clones and rollbacks; without it, each seed chooses
         #[arg(long)]
         snapshots: Option<bool>,
@@ -232,6 +235,7 @@ fn main() -> ExitCode {
             replicas,
             recover,
             vhost,
+            devices,
             snapshots,
             scans,
             grow,
@@ -253,6 +257,7 @@ fn main() -> ExitCode {
                 copies: replicas,
                 recover,
                 vhost,
+                devices,
                 snapshots,
                 scans,
                 grow,
@@ -374,6 +379,9 @@ fn replay(seed: u64, given: Given) -> String {
     };
     let recover = if given.recover { " --recover" } else { "" };
     let vhost = if given.vhost { " --vhost" } else { "" };
+    let devices = given
+        .devices
+        .map_or(String::new(), |are_used| format!(" --devices {are_used}"));
     let scans = if given.scans { " --scans" } else { "" };
     let grow = if given.grow { " --grow" } else { "" };
     let hostile = if given.hostile { " --hostile" } else { "" };
@@ -387,7 +395,7 @@ fn replay(seed: u64, given: Given) -> String {
         .unwrap_or_default();
     format!(
         "chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{space}{qos}{size}\
-         {hostile} --trace"
+         {hostile}{devices} --trace"
     )
 }
 

@@ -268,9 +268,14 @@ impl History {
         let op = self.op_mut(number);
         assert!(op.ended.is_none(), "operation {number} was answered twice");
         op.ended = Some((at, now, End::Done(generation)));
-        let (session, volume) = (op.session, op.volume);
-        let line = self.line_of(volume);
+        let session = op.session;
         self.attached(session, generation);
+        self.note_seen(now, number, read)
+    }
+
+    /// Notes who wrote each sector of a read.
+    fn note_seen(&mut self, now: Time, number: OpNumber, read: &[Bytes]) -> Result<(), Broken> {
+        let line = self.line_of(self.op(number).volume);
         let op = self.op_mut(number);
         if op.kind != OpKind::Read {
             return Ok(());
@@ -302,6 +307,36 @@ impl History {
             match writer_in(&line, number, sector) {
                 Ok(writer) => op.seen.push(writer),
                 Err(words) => return broken(format!("operation {}: {words}", op.number)),
+            }
+        }
+        Ok(())
+    }
+
+    /// A probe was done. It may see a write that vanishes later, so it is no part of a block's history. But it must see
+    /// nothing that the session `source` had replaced before.
+    pub fn probed(&mut self, now: Time, number: OpNumber, read: &[Bytes], source: Option<u32>) -> Result<(), Broken> {
+        self.failed(now, number, "it was done as a probe".to_string());
+        self.note_seen(now, number, read)?;
+        let seen = std::mem::take(&mut self.op_mut(number).seen);
+        let probe = self.op(number);
+        let is_before = |first: &Op, second: &Op| first.done().is_some_and(|(at, _)| at < second.called.0);
+        let writes = self
+            .ops
+            .iter()
+            .filter(|op| Some(op.session) == source && op.kind == OpKind::Write && is_before(op, probe));
+        for write in writes {
+            let covered = write.sector..write.sector + write.sectors;
+            let mut writers = seen
+                .iter()
+                .zip(probe.sector..)
+                .filter(|(_, sector)| covered.contains(sector));
+            if writers.any(|(writer, _)| *writer != ZEROES && is_before(self.op(*writer), write)) {
+                return Err(Broken {
+                    promise: "a follower reads what its source has written",
+                    words: format!("{probe} saw {seen:?} after {write}"),
+                    at: now,
+                    story: vec![],
+                });
             }
         }
         Ok(())

@@ -130,6 +130,9 @@ impl World {
             let Some(plan) = state.guest.plan(options) else {
                 return Ok(());
             };
+            let Some(plan) = self.plan_of_device(session as usize, plan) else {
+                return Ok(());
+            };
             self.submit(session as usize, plan)?;
         }
     }
@@ -143,6 +146,7 @@ impl World {
         let number = self.history.call(now, session.guest.session, id, plan.kind, place);
         let op = session.guest.begin(number, plan);
         let (client, handle, volume) = (session.client, session.handle, session.volume);
+        self.device_asks(index, number, plan);
         let numbers = [
             32,
             client.into(),
@@ -198,6 +202,7 @@ impl World {
             format_args!("{process} op {number}: {words}"),
         );
         match result {
+            Ok(reply) if self.devices.is_probe(number) => self.probed(index as usize, number, &reply)?,
             Ok(reply) => {
                 self.ops_done += 1;
                 // The step that answers a write can also end the attachment. The write belongs to the last generation.
@@ -213,6 +218,7 @@ impl World {
                 // A flush is answered at once, also while another attachment follows: what was answered is durable.
                 if !plan.is_flush() {
                     self.check_guest(index as usize, generation)?;
+                    self.device_lives(index as usize, number);
                     self.probe_seal(index as usize, generation)?;
                 }
                 if self.options.recoveries > 0 {
@@ -256,6 +262,9 @@ impl World {
         let session_generation = session.generation;
         let id = self.volumes[volume].created.id;
         let never_lived = error == VolumeError::Fenced && self.recoveries.seen.is_void(id, session_generation);
+        if matches!(error, VolumeError::Fenced | VolumeError::Lost(_)) {
+            self.check_has_lost(index)?;
+        }
         match error {
             VolumeError::Invalid(_) if self.users.is_beyond_restored_end(self.history.op(number)) => Ok(()),
             _ if self.options.recoveries > 0
@@ -281,7 +290,9 @@ impl World {
                     format!("session {index} was fenced by nobody"),
                 ))
             }
-            VolumeError::Lost(_) if self.has_rival(index) || self.users.has_forced(self.volumes[volume].created.id) => {
+            VolumeError::Lost(_)
+                if self.has_rival(index) || self.users.has_forced(id) || self.devices.has_evicted(id) =>
+            {
                 self.close_fenced(index);
                 Ok(())
             }

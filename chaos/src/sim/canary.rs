@@ -31,6 +31,7 @@ fn is_about(planted: Planted, options: &Options) -> bool {
             options.nodes >= 5 && options.has_faults() && !options.loss && !options.lonely && !options.rot
         }
         Planted::NameOfRun | Planted::ReleaseIsGoodbye => options.names && options.clients > 1,
+
         // Production's store makes a seal durable after the writes that came before it, whatever its host waits for.
         Planted::WritesOvertakeSeal => options.model_store,
         // A fetch must be under way when the volume is taken over, from somebody who is filling a member.
@@ -80,6 +81,14 @@ const OF_RECOVERY: &[Planted] = &[
     Planted::AnswerWithoutConfig,
     Planted::WriteBeforeDescribe,
     Planted::NewGroupUnannounced,
+];
+
+/// Bugs that show only where guests are block devices.
+const OF_DEVICES: &[Planted] = &[
+    Planted::DeviceTakesAtOnce,
+    Planted::ReleaseIsDeath,
+    Planted::FamilyIgnored,
+    Planted::FollowerTakesEarly,
 ];
 
 /// What users must do with snapshots to show a bug; `None` for bugs that need no snapshots.
@@ -184,6 +193,9 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
     }
     if planted == Planted::HandoverIgnored {
         options.use_vhost();
+    }
+    if OF_DEVICES.contains(&planted) {
+        options.use_devices();
     }
     if matches!(planted, Planted::AheadAfterWrite | Planted::AheadUnconfirmed) {
         options.use_scans();

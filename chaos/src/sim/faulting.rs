@@ -110,6 +110,7 @@ impl World {
             session.guest.aim = None;
         }
         self.busy = false;
+        self.end_followers();
         let now = self.now();
         self.trace.event(now, &[50], format_args!("everything heals"));
         self.net.heal(now);
@@ -637,7 +638,7 @@ impl World {
         alive.filter(|client| !taken(*client)).collect()
     }
 
-    fn take_over(&mut self) -> Result<(), Broken> {
+    pub(super) fn take_over(&mut self) -> Result<(), Broken> {
         let volume = self.faulting.rng.index(self.volumes.len());
         let free = self.free_clients(volume);
         if !free.is_empty() {
@@ -704,6 +705,7 @@ impl World {
 
     fn keep_volumes_in_use(&mut self) -> Result<(), Broken> {
         self.bring_guest_back()?;
+        self.tend_devices()?;
         let played = self.faulting.play.as_ref().map(Play::volume);
         for volume in (0..self.volumes.len()).filter(|volume| Some(*volume) != played) {
             let in_use = self.sessions.iter().any(|session| {

@@ -76,9 +76,23 @@ impl Signer {
         signed[&id]
     }
 
+    /// The right of a process to read beside the holder.
+    pub fn right_to_probe(&self, id: VolumeId, volume: &Volume, reader: Process, of: ClusterIncarnation) -> Capability {
+        self.sign_for_reader(
+            Grant::of_any_size(id, volume.generation, Rights::Read, remote(reader).key),
+            of,
+        )
+    }
+
     /// The right of a process to read a snapshot.
     pub fn right_to_read(&self, id: VolumeId, layer: Layer, reader: Process, of: ClusterIncarnation) -> Capability {
-        let mut grant = Grant::of_any_size(id, Generation::NONE, Rights::Snapshot(layer), remote(reader).key);
+        self.sign_for_reader(
+            Grant::of_any_size(id, Generation::NONE, Rights::Snapshot(layer), remote(reader).key),
+            of,
+        )
+    }
+
+    fn sign_for_reader(&self, mut grant: Grant, of: ClusterIncarnation) -> Capability {
         grant.incarnation = of;
         let mut signed = self.readers.borrow_mut();
         let known = signed.iter().copied().find(|known| **known == grant);

@@ -8,6 +8,7 @@ mod beyond;
 pub mod caller;
 pub mod canary;
 pub mod clock;
+mod devices;
 pub mod disk;
 mod ending;
 mod faulting;

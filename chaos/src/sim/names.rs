@@ -35,7 +35,7 @@ pub struct Named {
 pub(super) struct Names {
     rng: Rng,
     /// By session.
-    guests: Vec<Named>,
+    pub(super) guests: Vec<Named>,
     /// The session that was served under each grant.
     served: BTreeMap<VolumeId, BTreeMap<Generation, usize>>,
 }
@@ -84,10 +84,12 @@ impl World {
         if !self.options.names {
             return Ok(());
         }
-        let session = &self.sessions[index];
         if self.names.guests.len() == index {
-            self.names.draw_guest(self.volumes[session.volume].created.id, None);
+            self.names
+                .draw_guest(self.volumes[self.sessions[index].volume].created.id, None);
         }
+        self.plug(index)?;
+        let session = &self.sessions[index];
         let wish = Wish::Name(session.handle, self.names.guests[index]);
         self.deliver(Process::Client(session.client), Input::Guest(wish))
     }

@@ -29,6 +29,8 @@ pub(super) const BYTES_PER_GROUP: u64 = 16 << 30;
 /// Seeds that lose all metadata, of those in which any node may be at fault and none is lost.
 const RECOVERY_PERMILLE: u32 = 120;
 
+/// Seeds with block devices, of those that can have them.
+const DEVICES_PERMILLE: u32 = 500;
 /// Seeds about space.
 const SPACE_PERMILLE: u32 = 200;
 /// Seeds with snapshots, clones and rollbacks.
@@ -205,6 +207,8 @@ pub struct Options {
     pub names: bool,
     /// Guests use vhost-user: the target of a migration needs the handover of its source (D6).
     pub vhost: bool,
+    /// Most guests are block devices (D7, D8).
+    pub devices: bool,
     /// Plays of split holders make requests arrive late, on connections that have ended.
     pub strays: bool,
     /// Whether a hostile holder and a hostile node work beside the guests.
@@ -300,6 +304,7 @@ impl Options {
             rot,
             recoveries: 0,
             vhost: false,
+            devices: false,
             strays,
             hostile: false,
             plot: None,
@@ -393,6 +398,29 @@ impl Options {
         (self.vhost, self.names, self.clients) = (true, true, self.clients.max(2));
         let others: u32 = self.faults.weights.iter().sum();
         self.faults.weights[FaultKind::HandOver as usize] += others / 3 + 1;
+    }
+
+    /// Whether this is one of the ordinary seeds that [`use_devices`](Self::use_devices).
+    pub(super) fn draws_devices(&self) -> bool {
+        self.suits_devices() && Rng::stream(self.seed, "with-devices").permille(DEVICES_PERMILLE)
+    }
+
+    fn suits_devices(&self) -> bool {
+        !self.lonely && self.faults.weights[FaultKind::Split as usize] == 0 && self.has_faults()
+    }
+
+    /// Most guests are block devices. A seed about split holders, one fault at a time or none gets ordinary faults.
+    pub fn use_devices(&mut self) {
+        if !self.suits_devices() {
+            (self.lonely, self.faults) = (false, faults(&mut Rng::stream(self.seed, "device-faults"), false));
+        }
+        (self.devices, self.names, self.clients) = (true, true, 3);
+        // A leader whose clock jumps believes living guests dead. D7 allows that, and its checker could not tell.
+        self.faults.weights[FaultKind::ClockJump as usize] = 0;
+        // Meta needs seconds to believe in a death.
+        self.faulty = self.faulty.max(Duration::from_secs(25));
+        self.faults.interval *= 2;
+        self.pace();
     }
 
     /// Guests also read sequentially, and clients read ahead of them.
@@ -771,6 +799,9 @@ impl fmt::Display for Options {
         }
         if self.vhost {
             writeln!(f, "  guests use vhost-user")?;
+        }
+        if self.devices {
+            writeln!(f, "  most guests are block devices")?;
         }
         if self.snapshots {
             writeln!(f, "  with snapshots: {:?}", self.focus)?;

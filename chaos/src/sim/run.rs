@@ -133,6 +133,8 @@ pub struct Given {
     pub recover: bool,
     /// Whether guests use vhost-user. Metadata is not lost then.
     pub vhost: bool,
+    /// Whether most guests are block devices. Metadata is not lost then.
+    pub devices: Option<bool>,
     /// Whether users work with snapshots.
     pub snapshots: Option<bool>,
     /// Whether guests also read sequentially.
@@ -157,7 +159,13 @@ pub fn run_seed(seed: u64, keep: Keep) -> (Report, Trace) {
 }
 
 /// Runs a seed that does not choose everything by itself.
-pub fn run_seed_with(seed: u64, given: Given, keep: Keep) -> (Report, Trace) {
+pub fn run_seed_with(seed: u64, mut given: Given, keep: Keep) -> (Report, Trace) {
+    let may_draw_devices = Given {
+        hostile: false,
+        ..given
+    } == Given::default();
+    // Without block devices, a seed chooses all else as usual.
+    given.devices.take_if(|are_used| !*are_used);
     let mut options = match given.strays {
         true => Options::with_strays(seed),
         false => Options::of_seed(seed),
@@ -171,10 +179,14 @@ pub fn run_seed_with(seed: u64, given: Given, keep: Keep) -> (Report, Trace) {
     if options.qos == Some(QosLoad::Saturated) {
         return run(Options::saturated(seed), keep);
     }
-    if !given.vhost && (given.recover || options.draws_recovery()) {
+    if given.devices.is_some() {
+        options.use_devices();
+    } else if !given.vhost && (given.recover || options.draws_recovery()) {
         options.lose_metadata();
     } else if given.vhost || options.draws_vhost() {
         options.use_vhost();
+    } else if may_draw_devices && options.draws_devices() {
+        options.use_devices();
     }
     options.hostile = given.hostile;
     if given.snapshots.unwrap_or(given.hostile || options.draws_snapshots()) {
@@ -346,6 +358,7 @@ impl World {
             Some(QosLoad::WithFaults) => self.limit_at_random()?,
             None => {}
         }
+        self.begin_devices()?;
         self.busy = true;
         self.begin_faults();
         self.begin_snapshots();

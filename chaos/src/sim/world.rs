@@ -130,6 +130,7 @@ pub struct World {
     pub(super) handles: BTreeMap<(u8, VolumeHandle), usize>,
     pub(super) history: History,
     pub(super) names: super::names::Names,
+    pub(super) devices: super::devices::Devices,
     pub(super) faulting: super::faulting::Faulting,
     pub(super) losses: super::loss::Losses,
     pub(super) recoveries: super::recovery::Recoveries,
@@ -166,6 +167,7 @@ impl World {
             handles: BTreeMap::new(),
             history: History::default(),
             names: super::names::Names::new(seed),
+            devices: super::devices::Devices::new(seed),
             faulting: super::faulting::Faulting::new(&options),
             losses: super::loss::Losses::new(&options),
             recoveries: super::recovery::Recoveries::new(&options),
@@ -333,6 +335,9 @@ impl World {
         if self.options.snapshots {
             self.watch_snapshots(process)?;
         }
+        if self.options.devices && matches!(process, Process::Meta(_)) {
+            self.watch_guests()?;
+        }
         for output in out.drain(..) {
             self.output(process, output)?;
         }
@@ -435,6 +440,7 @@ impl World {
                     self.history.attached(number, generation);
                 }
             }
+            Output::Device(handle, state) => self.device_told(handle.0 as usize, &state)?,
             Output::WritesBack(handle) => {
                 if let Some(number) = self.session_mut(process, handle).map(|session| session.guest.session) {
                     self.history.writes_back(number);

@@ -214,6 +214,33 @@ fn guests_are_migrated_over_vhost_user_and_the_same_twice() {
 }
 
 #[test]
+fn block_devices_meet_each_case_of_their_rules_and_the_same_twice() {
+    let mut missing = vec![
+        "device-refused",
+        "device-resumed",
+        "device-took-from-dead",
+        "device-evicted",
+        "device-lost",
+        "follower-read",
+        "follower-took-by-write",
+        "follower-took-at-goodbye",
+    ];
+    let given = Given {
+        devices: Some(true),
+        ..Given::default()
+    };
+    for seed in 1..200 {
+        let (report, _) = run_seed_with(seed, given, Keep::Hash);
+        assert_kept(&report);
+        missing.retain(|case| !report.stats.faults.contains_key(case));
+        if missing.is_empty() {
+            return assert_eq!(run_seed_with(seed, given, Keep::Hash).0.hash, report.hash);
+        }
+    }
+    panic!("never seen: {missing:?}");
+}
+
+#[test]
 fn users_do_everything_with_snapshots_and_the_same_twice() {
     let mut missing = vec![
         "taken-by-holder",
@@ -458,7 +485,7 @@ fn with_one_node_at_fault_no_read_waits_for_a_lost_grant_or_a_confirmation() {
     // In the first, a client closed a volume while meta granted it. Nobody told the devices that a snapshot was whole,
     // and its clone waited. In the second, reads waited for a member's confirmation, which did not count as trouble.
     for seed in [17_983_481_169, 17_983_483_810] {
-        assert_kept(&run_seed(seed, Keep::Hash).0);
+        assert_kept(&run_without_devices(seed));
     }
 }
 
@@ -478,8 +505,17 @@ fn a_volume_far_larger_than_the_memory_of_its_devices_comes_back_at_a_bounded_co
     }
 }
 
+fn run_without_devices(seed: u64) -> Report {
+    let given = Given {
+        devices: Some(false),
+        ..Given::default()
+    };
+    run_seed_with(seed, given, Keep::Hash).0
+}
+
 fn run_hostile(seed: u64) -> Report {
     let given = Given {
+        devices: Some(false),
         hostile: true,
         ..Given::default()
     };
@@ -498,12 +534,12 @@ fn a_leader_that_is_just_elected_refuses_a_repair_worker_without_a_task() {
 
 #[test]
 fn the_lost_target_of_a_drain_does_not_hold_up_the_rebuild_of_another_replica() {
-    assert_kept(&run_seed(80_060_569, Keep::Hash).0);
+    assert_kept(&run_without_devices(80_060_569));
 }
 
 #[test]
 fn a_single_replica_on_a_failing_disk_gives_an_error_also_while_meta_is_down() {
-    assert_kept(&run_seed(80_070_066, Keep::Hash).0);
+    assert_kept(&run_without_devices(80_070_066));
 }
 
 #[test]
@@ -511,6 +547,6 @@ fn a_single_replica_does_not_move_back_before_its_new_device_has_reported_its_sp
     for seed in [
         80_053_968, 80_055_882, 80_055_924, 80_056_517, 80_058_848, 80_059_183, 80_059_500,
     ] {
-        assert_kept(&run_seed(seed, Keep::Hash).0);
+        assert_kept(&run_without_devices(seed));
     }
 }

@@ -210,7 +210,15 @@ impl<T> Gate<T> {
     fn handle_command(&mut self, now: Time, pending: &Pending, ruling: Ruling) {
         let (claim, name) = (&pending.claim, pending.claim.guest.name);
         let was_shared = std::mem::replace(&mut self.is_shared, ruling.is_shared);
-        if self.link == Link::Attached && ruling.held.is_none() {
+        let is_fenced = self.link == Link::Attached && ruling.held.is_none();
+        if is_fenced && self.device_turn() == Some(ruling.turn) {
+            // The claim of another session must not end the requests of a block device that still has the disk.
+            self.link = Link::Attaching;
+            self.effects.push_back(Effect::Attach {
+                turn: ruling.turn,
+                held: None,
+            });
+        } else if is_fenced {
             self.effects.push_back(Effect::Fence);
             self.lose_link();
         }

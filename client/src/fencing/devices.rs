@@ -76,7 +76,7 @@ impl<T> Gate<T> {
     /// fenced attachment may be replaced in that turn, with its running operations.
     pub fn device_turn(&self) -> Option<GuestTurn> {
         let is_owner = |it: &Session<T>| it.device.is_some() && self.owner == Some(it.arrival.guest.name);
-        (self.link == Link::Attached && self.sessions.values().any(is_owner)).then_some(self.granted_turn)
+        self.sessions.values().any(is_owner).then_some(self.granted_turn)
     }
 
     /// Tells the driver of each block device whose state has changed.

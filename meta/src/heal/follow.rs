@@ -17,10 +17,12 @@ fn grant_of(volume: &Volume) -> impl Eq + use<> {
     )
 }
 
-/// The same for a guest without its holder. A follower's time begins at the goodbye of the guest before it.
-fn absence_of(volume: &Volume) -> Option<(GuestTurn, bool)> {
+/// The same for a guest. Its claim is a sign of life. A follower's time begins at the goodbye of the guest before it.
+fn guest_of(volume: &Volume) -> Option<(GuestTurn, bool, bool)> {
     let guests = &volume.guests;
-    (guests.is_taken() && !volume.is_guest_held()).then_some((guests.turn, guests.guest.is_some()))
+    guests
+        .is_taken()
+        .then(|| (guests.turn, guests.guest.is_some(), volume.is_guest_held()))
 }
 
 impl View {
@@ -39,11 +41,11 @@ impl View {
             } else if old.map(grant_of) != new.map(grant_of) {
                 self.grants.insert(*id, now);
             }
-            let absence = new.and_then(absence_of);
-            if absence.is_none() {
-                self.unheld.remove(id);
-            } else if old.and_then(absence_of) != absence {
-                self.unheld.insert(*id, now);
+            let guest = new.and_then(guest_of);
+            if guest.is_none() {
+                self.guests.remove(id);
+            } else if old.and_then(guest_of) != guest {
+                self.guests.insert(*id, now);
             }
             self.follow_volume(*id, state);
         }
@@ -129,10 +131,10 @@ impl View {
         (grant_of(followed.volumes().get(&id)?) == grant_of(volume)).then(|| *self.grants.get(&id).unwrap_or(since))
     }
 
-    /// Since when this leader knows that the volume's guest has no holder. `None` before it has looked.
-    pub(super) fn unheld_since(&self, id: VolumeId, volume: &Volume) -> Option<Time> {
+    /// Since when this leader knows the volume's guest as it is. `None` before it has looked.
+    pub(super) fn guest_known_since(&self, id: VolumeId, volume: &Volume) -> Option<Time> {
         let (followed, since) = self.followed.as_ref()?;
-        (absence_of(followed.volumes().get(&id)?) == absence_of(volume)).then(|| *self.unheld.get(&id).unwrap_or(since))
+        (guest_of(followed.volumes().get(&id)?) == guest_of(volume)).then(|| *self.guests.get(&id).unwrap_or(since))
     }
 
     /// How often a group has ceased to name the device. Each time it may have a replica to drop.

@@ -145,8 +145,8 @@ pub struct View {
     pub(super) unfollowed: BTreeSet<VolumeId>,
     /// When it saw the last grant or release of a volume, if that was after its first look.
     pub(super) grants: BTreeMap<VolumeId, Time>,
-    /// Likewise, when it saw that a guest is without its holder.
-    pub(super) unheld: BTreeMap<VolumeId, Time>,
+    /// Likewise, when it saw the last change of a volume's guest, or of whether that guest has a holder.
+    pub(super) guests: BTreeMap<VolumeId, Time>,
     pub(super) dismissals: BTreeMap<DeviceId, u64>,
     pub(super) attachments: BTreeMap<VolumeId, Attachment>,
     /// Those in which some member lacks something, or is out of reach.
@@ -477,12 +477,11 @@ impl View {
     /// The present turn, if its guest counts as dead (D7): its holder does, or it has had none for as long.
     pub fn dead_guest(&self, volume: VolumeId, state: &State, now: Time) -> Option<GuestTurn> {
         let known = state.volumes().get(&volume).filter(|known| known.guests.is_taken())?;
-        let is_dead = if known.is_guest_held() {
-            self.displaceable(volume, state, now).is_some()
-        } else {
-            known.guests.is_displaced
-                || self.planted.is(Planted::ReleaseIsDeath)
-                || now.saturating_since(self.unheld_since(volume, known)?) >= ms(state.settings().dead_after_ms)
+        let since = self.guest_known_since(volume, known);
+        let has_waited = since.is_some_and(|since| now.saturating_since(since) >= ms(state.settings().dead_after_ms));
+        let is_dead = match known.is_guest_held() {
+            true => has_waited && self.displaceable(volume, state, now).is_some(),
+            false => has_waited || known.guests.is_displaced || self.planted.is(Planted::ReleaseIsDeath),
         };
         is_dead.then_some(known.guests.turn)
     }

@@ -11,6 +11,7 @@ use cairn_proto::ids::{ClaimNumber, ClientId, Family, Generation, GuestName, Gue
 use cairn_proto::limits::{GUEST_MESSAGE_BYTES_MAX, LOST_GUESTS_MAX};
 
 pub use self::devices::EvictVolume;
+use self::devices::FOLLOWER;
 use super::codec::{self, fields, record};
 use super::command::Selector;
 use super::events::{Event, EventKind};
@@ -336,6 +337,7 @@ impl Volume {
     fn check_no_guest(&self, advice: &str) -> Result<(), Refusal> {
         match self.guests.named() {
             Some(guest) => Err(self.in_use(&format!("{}, which has not said goodbye", guest.words), advice)),
+            None if self.guests.has_follower() => Err(self.in_use(FOLLOWER, advice)),
             None => Ok(()),
         }
     }
@@ -427,7 +429,7 @@ impl State {
     pub(super) fn set_volume(&mut self, time_ms: u64, command: &SetVolume) -> Result<Outcome, Refusal> {
         let (id, volume) = self.find_mut(&command.volume)?;
         let shared = command.shared.unwrap_or(volume.guests.shared);
-        if shared == volume.guests.shared && !(command.force && volume.guests.named().is_some()) {
+        if shared == volume.guests.shared && !(command.force && volume.check_no_guest("").is_err()) {
             return Ok(Outcome::Volume(id, volume.clone()));
         }
         // Force does not help here: a holder would go on under the old setting.

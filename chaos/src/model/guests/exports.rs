@@ -73,11 +73,13 @@ impl World {
             guest: Guest {
                 name,
                 export: ExportId([export as u8 + 1; 16]),
-                process: (!self.is_tcp).then_some(vm as u32),
-                family: None,
+                process: (!self.is_tcp && !self.is_block).then_some(vm as u32),
+                family: self.family_of(vm),
                 words: String::new(),
             },
-            mode: if self.is_tcp && !inherits {
+            mode: if let Some(device) = &self.vms[vm].device {
+                ClaimMode::Device(device.plug)
+            } else if self.is_tcp && !inherits {
                 ClaimMode::Remote
             } else {
                 ClaimMode::Local
@@ -89,7 +91,7 @@ impl World {
         let known = self
             .record
             .named()
-            .filter(|known| known.export == arrival.guest.export && !self.is_tcp);
+            .filter(|known| known.export == arrival.guest.export && known.process.is_some());
         self.exports[export].watched.extend(known.map(|known| known.name));
         self.tell(export, GuestEvent::Arrived(SessionId(connection as u64), arrival));
         replaced.into_iter().for_each(|old| self.close(old, false));
@@ -153,7 +155,12 @@ impl World {
         if state.running.is_empty() {
             return;
         }
-        if state.attachment != Some(self.generation) {
+        let is_probe = state.running[pick % state.running.len()].1 == Need::Nothing;
+        if state.attachment != Some(self.generation) && !is_probe {
+            if let turn @ Some(_) = state.gate.device_turn() {
+                self.exports[export].attaching = turn;
+                return self.say(format_args!("E{export} is fenced, and asks for a new attachment"));
+            }
             self.say(format_args!("E{export} is fenced"));
             return self.detach(export);
         }
@@ -221,7 +228,10 @@ impl World {
             .is_some_and(|first| first.export == claim.guest.export);
         let held = (self.holder == Some(claim.run)).then_some(self.generation);
         let handover = self.record.handover;
-        let ruling = self.record.judge(1, &claim, held, false);
+        let ruling = match self.is_block {
+            true => self.judge_device(claim.clone(), held),
+            false => self.record.judge(1, &claim, held, false),
+        };
         if self.lacks(Rule::HandoverEnds) {
             self.record.handover = self.record.handover.or(handover);
         } else if self.lacks(Rule::HandoverOwner) && want == Want::Handover {
@@ -229,7 +239,7 @@ impl World {
         }
         let verdict = match ruling.verdict {
             Verdict::Granted => {
-                if !(self.vms[vm].is_tool && is_neighbour) {
+                if self.is_block || !(self.vms[vm].is_tool && is_neighbour) {
                     self.excuse_all_but(vm);
                 }
                 "granted"
@@ -386,7 +396,8 @@ impl World {
                     self.tell(export, GuestEvent::Marked(name));
                 }
                 GuestAction::Unmark(name) => state.marks.retain(|marked| *marked != name),
-                GuestAction::HandedOver(_) | GuestAction::Device(..) | GuestAction::Warn(_) => {}
+                GuestAction::HandedOver(_) | GuestAction::Warn(_) => {}
+                GuestAction::Device(SessionId(connection), state) => self.device_told(connection as usize, &state),
             }
         }
     }

@@ -1,4 +1,4 @@
-//! One disk, one guest (`proto/RULES.md`, D1 to D6): VMs and tools on two exports of one volume.
+//! One disk, one guest (`proto/RULES.md`, D1 to D8): VMs, tools and block devices on two exports of one volume.
 //!
 //! The model runs production's gate and production's record of guests. Around them it plays the guests (`vms`), the
 //! exports and meta (`exports`). Guests connect again, die, are unplugged, change paths and migrate. Exports stop and
@@ -10,6 +10,7 @@
 //!
 //! To leave a rule out, the model falsifies what gate and record hear.
 
+mod devices;
 mod exports;
 mod handover;
 mod vms;
@@ -31,7 +32,7 @@ const PORTS: [Protocol; 4] = [
 macro_rules! rules {
     ($($rule:ident = $name:literal, $left_out:literal;)*) => {
         /// A part of a rule that can be left out.
-        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum Rule {
             $(#[doc = concat!("Without it ", $left_out, ".")] $rule,)*
         }
@@ -58,6 +59,14 @@ rules! {
     Handover = "D6", "the target of a migration needs no handover";
     HandoverEnds = "D6-ends", "a handover outlasts the next grant";
     HandoverOwner = "D6-owner", "a guest that has lost the disk can hand it over";
+    Living = "D7", "a block device takes the disk from a living guest";
+    Heir = "D7-follower", "a third device takes the disk between a goodbye and the follower's claim";
+    Family = "D8", "a block device follows a guest of any family";
+    LostFamily = "D8-lost", "the target of a VM that has lost the disk takes it when it is vacant";
+    Followed = "D8-name", "a follower takes the disk whoever has had it since";
+    Reads = "D8-reads", "a follower takes the disk before it writes";
+    Writes = "D8-writes", "a follower's write waits for the goodbye of the source";
+    Lasts = "D8-restart", "a follower ends with the run of its export, as a reader does by D5";
 }
 
 /// A walk that did harm.
@@ -69,21 +78,26 @@ pub struct Found {
     pub story: Vec<String>,
 }
 
-/// Takes a random walk for each seed, until one does harm. The seeds take turns between the frontends.
+/// Takes random walks until one does harm. The seeds take turns between the frontends of VMs, and each has a walk with
+/// block devices too. Without a rule, only the walks that are about it are taken.
 pub fn search(seeds: std::ops::Range<u64>, without: Option<Rule>) -> Option<Found> {
-    seeds.into_iter().find_map(|seed| {
-        let rng = &mut Rng::stream(seed, "guests");
-        let mut acts = Act::draw(rng, STEPS);
-        let play = |acts: &[Act], tells| World::new(PORTS[seed as usize % PORTS.len()], without, tells).play(acts);
-        play(&acts, false)?;
-        for _ in 0..2 {
-            for at in (0..acts.len()).rev() {
-                let act = acts.remove(at);
-                if play(&acts, false).is_none() {
-                    acts.insert(at, act);
+    let walks = seeds.flat_map(|seed| [(seed, PORTS[seed as usize % PORTS.len()]), (seed, Protocol::Block)]);
+    let is_about = |protocol| without.is_none_or(|rule| (rule >= Rule::Living) == (protocol == Protocol::Block));
+    walks
+        .filter(|(_, protocol)| is_about(*protocol))
+        .find_map(|(seed, protocol)| {
+            let rng = &mut Rng::stream(seed, "guests");
+            let mut acts = Act::draw(rng, STEPS);
+            let play = |acts: &[Act], tells| World::new(protocol, without, tells).play(acts);
+            play(&acts, false)?;
+            for _ in 0..2 {
+                for at in (0..acts.len()).rev() {
+                    let act = acts.remove(at);
+                    if play(&acts, false).is_none() {
+                        acts.insert(at, act);
+                    }
                 }
             }
-        }
-        play(&acts, true).map(|story| Found { seed, story })
-    })
+            play(&acts, true).map(|story| Found { seed, story })
+        })
 }

@@ -6,6 +6,7 @@ use cairn_client::fencing::limits::HANDOVER_TIMEOUT;
 use cairn_proto::ids::GuestName;
 
 use super::Rule;
+use super::devices::Device;
 use super::world::World;
 
 pub(super) const VMS_MAX: usize = 6;
@@ -16,6 +17,7 @@ const ATTEMPTS_MAX: usize = 4;
 #[derive(Default)]
 pub(super) struct Vm {
     pub(super) export: usize,
+    pub(super) device: Option<Device>,
     /// It only reads.
     pub(super) is_tool: bool,
     pub(super) is_dead: bool,
@@ -27,7 +29,7 @@ pub(super) struct Vm {
     pub(super) ring_index: u16,
     pub(super) memory: Option<usize>,
     pub(super) open: Option<Request>,
-    connection: Option<usize>,
+    pub(super) connection: Option<usize>,
 }
 
 /// What a mounted file system knows of the disk.

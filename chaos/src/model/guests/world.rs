@@ -4,7 +4,7 @@ use std::fmt;
 
 use cairn_meta::state::guests::Guests;
 use cairn_proto::guests::Claim;
-use cairn_proto::ids::{ClientId, Generation};
+use cairn_proto::ids::{ClientId, Generation, GuestTurn};
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
@@ -95,18 +95,22 @@ pub(super) enum Protocol {
     NbdUnix,
     NbdTcp,
     VhostUser,
+    Block,
 }
 
 #[derive(Default)]
 pub(super) struct World {
     pub(super) is_tcp: bool,
     pub(super) is_vhost: bool,
+    pub(super) is_block: bool,
     without: Option<Rule>,
     pub(super) now: Time,
     /// Meta's state.
     pub(super) record: Guests,
     pub(super) generation: Generation,
     pub(super) holder: Option<ClientId>,
+    /// The turn whose guest the leader believes dead.
+    pub(super) dead: Option<GuestTurn>,
     /// A claim whose sender has given up.
     pub(super) late: Option<Claim>,
     pub(super) exports: Vec<Export>,
@@ -123,6 +127,7 @@ impl World {
         World {
             is_tcp: protocol == Protocol::NbdTcp,
             is_vhost: protocol == Protocol::VhostUser,
+            is_block: protocol == Protocol::Block,
             without,
             exports: vec![Export::new(ClientId([1; 16])), Export::new(ClientId([2; 16]))],
             story: tells.then(Vec::new),
@@ -157,6 +162,8 @@ impl World {
     ) {
         let vm = pick % self.vms.len().max(1);
         match kind {
+            Kind::StartVm if self.is_block => self.start_device(export, pick),
+            Kind::Probe if self.is_block && coin => self.believe_dead(pick % 2 == 0),
             Kind::StartVm => self.start_vm(export, !self.is_tcp && !self.is_vhost && pick % 4 == 0),
             Kind::Read => self.read(export, pick),
             Kind::Meta => self.ask_meta(export),
@@ -168,6 +175,14 @@ impl World {
             Kind::Restart => self.restart(export, coin),
             Kind::Probe => self.probe(export),
             _ if self.vms.get(vm).is_none_or(|vm| vm.is_dead) => {}
+            Kind::Connect | Kind::Migrate | Kind::WorkAlone if self.is_block => {
+                self.move_device(vm, export, pick);
+                if coin {
+                    self.settle(export);
+                }
+            }
+            Kind::Unplug if self.is_block => self.remove_device(vm),
+            Kind::Send | Kind::Work if !self.may_send(vm) => {}
             Kind::Send => self.send(vm, coin),
             Kind::Work => {
                 self.send(vm, coin);
@@ -195,7 +210,11 @@ impl World {
 
     /// Without a rule that is there for safety, only damage counts.
     pub(super) fn minds_errors(&self) -> bool {
-        matches!(self.without, None | Some(Rule::Goodbye | Rule::Probe | Rule::First))
+        use Rule::{First, Goodbye, Heir, Lasts, Living, Probe, Reads};
+        matches!(
+            self.without,
+            None | Some(Goodbye | Probe | First | Living | Heir | Reads | Lasts)
+        )
     }
 
     pub(super) fn say(&mut self, what: fmt::Arguments<'_>) {

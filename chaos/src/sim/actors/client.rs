@@ -12,12 +12,13 @@ use cairn_client::core::api::{
     Action, AttachmentPhase, ChangeOutcome, ConfigChange, ConnId, CoreConfig, Described, DeviceEntry, DiskKind, Event,
     Grant, MetaAnswer, MetaCall, MetaError, MetaReply, MetaRequest, MetaRequestId, VolumeDescription, VolumeHandle,
 };
+use cairn_client::fencing::api::Plug;
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, GroupChange, Selector};
 use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::recovery::NoteHolding;
 use cairn_meta::state::{Outcome, Refusal};
-use cairn_proto::ids::{ClientId, DeviceId, GroupId, GroupIndex, NodeId, VolumeId};
+use cairn_proto::ids::{ClientId, DeviceId, Family, GroupId, GroupIndex, NodeId, VolumeId};
 use cairn_proto::message::Message;
 use cairn_proto::time::{Time, earliest};
 use cairn_proto::units::ByteSize;
@@ -38,6 +39,8 @@ pub enum Wish {
     Open(VolumeHandle, VolumeId),
     /// The volume that is opened under this handle is for this guest.
     Name(VolumeHandle, Named),
+    /// That guest is a block device.
+    Plug(VolumeHandle, Plug, Option<Family>),
     /// The guest of this handle hands its disk over when it is closed (D6).
     Migrate(VolumeHandle),
     /// Serve a snapshot.
@@ -200,6 +203,7 @@ impl ClientActor {
                 },
             ),
             Wish::Name(volume, guest) => self.guests.named.extend([(volume, guest)]),
+            Wish::Plug(volume, plug, family) => self.guests.devices.extend([(volume, (plug, family))]),
             Wish::Migrate(volume) => self.guests.migrating.extend([volume]),
             Wish::Close(volume) => {
                 self.wanted.remove(&volume);
@@ -551,6 +555,9 @@ impl ClientActor {
             )),
             Some(Answer::Done { .. }) => Ok(MetaReply::Detached),
             Some(Answer::Sources { chain, end }) => Ok(self.sources(ctx, &chain, end)),
+            Some(Answer::Volume(Some(placed))) if request.question == MetaCall::Probe => {
+                Ok(MetaReply::Probed(self.held(ctx, request.id, &placed)))
+            }
             Some(Answer::Volume(Some(placed))) => Ok(MetaReply::Refreshed {
                 lineage: snapshots::lineage(&self.signer, request.id, &placed.volume, self.ignores_limits).into(),
                 descriptor: Some(self.signer.descriptor(request.id, &placed.volume, of)),

@@ -79,6 +79,8 @@ pub enum Output {
     Disk(DiskOp),
     /// A volume can be used; nothing is attached yet.
     Opened(VolumeHandle),
+    /// The state of a block device has changed.
+    Device(VolumeHandle, cairn_client::fencing::api::DeviceState),
     /// A volume's attachment has this generation.
     Attached(VolumeHandle, Generation),
     /// Reads of this attachment have begun to write blocks back (rule 70).

@@ -136,12 +136,24 @@ impl Users {
         self.resting.get(&volume).is_some_and(|until| *until > now)
     }
 
+    /// Whether somebody has asked for a rollback of this volume.
+    pub(super) fn has_rolled_back(&self, volume: VolumeId) -> bool {
+        self.rollbacks_of(volume).next().is_some()
+    }
+
+    /// For each such request: whether it was forced.
+    fn rollbacks_of(&self, volume: VolumeId) -> impl Iterator<Item = bool> {
+        self.requests.iter().filter_map(move |request| match &request.order {
+            Order::Wish(Wish::RollBack(it)) if it.targets.iter().any(|target| target.volume == volume) => {
+                Some(it.force)
+            }
+            _ => None,
+        })
+    }
+
     /// Whether anybody has asked to take this disk from its guest.
     pub(super) fn has_forced(&self, volume: VolumeId) -> bool {
-        self.requests.iter().any(|request| match &request.order {
-            Order::Wish(Wish::RollBack(it)) => it.force && it.targets.iter().any(|target| target.volume == volume),
-            _ => false,
-        })
+        self.rollbacks_of(volume).any(|is_forced| is_forced)
     }
 
     /// Guests keep their blocks when a rollback makes the volume smaller. They get errors until it has grown again.

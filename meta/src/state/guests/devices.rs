@@ -11,6 +11,9 @@ use crate::state::events::{Event, EventKind};
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
+/// What people are told of a follower.
+pub(super) const FOLLOWER: &str = "the target of a live migration";
+
 record! {
     /// Takes the disk from its guest, and lets a repair worker fence the holder.
     pub struct EvictVolume {
@@ -24,7 +27,11 @@ record! {
 impl Guests {
     /// Whether a guest has the disk, or has just left it to a follower.
     pub fn is_taken(&self) -> bool {
-        self.guest.is_some() || self.lost.iter().any(|loser| loser.follows)
+        self.guest.is_some() || self.has_follower()
+    }
+
+    pub(super) fn has_follower(&self) -> bool {
+        self.lost.iter().any(|loser| loser.follows)
     }
 
     pub(super) fn judge_device(&mut self, time_ms: u64, claim: &Claim, is_dead: bool) -> Verdict {
@@ -55,7 +62,7 @@ impl Guests {
             return self.grant(time_ms, claim);
         }
         let Some(words) = self.guest.as_ref().map(|owner| owner.guest.words.clone()) else {
-            return Verdict::Busy("the target of a live migration".to_string());
+            return Verdict::Busy(FOLLOWER.to_string());
         };
         if is_kin && let Some(follower) = self.lose(claim.guest.name, LastClaim::of(claim), &words, time_ms) {
             (follower.follows, follower.family) = (true, family);
@@ -105,9 +112,7 @@ impl State {
             return Err(Refusal::new(Code::StaleGeneration, words));
         }
         let guest = volume.guests.guest.as_ref().map(|owner| &owner.guest.words);
-        let who = guest
-            .or(holder.map(|it| &it.address))
-            .map_or("a follower", String::as_str);
+        let who = guest.or(holder.map(|it| &it.address)).map_or(FOLLOWER, String::as_str);
         let message = format!("{who} was evicted from volume `{}`", volume.name);
         volume.evict("`cairn volume evict`", time_ms);
         // Otherwise a recovery of the metadata could give the disk back.

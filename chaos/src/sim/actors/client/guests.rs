@@ -2,21 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_client::core::api::{Event, MetaError, VolumeHandle};
-use cairn_client::fencing::api::{Arrival, ClaimMode, GuestAction, GuestEvent, SessionId};
+use cairn_client::core::api::{Event, HeldVolume, MetaError, VolumeHandle};
+use cairn_client::fencing::api::{Arrival, ClaimMode, GuestAction, GuestEvent, Plug, SessionId};
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::Outcome;
 use cairn_meta::state::command::{ClaimVolume, Selector};
 use cairn_proto::guests::Guest;
-use cairn_proto::ids::{GuestName, GuestTurn, RingPosition, VolumeId};
+use cairn_proto::ids::{Family, GuestName, GuestTurn, RingPosition, VolumeId};
 
-use super::{ClientActor, Ctx};
-use crate::sim::msg::{Answer, Request};
+use super::{ClientActor, Ctx, Output, entries, guest_of};
+use crate::sim::msg::{Answer, Placed, Request};
 use crate::sim::names::Named;
 
 #[derive(Default)]
 pub(super) struct Guests {
     pub(super) named: BTreeMap<VolumeHandle, Named>,
+    /// Block devices that have not arrived yet.
+    pub(super) devices: BTreeMap<VolumeHandle, (Plug, Option<Family>)>,
     /// Their rings stop with the dirty log on, when they are closed.
     pub(super) migrating: BTreeSet<VolumeHandle>,
     /// Claims in flight, by call.
@@ -39,13 +41,20 @@ impl ClientActor {
             words,
             ..Guest::default()
         };
-        let arrival = Arrival {
+        let mut arrival = Arrival {
             guest,
             mode: ClaimMode::Direct,
             turn,
             is_marked: false,
             rings: named.source.map(|session| end_of_rings(session as u32)),
         };
+        if let Some((plug, family)) = self.guests.devices.remove(&volume) {
+            (arrival.mode, arrival.guest.family) = (ClaimMode::Device(plug), family);
+            return self.core.handle(
+                ctx.now,
+                Event::Plugged(volume, SessionId(volume.0.into()), Box::new(arrival)),
+            );
+        }
         self.tell_gate(
             ctx,
             named.volume,
@@ -99,7 +108,22 @@ impl ClientActor {
                 ),
             );
             self.guests.claims.insert(call, id);
+        } else if let GuestAction::Device(session, state) = action {
+            ctx.out.push(Output::Device(VolumeHandle(session.0 as u32), state));
         }
+    }
+
+    /// What a probe needs, if another client holds the volume.
+    pub(super) fn held(&self, ctx: &Ctx<'_>, id: VolumeId, placed: &Placed) -> Option<HeldVolume> {
+        let volume = &placed.volume;
+        guest_of(volume).filter(|holder| *holder != self.client)?;
+        Some(HeldVolume {
+            head: volume.layer,
+            generation: volume.generation,
+            capability: self.signer.right_to_probe(id, volume, ctx.me, ctx.following.sender),
+            groups: self.signer.configs(id, volume, &placed.groups),
+            devices: entries(&self.signer, &placed.devices),
+        })
     }
 
     pub(super) fn ruled(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, answer: Option<Answer>) {

@@ -1,0 +1,466 @@
+//! Guests that are block devices (D7, D8). A platform starts them beside living guests, migrates and evicts them.
+//!
+//! The checkers compare each change of a volume's guest in meta with what the guests have really done.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_client::fencing::api::{DeviceState, Plug};
+use cairn_client::volume::api::VolumeReply;
+use cairn_meta::state::command::{ChangeSettings, Command, EvictVolume, Selector};
+use cairn_meta::state::guests::Guests;
+use cairn_proto::ids::{Family, VolumeId};
+use cairn_proto::time::Time;
+use cairn_testkit::rng::Rng;
+
+use super::actors::client::Wish;
+use super::actors::{Input, operator};
+use super::faulting::Strike;
+use super::guest::Plan;
+use super::process::Process;
+use super::world::{SessionPhase, World};
+use crate::checker::history::{Broken, OpKind, OpNumber};
+use crate::checker::pattern::SECTORS_PER_BLOCK;
+
+/// The setting `dead-after`.
+const DEAD_AFTER: Duration = Duration::from_secs(5);
+/// A guest lives for sure if it was never silent for so long. The rest of `DEAD_AFTER` is for late heartbeats.
+const SILENCE_MIN: Duration = Duration::from_secs(2);
+/// How long a migration copies memory, and how long its source stays afterwards, at the most.
+const MIGRATION_STEP: Duration = Duration::from_millis(2500);
+
+/// A guest is known by its first session.
+struct Device {
+    /// `Resumed` once the kernel has the device.
+    plug: Plug,
+    is_forced: bool,
+    /// The first guest of its VM, if that VM can be migrated.
+    family: Option<usize>,
+    /// The session from which it is migrated.
+    source: Option<usize>,
+    has_written: bool,
+    has_followed: bool,
+}
+
+struct Migration {
+    target: usize,
+    stop_at: Time,
+    close_at: Time,
+}
+
+/// The guests of a volume, as meta has committed them last.
+#[derive(Default)]
+struct Seen {
+    record: Guests,
+    /// The last guest that had the disk.
+    last: Option<usize>,
+    /// Its last sign of life, and whether meta may have believed it dead at some time in this turn.
+    alive_at: Time,
+    was_silent: bool,
+}
+
+pub(super) struct Devices {
+    rng: Rng,
+    forced_permille: u32,
+    all: BTreeMap<usize, Device>,
+    /// By session.
+    states: BTreeMap<usize, DeviceState>,
+
+    /// By the session of the source.
+    migrations: BTreeMap<usize, Migration>,
+    /// Operations that may have been done as probes.
+    probes: BTreeSet<OpNumber>,
+    evicted: BTreeSet<VolumeId>,
+    applied: u64,
+    seen: BTreeMap<VolumeId, Seen>,
+}
+
+impl Devices {
+    pub(super) fn new(seed: u64) -> Devices {
+        let mut rng = Rng::stream(seed, "devices");
+        Devices {
+            forced_permille: *rng.pick(&[0, 0, 30, 200]),
+            rng,
+            all: BTreeMap::new(),
+            states: BTreeMap::new(),
+            migrations: BTreeMap::new(),
+            probes: BTreeSet::new(),
+            evicted: BTreeSet::new(),
+            applied: 0,
+            seen: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn is_probe(&self, number: OpNumber) -> bool {
+        self.probes.contains(&number)
+    }
+
+    pub(super) fn has_evicted(&self, volume: VolumeId) -> bool {
+        self.evicted.contains(&volume)
+    }
+
+    fn add(&mut self, guest: usize, is_forced: bool, family: Option<usize>, source: Option<usize>) {
+        let plug = if is_forced { Plug::Forced } else { Plug::New };
+        self.all.insert(
+            guest,
+            Device {
+                plug,
+                is_forced,
+                family,
+                source,
+                has_written: false,
+                has_followed: false,
+            },
+        );
+    }
+
+    fn are_kin(&self, one: usize, other: Option<usize>) -> bool {
+        let family = |guest| self.all.get(&guest)?.family;
+        family(one).is_some() && family(one) == other.and_then(family)
+    }
+}
+
+fn owner_in(record: &Guests) -> Option<usize> {
+    record.named()?.words.strip_prefix("guest-")?.parse().ok()
+}
+
+/// The platform.
+impl World {
+    pub(super) fn begin_devices(&mut self) -> Result<(), Broken> {
+        if !self.options.devices {
+            return Ok(());
+        }
+        let dead_after_ms = Some(DEAD_AFTER.as_millis() as u64);
+        self.ask_once(
+            ChangeSettings {
+                dead_after_ms,
+                ..Default::default()
+            }
+            .into(),
+        )
+    }
+
+    fn ask_once(&mut self, command: Command) -> Result<(), Broken> {
+        self.deliver(
+            Process::Operator,
+            Input::Operator(operator::Wish::Try(Box::new(command))),
+        )
+    }
+
+    fn device_of(&mut self, session: usize) -> Option<&mut Device> {
+        self.devices.all.get_mut(&self.names.guests.get(session)?.first_session)
+    }
+
+    fn count_device(&mut self, what: &'static str) {
+        *self.faulting.counts.entry(what).or_default() += 1;
+    }
+
+    /// While the faults last, most new guests are block devices.
+    pub(super) fn plug(&mut self, session: usize) -> Result<(), Broken> {
+        let (devices, named) = (&mut self.devices, &mut self.names.guests[session]);
+        if self.options.devices && self.busy && named.first_session == session {
+            named.comes_back = devices.rng.permille(350);
+            if !devices.all.contains_key(&session) && !devices.rng.permille(devices.forced_permille) {
+                let is_forced = devices.rng.permille(devices.forced_permille);
+                let family = devices.rng.permille(800).then_some(session);
+                devices.add(session, is_forced, family, None);
+            }
+        }
+        let (client, handle) = (self.sessions[session].client, self.sessions[session].handle);
+        let Some(device) = self.device_of(session) else {
+            return Ok(());
+        };
+        let wish = Wish::Plug(
+            handle,
+            device.plug,
+            device.family.map(|first| Family::of_id(&first.to_string())),
+        );
+        self.deliver(Process::Client(client), Input::Guest(wish))
+    }
+
+    /// Begins a live migration, if the session is a device of a running VM with a family.
+    fn migrate_device(&mut self, source: usize) -> Result<(), Broken> {
+        let family = self
+            .device_of(source)
+            .filter(|it| it.plug == Plug::Resumed)
+            .and_then(|it| it.family);
+        let free = self.free_clients(self.sessions[source].volume);
+        if family.is_none()
+            || free.is_empty()
+            || self.devices.migrations.contains_key(&source)
+            || self.awaits_memory(source)
+        {
+            return Ok(());
+        }
+        let client = *self.devices.rng.pick(&free);
+        let target = self.sessions.len();
+        let stop_at = self.now() + self.devices.rng.span(Duration::ZERO, MIGRATION_STEP);
+        let close_at = stop_at + self.devices.rng.span(Duration::ZERO, MIGRATION_STEP);
+        self.devices.add(target, false, family, Some(source));
+        self.devices.migrations.insert(
+            source,
+            Migration {
+                target,
+                stop_at,
+                close_at,
+            },
+        );
+        self.open(client, self.sessions[source].volume)?;
+        Ok(())
+    }
+
+    /// Whether it is a target whose VM has not run yet. Every third VM writes nothing while its source stays.
+    fn awaits_memory(&self, session: usize) -> bool {
+        let guest = self.names.guests[session].first_session;
+        self.devices.migrations.iter().any(|(source, it)| {
+            let runs_at = if guest.is_multiple_of(3) {
+                it.close_at + MIGRATION_STEP
+            } else {
+                it.stop_at
+            };
+            it.target == guest && (self.now() < runs_at || !self.sessions[*source].guest.in_flight.is_empty())
+        })
+    }
+
+    /// What the guest does in place of this plan.
+    pub(super) fn plan_of_device(&mut self, session: usize, plan: Plan) -> Option<Plan> {
+        let Some(plug) = self.device_of(session).map(|device| device.plug) else {
+            return Some(plan);
+        };
+        let is_stopped = self
+            .devices
+            .migrations
+            .get(&session)
+            .is_some_and(|it| it.stop_at <= self.now());
+        (plug == Plug::Resumed && !is_stopped).then(|| {
+            match self.awaits_memory(session) && plan.kind != OpKind::Other {
+                true => Plan::read(plan.sector / SECTORS_PER_BLOCK as u64, 1),
+                false => plan,
+            }
+        })
+    }
+
+    /// Begins and ends migrations, starts rivals, and now and then does something to a device that meta knows.
+    pub(super) fn tend_devices(&mut self) -> Result<(), Broken> {
+        if !self.options.devices {
+            return Ok(());
+        }
+        for session in self.open_sessions() {
+            match self.devices.rng.below(100) {
+                0..4 => self.migrate_device(session)?,
+                4..7 => self.take_over()?,
+                _ => {}
+            }
+        }
+        let ended = self
+            .devices
+            .migrations
+            .iter()
+            .filter(|(_, it)| it.close_at <= self.now());
+        for source in Vec::from_iter(ended.map(|(source, _)| *source)) {
+            self.close(source)?;
+        }
+        let owners = self.devices.seen.values().filter_map(|seen| owner_in(&seen.record));
+        let target = self.devices.migrations.values().map(|it| it.target).max();
+        let known = owners
+            .chain(target)
+            .filter(|guest| self.devices.all.contains_key(guest));
+        for guest in Vec::from_iter(known) {
+            let (named, client, volume) = (
+                self.names.guests[guest],
+                self.sessions[guest].client,
+                self.sessions[guest].volume,
+            );
+            match self.devices.rng.below(400) {
+                0 => {
+                    let turn = self.devices.seen[&named.volume].record.turn;
+                    self.devices.evicted.insert(named.volume);
+                    self.count_device("device-evicted");
+                    self.ask_once(
+                        EvictVolume {
+                            volume: Selector::Id(named.volume),
+                            turn,
+                        }
+                        .into(),
+                    )?;
+                }
+                1 => self.cut_off(Process::Client(client)),
+                2..40 if named.comes_back && self.free_clients(volume).contains(&client) => {
+                    self.names.guests.push(named);
+                    self.open(client, volume)?;
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// For so long that meta believes it dead.
+    fn cut_off(&mut self, client: Process) {
+        self.note(format_args!("{client} is cut off"));
+        let others = self.processes().into_iter().filter(|other| *other != client);
+        let ways = Vec::from_iter(others.flat_map(|other| [(client, other), (other, client)]));
+        for (from, to) in &ways {
+            self.net.block(self.schedule.now(), *from, *to, true);
+        }
+        let span = self.devices.rng.span(DEAD_AFTER, DEAD_AFTER * 4);
+        self.later(span, Strike::Unblock(ways));
+    }
+
+    /// The last reads of a seed must be no probes.
+    pub(super) fn end_followers(&mut self) {
+        let following = self
+            .devices
+            .states
+            .iter()
+            .filter(|(_, state)| **state == DeviceState::Following);
+        for session in Vec::from_iter(following.map(|(session, _)| *session)) {
+            self.close_fenced(session);
+        }
+    }
+}
+
+/// The checkers.
+impl World {
+    pub(super) fn device_told(&mut self, session: usize, state: &DeviceState) -> Result<(), Broken> {
+        self.devices.states.insert(session, state.clone());
+        let device = self.device_of(session).expect("only devices have a state");
+        match state {
+            DeviceState::Waiting => {}
+            DeviceState::Following if device.source.is_none() => {
+                let words = format!("session {session} follows a guest, and is no target of a migration");
+                return Err(self.broken("a device follows only its own family", words));
+            }
+            DeviceState::Serving | DeviceState::Following => {
+                device.plug = Plug::Resumed;
+                device.has_followed |= *state == DeviceState::Following;
+                self.wake_guest(
+                    Process::Client(self.sessions[session].client),
+                    self.sessions[session].handle,
+                );
+            }
+            DeviceState::Busy(_) => {
+                self.count_device("device-refused");
+                self.close_fenced(session);
+            }
+            DeviceState::Lost(_) => {
+                let what = if device.has_followed {
+                    "follower-lost"
+                } else {
+                    "device-lost"
+                };
+                self.count_device(what);
+                self.check_has_lost(session)?;
+                self.close_fenced(session);
+            }
+        }
+        if !self.busy {
+            self.end_followers();
+        }
+        Ok(())
+    }
+
+    pub(super) fn device_asks(&mut self, session: usize, number: OpNumber, plan: Plan) {
+        let is_serving = self.devices.states.get(&session) == Some(&DeviceState::Serving);
+        let Some(device) = self.device_of(session) else { return };
+        if matches!(plan.kind, OpKind::Write | OpKind::Zero) {
+            device.has_written = true;
+        } else if device.source.is_some() && !is_serving {
+            self.devices.probes.insert(number);
+        }
+    }
+
+    pub(super) fn probed(&mut self, session: usize, number: OpNumber, reply: &VolumeReply) -> Result<(), Broken> {
+        self.count_device("follower-read");
+        let source = self.device_of(session).and_then(|device| device.source);
+        // A rollback brings old data back. A probe may see it before its device hears of that.
+        let is_checked = !self.users.has_rolled_back(self.history.op(number).volume);
+        let bytes = if let VolumeReply::Read(bytes) = reply {
+            &bytes[..]
+        } else {
+            &[]
+        };
+        self.history.probed(
+            self.schedule.now(),
+            number,
+            bytes,
+            source.filter(|_| is_checked).map(|it| it as u32),
+        )
+    }
+
+    /// An operation was done under an attachment.
+    pub(super) fn device_lives(&mut self, session: usize, number: OpNumber) {
+        let (now, op) = (self.now(), self.history.op(number));
+        let Some(seen) = self.devices.seen.get_mut(&op.volume) else {
+            return;
+        };
+        // Meta gives a guest up with a write quorum that it takes for lost.
+        if op.kind == OpKind::Write
+            && self.options.rebuild_after > self.options.faulty
+            && seen.last == Some(self.names.guests[session].first_session)
+        {
+            seen.was_silent |= now >= seen.alive_at + SILENCE_MIN;
+            seen.alive_at = now;
+        }
+    }
+
+    pub(super) fn check_has_lost(&self, session: usize) -> Result<(), Broken> {
+        if !self.devices.states.contains_key(&session) || self.sessions[session].phase != SessionPhase::Open {
+            return Ok(());
+        }
+        let named = self.names.guests[session];
+        if owner_in(&self.devices.seen[&named.volume].record) != Some(named.first_session) {
+            return Ok(());
+        }
+        Err(self.broken(
+            "a device that has the disk gets no error",
+            format!("session {session} got one"),
+        ))
+    }
+
+    pub(super) fn watch_guests(&mut self) -> Result<(), Broken> {
+        let newer = self.meta_states().find(|(applied, _)| *applied > self.devices.applied);
+        let Some((applied, state)) = newer else { return Ok(()) };
+        let records = Vec::from_iter(state.volumes().iter().map(|(id, it)| (*id, it.guests.clone())));
+        self.devices.applied = applied;
+        for (id, record) in records {
+            let mut seen = self.devices.seen.remove(&id).unwrap_or_default();
+            seen.was_silent |= record.is_displaced || self.now() >= seen.alive_at + SILENCE_MIN;
+            if record.turn.0 == seen.record.turn.0 + 1 {
+                self.check_grant(&seen, &record)?;
+            }
+            if record.turn != seen.record.turn {
+                (seen.last, seen.alive_at, seen.was_silent) = (owner_in(&record), self.now(), false);
+            } else if seen.record.is_displaced && !record.is_displaced && record.guest.is_some() {
+                self.count_device("device-attached-again");
+            }
+            self.devices.seen.insert(id, Seen { record, ..seen });
+        }
+        Ok(())
+    }
+
+    fn check_grant(&mut self, before: &Seen, after: &Guests) -> Result<(), Broken> {
+        let Some((&guest, device)) = owner_in(after).and_then(|guest| self.devices.all.get_key_value(&guest)) else {
+            return Ok(());
+        };
+        let has_loser = before
+            .record
+            .name()
+            .is_some_and(|name| after.lost_names().contains(&name));
+        let verdict = match device.has_followed {
+            _ if before.last == Some(guest) => Ok("device-resumed"),
+            true if !self.devices.are_kin(guest, before.last) => Err("a follower gets the disk only from its family"),
+            true if !has_loser => Ok("follower-took-at-goodbye"),
+            true if device.has_written => Ok("follower-took-by-write"),
+            true => Err("a follower that only reads leaves the disk to its source"),
+            false if !has_loser => Ok("device-took-vacant"),
+            false if device.is_forced => Ok("device-forced"),
+            false if before.was_silent => Ok("device-took-from-dead"),
+            false => Err("a device takes no disk from a living guest"),
+        };
+        let words = format!("guest {guest} has got the disk after guest {:?}", before.last);
+        let what = verdict.map_err(|promise| self.broken(promise, words))?;
+        self.count_device(what);
+        Ok(())
+    }
+}

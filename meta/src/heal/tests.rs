@@ -1,6 +1,7 @@
 //! What the leader decides, without a leader.
 
 mod balance;
+mod dead_guests;
 mod late;
 mod moving;
 mod nodes;

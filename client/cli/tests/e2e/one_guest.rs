@@ -133,6 +133,7 @@ fn a_disk_has_one_guest() {
     one_tool_follows_another(&dev);
     over_tcp_each_connection_claims_for_itself(&dev);
     a_shared_volume_has_several_writers(&dev);
+    an_evicted_guest_is_fenced(&dev);
     tokio::runtime::Runtime::new()
         .unwrap()
         .block_on(a_program_keeps_its_name(&dev));
@@ -213,6 +214,28 @@ fn over_tcp_each_connection_claims_for_itself(dev: &Dev) {
     );
     run(&mut dev.cairn(&["volume", "set", "tcp", "--shared", "--force"])).expect_success();
     run(&mut dev.cairn(&["volume", "delete", "tcp", "--yes"])).expect_success();
+}
+
+fn an_evicted_guest_is_fenced(dev: &Dev) {
+    json(dev, &["volume", "create", "e", "8M"]);
+    let evict = || json(dev, &["volume", "evict", "e", "--yes"])["evicted"].clone();
+    assert_eq!(evict(), false);
+    let mut old = Io::local(dev, "e:old");
+    old.does("write", 1);
+    let asked = run(&mut dev.cairn(&["volume", "evict", "e"]));
+    assert!(
+        !asked.status.success() && asked.err.contains("from guest `old`"),
+        "{asked:?}"
+    );
+    assert_eq!([evict(), evict()], [true, false]);
+    assert_eq!(events(dev).get("guest-evicted").copied(), Some(1));
+    // No next guest comes, so a repair worker must fence it.
+    assert!(wait_until(PROGRAM_BOUND, || {
+        json(dev, &["volume", "show", "e"])["attachment"].is_null()
+    }));
+    old.is_refused("write");
+    Io::local(dev, "e:old").is_refused("write");
+    Io::local(dev, "e:new").does("read", 1).does("write", 2).quit();
 }
 
 fn a_shared_volume_has_several_writers(dev: &Dev) {

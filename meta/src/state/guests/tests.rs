@@ -272,6 +272,83 @@ fn a_moved_guest_gets_the_disk_only_where_its_source_has_stopped() {
     assert!(!events.any(|(_, event)| event.kind == EventKind::TakenOver));
 }
 
+/// Guests 2 and 3 are of one family, and so are 4 and 5.
+#[test]
+fn a_follower_outlasts_restarts_but_no_other_guest() {
+    let mut story = Story::new();
+    assert_eq!(story.ask(1, 2, Want::Plug), Verdict::Granted);
+    let busy =
+        "volume `v` is in use by VM2: stop its guest first, or take the disk from it with `cairn volume evict v`";
+    assert_eq!(story.ask(2, 4, Want::Plug), Verdict::Busy(busy.into()));
+    let mut recovered = story.guests().bare().restored();
+    recovered.turn = story.guests().turn;
+    let plug = story.claim(2, 3, Want::Plug);
+    assert_eq!(recovered.judge(1, &plug.claim, None, false).verdict, Verdict::Following);
+    assert_eq!(story.send(&plug), Verdict::Following);
+    assert_eq!(story.ask(3, 2, Want::Resume), Verdict::Granted);
+    assert_eq!(story.ask(4, 3, Want::Resume), Verdict::Following);
+
+    let mut other = story.claim(2, 4, Want::Plug);
+    other.dead = Some(plug.claim.turn);
+    assert!(
+        matches!(story.send(&other), Verdict::Busy(_)),
+        "the guest has come back since"
+    );
+    other.dead = Some(other.claim.turn);
+    assert_eq!(story.send(&other), Verdict::Granted);
+    story.ask(2, 4, Want::Ended);
+    assert_eq!(
+        story.ask(4, 3, Want::Follow),
+        Verdict::Lost("it lost the disk to VM4 0 s ago".into())
+    );
+}
+
+#[test]
+fn an_eviction_outlasts_a_renewal_and_spares_the_next_guest() {
+    let mut story = Story::new();
+    story.ask(1, 2, Want::Plug);
+    story.ask(2, 3, Want::Plug);
+    story.fixture.apply(attach("v", 1, true)).unwrap();
+    let evict = EvictVolume {
+        volume: by_name("v"),
+        turn: story.guests().turn,
+    };
+    assert_eq!(
+        [story.refusal(evict.clone()), story.refusal(evict.clone())],
+        [None, None]
+    );
+    story.fixture.apply(attach("v", 1, true)).unwrap();
+    assert!(story.fixture.0.find(&by_name("v")).unwrap().1.is_evicted());
+    for (run, guest) in [(1, 2), (2, 3)] {
+        assert!(matches!(story.ask(run, guest, Want::Resume), Verdict::Lost(_)));
+    }
+    assert_eq!(story.ask(2, 4, Want::Plug), Verdict::Granted);
+    assert_eq!(story.refusal(evict), Some(Code::StaleGeneration));
+}
+
+/// What a claim of a block device may do while nobody is dead.
+fn check_device(before: &Guests, claim: &Claim, verdict: &Verdict, after: &Guests) {
+    let name = claim.guest.name;
+    let follows = |guests: &Guests| guests.lost.iter().any(|loser| loser.name == name && loser.follows);
+    match verdict {
+        Verdict::Granted if after == before || before.name() == Some(name) => {}
+        Verdict::Granted if follows(before) => assert!(claim.want == Want::Follow || before.guest.is_none(), "D8"),
+        Verdict::Granted => assert!(
+            claim.want == Want::Plug && !before.is_taken() && !before.lost_names().contains(&name),
+            "D1, D7"
+        ),
+        Verdict::Following => {
+            assert!(follows(after) && after.guest == before.guest, "D8");
+            assert_eq!(
+                after.named().unwrap().family.unwrap(),
+                claim.guest.family.unwrap(),
+                "D8"
+            );
+        }
+        _ => assert_eq!(after, before),
+    }
+}
+
 /// What one claim may do to the record.
 fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, after: &Guests) {
     let name = claim.guest.name;
@@ -288,6 +365,9 @@ fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, a
     }
     if !claim.want.is_goodbye() && (claim.turn != before.turn || (claim.holds && !holds)) {
         assert_eq!(after, before, "D4: an old claim changes nothing");
+    }
+    if matches!(claim.want, Want::Plug | Want::Resume | Want::Follow) {
+        return check_device(before, claim, verdict, after);
     }
     if let Some(loser) = before.lost.iter().find(|loser| loser.name == name) {
         let is_known = loser.is_beside && loser.last.run == claim.run && loser.last.number >= claim.known_since;
@@ -322,7 +402,8 @@ fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, a
             assert!(before.lost_names().contains(&name) || (claim.rings.is_some() && claim.rings != before.handover));
             assert_eq!(after.guest, before.guest);
         }
-        Verdict::Following | Verdict::Busy(_) | Verdict::Nothing => assert_eq!(after.turn, before.turn),
+        Verdict::Following | Verdict::Busy(_) => panic!("{verdict:?} is only for block devices"),
+        Verdict::Nothing => assert_eq!(after.turn, before.turn),
     }
 }
 

@@ -8,6 +8,7 @@ pub mod heal;
 pub mod limits;
 mod load;
 pub mod log;
+mod offsite;
 pub mod raft;
 pub mod retention;
 mod server;

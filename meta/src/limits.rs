@@ -126,6 +126,48 @@ pub const SCHEDULE_TIMEOUT_MS: u64 = 120_000;
 pub const SCHEDULE_PAUSE_MS: u64 = 60_000;
 /// Deletions that the leader proposes at a time because of age, and again because of space.
 pub const RETENTION_COMMANDS_MAX: usize = 32;
+
+/// Backups that one schedule keeps. A series holds 1,000.
+pub const SCHEDULE_BACKUPS_MAX: u32 = 900;
+/// Schedules wait while a store has so many of their jobs.
+pub const SCHEDULED_JOBS_MAX: usize = 256;
+/// Open jobs of one tenant, and of the schedules of one store.
+pub const JOBS_PER_SHARE_MAX: usize = 512;
+/// Open jobs that no schedule has made.
+pub const ASKED_JOBS_MAX: usize = 4096;
+/// Ended jobs that the state keeps.
+pub const ENDED_JOBS_KEPT: usize = 1024;
+/// Jobs in one answer.
+pub const JOB_PAGE_MAX: usize = 500;
+/// Bytes that a series keeps of the reason for a failure.
+pub const SERIES_FAILURE_BYTES_MAX: usize = 512;
+/// Movers of one cluster.
+pub const MOVERS_MAX: usize = 64;
+/// After so long a silence, other movers get a mover's jobs.
+pub const MOVER_LEASE_MS: u64 = 30_000;
+/// After so long a silence, no new job and no query waits for a mover.
+pub const MOVER_ATTENTIVE_MS: u64 = 2000;
+/// After so long a new leader says that a store has no mover.
+pub const MOVERS_KNOWN_MS: u64 = 5000;
+/// How long `Attend` waits for news.
+pub const ATTEND_WAIT_MS: u64 = 1000;
+/// How often it looks for them.
+pub const ATTEND_POLL_MS: u64 = 100;
+/// Open questions about catalogs: in all, and of one principal.
+pub const QUERIES_MAX: (usize, usize) = (64, 8);
+/// How often a caller looks for the answer.
+pub const QUERY_POLL_MS: u64 = 25;
+/// How long a schedule waits after a failed backup, unless its interval is shorter.
+pub const BACKUP_RETRY_MS: u64 = 600_000;
+/// How long a failed backup is a problem if no schedule repeats it.
+pub const FAILURE_SHOWN_MS: u64 = 86_400_000;
+/// The time between two sweeps of a store, and that after a failed one.
+pub const STORE_SWEEP_MS: (u64, u64) = (86_400_000, 3_600_000);
+/// Volumes that have the metric `cairn_backup_age_seconds`.
+pub const BACKUP_GAUGES_MAX: usize = 10_000;
+const _: () = assert!(SCHEDULED_JOBS_MAX + 2 * SCHEDULED_AT_ONCE_MAX < JOBS_PER_SHARE_MAX);
+const _: () = assert!(ATTEND_WAIT_MS < MOVER_ATTENTIVE_MS && MOVER_ATTENTIVE_MS < MOVER_LEASE_MS);
+
 /// Wall clocks of metadata servers agree if they differ by at most this.
 pub const CLOCK_TOLERANCE_MS: u64 = 60_000;
 /// What a volume has grown by counts half after this time.

@@ -316,6 +316,7 @@ pub(crate) fn to_schedule(name: &str, schedule: &labels::Schedule) -> admin::Sch
         keep: schedule.keep,
         lock_ms: schedule.lock_ms,
         freeze: schedule.freeze,
+        store: schedule.store.clone(),
         ..Default::default()
     }
 }

@@ -23,6 +23,7 @@ macro_rules! service {
 }
 
 mod access;
+pub(crate) mod backups;
 pub(crate) mod call;
 mod cluster;
 pub(crate) mod convert;
@@ -45,6 +46,7 @@ mod tenants;
 pub(crate) mod volumes;
 
 use cairn_api::admin::access_server::AccessServer;
+use cairn_api::admin::backups_server::BackupsServer;
 use cairn_api::admin::cluster_server::ClusterServer;
 use cairn_api::admin::exports_server::ExportsServer;
 use cairn_api::admin::loads_server::LoadsServer;
@@ -57,13 +59,14 @@ use cairn_api::internal::clients_server::ClientsServer;
 use cairn_api::internal::hosts_server::HostsServer;
 use cairn_api::internal::load_reports_server::LoadReportsServer;
 use cairn_api::internal::members_server::MembersServer;
+use cairn_api::internal::movers_server::MoversServer;
 use cairn_api::internal::processes_server::ProcessesServer;
 use cairn_api::internal::storage_nodes_server::StorageNodesServer;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
 use self::call::Calls;
-use crate::limits::{MEMBER_BYTES_MAX, REQUEST_BYTES_MAX};
+use crate::limits::{MEMBER_BYTES_MAX, PAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::state::access::Rpc;
 
 /// All services. A caller must be allowed the call that a service names here, before its request is read.
@@ -78,6 +81,7 @@ fn routes(calls: &Calls) -> Routes {
     add! {
         VolumesServer: GetStatus, REQUEST_BYTES_MAX;
         SnapshotsServer: GetStatus, REQUEST_BYTES_MAX;
+        BackupsServer: GetStatus, REQUEST_BYTES_MAX;
         NodesServer: GetStatus, REQUEST_BYTES_MAX;
         SpaceServer: GetStatus, REQUEST_BYTES_MAX;
         LoadsServer: GetStatus, REQUEST_BYTES_MAX;
@@ -90,6 +94,7 @@ fn routes(calls: &Calls) -> Routes {
         ProcessesServer: GetStatus, REQUEST_BYTES_MAX;
         HostsServer: GetStatus, REQUEST_BYTES_MAX;
         StorageNodesServer: RegisterNode, REQUEST_BYTES_MAX;
+        MoversServer: Attend, PAGE_BYTES_MAX;
         MembersServer: AddMember, MEMBER_BYTES_MAX;
     }
     routes.routes()

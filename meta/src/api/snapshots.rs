@@ -66,7 +66,7 @@ pub(crate) fn layer_of(volume: &model::Volume, snapshot: &SnapshotSelector) -> R
 }
 
 /// The state learns of a confirmation a moment after the leader.
-fn is_unconfirmed(world: &World<'_>, id: VolumeId, snapshot: &history::Snapshot) -> bool {
+pub(super) fn is_unconfirmed(world: &World<'_>, id: VolumeId, snapshot: &history::Snapshot) -> bool {
     snapshot.is_unconfirmed() && world.soft.heal.frozen_cut(world.state, id) < snapshot.cut
 }
 

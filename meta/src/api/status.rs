@@ -149,6 +149,7 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
         .extend(of_pools.into_iter().chain(space::misplaced(world, access)));
     answer.problems.extend(crate::api::volumes::problem(world, access));
     answer.problems.extend(crate::api::volumes::unfinished(world, access));
+    answer.problems.extend(super::backups::watch::problems(world, access));
     answer.problems.extend(super::tenants::problems(world, access));
     answer.groups = totals.groups;
     answer.groups_degraded = totals.degraded;
@@ -629,6 +630,7 @@ pub(crate) fn gauge(world: &World<'_>) {
         },
     );
     space::gauge(world);
+    super::backups::watch::gauge(world);
     super::exports::gauge(world);
     super::tenants::gauge(world);
     set("cairn_meta_events", world.state.last_event());

@@ -3,6 +3,7 @@
 use std::ops::Bound::{Excluded, Included};
 
 use cairn_api::admin::*;
+use cairn_api::names::METADATA;
 use cairn_api::{Code, ProblemCode, admin};
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::layout::Layout;
@@ -350,6 +351,7 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
     if let Some(shared) = request.shared {
         return set_shared(call, request, shared).await;
     }
+    super::backups::check_stores(&call, &request.set_schedules).await?;
     let step = |step: ImportStep| {
         let import = history::Import {
             client: parse(&step.client_id, "the client's id")?,
@@ -467,9 +469,11 @@ async fn purge_volume(mut call: Call, request: PurgeVolumeRequest) -> Result<Vol
 }
 
 async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result<Schedules, Status> {
+    super::backups::check_stores(&call, &request.set).await?;
     let mut set = Vec::new();
     for on in request.set {
-        let label = on.label().split_once('=');
+        let label = on.label().split_once('=').filter(|(key, _)| !key.is_empty());
+        let label = label.or((on.volume() == METADATA).then_some(("", "")));
         let (key, value) = label.ok_or_else(|| refuse(invalid("write the schedule's label as KEY=VALUE")))?;
         let (key, value) = (key.to_string(), value.to_string());
         let (name, schedule) = schedule(on);
@@ -493,7 +497,8 @@ async fn list_schedules(call: Call, _: ListSchedulesRequest) -> Result<Schedules
 
 fn label_schedules(state: &State) -> Schedules {
     let schedules = state.label_schedules().iter().map(|(name, on)| Schedule {
-        label: Some(format!("{}={}", on.key, on.value)),
+        label: (!on.is_of_metadata()).then(|| format!("{}={}", on.key, on.value)),
+        volume: on.is_of_metadata().then(|| METADATA.to_string()),
         ..to_schedule(name, &on.schedule)
     });
     Schedules {
@@ -508,6 +513,7 @@ fn schedule(
         keep,
         lock_ms,
         freeze,
+        store,
         ..
     }: Schedule,
 ) -> (String, labels::Schedule) {
@@ -518,6 +524,7 @@ fn schedule(
             keep,
             lock_ms,
             freeze,
+            store,
         },
     )
 }
@@ -529,7 +536,9 @@ pub(crate) fn retention(world: &mut World<'_>) -> Vec<command::Command> {
         std::mem::take(&mut world.soft.retention),
         std::mem::take(&mut world.soft.snapshot_jobs),
     );
+    let queues = crate::retention::Queues::new(world.state, &world.soft.offsite.movers);
     let moment = Moment {
+        queues: &queues,
         state: world.state,
         usage: &world.soft.heal.usage,
         is_read: &|id, layer| world.soft.readers.reader_of((id, layer), world.now).is_some(),
@@ -551,6 +560,7 @@ pub(crate) fn retention(world: &mut World<'_>) -> Vec<command::Command> {
                 .map(Into::into),
         )
         .chain(super::tenants::enforce(world))
+        .chain(super::backups::watch::step(world, &queues))
         .collect()
 }
 

@@ -20,9 +20,11 @@ use std::time::Duration;
 
 use cairn_proto::ids::{DeviceId, Layer, VolumeId};
 use cairn_proto::time::Time;
+pub(crate) use schedule::slot;
 pub use usage::{Usage, ViewBytes};
 
 use crate::limits::{FIRST_REPORTS_MS, LOCK_CLOCK_STEP_MS, RETENTION_COMMANDS_MAX, ROOM_INTERVAL_MS};
+pub use crate::offsite::due::Queues;
 use crate::snapshot_jobs::SnapshotJobs;
 use crate::state::State;
 use crate::state::command::{AdvanceLockClock, Command};
@@ -34,6 +36,8 @@ pub struct Moment<'a> {
     pub state: &'a State,
     /// What the nodes have reported.
     pub usage: &'a Usage,
+    /// The stores that can take backups.
+    pub queues: &'a Queues,
     /// Whether somebody reads a snapshot.
     pub is_read: &'a dyn Fn(VolumeId, Layer) -> bool,
     /// Whether the state of a volume may be an old copy. Such a volume is left alone: it may have left the trash.

@@ -49,7 +49,7 @@ impl Moment<'_> {
             }
             let expired = self.deletable(*id).filter(|(_, snapshot)| is_over(snapshot.expires_ms));
             let mut outdated = BTreeMap::from_iter(expired.map(|(layer, _)| (layer, "it has expired".to_string())));
-            for (name, schedule) in self.state.schedules_of(volume) {
+            for (name, schedule) in self.state.snapshot_schedules(volume) {
                 let surplus = self.by_worth(*id, name).skip(schedule.keep as usize);
                 let cause = || format!("schedule `{name}` keeps {}", schedule.keep);
                 outdated.extend(

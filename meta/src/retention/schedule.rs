@@ -15,6 +15,7 @@ use crate::snapshot_jobs::{Progress, SnapshotJobs, Wish};
 use crate::state::Refusal;
 use crate::state::history::{Details, Kind, RequestId, utc_stamp};
 use crate::state::model::Volume;
+use crate::state::offsite::snapshot_name;
 use crate::state::watchlist::Sweep;
 
 #[derive(Debug, Default)]
@@ -40,10 +41,7 @@ impl Scheduler {
                 self.failing.remove(&id);
             }
         }
-        let ids = match moment.state.label_schedules().is_empty() {
-            true => &moment.state.watchlist().scheduled,
-            false => &moment.state.watchlist().schedulable,
-        };
+        let ids = moment.state.maybe_scheduled();
         for (visited, id) in ids.range(self.cursor..).chain(ids.range(..self.cursor)).enumerate() {
             if self.taking.len() >= SCHEDULED_AT_ONCE_MAX || visited >= SWEEP_MAX {
                 self.cursor = *id;
@@ -80,8 +78,34 @@ impl Scheduler {
 }
 
 fn due(moment: &Moment<'_>, id: VolumeId, volume: &Volume) -> Option<Wish> {
-    let now_ms = moment.unix_ms?;
-    let (schedule, settings) = moment.state.schedules_of(volume).into_iter().find(|(name, schedule)| {
+    let now_ms = moment
+        .unix_ms
+        .filter(|_| volume.trash.is_none() && volume.history.import.is_none())?;
+    let request = RequestId(((u128::from(now_ms) << 64) | u128::from(scattered(id))).to_be_bytes());
+    let backup = moment
+        .queues
+        .due_backup(moment.state, id, now_ms)
+        .map(|(order, freeze)| {
+            let name = snapshot_name(&order.store, request);
+            (
+                name,
+                Details {
+                    freeze,
+                    job: Some(Box::new(order)),
+                    ..Details::default()
+                },
+            )
+        });
+    // A backup comes first: in a large cluster a frequent snapshot is due at each visit.
+    let (name, details) = backup.or_else(|| due_snapshot(moment, id, volume, now_ms))?;
+    (!(moment.is_in_doubt)(id)).then(|| Wish::Snapshots {
+        names: vec![(id, name)],
+        details: Details { id: request, ..details },
+    })
+}
+
+fn due_snapshot(moment: &Moment<'_>, id: VolumeId, volume: &Volume, now_ms: u64) -> Option<(String, Details)> {
+    let (schedule, settings) = moment.state.snapshot_schedules(volume).find(|(name, schedule)| {
         let last = volume
             .history
             .snapshots
@@ -90,22 +114,15 @@ fn due(moment: &Moment<'_>, id: VolumeId, volume: &Volume) -> Option<Wish> {
         let slot = |unix_ms| slot(id, schedule.every_ms, unix_ms);
         last.is_none_or(|last| slot(last.taken_ms) != slot(now_ms) && volume.may_differ_from(last))
     })?;
-    if volume.trash.is_some() || volume.history.import.is_some() || (moment.is_in_doubt)(id) {
-        return None;
-    }
     // The stamp without its seconds.
     let name = volume.history.free_name(&format!("auto-{:.13}Z", utc_stamp(now_ms)));
     let details = Details {
-        id: RequestId(((u128::from(now_ms) << 64) | u128::from(scattered(id))).to_be_bytes()),
         schedule: schedule.to_string(),
         lock_ms: settings.lock_ms,
         freeze: settings.freeze,
         ..Details::default()
     };
-    Some(Wish::Snapshots {
-        names: vec![(id, name)],
-        details,
-    })
+    Some((name, details))
 }
 
 /// Multiples of the golden ratio spread successive ids evenly.
@@ -113,7 +130,7 @@ fn scattered(id: VolumeId) -> u64 {
     id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-pub(super) fn slot(id: VolumeId, every_ms: u64, unix_ms: u64) -> u64 {
+pub(crate) fn slot(id: VolumeId, every_ms: u64, unix_ms: u64) -> u64 {
     let shift_ms = ((u128::from(scattered(id)) * u128::from(every_ms)) >> 64) as u64;
     unix_ms.saturating_add(shift_ms) / every_ms
 }

@@ -42,6 +42,7 @@ impl Leader {
                         keep,
                         lock_ms: None,
                         freeze: false,
+                        store: None,
                     }),
                 )]
                 .into()
@@ -74,6 +75,7 @@ impl Leader {
             let moment = Moment {
                 state,
                 usage: &self.usage,
+                queues: &Queues::default(),
                 is_read: &|_, layer| self.read == Some(layer),
                 is_in_doubt: &|_| false,
                 now,
@@ -276,6 +278,7 @@ fn a_lock_outlasts_the_schedule_short_space_and_the_trash_and_then_ends() {
             keep: 1,
             lock_ms: Some(hours * HOUR),
             freeze: false,
+            store: None,
         };
         update("v", |it| it.schedules = [("hourly".into(), Some(schedule))].into())
     };

@@ -15,6 +15,7 @@ use super::key_use::KeyUse;
 use super::readers::Readers;
 use super::stale_state::Evidence;
 use super::waits::Waits;
+use crate::api::backups::watch::Watch;
 use crate::api::internal::tasks::Listeners;
 use crate::heal::View;
 use crate::heal::cursor::Cursor;
@@ -114,6 +115,7 @@ pub(crate) struct Soft {
     pub(crate) disks: Disks,
 
     pub(crate) retention: Retention,
+    pub(crate) offsite: Watch,
     pub(crate) hosts: crate::api::internal::hosts::Told,
     pub(crate) load: crate::load::Load,
     pub(crate) keys: KeyUse,
@@ -169,7 +171,11 @@ impl Soft {
     /// This member has just become the leader, or has ceased to be.
     pub(crate) fn reset(&mut self, now: Time) {
         // Freeing what was heard of a million volumes takes long. If no thread starts, it is freed here.
-        let old = (std::mem::take(&mut self.heal), std::mem::take(&mut self.load));
+        let old = (
+            std::mem::take(&mut self.heal),
+            std::mem::take(&mut self.load),
+            std::mem::take(&mut self.offsite),
+        );
         drop(std::thread::Builder::new().spawn(move || drop(old)));
         self.heal.reset(now);
         self.keys = KeyUse::default();
@@ -181,6 +187,7 @@ impl Soft {
         self.disks = Disks::default();
 
         self.retention = Retention::new(now);
+        self.offsite = Watch::new(now);
         self.wanted_scrubs.clear();
         self.exports.clear();
         self.listeners.callers.clear();

@@ -121,7 +121,7 @@ impl Wish {
 
     fn is_done(&self, state: &State) -> bool {
         match self {
-            Wish::Snapshots { names, details } => state.has_taken(names, details.id),
+            Wish::Snapshots { names, details } => state.has_taken(names, details),
             Wish::RollBack(rollback) => state.has_rolled_back(rollback),
         }
     }

@@ -5,6 +5,7 @@
 //! 3. Both are applied, and a revoked principal holds a volume.
 
 use cairn_api::Code;
+use cairn_api::names::METADATA;
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::{Distrust, Role, Roles};
@@ -12,6 +13,7 @@ use cairn_trust::{Distrust, Role, Roles};
 use crate::state::codec::record;
 use crate::state::command::{Command, CreateVolume, DeleteSnapshots, EvictGuests, Selector};
 use crate::state::model::Volume;
+use crate::state::offsite::{JobKind, Order, no_job};
 use crate::state::volumes::not_found;
 use crate::state::{Refusal, State};
 
@@ -250,8 +252,9 @@ impl Access {
         repairs: impl Fn(VolumeId) -> bool,
     ) -> Result<(), Refusal> {
         self.check(rpc)?;
+        let restores = |id, volume| self.roles.has(Role::Mover) && state.is_being_restored(id, volume);
         match state.find(selector) {
-            Ok((id, volume)) if self.reaches_volume(rpc, volume, repairs(id)) => Ok(()),
+            Ok((id, volume)) if self.reaches_volume(rpc, volume, repairs(id) || restores(id, volume)) => Ok(()),
             Err(doubt) if doubt.code != Code::VolumeNotFound => Err(doubt),
             _ => Err(self.not_found(selector)),
         }
@@ -287,6 +290,40 @@ impl Access {
             }
         }
         Ok(())
+    }
+
+    /// Checks a job that needs no snapshot.
+    pub(crate) fn check_order(&self, order: &Order) -> Result<(), Refusal> {
+        self.check(order.kind.rpc())?;
+        if order.kind == JobKind::Backup || order.volume == METADATA {
+            self.check(Rpc::Backup)?;
+        }
+        // The caller has shown no KEK, and would get the plaintext.
+        let changes_key = order.restore.as_ref().is_some_and(|it| it.decrypt || it.kek.is_some());
+        if changes_key && !self.roles.has(Role::Operator) {
+            return Err(self.denied("change the encryption in a restore: use a credential with role operator"));
+        }
+        match order.is_within(self, order.kind.rpc()) {
+            true => Ok(()),
+            false => Err(self.denied("reach beyond its tenants: name a volume of its own")),
+        }
+    }
+
+    /// A caller cancels only what it could have asked for, and role `backup` only its own jobs.
+    fn check_cancellation(&self, state: &State, id: u64) -> Result<(), Refusal> {
+        self.check(Rpc::CancelJob)?;
+        let job = state.offsite.job(id)?;
+        if !job.order.is_within(self, Rpc::CancelJob) {
+            return Err(no_job(id));
+        }
+        if job.creator != self.name && self.check(Rpc::DeleteBackup).is_err() {
+            return Err(self.denied("cancel the jobs of others: use a credential with role provisioner"));
+        }
+        self.check(if job.order.volume == METADATA {
+            Rpc::Backup
+        } else {
+            job.order.kind.rpc()
+        })
     }
 
     fn denied(&self, doing: &str) -> Refusal {
@@ -378,7 +415,17 @@ impl State {
             }
         };
         match command {
+            Command::CreateVolume(create)
+                if access.roles.has(Role::Mover) && access.check_creation(create).is_err() =>
+            {
+                let no_job = || Refusal::new(Code::JobNotFound, "a mover creates only the volumes of open restores");
+                self.offsite.restore_into(&create.name).map(drop).ok_or_else(no_job)
+            }
             Command::CreateVolume(create) => access.check_creation(create),
+            Command::QueueJob(queue) => access.check_order(&queue.order),
+            Command::CancelJob(cancel) => access.check_cancellation(self, cancel.id),
+            Command::FinishJob(_) => access.check(Rpc::FinishJob),
+            Command::ForgetStore(_) => access.check(Rpc::ForgetStore),
             Command::CloneVolume(clone) => {
                 let (id, layer) = clone.source;
                 // Who may create volumes for a tenant may clone its private snapshots.
@@ -484,6 +531,7 @@ impl State {
             | Command::MoveMember(_)
             | Command::NumberLayers(_)
             | Command::UndoImport(_)
+            | Command::DropSeries(_)
             | Command::NoteKeyUsed(_) => Err(access.denied("do the work of the leader")),
         }
     }

@@ -23,6 +23,7 @@ pub use crate::state::labels::{ChangeSchedules, UpdateVolume};
 use crate::state::model::{FailureDomain, Purpose, Spread, VolumeKey};
 pub use crate::state::mutes::{EndMute, MuteProblem};
 pub use crate::state::nodes::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
+pub use crate::state::offsite::{CancelJob, DropSeries, FinishJob, ForgetStore, QueueJob};
 pub use crate::state::principals::{
     AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
 };
@@ -564,6 +565,16 @@ commands! {
     NoteRead = 238,
     /// Notes who gets a backup of the metadata.
     NoteBackup = 239,
+    /// Queues a job that needs no snapshot.
+    QueueJob = 150,
+    /// Ends a job, as its mover reports.
+    FinishJob = 151,
+    /// Cancels a job.
+    CancelJob = 152,
+    /// Forgets a store.
+    ForgetStore = 153,
+    /// Forgets the series of deleted volumes and forgotten stores.
+    DropSeries = 154,
     /// Begins to replace the root.
     RotateRoot = 240,
     /// Notes that a credential file has taken a step to the new root.

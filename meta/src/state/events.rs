@@ -144,6 +144,14 @@ numbered! {
         SnapshotRead = 238,
         /// Somebody has got a backup of the metadata.
         MetadataBackedUp = 239,
+        /// Somebody has asked for a backup, a restore, a deletion, a verification or a sweep.
+        JobQueued = 150,
+        /// Such a job is done. The successes of schedules have no event.
+        JobDone = 151,
+        /// A job has failed, or was cancelled.
+        JobFailed = 152,
+        /// The cluster has forgotten a store.
+        StoreForgotten = 153,
         /// The replacement of the root has taken a step.
         RootRotated = 240,
         /// A credential has its rights again after a recovery.
@@ -197,8 +205,8 @@ impl EventKind {
             DeviceAssigned | MemberAdded | MemberRemoved | RecoveryBegan | RecoveryFinished => Ring::Credentials,
             RootRotated | PrincipalConfirmed => Ring::Credentials,
             VolumeTrashed | VolumeDeleted | SnapshotDeleted | RolledBack | FoundDiscarded => Ring::Deletions,
-            DeviceRemoved | NodeRemoved => Ring::Deletions,
-            Attached | TakenOver | Probed | VolumeCloned | SnapshotRead | MetadataBackedUp => Ring::Access,
+            DeviceRemoved | NodeRemoved | StoreForgotten => Ring::Deletions,
+            Attached | TakenOver | Probed | VolumeCloned | SnapshotRead | MetadataBackedUp | JobQueued => Ring::Access,
             _ => Ring::Other,
         }
     }
@@ -233,6 +241,10 @@ impl EventKind {
             EventKind::Probed => "probed",
             EventKind::SnapshotRead => "snapshot-read",
             EventKind::MetadataBackedUp => "metadata-backed-up",
+            EventKind::JobQueued => "job-queued",
+            EventKind::JobDone => "job-done",
+            EventKind::JobFailed => "job-failed",
+            EventKind::StoreForgotten => "store-forgotten",
             EventKind::RootRotated => "root-rotated",
             EventKind::PrincipalConfirmed => "credential-confirmed",
             EventKind::Attached => "attached",
@@ -362,11 +374,7 @@ impl Event {
 
 /// A text that is not longer than what people say may be.
 fn bounded(mut text: String) -> String {
-    let mut end = text.len().min(TEXT_BYTES_MAX * 2);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    text.truncate(end);
+    text.truncate(cairn_api::FreeText(&text).cut(TEXT_BYTES_MAX * 2).0.len());
     text
 }
 

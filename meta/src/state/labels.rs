@@ -4,17 +4,20 @@ use std::collections::BTreeMap;
 
 use cairn_api::Code;
 use cairn_api::names::full_name;
+use cairn_proto::ids::VolumeId;
 
 use super::codec::record;
 use super::command::Selector;
 use super::events::{Event, EventKind};
+use super::map::Set;
 use super::model::{State, Volume};
+use super::offsite::{METADATA_ID, check_store_name};
 use super::principals::check_name;
 use super::tenants::check_volume_name;
 use super::{Outcome, Refusal, is_name};
 use crate::limits::{
-    DESCRIPTION_BYTES_MAX, LABEL_KEY_BYTES_MAX, LABEL_SCHEDULES_MAX, LABELS_MAX, SCHEDULE_EVERY_MS, SCHEDULE_KEEP_MAX,
-    SCHEDULE_NAME_BYTES_MAX, TEXT_BYTES_MAX, VOLUME_SCHEDULES_MAX,
+    DESCRIPTION_BYTES_MAX, LABEL_KEY_BYTES_MAX, LABEL_SCHEDULES_MAX, LABELS_MAX, SCHEDULE_BACKUPS_MAX,
+    SCHEDULE_EVERY_MS, SCHEDULE_KEEP_MAX, SCHEDULE_NAME_BYTES_MAX, TEXT_BYTES_MAX, VOLUME_SCHEDULES_MAX,
 };
 
 /// Changes of a map: a value replaces that of its key, and `None` removes the key.
@@ -35,7 +38,6 @@ record! {
 
 record! {
     /// Takes snapshots regularly, and deletes the oldest ones.
-    #[derive(Copy)]
     pub struct Schedule {
         /// The time between two snapshots.
         pub every_ms: u64,
@@ -45,13 +47,15 @@ record! {
         pub lock_ms: Option<u64>,
         /// Whether the guest's file systems are frozen for each.
         pub freeze: bool,
+        /// It makes backups in this store instead of snapshots.
+        pub store: Option<String>,
     }
 }
 
 record! {
     /// A schedule for all volumes that have a label.
     pub struct LabelSchedule {
-        /// The label's key.
+        /// The label's key; empty for a schedule of the metadata's backups.
         pub key: String,
         /// The label's value.
         pub value: String,
@@ -99,14 +103,49 @@ impl State {
     }
 
     /// The schedules that apply to a volume. Its own one replaces a label's schedule of the same name.
-    pub fn schedules_of<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a str, Schedule> {
+    pub fn schedules_of<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a str, &'a Schedule> {
         let Notes { labels, schedules, .. } = &volume.notes;
         let by_label = self
             .label_schedules()
             .iter()
             .filter(|(_, on)| labels.get(&on.key) == Some(&on.value));
         let all = by_label.map(|(name, on)| (name, &on.schedule)).chain(schedules);
-        all.map(|(name, schedule)| (name.as_str(), *schedule)).collect()
+        all.map(|(name, schedule)| (name.as_str(), schedule)).collect()
+    }
+
+    /// Those of them that keep snapshots.
+    pub(crate) fn snapshot_schedules<'a>(
+        &'a self,
+        volume: &'a Volume,
+    ) -> impl Iterator<Item = (&'a str, &'a Schedule)> {
+        self.schedules_of(volume)
+            .into_iter()
+            .filter(|(_, it)| it.store.is_none())
+    }
+
+    /// The schedules that back up a volume or the metadata, each with its name and its store.
+    pub(crate) fn backup_schedules(&self, id: VolumeId) -> Vec<(&str, &str, &Schedule)> {
+        let all = match self.volumes.get(&id) {
+            Some(volume) => self.schedules_of(volume),
+            None => {
+                let own = self
+                    .label_schedules()
+                    .iter()
+                    .filter(|(_, on)| id == METADATA_ID && on.is_of_metadata());
+                own.map(|(name, on)| (name.as_str(), &on.schedule)).collect()
+            }
+        };
+        all.into_iter()
+            .filter_map(|(name, it)| Some((name, it.store.as_deref()?, it)))
+            .collect()
+    }
+
+    /// The volumes to which a schedule may apply.
+    pub(crate) fn maybe_scheduled(&self) -> &Set<VolumeId> {
+        match self.label_schedules().values().all(LabelSchedule::is_of_metadata) {
+            true => &self.watchlist().scheduled,
+            false => &self.watchlist().schedulable,
+        }
     }
 
     /// Refuses a name that a volume has, or may have after a recovery.
@@ -131,7 +170,7 @@ impl State {
             notes: old.notes.updated(command)?,
             ..old.clone()
         };
-        let kept = |volume| self.schedules_of(volume).values().map(Schedule::most).sum::<u32>();
+        let kept = |volume| self.snapshot_schedules(volume).map(|(_, it)| it.most()).sum::<u32>();
         if kept(&new) > kept(old).max(SCHEDULE_KEEP_MAX) {
             let words =
                 format!("the schedules of a volume keep at most {SCHEDULE_KEEP_MAX} snapshots together: keep fewer");
@@ -206,7 +245,14 @@ impl State {
         let new = edited(self.label_schedules(), &command.schedules);
         check_count(new.len(), LABEL_SCHEDULES_MAX, "schedules on labels")?;
         for (name, on) in &new {
-            check_label(&on.key, &on.value)?;
+            if !on.is_of_metadata() {
+                check_label(&on.key, &on.value)?;
+            } else if on.schedule.store.is_none() {
+                return Err(Refusal::new(
+                    Code::InvalidArgument,
+                    "the metadata has no snapshots: say --to STORE",
+                ));
+            }
             on.schedule.check(name)?;
         }
         let old = std::mem::replace(&mut self.settings.schedules, new);
@@ -216,6 +262,7 @@ impl State {
             .filter(|(name, edit)| old.get(*name) != edit.as_ref())
         {
             let message = match edit {
+                Some(on) if on.is_of_metadata() => format!("schedule `{name}` was set for the metadata"),
                 Some(on) => format!("schedule `{name}` was set for the label {}={}", on.key, on.value),
                 None => format!("schedule `{name}` was removed"),
             };
@@ -253,6 +300,12 @@ impl Notes {
     }
 }
 
+impl LabelSchedule {
+    pub(crate) fn is_of_metadata(&self) -> bool {
+        self.key.is_empty()
+    }
+}
+
 impl Schedule {
     /// How many snapshots it has at the most: locked ones stay beyond `keep`.
     fn most(&self) -> u32 {
@@ -271,11 +324,18 @@ impl Schedule {
             );
             return Err(Refusal::new(Code::InvalidArgument, words));
         }
-        if SCHEDULE_EVERY_MS.contains(&self.every_ms) && (1..=SCHEDULE_KEEP_MAX).contains(&self.keep) {
+        let (most, what) = match &self.store {
+            Some(_) if self.lock_ms.is_some() => {
+                let words = "a schedule can't lock backups: set `lock` for the store, in the movers' configuration";
+                return Err(Refusal::new(Code::InvalidArgument, words));
+            }
+            Some(store) => check_store_name(store).map(|()| (SCHEDULE_BACKUPS_MAX, "backups"))?,
+            None => (SCHEDULE_KEEP_MAX, "snapshots"),
+        };
+        if SCHEDULE_EVERY_MS.contains(&self.every_ms) && (1..=most).contains(&self.keep) {
             return Ok(());
         }
-        let words =
-            format!("give schedule `{name}` an interval of 1m to 366d, and keep 1 to {SCHEDULE_KEEP_MAX} snapshots");
+        let words = format!("give schedule `{name}` an interval of 1m to 366d, and keep 1 to {most} {what}");
         Err(Refusal::new(Code::InvalidArgument, words))
     }
 }
@@ -325,8 +385,6 @@ pub(crate) fn edited<T: Clone>(map: &BTreeMap<String, T>, edits: &Edits<T>) -> B
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use cairn_proto::ids::VolumeId;
-
     use super::*;
     use crate::state::tests::{Fixture, GIB, attach, by_name, create};
 
@@ -388,6 +446,7 @@ pub(crate) mod tests {
                     keep: 101,
                     lock_ms: None,
                     freeze: false,
+                    store: None,
                 }),
             )
         });
@@ -404,6 +463,7 @@ pub(crate) mod tests {
                         keep,
                         lock_ms: None,
                         freeze: false,
+                        store: None,
                     }),
                 )]
                 .into()

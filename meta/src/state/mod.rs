@@ -29,6 +29,7 @@ pub mod mutes;
 pub mod nodes;
 #[cfg(test)]
 mod nodes_tests;
+pub mod offsite;
 pub(crate) mod parts;
 pub(crate) mod placement;
 pub mod principals;
@@ -220,6 +221,11 @@ impl State {
             Command::EndRootStep(command) => self.end_root_step(time_ms, command),
             Command::NoteRead(command) => self.note_read(time_ms, by, command),
             Command::NoteBackup(command) => self.note_backup(by, command),
+            Command::QueueJob(command) => self.queue_job(time_ms, by, command),
+            Command::FinishJob(command) => self.finish_job(time_ms, command),
+            Command::CancelJob(command) => self.cancel_job(time_ms, by, command),
+            Command::ForgetStore(command) => self.forget_store(time_ms, command),
+            Command::DropSeries(command) => self.drop_series(command),
             Command::NoteProbe(command) => self.note_probe(time_ms, by, command),
             Command::NumberLayers(command) => self.number_layers(command),
             Command::EndAttempt(command) => self.end_attempt(command),
@@ -266,6 +272,7 @@ impl State {
 
     /// What must hold between any two commands; the error says what does not.
     pub fn check_invariants(&self) -> Result<(), String> {
+        self.offsite.check()?;
         let fail = |what: String| Err(what);
         let named = self.volumes.values().filter(|volume| volume.trash.is_none()).count();
         if self.names.len() != named {

@@ -347,6 +347,7 @@ pub struct State {
     pub(crate) exports: Map<String, super::exports::Export>,
     pub(crate) settings: Settings,
     pub(crate) usage_days: UsageDays,
+    pub(crate) offsite: super::offsite::Offsite,
     pub(crate) tenants: Map<String, super::tenants::Tenant>,
     /// For how long the cluster has had both a leader and a locked snapshot.
     pub(crate) lock_clock_ms: u64,

@@ -8,6 +8,7 @@ use cairn_proto::codec::{DecodeError, Reader};
 
 use crate::state::index::Groups;
 use crate::state::model::State;
+use crate::state::offsite::Offsite;
 use crate::state::parts::{PartReader, PartWriter};
 use crate::state::recovery::Recovery;
 
@@ -92,6 +93,11 @@ impl State {
         out.record(&self.settings)?;
         out.record(&self.usage_days)?;
         out.map(&self.tenants)?;
+        out.map(&self.offsite.stores)?;
+        out.map(&self.offsite.series)?;
+        out.record(&self.offsite.last_job)?;
+        out.map(&self.offsite.open)?;
+        out.map(&self.offsite.ended)?;
         out.record(&self.lock_clock_ms)?;
         out.record(&self.members)?;
         out.record(&self.last_event)?;
@@ -127,6 +133,13 @@ impl State {
             settings: reader.record()?,
             usage_days: reader.record()?,
             tenants: reader.map()?,
+            offsite: Offsite {
+                stores: reader.map()?,
+                series: reader.map()?,
+                last_job: reader.record()?,
+                open: reader.map()?,
+                ended: reader.map()?,
+            },
             lock_clock_ms: reader.record()?,
             members: reader.record()?,
             last_event: reader.record()?,

@@ -175,7 +175,7 @@ impl State {
     }
 
     /// Checks that a tenant may have so much more. It visits no volume.
-    pub(super) fn check_quotas(&self, name: &str, more: Tally) -> Result<(), Refusal> {
+    pub(crate) fn check_quotas(&self, name: &str, more: Tally) -> Result<(), Refusal> {
         if name.is_empty() {
             return Ok(());
         }

@@ -130,7 +130,9 @@ impl Volume {
 
     /// Whether it has the name under which a command fills a new volume.
     pub(crate) fn is_partial(&self) -> bool {
-        self.name.ends_with(".copying") || self.name.contains(".importing-")
+        self.name.ends_with(".copying")
+            || self.name.ends_with(cairn_api::names::RESTORING)
+            || self.name.contains(".importing-")
     }
 }
 

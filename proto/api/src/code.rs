@@ -1,7 +1,5 @@
 //! The stable codes of errors, and the keys of gRPC metadata.
 
-use crate::admin::JobFailure;
-
 /// Metadata key of the stable code that every error carries.
 pub const CODE_KEY: &str = "cairn-code";
 /// Metadata key of the leader's address, in errors with code [`Code::NotLeader`].
@@ -12,21 +10,6 @@ pub const REVOKED_KEY: &str = "cairn-revoked";
 pub const INCARNATION_KEY: &str = "cairn-incarnation-bin";
 /// Metadata key by which a caller asks only whether a change would be made. If so, the answer is [`Code::Checked`].
 pub const CHECK_KEY: &str = "cairn-check";
-
-impl JobFailure {
-    /// `message` says what has failed, and what to do.
-    pub fn new(code: Code, message: impl Into<String>) -> JobFailure {
-        JobFailure {
-            code: code.as_str().to_string(),
-            message: message.into(),
-        }
-    }
-
-    /// Its code. That of a later version counts as `job-failed`.
-    pub fn known_code(&self) -> Code {
-        Code::from_text(&self.code).unwrap_or(Code::JobFailed)
-    }
-}
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $text:literal / $grpc:ident,)*) => {

@@ -13,6 +13,7 @@ pub mod client;
 mod code;
 mod convert;
 pub mod held;
+mod jobs;
 mod json;
 pub mod limits;
 pub mod load;

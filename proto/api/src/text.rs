@@ -5,6 +5,13 @@
 pub struct FreeText<'a>(pub &'a str);
 
 impl FreeText<'_> {
+    /// At most so many bytes of it.
+    #[must_use]
+    pub fn cut(self, bytes_max: usize) -> Self {
+        let end = (0..=bytes_max.min(self.0.len())).rfind(|end| self.0.is_char_boundary(*end));
+        FreeText(&self.0[..end.unwrap_or(0)])
+    }
+
     /// For storing: one line that is no longer than the text, with `?` for each control character.
     pub fn to_line(self) -> String {
         self.0.replace(is_control, "?")

@@ -6,6 +6,7 @@ mod guests;
 pub(crate) mod hosts;
 mod load;
 mod members;
+mod movers;
 mod nodes;
 pub(crate) mod processes;
 mod readers;

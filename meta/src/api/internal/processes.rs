@@ -121,6 +121,7 @@ fn ask(world: &mut World<'_>, process: String) -> Result<oneshot::Receiver<Diagn
     let state = world.state;
     let principal = match process.split_once('/') {
         Some(("export", name)) => Some(&state.export(name)?.principal),
+        Some(("mover", host)) => world.soft.offsite.movers.principal_on(host),
         Some(("node", name)) => state
             .lookup()
             .nodes_by_name

@@ -13,6 +13,7 @@ use crate::state::command::Selector;
 use crate::state::events::EventKind;
 use crate::state::labels::check_labels;
 use crate::state::model::{State, Volume};
+use crate::state::offsite::Order;
 use crate::state::principals::check_name;
 use crate::state::tenants::Tally;
 use crate::state::volumes::check_size;
@@ -56,6 +57,8 @@ record! {
         pub freeze: bool,
         /// At the commit: the volumes for which that has failed, and why.
         pub unfrozen: BTreeMap<VolumeId, String>,
+        /// The job that each of them is taken for.
+        pub job: Option<Box<Order>>,
     }
 }
 
@@ -147,7 +150,13 @@ impl State {
     }
 
     /// Whether this request has made these snapshots already.
-    pub(crate) fn has_taken(&self, names: &[(VolumeId, String)], request: RequestId) -> bool {
+    pub(crate) fn has_taken(&self, names: &[(VolumeId, String)], details: &Details) -> bool {
+        let request = details.id;
+        // A job may have ended, and released its snapshot.
+        let mut jobs = self.offsite.open.values().chain(self.offsite.ended.values());
+        if details.job.is_some() && jobs.any(|job| job.request == request) {
+            return true;
+        }
         let exists = |(id, name): &(VolumeId, String)| {
             let found = self.volumes.get(id).and_then(|volume| volume.history.named(name));
             found.is_some_and(|(_, snapshot)| snapshot.request == request && snapshot.kind == Kind::Kept)
@@ -192,6 +201,10 @@ impl State {
                 .snapshot(volume.history.next_number()?, Version::end_of(volume.generation))?;
             // After a snapshot each overwrite takes new space, which a full device refuses.
             self.check_space(*id, SNAPSHOT_FREE_PERCENT_MIN)?;
+        }
+        if let Some(order) = &details.job {
+            let volumes = Vec::from_iter(names.iter().map(|(id, _)| self.volumes[id].name.as_str()));
+            self.check_order(order, &volumes)?;
         }
         self.check_snapshot_count(names.iter().map(|(id, _)| *id))
     }
@@ -239,7 +252,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let CreateSnapshots { snapshots, details } = command;
         let names = Vec::from_iter(snapshots.iter().map(|new| (new.volume, new.name.clone())));
-        if self.has_taken(&names, details.id) {
+        if self.has_taken(&names, details) {
             return Ok(Outcome::Done);
         }
         self.check_snapshots(&names, details)?;
@@ -274,6 +287,7 @@ impl State {
             }
             changed.push((new.volume, volume));
         }
+        let taken = Vec::from_iter(names.iter().map(|(id, _)| (*id, self.volumes[id].layer)));
         self.volumes.extend(changed);
         for (id, name) in names {
             let how = match details.unfrozen.get(&id) {
@@ -283,6 +297,9 @@ impl State {
             };
             let message = format!("snapshot `{}@{name}` was taken{how}", self.volumes[&id].name);
             self.note_of(id, time_ms, EventKind::SnapshotTaken, message);
+        }
+        if let Some(order) = &details.job {
+            self.queue_for_snapshots(time_ms, by, details.id, order, taken);
         }
         Ok(Outcome::Done)
     }

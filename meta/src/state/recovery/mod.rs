@@ -107,6 +107,7 @@ impl State {
             self.feature_level = FEATURE_LEVEL;
         }
         self.recovery.last_grants = self.last_grants();
+        self.abandon_jobs(restart.time_ms, restart.incarnation.0);
         self.unserve_all();
         (self.incarnation, self.members, self.former_members) = (restart.incarnation, restart.members, Vec::new());
         self.nodes.change_range(.., |_, node| node.run = NO_RUN);

@@ -59,6 +59,15 @@ impl MetaClient {
     }
 
     all_pages! {
+        /// All jobs, or only the open ones; the newest first.
+        all_jobs(open: bool) -> ListJobsResponse = list_jobs.jobs, |last| ListJobsRequest {
+            before: last.map_or(0, |it: &Job| it.id),
+            open,
+            ..Default::default()
+        }
+    }
+
+    all_pages! {
         /// All nodes, by id.
         all_nodes() -> ListNodesResponse = list_nodes.nodes, |last| ListNodesRequest {
             after: last.map_or(0, |it: &Node| it.id),

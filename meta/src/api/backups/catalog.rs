@@ -1,0 +1,201 @@
+//! Stores, and what movers find in them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use cairn_api::Code;
+use cairn_api::admin::*;
+use cairn_api::internal::CatalogQuery;
+use cairn_api::names::LATEST;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::watch::no_mover;
+use crate::api::call::{Call, refuse};
+use crate::api::convert::{invalid, present};
+use crate::limits::{QUERY_POLL_MS, TEXT_BYTES_MAX, WISH_WAIT_MS};
+use crate::server::driver::World;
+use crate::state::access::Rpc;
+use crate::state::offsite::{check_store_name, tenant_of};
+use crate::state::{Refusal, command};
+
+fn names<'a>(world: &'a World<'_>) -> BTreeSet<&'a String> {
+    let offered = world.soft.offsite.movers.all().flat_map(|mover| &mover.stores);
+    offered.chain(world.state.offsite.stores.keys()).collect()
+}
+
+/// The store that a request means, if a running mover has it.
+pub(super) fn store(world: &World<'_>, wanted: &str) -> Result<String, Refusal> {
+    world.check_leads()?;
+    let names = Vec::from_iter(names(world).into_iter().map(String::as_str));
+    let name = match (wanted, &names[..]) {
+        ("", []) => "",
+        ("", [only]) => only,
+        ("", _) => return Err(invalid(format!("say which store: {}", names.join(", ")))),
+        _ => check_store_name(wanted).map(|()| wanted)?,
+    };
+    if world.soft.offsite.movers.have(name) {
+        return Ok(name.to_string());
+    }
+    if !world.knows_movers() {
+        return Err(Refusal::new(
+            Code::Busy,
+            "a new leader is just finding out which movers run: try again",
+        ));
+    }
+    let words = match name {
+        "" => "no mover runs: start `cairn serve mover`".to_string(),
+        _ if names.is_empty() || names.contains(&name) => no_mover(name),
+        _ => format!("{}, or choose from {}", no_mover(name), names.join(", ")),
+    };
+    Err(Refusal::new(Code::NoMover, words))
+}
+
+/// Refuses a schedule for a store that nobody knows: a typing error would cost backups.
+pub(crate) async fn check_stores(call: &Call, schedules: &[Schedule]) -> Result<(), Status> {
+    let wanted = BTreeSet::from_iter(schedules.iter().filter_map(|it| it.store.clone()));
+    if wanted.is_empty() {
+        return Ok(());
+    }
+    let checked = call.look(move |world, _| {
+        let mut new = wanted
+            .iter()
+            .filter(|name| !world.state.offsite.stores.contains_key(*name));
+        new.try_for_each(|name| store(world, name).map(drop))
+    });
+    checked.await
+}
+
+fn question(world: &World<'_>, request: ListBackupsRequest, is_own: bool) -> Result<CatalogQuery, Refusal> {
+    let ListBackupsRequest {
+        store: wanted,
+        volume,
+        series,
+        after,
+        as_of_unix_ms,
+    } = request;
+    if [&volume, &series, &after].iter().any(|it| it.len() > TEXT_BYTES_MAX) {
+        return Err(invalid(format!("a name has at most {TEXT_BYTES_MAX} bytes")));
+    }
+    let (store, offsite) = (store(world, &wanted)?, &world.state.offsite);
+    let id = world
+        .state
+        .names()
+        .get(&volume)
+        .filter(|_| is_own && as_of_unix_ms.is_none());
+    let known = id
+        .and_then(|id| offsite.series_in(&store, *id))
+        .filter(|it| !it.run.is_empty());
+    Ok(CatalogQuery {
+        id: 0,
+        store_id: offsite.stores.get(&store).map(|it| it.id.clone()).unwrap_or_default(),
+        last_runs: known.map(|it| (it.id.clone(), it.run.clone())).into_iter().collect(),
+        store,
+        series,
+        after,
+        volume,
+        as_of_unix_ms,
+    })
+}
+
+pub(super) async fn list_backups(call: Call, request: ListBackupsRequest) -> Result<ListBackupsResponse, Status> {
+    let read = call.read(move |world, access| {
+        let is_own = access.reaches(Rpc::ListBackups, tenant_of(&request.volume), false);
+        Ok((question(world, request, is_own)?, access.clone()))
+    });
+    let (question, access) = read.await?;
+    let end = Instant::now() + Duration::from_millis(WISH_WAIT_MS);
+    let mut answer = loop {
+        let (by, asked, id) = (
+            call.caller.clone(),
+            question.clone(),
+            u64::from_le_bytes(*cairn_trust::random()),
+        );
+        let answer = call.look(move |world, _| {
+            world.check_leads()?;
+            world.soft.offsite.queries.ask(by, asked, id, world.now)
+        });
+        match answer.await? {
+            Some(answer) => break answer,
+            None if Instant::now() < end => tokio::time::sleep(Duration::from_millis(QUERY_POLL_MS)).await,
+            None => {
+                let words = format!(
+                    "no mover has read store `{}` yet: try again, or see the movers' logs",
+                    question.store
+                );
+                return Err(refuse(Refusal::new(Code::Busy, words)));
+            }
+        }
+    };
+    if let Some(failure) = answer.failure {
+        let words = format!("{} ({})", failure.message, failure.code);
+        // A client would take other codes for news about the metadata servers.
+        let code = Some(failure.known_code())
+            .filter(|it| !matches!(it.grpc(), tonic::Code::Unavailable | tonic::Code::Unauthenticated));
+        return Err(refuse(Refusal::new(code.unwrap_or(Code::StoreUnreachable), words)));
+    }
+    // Rule BK14.
+    let reaches = |volume: &str| access.reaches(Rpc::ListBackups, tenant_of(volume), false);
+    answer.backups.retain(|it| reaches(&it.volume));
+    answer
+        .backups
+        .iter_mut()
+        .for_each(|it| it.store.clone_from(&question.store));
+    answer.damage.retain(|_| reaches(""));
+    Ok(ListBackupsResponse {
+        backups: answer.backups,
+        next: answer.next,
+        unreadable: answer.damage.into_iter().map(|it| it.message).collect(),
+    })
+}
+
+/// The backup that is meant; the newest one if there is no name. That of another tenant seems not to exist.
+pub(super) async fn find(
+    call: &Call,
+    wanted: &BackupSelector,
+    as_of_unix_ms: Option<u64>,
+) -> Result<StoredBackup, Status> {
+    let BackupSelector { store, series, name } = wanted.clone();
+    if series.is_empty() {
+        return Err(refuse(invalid("name the backup's series, as `ListBackups` gives it")));
+    }
+    let request = ListBackupsRequest {
+        store,
+        series,
+        as_of_unix_ms,
+        ..Default::default()
+    };
+    let mut page = list_backups(call.clone(), request).await?;
+    let is_meant = |it: &StoredBackup| it.series == wanted.series && ["", LATEST, &it.name].contains(&name.as_str());
+    page.backups.into_iter().rfind(is_meant).ok_or_else(|| {
+        refuse(match page.unreadable.pop() {
+            Some(why) => Refusal::new(Code::BackupDamaged, why),
+            None => Refusal::new(Code::BackupNotFound, "there is no such backup: see `cairn backup list`"),
+        })
+    })
+}
+
+fn stores(world: &World<'_>) -> Stores {
+    let stores = names(world).into_iter().map(|name| {
+        let known = world.state.offsite.stores.get(name);
+        let movers = world.soft.offsite.movers.all().filter(|it| it.stores.contains(name));
+        Store {
+            name: name.clone(),
+            id: known.and_then(|it| present(&it.id)),
+            movers: movers.map(|it| it.host.clone()).collect(),
+            swept_unix_ms: known.and_then(|it| it.sweep.as_ref()).map(|end| end.time_ms),
+        }
+    });
+    Stores {
+        stores: stores.collect(),
+    }
+}
+
+pub(super) async fn list_stores(call: Call, _: ListStoresRequest) -> Result<Stores, Status> {
+    call.read(|world, _| world.check_leads().map(|()| stores(world))).await
+}
+
+pub(super) async fn forget_store(call: Call, request: ForgetStoreRequest) -> Result<Stores, Status> {
+    let forget = command::ForgetStore { name: request.name };
+    call.propose(|_, _| Ok(forget.into()), |_, world| stores(world)).await
+}

@@ -1,0 +1,321 @@
+//! The service `Backups`. This file has the calls that make and cancel jobs.
+
+mod catalog;
+pub(super) mod lists;
+pub(crate) mod watch;
+
+use cairn_api::Code;
+use cairn_api::admin::*;
+use cairn_api::names::{METADATA, full_name};
+use cairn_proto::ids::VolumeId;
+use cairn_proto::units::ByteSize;
+pub(super) use catalog::check_stores;
+use catalog::{find, forget_store, list_backups, list_stores};
+use lists::{list_jobs, list_series, to_jobs};
+use tonic::Status;
+
+use crate::api::call::{Call, refuse};
+use crate::api::convert::{invalid, request_id};
+use crate::api::internal::tasks::pursue;
+use crate::limits::VOLUMES_AT_ONCE_MAX;
+use crate::server::driver::World;
+use crate::snapshot_jobs::Wish;
+use crate::state::Refusal;
+use crate::state::command::{self, Selector};
+use crate::state::history::{Details, RequestId};
+use crate::state::offsite::{JobKind, Order, Restore, snapshot_name, tenant_of};
+use crate::state::tenants::Tally;
+
+service! {
+    backups_server::Backups {
+        CreateBackups: create_backups(CreateBackupsRequest) -> CreateBackupsResponse;
+        ListBackups: list_backups(ListBackupsRequest) -> ListBackupsResponse;
+        RestoreBackup: restore_backup(RestoreBackupRequest) -> Job;
+        DeleteBackup: delete_backup(DeleteBackupRequest) -> Job;
+        VerifyBackups: verify_backups(VerifyBackupsRequest) -> Job;
+        SweepStore: sweep_store(SweepStoreRequest) -> Job;
+        ListJobs: list_jobs(ListJobsRequest) -> ListJobsResponse;
+        CancelJob: cancel_job(CancelJobRequest) -> Job;
+        ListSeries: list_series(ListSeriesRequest) -> ListSeriesResponse;
+        ListStores: list_stores(ListStoresRequest) -> Stores;
+        ForgetStore: forget_store(ForgetStoreRequest) -> Stores;
+    }
+}
+
+/// What a request wants queued.
+#[derive(Default)]
+struct Wanted {
+    order: Order,
+    /// The volumes that need a snapshot for it.
+    volumes: Vec<Selector>,
+    freeze: bool,
+}
+
+impl From<Order> for Wanted {
+    fn from(order: Order) -> Wanted {
+        Wanted {
+            order,
+            ..Wanted::default()
+        }
+    }
+}
+
+async fn jobs_of(call: &Call, request: RequestId) -> Result<Vec<Job>, Status> {
+    let read = call.read(move |world, access| {
+        world.check_leads()?;
+        let (state, ids) = (world.state, world.state.offsite.jobs_of(&access.name, request));
+        let waiting = ids
+            .iter()
+            .filter_map(|id| state.offsite.open.get(id))
+            .filter(|job| !lists::is_ready(world, job));
+        for owner in Vec::from_iter(waiting.filter_map(|job| job.order.owner)) {
+            world.soft.heal.want_frozen(state, owner, world.now);
+        }
+        Ok(to_jobs(world, ids))
+    });
+    read.await
+}
+
+/// Queues the jobs of a request. A repetition gets the same jobs, though what it asks for may be impossible by now.
+async fn queue(
+    call: &Call,
+    id: &str,
+    wanted: impl Future<Output = Result<Wanted, Status>>,
+) -> Result<CreateBackupsResponse, Status> {
+    let request = RequestId(request_id(id).map_err(refuse)?);
+    let jobs = jobs_of(call, request).await?;
+    if !jobs.is_empty() {
+        return Ok(CreateBackupsResponse { jobs, waits_for: None });
+    }
+    let Wanted {
+        mut order,
+        volumes,
+        freeze,
+    } = wanted.await?;
+    let read = call.read(move |world, access| {
+        let mut ids = Vec::new();
+        for volume in volumes {
+            access.check_volume(world.state, order.kind.rpc(), &volume, |_| false)?;
+            ids.push(world.state.find_live(&volume)?.0);
+        }
+        ids.iter().try_for_each(|id| world.check_grant_is_new(*id))?;
+        order.store = catalog::store(world, &order.store)?;
+        Ok((ids, Box::new(order)))
+    });
+    let (ids, order) = read.await?;
+    if ids.is_empty() {
+        call.propose(move |_, _| Ok(command::QueueJob { request, order }.into()), |_, _| ())
+            .await?;
+    } else {
+        let names = ids
+            .into_iter()
+            .map(|id| (id, snapshot_name(&order.store, request)))
+            .collect();
+        let details = Details {
+            id: request,
+            freeze,
+            job: Some(order),
+            ..Details::default()
+        };
+        if let waits_for @ Some(_) = pursue(call, Wish::Snapshots { names, details }).await? {
+            return Ok(CreateBackupsResponse { jobs, waits_for });
+        }
+    }
+    match jobs_of(call, request).await? {
+        jobs if jobs.is_empty() => Err(refuse(invalid("another request has this id: generate a new one"))),
+        jobs => Ok(CreateBackupsResponse { jobs, waits_for: None }),
+    }
+}
+
+fn only_job(mut answer: CreateBackupsResponse) -> Result<Job, Status> {
+    let job = answer.jobs.pop();
+    job.ok_or_else(|| {
+        refuse(Refusal::new(
+            Code::Busy,
+            format!("the snapshot waits for {}: try again", answer.waits_for()),
+        ))
+    })
+}
+
+async fn create_backups(call: Call, request: CreateBackupsRequest) -> Result<CreateBackupsResponse, Status> {
+    let CreateBackupsRequest {
+        volumes,
+        store,
+        id,
+        full,
+        freeze,
+    } = request;
+    let is_mixed = volumes.len() > 1 && volumes.iter().any(|name| name == METADATA);
+    let is_distinct = std::collections::BTreeSet::from_iter(&volumes).len() == volumes.len();
+    if is_mixed || !is_distinct || !(1..=VOLUMES_AT_ONCE_MAX).contains(&volumes.len()) {
+        return Err(refuse(invalid(format!(
+            "name 1 to {VOLUMES_AT_ONCE_MAX} different volumes, or `{METADATA}` alone"
+        ))));
+    }
+    let wanted = Wanted {
+        order: Order {
+            store,
+            full,
+            ..Order::default()
+        },
+        volumes: volumes
+            .into_iter()
+            .filter(|name| name != METADATA)
+            .map(Selector::Name)
+            .collect(),
+        freeze,
+    };
+    queue(&call, &id, async { Ok(wanted) }).await
+}
+
+fn order_for(call: &Call, kind: JobKind, backup: &StoredBackup) -> Order {
+    let is_here = backup.cluster_id == call.calls.identity().cluster().to_string();
+    Order {
+        kind,
+        store: backup.store.clone(),
+        series: backup.series.clone(),
+        volume: backup.volume.clone(),
+        owner: is_here.then_some(VolumeId(backup.volume_id)),
+        backup: backup.name.clone(),
+        ..Order::default()
+    }
+}
+
+/// A request that has forgotten the name must not mean the newest backup.
+fn named(backup: Option<BackupSelector>) -> Result<BackupSelector, Status> {
+    backup
+        .filter(|it| !it.name.is_empty())
+        .ok_or_else(|| refuse(invalid("name a backup, or say `latest`")))
+}
+
+async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job, Status> {
+    let RestoreBackupRequest {
+        backup,
+        name,
+        options,
+        id,
+    } = request;
+    let options = options.unwrap_or_default();
+    if (options.take_over && options.as_of_unix_ms.is_some()) || (options.decrypt && options.kek.is_some()) {
+        return Err(refuse(invalid(
+            "say only one of --take-over and --as-of, and only one of --decrypt and --kek",
+        )));
+    }
+    let wanted = async {
+        let backup = find(&call, &named(backup)?, options.as_of_unix_ms).await?;
+        if backup.volume == METADATA {
+            return Err(refuse(invalid(
+                "the metadata is no volume: fetch it with `cairn backup export`",
+            )));
+        }
+        let restore = Restore {
+            target: full_name(tenant_of(&backup.volume), &name),
+            take_over: options.take_over,
+            as_of_ms: options.as_of_unix_ms,
+            decrypt: options.decrypt,
+            skip_damaged: options.skip_damaged,
+            kek: options.kek,
+            profile: options.profile,
+        };
+        let order = Order {
+            restore: Some(restore.clone()),
+            ..order_for(&call, JobKind::Restore, &backup)
+        };
+        let checked = call.read(move |world, access| {
+            access.check_order(&order)?;
+            world.state.check_restore(&restore)?;
+            check_room(world, &restore, &backup).map(|()| Wanted::from(order))
+        });
+        checked.await
+    };
+    only_job(queue(&call, &id, wanted).await?)
+}
+
+/// Refuses a restore that can't fit, before anything is copied.
+fn check_room(world: &World<'_>, restore: &Restore, backup: &StoredBackup) -> Result<(), Refusal> {
+    let (state, tenant) = (world.state, tenant_of(&restore.target));
+    state.check_quotas(
+        tenant,
+        Tally {
+            volumes: 1,
+            provisioned_bytes: backup.size_bytes.into(),
+            ..Tally::default()
+        },
+    )?;
+    let profile = restore.profile.as_ref().map(|name| state.profile(name)).transpose()?;
+    let pools = state.pools(|_| false, |_| 0).into_iter();
+    let pools = pools.filter(|pool| {
+        profile
+            .and_then(|it| it.medium)
+            .is_none_or(|it| pool.medium == Some(it))
+    });
+    let room = pools.map(|pool| {
+        let replicas = profile.map_or(pool.replicas, |it| it.replicas.into());
+        pool.writable_bytes.saturating_mul(pool.replicas) / replicas.max(1)
+    });
+    let room = room.max().unwrap_or(0);
+    if backup.data_bytes <= room {
+        return Ok(());
+    }
+    let words = format!(
+        "the backup has {} of data, and the cluster has room for {}: free space, add devices, or choose a --profile \
+         with fewer replicas",
+        ByteSize(backup.data_bytes),
+        ByteSize(room)
+    );
+    Err(Refusal::new(Code::NoSpace, words))
+}
+
+async fn delete_backup(call: Call, DeleteBackupRequest { backup, id }: DeleteBackupRequest) -> Result<Job, Status> {
+    let wanted = async {
+        let backup = find(&call, &named(backup)?, None).await?;
+        Ok(order_for(&call, JobKind::Delete, &backup).into())
+    };
+    only_job(queue(&call, &id, wanted).await?)
+}
+
+async fn verify_backups(call: Call, request: VerifyBackupsRequest) -> Result<Job, Status> {
+    let (selector, against_volume) = (request.backup.unwrap_or_default(), request.against_volume);
+    let wanted = async {
+        let is_whole = selector.name.is_empty() && !against_volume;
+        if is_whole && selector.series.is_empty() {
+            return Ok(Order {
+                kind: JobKind::Verify,
+                store: selector.store.clone(),
+                ..Order::default()
+            }
+            .into());
+        }
+        let mut wanted = Wanted::from(order_for(&call, JobKind::Verify, &find(&call, &selector, None).await?));
+        if is_whole {
+            wanted.order.backup.clear();
+        }
+        if against_volume {
+            let words = "the backup is of no volume of this cluster: leave --against-volume out";
+            let owner = wanted
+                .order
+                .owner
+                .ok_or_else(|| refuse(Refusal::new(Code::VolumeNotFound, words)))?;
+            wanted.volumes.push(Selector::Id(owner));
+        }
+        Ok(wanted)
+    };
+    only_job(queue(&call, &request.id, wanted).await?)
+}
+
+async fn sweep_store(call: Call, SweepStoreRequest { store, id }: SweepStoreRequest) -> Result<Job, Status> {
+    let order = Order {
+        kind: JobKind::Sweep,
+        store,
+        ..Order::default()
+    };
+    only_job(queue(&call, &id, async { Ok(order.into()) }).await?)
+}
+
+async fn cancel_job(call: Call, CancelJobRequest { id }: CancelJobRequest) -> Result<Job, Status> {
+    let cancelled = call.propose(
+        move |world, _| world.check_ids_are_new().map(|()| command::CancelJob { id }.into()),
+        move |_, world| to_jobs(world, [id]).pop().unwrap_or_default(),
+    );
+    cancelled.await
+}

@@ -1,0 +1,167 @@
+//! The leader's regular work for backups, their problems and their metrics.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_api::ProblemCode;
+use cairn_api::admin::Problem;
+use cairn_proto::ids::VolumeId;
+use cairn_proto::time::Time;
+use cairn_proto::units::{ByteSize, utc};
+
+use crate::limits::{BACKUP_GAUGES_MAX, MOVERS_KNOWN_MS};
+use crate::offsite::due::Queues;
+use crate::offsite::movers::Movers;
+use crate::offsite::queries::Queries;
+use crate::offsite::survey::{Finding, Survey};
+use crate::server::driver::World;
+use crate::state::access::{Access, Rpc};
+use crate::state::command::Command;
+use crate::state::offsite::{Series, tenant_of};
+
+/// What one leader knows about backups.
+#[derive(Debug, Default)]
+pub(crate) struct Watch {
+    pub(crate) movers: Movers,
+    pub(crate) queries: Queries,
+    pub(crate) survey: Survey,
+    /// The metric of a volume goes with its last handle.
+    ages: BTreeMap<VolumeId, Vec<metrics::Gauge>>,
+}
+
+impl Watch {
+    pub(crate) fn new(now: Time) -> Watch {
+        Watch {
+            movers: Movers::new(now),
+            ..Watch::default()
+        }
+    }
+}
+
+impl World<'_> {
+    /// Whether this leader has had the time to hear all movers.
+    pub(super) fn knows_movers(&self) -> bool {
+        self.now.saturating_since(self.soft.heal.leader_since) >= Duration::from_millis(MOVERS_KNOWN_MS)
+    }
+}
+
+/// Takes a step of the survey, and returns what the leader shall propose.
+pub(crate) fn step(world: &mut World<'_>, queues: &Queues) -> Vec<Command> {
+    let (state, clocks) = (world.state, world.clocks());
+    let is_sure = world.check_ids_are_new().is_ok() && !state.is_recovering();
+    let Watch {
+        movers,
+        queries,
+        survey,
+        ages,
+    } = &mut world.soft.offsite;
+    movers.expire(state, world.now);
+    queries.expire(world.now);
+    let (visited, orphans) = survey.step(state, movers, clocks.passed_ms());
+    for id in visited {
+        let has_room = ages.len() < BACKUP_GAUGES_MAX || ages.contains_key(&id);
+        let gauges = Vec::from_iter(survey.of(id).iter().filter(|_| has_room).filter_map(|it| {
+            let (age_ms, labels) = (it.age_ms?, [("volume", it.volume.clone()), ("store", it.store.clone())]);
+            let gauge = metrics::gauge!("cairn_backup_age_seconds", &labels);
+            gauge.set((age_ms / 1000) as f64);
+            Some(gauge)
+        }));
+        ages.remove(&id);
+        ages.extend((!gauges.is_empty()).then_some((id, gauges)));
+    }
+    let Some(now_ms) = clocks.agreed_ms().filter(|_| is_sure) else {
+        return Vec::new();
+    };
+    let due = queues.due_jobs(state, now_ms).into_iter().map(Command::from);
+    due.chain(orphans.map(Command::from)).collect()
+}
+
+pub(crate) fn gauge(world: &World<'_>) {
+    let Watch { movers, survey, .. } = &world.soft.offsite;
+    let running: usize = movers.all().map(|mover| mover.jobs.len()).sum();
+    let open = if world.leads { world.state.offsite.open.len() } else { 0 };
+    let late = survey
+        .troubled()
+        .filter(|(_, it)| it.problems.contains(&ProblemCode::BackupLate));
+    metrics::gauge!("cairn_meta_jobs", "state" => "running").set(running as f64);
+    metrics::gauge!("cairn_meta_jobs", "state" => "queued").set(open.saturating_sub(running) as f64);
+    metrics::gauge!("cairn_meta_movers").set(movers.all().count() as f64);
+    metrics::gauge!("cairn_meta_backups_late").set(late.count() as f64);
+}
+
+/// One problem for each code and store, as far as the caller may see the series. It names the first case.
+pub(crate) fn problems<'a>(world: &'a World<'_>, access: &Access) -> Vec<Problem> {
+    let (offsite, watch) = (&world.state.offsite, &world.soft.offsite);
+    let mut found = BTreeMap::<(&str, &str), Problem>::new();
+    let mut say = |code: ProblemCode, store: &'a str, volume: &str, words: &dyn Fn() -> String| {
+        let is_true = code != ProblemCode::NoMover || (world.knows_movers() && !watch.movers.have(store));
+        if is_true && access.reaches(Rpc::ListSeries, tenant_of(volume), false) {
+            let new = || Problem::new(code, words()).about(store).with_extent(0);
+            found.entry((code.as_str(), store)).or_insert_with(new).extent += 1;
+        }
+    };
+    for (id, finding) in watch.survey.troubled() {
+        for code in &finding.problems {
+            let words = || describe(*code, finding, offsite.series_in(&finding.store, id));
+            say(*code, &finding.store, &finding.volume, &words);
+        }
+    }
+    for order in offsite.open.values().map(|job| &job.order) {
+        say(ProblemCode::NoMover, &order.store, &order.volume, &|| {
+            no_mover(&order.store)
+        });
+    }
+    for (name, store) in &offsite.stores {
+        for (series, damage) in &store.damaged {
+            let which = if damage.volume.is_empty() {
+                series
+            } else {
+                &damage.volume
+            };
+            let words = || format!("backups of `{which}` in store `{name}` are damaged: {}", damage.message);
+            say(ProblemCode::BackupDamaged, name, &damage.volume, &words);
+        }
+        if let Some(failure) = store.sweep_failure() {
+            let words = || format!("the sweep of store `{name}` has failed: {}", failure.message);
+            say(ProblemCode::BackupFailing, name, "", &words);
+        }
+    }
+    let counted = found.into_values().map(|mut problem| {
+        if problem.code == ProblemCode::NoMover.as_str() {
+            problem.extent = 1;
+        } else if problem.extent > 1 {
+            problem.message = format!("{} cases, such as: {}", problem.extent, problem.message);
+        }
+        problem
+    });
+    counted.collect()
+}
+
+pub(super) fn no_mover(store: &str) -> String {
+    format!("no running mover has store `{store}`: start `cairn serve mover` with a section [stores.{store}]")
+}
+
+fn describe(code: ProblemCode, Finding { volume, store, .. }: &Finding, series: Option<&Series>) -> String {
+    let series = series.cloned().unwrap_or_default();
+    match code {
+        ProblemCode::BackupLate => {
+            let since = series
+                .last
+                .map(|it| format!(" since {}", utc(it.time_ms)))
+                .unwrap_or_default();
+            format!("`{volume}` has had no backup in store `{store}`{since}: see `cairn backup jobs`")
+        }
+        ProblemCode::BackupFailing => {
+            let why = series.failure.map(|(_, it)| format!(": {} ({})", it.message, it.code));
+            format!(
+                "the last backup of `{volume}` to store `{store}` has failed{}",
+                why.unwrap_or_default()
+            )
+        }
+        ProblemCode::BackupDamaged => format!(
+            "the last backup of `{volume}` in store `{store}` lacks {} that the cluster can't read: keep older backups",
+            ByteSize(series.lost_bytes)
+        ),
+        _ => no_mover(store),
+    }
+}

@@ -1,0 +1,217 @@
+//! The service `Movers`.
+
+use std::time::Duration;
+
+use cairn_api::FreeText;
+use cairn_api::admin::{JobFailure, RestoreOptions};
+use cairn_api::internal::*;
+use cairn_api::limits::{DAMAGED_SERIES_MAX, JOB_TEXT_BYTES_MAX, STORES_MAX};
+use cairn_proto::ids::VolumeId;
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::api::backups::lists::is_ready;
+use crate::api::call::{Call, refuse};
+use crate::api::convert::invalid;
+use crate::limits::{ATTEND_POLL_MS, ATTEND_WAIT_MS, PAGE_MAX, TEXT_BYTES_MAX};
+use crate::offsite::movers::{Mover, MoverId};
+use crate::server::driver::World;
+use crate::state::offsite::{Damage, End, Failure, FinishJob, JobKind, check_store_name, no_job, tenant_of};
+use crate::state::{Refusal, State};
+
+service! {
+    movers_server::Movers {
+        Attend: attend(AttendRequest) -> AttendResponse;
+        FinishJob: finish_job(FinishJobRequest) -> FinishJobResponse;
+        AnswerQuery: answer_query(AnswerQueryRequest) -> AnswerQueryResponse;
+    }
+}
+
+/// One bounded line. A mover passes on what a store's server has said.
+fn line(text: &str, bytes_max: usize) -> String {
+    let lines = FreeText(text).cut(bytes_max).0.lines().map(str::trim);
+    FreeText(&Vec::from_iter(lines).join(" ")).to_line()
+}
+
+fn bounded(failure: JobFailure) -> JobFailure {
+    JobFailure::new(failure.known_code(), line(&failure.message, JOB_TEXT_BYTES_MAX))
+}
+
+async fn attend(call: Call, mut request: AttendRequest) -> Result<AttendResponse, Status> {
+    if request.stores.len() > STORES_MAX || request.jobs.len().max(request.queries.len()) > PAGE_MAX {
+        return Err(refuse(invalid(format!(
+            "a mover has at most {STORES_MAX} stores, and a few jobs"
+        ))));
+    }
+    request
+        .stores
+        .iter()
+        .try_for_each(|name| check_store_name(name))
+        .map_err(refuse)?;
+    request
+        .jobs
+        .values_mut()
+        .for_each(|it| it.phase = line(&it.phase, TEXT_BYTES_MAX));
+    let id = (call.caller.name.clone(), request.mover);
+    let report = Mover {
+        host: line(&request.host, TEXT_BYTES_MAX),
+        stores: request.stores.into_iter().collect(),
+        jobs: request.jobs,
+        ..Mover::default()
+    };
+    let (mover, told, leaving) = (id.clone(), report.clone(), request.leaving);
+    let heard = call.look(move |world, _| {
+        world.check_leads()?;
+        let movers = &mut world.soft.offsite.movers;
+        if leaving {
+            movers.leave(&mover);
+            return Ok(());
+        }
+        movers.heard(
+            world.state,
+            &mover,
+            Mover {
+                heard: world.now,
+                ..told
+            },
+        )
+    });
+    heard.await?;
+    if leaving {
+        return Ok(AttendResponse::default());
+    }
+    let end = Instant::now() + Duration::from_millis(ATTEND_WAIT_MS);
+    loop {
+        // The pause comes first, so that a mover that is slow to stop a job does not call without end.
+        tokio::time::sleep(Duration::from_millis(ATTEND_POLL_MS)).await;
+        let id = id.clone();
+        let mut answer = call.look(move |world, _| work_for(world, &id)).await?;
+        answer.queries.retain(|it| !request.queries.contains(&it.id));
+        let has_news = !answer.queries.is_empty() || answer.jobs.iter().map(|it| &it.id).ne(report.jobs.keys());
+        if has_news || Instant::now() >= end {
+            return Ok(answer);
+        }
+    }
+}
+
+fn work_for(world: &mut World<'_>, id: &MoverId) -> Result<AttendResponse, Refusal> {
+    world.check_leads()?;
+    // An empty answer would stop the mover's jobs.
+    let unknown = || Refusal::new(cairn_api::Code::Busy, "the leader has changed: report again");
+    let stores = world.soft.offsite.movers.get(id).ok_or_else(unknown)?.stores.clone();
+    // An old copy of the metadata may have a deletion that was cancelled since.
+    let is_sure = world.check_ids_are_new().is_ok();
+    let mut movers = std::mem::take(&mut world.soft.offsite.movers);
+    let jobs = movers.assign(world.state, world.now, id, |job| is_sure && is_ready(world, job));
+    world.soft.offsite.movers = movers;
+    Ok(AttendResponse {
+        jobs: jobs.into_iter().map(|id| to_job(world.state, id)).collect(),
+        queries: world.soft.offsite.queries.assign(id, &stores, world.now),
+    })
+}
+
+fn to_job(state: &State, id: u64) -> MoverJob {
+    let job = &state.offsite.open[&id];
+    let order = job.order.clone();
+    let known = order.owner.and_then(|id| state.offsite.series_in(&order.store, id));
+    let is_past = order.restore.as_ref().is_some_and(|it| it.as_of_ms.is_some());
+    let known = known.filter(|it| !is_past && (order.series.is_empty() || order.series == it.id));
+    let volume = order.target().unwrap_or(&order.volume).to_string();
+    MoverJob {
+        id,
+        kind: order.kind.shown().into(),
+        store_id: state.offsite.stores[&order.store].id.clone(),
+        store: order.store,
+        series: known.map_or(order.series, |it| it.id.clone()),
+        last_run: known.map(|it| it.run.clone()).unwrap_or_default(),
+        backup: order.backup,
+        volume_id: order.owner.unwrap_or_default().0,
+        tenant: tenant_of(&volume).to_string(),
+        volume,
+        layer: job.snapshot.unwrap_or_default().0,
+        schedule: order.schedule,
+        keep: order.keep,
+        full: order.full,
+        group_volumes: job.group_volumes,
+        restore: order.restore.map(|it| RestoreOptions {
+            take_over: it.take_over,
+            as_of_unix_ms: it.as_of_ms,
+            decrypt: it.decrypt,
+            skip_damaged: it.skip_damaged,
+            kek: it.kek,
+            profile: it.profile,
+        }),
+        against_volume: order.kind == JobKind::Verify && job.snapshot.is_some(),
+        created_unix_ms: job.created_ms,
+    }
+}
+
+async fn finish_job(call: Call, request: FinishJobRequest) -> Result<FinishJobResponse, Status> {
+    let (id, mover) = (request.id, (call.caller.name.clone(), request.mover));
+    let (name, result) = (
+        |text: &str| line(text, TEXT_BYTES_MAX),
+        request.result.unwrap_or_default(),
+    );
+    let damage = request.damage.iter().take(DAMAGED_SERIES_MAX).map(|it| {
+        let (volume, message) = (name(&it.volume), line(&it.message, JOB_TEXT_BYTES_MAX));
+        (name(&it.series), Damage { volume, message })
+    });
+    let finish = FinishJob {
+        id,
+        end: Box::new(End {
+            time_ms: 0,
+            failure: request
+                .failure
+                .map(bounded)
+                .map(|JobFailure { code, message }| Failure { code, message }),
+            volume_bytes: result.volume_bytes,
+            store_bytes: result.store_bytes,
+            lost_bytes: result.lost_bytes,
+            note: line(result.note(), JOB_TEXT_BYTES_MAX),
+        }),
+        store_id: name(&request.store_id),
+        series: name(&request.series),
+        run: name(&request.run),
+        damage: damage.collect(),
+        restored: VolumeId(request.restored_volume_id),
+    };
+    let finished = call.propose(
+        move |world, _| {
+            // 1. A mover is frozen, and another takes its job. 2. It wakes, and finds its run overtaken. 3. Its
+            // failure would end the job, and delete the snapshot that the other one reads.
+            match world.soft.offsite.movers.holder_of(id) {
+                Some((holder, _)) if *holder != mover => Err(no_job(id)),
+                _ => world.check_ids_are_new().map(|()| finish.into()),
+            }
+        },
+        move |_, world| note_end(world, id),
+    );
+    finished.await.map(|()| FinishJobResponse {})
+}
+
+fn note_end(world: &mut World<'_>, id: u64) {
+    let (now_ms, watch) = (world.clocks().passed_ms(), &mut world.soft.offsite);
+    let Ok(job) = world.state.offsite.job(id) else { return };
+    let has_failed = job.end.as_ref().is_some_and(|end| end.failure.is_some());
+    let result = if has_failed { "failed" } else { "done" };
+    metrics::counter!("cairn_meta_jobs_ended_total", "kind" => job.order.kind.shown().as_str(), "result" => result)
+        .increment(1);
+    if let Some(owner) = job.order.owner {
+        watch.survey.visit(world.state, &watch.movers, owner, now_ms);
+    }
+}
+
+async fn answer_query(call: Call, mut answer: AnswerQueryRequest) -> Result<AnswerQueryResponse, Status> {
+    answer.failure = answer.failure.map(bounded);
+    answer.damage.truncate(DAMAGED_SERIES_MAX);
+    answer
+        .damage
+        .iter_mut()
+        .for_each(|it| it.message = line(&it.message, JOB_TEXT_BYTES_MAX));
+    let passed_on = call.look(move |world, _| {
+        world.check_leads()?;
+        world.soft.offsite.queries.answered(answer);
+        Ok(AnswerQueryResponse {})
+    });
+    passed_on.await
+}

@@ -1,0 +1,96 @@
+//! Which backups and sweeps are due. A schedule takes a snapshot only while the store's queue is short. So 100,000
+//! volumes that are due cost neither jobs nor snapshots until the movers get to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_proto::ids::VolumeId;
+
+use super::movers::Movers;
+use crate::limits::{BACKUP_RETRY_MS, SCHEDULED_JOBS_MAX, STORE_SWEEP_MS};
+use crate::retention::slot;
+use crate::state::State;
+use crate::state::history::RequestId;
+use crate::state::offsite::{JobKind, METADATA_ID, Order, QueueJob, Saved};
+
+/// For each store that has a mover: the volumes that have an open backup.
+#[derive(Debug, Default)]
+pub struct Queues(BTreeMap<String, Queue>);
+
+#[derive(Debug, Default)]
+struct Queue {
+    volumes: BTreeSet<VolumeId>,
+    scheduled: usize,
+    has_sweep: bool,
+}
+
+impl Queues {
+    pub(crate) fn new(state: &State, movers: &Movers) -> Queues {
+        let stores = movers.all().flat_map(|mover| &mover.stores);
+        let mut queues = BTreeMap::from_iter(stores.map(|name| (name.clone(), Queue::default())));
+        for order in state.offsite.open.values().map(|job| &job.order) {
+            if let Some(queue) = queues.get_mut(&order.store) {
+                queue
+                    .volumes
+                    .extend(order.owner.filter(|_| order.kind == JobKind::Backup));
+                queue.scheduled += usize::from(!order.schedule.is_empty());
+                queue.has_sweep |= order.kind == JobKind::Sweep;
+            }
+        }
+        Queues(queues)
+    }
+
+    /// The backup of a volume that has been due for the longest, and whether it freezes the guest.
+    pub(crate) fn due_backup(&self, state: &State, id: VolumeId, now_ms: u64) -> Option<(Order, bool)> {
+        let due = state
+            .backup_schedules(id)
+            .into_iter()
+            .filter_map(|(name, store, schedule)| {
+                let queue = self
+                    .0
+                    .get(store)
+                    .filter(|it| it.scheduled < SCHEDULED_JOBS_MAX || id == METADATA_ID)?;
+                let series = state.offsite.series_in(store, id);
+                let failed_ms = series.and_then(|it| it.failure.as_ref()).map(|(time_ms, _)| *time_ms);
+                let rests = failed_ms.is_some_and(|it| it.abs_diff(now_ms) < BACKUP_RETRY_MS.min(schedule.every_ms));
+                let slot = |unix_ms| slot(id, schedule.every_ms, unix_ms);
+                let is_old = |it: &Saved| slot(it.time_ms) != slot(now_ms) && !it.is_current(state.volumes().get(&id));
+                let saved = series.and_then(|it| it.scheduled.get(name));
+                let is_due = !rests && !queue.volumes.contains(&id) && saved.is_none_or(is_old);
+                is_due.then(|| (saved.map(|it| it.time_ms), name, store, schedule))
+            });
+        let (_, name, store, schedule) = due.min_by_key(|(saved_ms, ..)| *saved_ms)?;
+        let order = Order {
+            store: store.to_string(),
+            schedule: name.to_string(),
+            keep: schedule.keep,
+            ..Order::default()
+        };
+        Some((order, schedule.freeze))
+    }
+
+    /// The jobs that are due and need no snapshot: a backup of the metadata, and sweeps.
+    pub(crate) fn due_jobs(&self, state: &State, now_ms: u64) -> Vec<QueueJob> {
+        let unswept = state.offsite.stores.iter().filter(|(name, store)| {
+            let (last_ms, pause_ms) = match &store.sweep {
+                Some(end) if store.sweep_failure().is_some() => (end.time_ms, STORE_SWEEP_MS.1),
+                Some(end) => (end.time_ms, STORE_SWEEP_MS.0),
+                None => (store.since_ms, STORE_SWEEP_MS.0),
+            };
+            // A cluster that has only restored from a store leaves it alone: its secret may be for reading.
+            store.is_written
+                && self.0.get(*name).is_some_and(|it| !it.has_sweep)
+                && last_ms.abs_diff(now_ms) >= pause_ms
+        });
+        let sweeps = unswept.map(|(name, _)| Order {
+            kind: JobKind::Sweep,
+            store: name.clone(),
+            ..Order::default()
+        });
+        let orders = sweeps.chain(self.due_backup(state, METADATA_ID, now_ms).map(|(order, _)| order));
+        let job = |(order, number): (Order, u128)| QueueJob {
+            request: RequestId(((u128::from(now_ms) << 64) | number).to_be_bytes()),
+            order: Box::new(order),
+        };
+        orders.zip(0..).map(job).collect()
+    }
+}

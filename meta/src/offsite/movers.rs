@@ -1,0 +1,177 @@
+//! Which mover has which job. A lease only saves work: two movers on one job are safe by rule BK2.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_api::Code;
+use cairn_api::admin::JobProgress;
+use cairn_api::limits::JOBS_PER_MOVER_MAX;
+use cairn_proto::ids::VolumeId;
+use cairn_proto::time::Time;
+
+use crate::limits::{FIRST_REPORTS_MS, MOVER_ATTENTIVE_MS, MOVER_LEASE_MS, MOVERS_MAX};
+use crate::state::offsite::{Job, JobKind, Order};
+use crate::state::{Refusal, State};
+
+/// A principal, and one run of its process.
+pub(crate) type MoverId = (String, u64);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Mover {
+    pub(crate) host: String,
+    pub(crate) stores: BTreeSet<String>,
+    pub(crate) jobs: BTreeMap<u64, JobProgress>,
+    pub(crate) heard: Time,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Movers {
+    all: BTreeMap<MoverId, Mover>,
+    /// Until then a mover may not have told this leader of its jobs.
+    begins: Time,
+}
+
+/// The jobs of one lane run one after the other, in the order of their ids.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Lane<'a> {
+    Volume(VolumeId),
+    Series(&'a str),
+    Store(JobKind),
+}
+
+/// A restore that only reads has no lane: it must not wait for a long backup.
+fn lane(order: &Order) -> Option<(&str, Lane<'_>)> {
+    let lane = match order.owner {
+        _ if order.restore.as_ref().is_some_and(|it| !it.take_over) => return None,
+        Some(owner) => Lane::Volume(owner),
+        None if order.series.is_empty() => Lane::Store(order.kind),
+        None => Lane::Series(&order.series),
+    };
+    Some((&order.store, lane))
+}
+
+/// The open jobs that no earlier one holds up.
+pub(crate) fn first_in_lane(state: &State) -> impl Iterator<Item = (&u64, &Job)> {
+    let (mut lanes, open) = (BTreeSet::new(), state.offsite.open.iter());
+    open.filter(move |&(_, job)| lane(&job.order).is_none_or(|lane| lanes.insert(lane)))
+}
+
+impl Movers {
+    /// For a member that leads from now on.
+    pub(crate) fn new(now: Time) -> Movers {
+        Movers {
+            all: BTreeMap::new(),
+            begins: now + Duration::from_millis(FIRST_REPORTS_MS),
+        }
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Mover> {
+        self.all.values()
+    }
+
+    pub(crate) fn get(&self, id: &MoverId) -> Option<&Mover> {
+        self.all.get(id)
+    }
+
+    pub(crate) fn principal_on(&self, host: &str) -> Option<&String> {
+        self.all
+            .iter()
+            .find(|(_, it)| it.host == host)
+            .map(|((principal, _), _)| principal)
+    }
+
+    pub(crate) fn have(&self, store: &str) -> bool {
+        self.all().any(|mover| mover.stores.contains(store))
+    }
+
+    pub(crate) fn holder_of(&self, job: u64) -> Option<(&MoverId, &Mover)> {
+        self.all.iter().find(|(_, mover)| mover.jobs.contains_key(&job))
+    }
+
+    /// Ends the leases of silent movers, and those of ended jobs.
+    pub(crate) fn expire(&mut self, state: &State, now: Time) {
+        self.all.retain(|_, mover| {
+            mover.jobs.retain(|id, _| state.offsite.open.contains_key(id));
+            now.saturating_since(mover.heard) < Duration::from_millis(MOVER_LEASE_MS)
+        });
+    }
+
+    pub(crate) fn leave(&mut self, id: &MoverId) {
+        self.all.remove(id);
+    }
+
+    /// Takes a report. The mover keeps a job that nobody else has, also from an earlier leader or an ended lease.
+    pub(crate) fn heard(&mut self, state: &State, id: &MoverId, mut report: Mover) -> Result<(), Refusal> {
+        self.expire(state, report.heard);
+        let mut jobs = self.all.remove(id).unwrap_or_default().jobs;
+        if self.all.len() >= MOVERS_MAX {
+            return Err(Refusal::new(
+                Code::TooMany,
+                format!("a cluster has at most {MOVERS_MAX} movers: stop some"),
+            ));
+        }
+        let is_able = |job: &u64| {
+            state
+                .offsite
+                .open
+                .get(job)
+                .is_some_and(|it| report.stores.contains(&it.order.store))
+        };
+        jobs.retain(|job, _| is_able(job));
+        for (job, progress) in &report.jobs {
+            let is_free = jobs.len() < JOBS_PER_MOVER_MAX && is_able(job) && self.holder_of(*job).is_none();
+            if is_free || jobs.contains_key(job) {
+                jobs.insert(*job, progress.clone());
+            }
+        }
+        report.jobs = jobs;
+        self.all.insert(id.clone(), report);
+        Ok(())
+    }
+
+    /// Fills the mover's free places, and returns all its jobs. Restores come first, then what somebody has asked
+    /// for, then the series whose last backup is the oldest.
+    pub(crate) fn assign(
+        &mut self,
+        state: &State,
+        now: Time,
+        id: &MoverId,
+        is_ready: impl Fn(&Job) -> bool,
+    ) -> Vec<u64> {
+        self.expire(state, now);
+        let Some(mut mover) = self.all.remove(id) else {
+            return Vec::new();
+        };
+        if now >= self.begins && mover.jobs.len() < JOBS_PER_MOVER_MAX {
+            let leased = BTreeSet::from_iter(self.all().chain([&mover]).flat_map(|it| it.jobs.keys().copied()));
+            let free = first_in_lane(state)
+                .filter(|(id, job)| !leased.contains(id) && mover.stores.contains(&job.order.store));
+            let mut free = Vec::from_iter(free);
+            free.sort_by_cached_key(|(_, Job { order, creator, .. })| {
+                let series = order
+                    .owner
+                    .filter(|_| creator.is_empty())
+                    .and_then(|id| state.offsite.series_in(&order.store, id));
+                let saved_ms = series.and_then(|it| it.last.as_ref()).map(|it| it.time_ms);
+                (order.restore.is_none(), creator.is_empty(), saved_ms)
+            });
+            for (id, job) in free {
+                let is_better = |other: &Mover| {
+                    other.jobs.len() < mover.jobs.len()
+                        && other.stores.contains(&job.order.store)
+                        && now.saturating_since(other.heard) < Duration::from_millis(MOVER_ATTENTIVE_MS)
+                };
+                if mover.jobs.len() < JOBS_PER_MOVER_MAX && !self.all().any(is_better) && is_ready(job) {
+                    mover.jobs.insert(*id, JobProgress::default());
+                }
+            }
+        }
+        self.all
+            .entry(id.clone())
+            .or_insert(mover)
+            .jobs
+            .keys()
+            .copied()
+            .collect()
+    }
+}

@@ -1,0 +1,95 @@
+//! Questions about catalogs, on their way to a mover and back. A caller repeats its question until it has the answer,
+//! so a slow store may take longer than one call.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_api::Code;
+use cairn_api::internal::{AnswerQueryRequest, CatalogQuery};
+use cairn_proto::time::Time;
+
+use super::movers::MoverId;
+use crate::limits::{MOVER_ATTENTIVE_MS, QUERIES_MAX, WISH_KEPT_MS};
+use crate::state::Refusal;
+use crate::state::access::Caller;
+
+#[derive(Debug, Default)]
+pub(crate) struct Queries(BTreeMap<u64, Query>);
+
+#[derive(Debug)]
+struct Query {
+    by: Caller,
+    question: CatalogQuery,
+    asked: Time,
+    /// Who works on it, and when that mover was heard.
+    mover: Option<(MoverId, Time)>,
+    answer: Option<AnswerQueryRequest>,
+}
+
+impl Queries {
+    pub(crate) fn expire(&mut self, now: Time) {
+        self.0
+            .retain(|_, it| now.saturating_since(it.asked) < Duration::from_millis(WISH_KEPT_MS));
+    }
+
+    /// Asks, or takes the answer. A new question gets `new_id`, which is random: a late answer to another leader's
+    /// question must fit none.
+    pub(crate) fn ask(
+        &mut self,
+        by: Caller,
+        question: CatalogQuery,
+        new_id: u64,
+        now: Time,
+    ) -> Result<Option<AnswerQueryRequest>, Refusal> {
+        if let Some((&id, known)) = self.0.iter_mut().find(|(_, it)| it.by == by && it.question == question) {
+            known.asked = now;
+            let answer = known.answer.take();
+            if answer.is_some() {
+                self.0.remove(&id);
+            }
+            return Ok(answer);
+        }
+        if self.0.len() >= QUERIES_MAX.0 || self.0.values().filter(|it| it.by.name == by.name).count() >= QUERIES_MAX.1
+        {
+            return Err(Refusal::new(Code::Busy, "many backups are being listed: try again"));
+        }
+        self.0.insert(
+            new_id,
+            Query {
+                by,
+                question,
+                asked: now,
+                mover: None,
+                answer: None,
+            },
+        );
+        Ok(None)
+    }
+
+    /// All open questions for this mover. It takes over those of a silent one.
+    pub(crate) fn assign(&mut self, mover: &MoverId, stores: &BTreeSet<String>, now: Time) -> Vec<CatalogQuery> {
+        let is_free = |(other, heard): &(MoverId, Time)| {
+            other == mover || now.saturating_since(*heard) >= Duration::from_millis(MOVER_ATTENTIVE_MS)
+        };
+        let mut own = Vec::new();
+        for (id, query) in &mut self.0 {
+            if query.answer.is_none()
+                && stores.contains(&query.question.store)
+                && query.mover.as_ref().is_none_or(is_free)
+            {
+                query.mover = Some((mover.clone(), now));
+                own.push(CatalogQuery {
+                    id: *id,
+                    ..query.question.clone()
+                });
+            }
+        }
+        own
+    }
+
+    pub(crate) fn answered(&mut self, answer: AnswerQueryRequest) {
+        if let Some(query) = self.0.get_mut(&answer.id) {
+            query.answer.get_or_insert(answer);
+        }
+    }
+}

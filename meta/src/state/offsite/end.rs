@@ -1,0 +1,385 @@
+//! How jobs end, and what the cluster learns from them.
+
+use std::collections::BTreeMap;
+
+use cairn_api::limits::DAMAGED_SERIES_MAX;
+use cairn_api::names::RESTORING;
+use cairn_api::{Code, FreeText};
+use cairn_proto::ids::{Layer, VolumeId};
+
+use super::queue::content_of;
+use super::{Damage, End, Failure, Job, JobKind, Order, Saved, Series, SeriesKey, no_job};
+use crate::limits::{ENDED_JOBS_KEPT, SERIES_FAILURE_BYTES_MAX};
+use crate::state::codec::record;
+use crate::state::command::{DeleteSnapshots, DeleteVolume, Selector, UpdateVolume};
+use crate::state::events::{Event, EventKind};
+use crate::state::history::{ImportStep, Kind};
+use crate::state::{Outcome, Refusal, State};
+
+record! {
+    /// A mover ends a job. The same again is no error.
+    #[derive(Default)]
+    pub struct FinishJob {
+        /// Which job.
+        pub id: u64,
+        /// How it has ended. The time does not count.
+        pub end: Box<End>,
+        /// The id of the store.
+        pub store_id: String,
+        /// The id of the series.
+        pub series: String,
+        /// The run that was confirmed; empty for none.
+        pub run: String,
+        /// By the id of the series.
+        pub damage: BTreeMap<String, Damage>,
+        /// The volume that a restore has filled.
+        pub restored: VolumeId,
+    }
+}
+
+record! {
+    /// Ends a job, unless it has ended.
+    pub struct CancelJob {
+        /// Which one.
+        pub id: u64,
+    }
+}
+
+record! {
+    /// Forgets a store, and cancels its jobs.
+    pub struct ForgetStore {
+        /// Which one.
+        pub name: String,
+    }
+}
+
+record! {
+    /// Forgets series of deleted volumes and of forgotten stores, with their bookmarks.
+    pub struct DropSeries {
+        /// Which ones.
+        pub keys: Vec<SeriesKey>,
+    }
+}
+
+fn cancelled(time_ms: u64, why: &str) -> End {
+    End {
+        time_ms,
+        failure: Some(Refusal::new(Code::Cancelled, why).into()),
+        ..End::default()
+    }
+}
+
+impl State {
+    pub(in crate::state) fn finish_job(&mut self, time_ms: u64, command: &FinishJob) -> Result<Outcome, Refusal> {
+        let job = self.offsite.job(command.id)?.clone();
+        if let Some(end) = &job.end {
+            return if end.failure == command.end.failure {
+                Ok(Outcome::Done)
+            } else {
+                Err(no_job(command.id))
+            };
+        }
+        let mut end = End {
+            time_ms,
+            ..End::clone(&command.end)
+        };
+        if end.failure.is_none() {
+            end.failure = self.note_success(time_ms, &job, command).err().map(Failure::from);
+        }
+        let is_read = end.failure.as_ref().is_none_or(|it| it.is(Code::BackupDamaged));
+        self.note_damage(&job.order, is_read, &command.damage);
+        self.end_job(command.id, end);
+        Ok(Outcome::Done)
+    }
+
+    fn note_success(&mut self, time_ms: u64, job: &Job, command: &FinishJob) -> Result<(), Refusal> {
+        let order = &job.order;
+        let store = self.offsite.stores.get_mut(&order.store).expect("invariant 4");
+        if store.id.is_empty() {
+            store.id.clone_from(&command.store_id);
+        }
+        // 1. Two movers have different stores under one name. 2. Each gets a job before the id is known.
+        if store.id != command.store_id {
+            let words = format!(
+                "movers have different stores under the name `{}`: compare their URLs",
+                order.store
+            );
+            return Err(Refusal::new(Code::StoreMissing, words));
+        }
+        store.is_written |= !command.run.is_empty();
+        let number = store.number;
+        if let Some(restore) = &order.restore {
+            self.name_restored(time_ms, &restore.target, command.restored)?;
+            if restore.take_over {
+                let (id, run) = (order.series.clone(), command.run.clone());
+                let old = order.owner.and_then(|old| self.offsite.series.get(&(old, number)));
+                let named_ms = old.map_or(0, |old| old.named_ms).max(job.created_ms);
+                let series = Series {
+                    id,
+                    run,
+                    since_ms: time_ms,
+                    named_ms,
+                    ..Series::default()
+                };
+                self.offsite.series.insert((command.restored, number), series);
+            }
+            return Ok(());
+        }
+        let Some((owner, series)) = order
+            .owner
+            .and_then(|id| Some((id, self.offsite.series.get_mut(&(id, number))?)))
+        else {
+            return Ok(());
+        };
+        if !command.run.is_empty() {
+            (series.id, series.run) = (command.series.clone(), command.run.clone());
+        }
+        match order.kind {
+            JobKind::Backup => self.note_saved(owner, job, command.end.lost_bytes),
+            JobKind::Delete => {
+                let is_gone = |saved: &&mut Saved| saved.backup == order.backup;
+                series
+                    .scheduled
+                    .values_mut()
+                    .filter(is_gone)
+                    .for_each(|it| it.content = None);
+                if series.last.take_if(|last| last.backup == order.backup).is_some() {
+                    series.lost_bytes = 0;
+                }
+            }
+            JobKind::Restore | JobKind::Verify | JobKind::Sweep => {}
+        }
+        Ok(())
+    }
+
+    /// *Why not the mover:* 1. It renames the volume, and dies. 2. A guest starts. 3. The next mover finds the name
+    /// taken, and the job fails though it is done.
+    fn name_restored(&mut self, time_ms: u64, target: &str, id: VolumeId) -> Result<(), Refusal> {
+        let volume = self.partial_volume(target).filter(|partial| *partial == id);
+        let Some(import) = volume.and_then(|id| self.volumes[&id].history.import) else {
+            let words = format!("the mover has lost volume `{target}{RESTORING}`: restore the backup again");
+            return Err(Refusal::new(Code::JobFailed, words));
+        };
+        let update = UpdateVolume {
+            volume: Selector::Id(id),
+            name: Some(target.to_string()),
+            force: true,
+            waits_when_full: None,
+            profile: None,
+            description: None,
+            labels: BTreeMap::new(),
+            schedules: BTreeMap::new(),
+            import: Some(ImportStep {
+                import,
+                finish: true,
+                size_bytes: 0,
+            }),
+        };
+        self.update_volume(time_ms, &update).map(drop)
+    }
+
+    fn partial_volume(&self, target: &str) -> Option<VolumeId> {
+        let id = *self.names.get(&format!("{target}{RESTORING}"))?;
+        self.is_being_restored(id, &self.volumes[&id]).then_some(id)
+    }
+
+    fn note_saved(&mut self, owner: VolumeId, job: &Job, lost_bytes: u64) {
+        let snapshot = job
+            .snapshot
+            .and_then(|layer| self.volumes.get(&owner)?.history.snapshots.get(&layer));
+        let saved = Saved {
+            backup: job.order.backup.clone(),
+            time_ms: job.created_ms,
+            content: snapshot.and_then(content_of).filter(|_| lost_bytes == 0),
+        };
+        let schedules = Vec::from_iter(
+            self.backup_schedules(owner)
+                .into_iter()
+                .map(|(name, ..)| name.to_string()),
+        );
+        let series = self
+            .offsite
+            .series_mut(&job.order.store, owner)
+            .expect("it was just found");
+        series.scheduled.insert(job.order.schedule.clone(), saved.clone());
+        series.scheduled.retain(|name, _| schedules.contains(name));
+        (series.last, series.lost_bytes, series.failure) = (Some(saved), lost_bytes, None);
+        let old = std::mem::replace(&mut series.mark, job.snapshot);
+        self.drop_mark(owner, old);
+    }
+
+    fn drop_mark(&mut self, id: VolumeId, mark: Option<Layer>) {
+        if let Some(volume) = mark.and_then(|_| self.volumes.get_mut(&id)) {
+            volume
+                .history
+                .snapshots
+                .retain(|layer, it| Some(*layer) != mark || it.kind != Kind::Mark);
+        }
+    }
+
+    /// Only a verification of whole series clears their damage: a sweep reads no pack.
+    fn note_damage(&mut self, order: &Order, is_read: bool, found: &BTreeMap<String, Damage>) {
+        let damaged = &mut self.offsite.stores.get_mut(&order.store).expect("invariant 4").damaged;
+        if is_read && order.kind == JobKind::Verify && order.backup.is_empty() {
+            damaged.retain(|series, _| !order.series.is_empty() && *series != order.series);
+        }
+        for (series, damage) in found {
+            if damaged.len() < DAMAGED_SERIES_MAX || damaged.contains_key(series) {
+                damaged.insert(series.clone(), damage.clone());
+            }
+        }
+        // Rule BK12: a schedule must renew the damage even if nobody writes the volume.
+        for (id, damage) in found {
+            let owner = order.owner.or_else(|| self.names.get(&damage.volume).copied());
+            let series = owner.and_then(|owner| self.offsite.series_mut(&order.store, owner));
+            if let Some(series) = series.filter(|series| series.id == *id) {
+                series
+                    .scheduled
+                    .values_mut()
+                    .chain(&mut series.last)
+                    .for_each(|it| it.content = None);
+            }
+        }
+    }
+
+    fn end_job(&mut self, id: u64, end: End) {
+        let time_ms = end.time_ms;
+        if let Some(partial) = self.offsite.open[&id]
+            .order
+            .target()
+            .and_then(|it| self.partial_volume(it))
+        {
+            let (volume, force) = (Selector::Id(partial), true);
+            // If that is refused, the problem `volume-unfinished` tells.
+            if self.delete_volume(time_ms, &DeleteVolume { volume, force }).is_ok() {
+                self.give_cause("its restore has ended before it was complete");
+            }
+        }
+        let job = self.offsite.open.remove(&id).expect("the job is open");
+        let (order, is_backup) = (&job.order, job.order.kind == JobKind::Backup);
+        if let Some((owner, layer)) = order.owner.zip(job.snapshot) {
+            let delete = DeleteSnapshots {
+                snapshots: vec![(owner, layer)],
+                keep_bookmark: is_backup && end.failure.is_none(),
+                cause: format!("job {id} has ended"),
+                ..Default::default()
+            };
+            // Somebody may have locked or cloned it.
+            if self.delete_snapshots(time_ms, &delete).is_err() {
+                self.expire_snapshot(owner, layer);
+            }
+        }
+        if order.kind == JobKind::Sweep {
+            self.offsite.stores.get_mut(&order.store).expect("invariant 4").sweep = Some(end.clone());
+        }
+        if let Some(mut failure) = end.failure.clone() {
+            let fate = if failure.is(Code::Cancelled) {
+                "was cancelled"
+            } else {
+                "has failed"
+            };
+            self.note(
+                order
+                    .event(time_ms, EventKind::JobFailed, id, fate)
+                    .because(&failure.message),
+            );
+            if let Some(series) = order
+                .owner
+                .filter(|_| is_backup)
+                .and_then(|id| self.offsite.series_mut(&order.store, id))
+            {
+                failure.message = FreeText(&failure.message).cut(SERIES_FAILURE_BYTES_MAX).to_line();
+                series.failure = Some((time_ms, failure));
+            }
+        } else if !job.creator.is_empty() {
+            self.note(
+                order
+                    .event(time_ms, EventKind::JobDone, id, "is done")
+                    .because(&end.note),
+            );
+        }
+        self.keep_ended(id, job, end);
+    }
+
+    /// Whoever has the most ended jobs loses one. So a night's schedule takes no result from somebody who waits.
+    fn keep_ended(&mut self, id: u64, job: Job, end: End) {
+        let ended = &mut self.offsite.ended;
+        if ended.len() >= ENDED_JOBS_KEPT {
+            let mut counts = BTreeMap::<&str, usize>::new();
+            ended
+                .values()
+                .for_each(|job| *counts.entry(&job.creator).or_default() += 1);
+            let most = counts
+                .into_iter()
+                .max_by_key(|(_, count)| *count)
+                .map(|(creator, _)| creator);
+            let own = ended.iter().filter(|(_, job)| Some(job.creator.as_str()) == most);
+            let oldest = own.min_by_key(|(_, job)| job.end.as_ref().map(|end| end.time_ms));
+            let oldest = *oldest.expect("the list is full").0;
+            ended.remove(&oldest);
+        }
+        ended.insert(id, Job { end: Some(end), ..job });
+    }
+
+    /// Leaves the snapshot to the leader, which deletes it as soon as it can.
+    pub(super) fn expire_snapshot(&mut self, id: VolumeId, layer: Layer) {
+        let snapshot = self
+            .volumes
+            .get_mut(&id)
+            .and_then(|it| it.history.snapshots.get_mut(&layer));
+        if let Some(snapshot) = snapshot.filter(|it| it.kind == Kind::Kept) {
+            snapshot.expires_ms = Some(0);
+        }
+    }
+
+    pub(in crate::state) fn cancel_job(
+        &mut self,
+        time_ms: u64,
+        by: &str,
+        command: &CancelJob,
+    ) -> Result<Outcome, Refusal> {
+        if self.offsite.job(command.id)?.end.is_none() {
+            self.end_job(command.id, cancelled(time_ms, &format!("`{by}` has cancelled it")));
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(in crate::state) fn forget_store(&mut self, time_ms: u64, command: &ForgetStore) -> Result<Outcome, Refusal> {
+        let own = self
+            .offsite
+            .open
+            .iter()
+            .filter(|(_, job)| job.order.store == command.name);
+        for id in Vec::from_iter(own.map(|(id, _)| *id)) {
+            self.end_job(id, cancelled(time_ms, "its store was forgotten"));
+        }
+        if self.offsite.stores.remove(&command.name).is_some() {
+            let message = format!("store `{}` was forgotten", command.name);
+            self.note(Event::new(time_ms, EventKind::StoreForgotten, message));
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(in crate::state) fn drop_series(&mut self, command: &DropSeries) -> Result<Outcome, Refusal> {
+        for key in &command.keys {
+            if self.is_orphan(*key)
+                && let Some(series) = self.offsite.series.remove(key)
+            {
+                self.drop_mark(key.0, series.mark);
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// A recovery begins. The jobs in an old copy of the metadata may have been done or cancelled since. This changes
+    /// no table, because the devices may have newer ones.
+    pub(in crate::state) fn abandon_jobs(&mut self, time_ms: u64, first_id: u64) {
+        for (id, job) in &std::mem::take(&mut self.offsite.open) {
+            if let Some((owner, layer)) = job.order.owner.zip(job.snapshot) {
+                self.expire_snapshot(owner, layer);
+            }
+            self.keep_ended(*id, job.clone(), cancelled(time_ms, "the metadata was recovered"));
+        }
+        self.offsite.last_job = self.offsite.last_job.max(first_id);
+    }
+}

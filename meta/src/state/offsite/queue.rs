@@ -1,0 +1,245 @@
+//! How jobs begin.
+
+use cairn_api::Code;
+use cairn_api::limits::{STORE_NAME_BYTES_MAX, STORES_MAX};
+use cairn_api::names::{METADATA, RESTORING};
+use cairn_proto::ids::{Layer, VolumeId};
+
+use super::{Job, JobKind, METADATA_ID, Order, Restore, Series, Store, tenant_of};
+use crate::limits::{ASKED_JOBS_MAX, JOBS_PER_SHARE_MAX, TEXT_BYTES_MAX};
+use crate::state::codec::record;
+use crate::state::events::{Event, EventKind};
+use crate::state::history::{RequestId, Snapshot, utc_stamp};
+use crate::state::labels::check_text;
+use crate::state::principals::check_name;
+use crate::state::tenants::check_volume_name;
+use crate::state::{Outcome, Refusal, State};
+
+record! {
+    /// Queues a job that needs no snapshot. The same request again is no error.
+    pub struct QueueJob {
+        /// The request.
+        pub request: RequestId,
+        /// What to do.
+        pub order: Box<Order>,
+    }
+}
+
+pub(crate) fn check_store_name(name: &str) -> Result<(), Refusal> {
+    check_name(name, "store", STORE_NAME_BYTES_MAX)
+}
+
+/// The name of a job's snapshot. It is the same in each repetition of the request.
+pub(crate) fn snapshot_name(store: &str, request: RequestId) -> String {
+    let bits = u128::from_be_bytes(request.0);
+    format!("backup-{store}-{:012x}", (bits ^ (bits >> 64)) % (1 << 48))
+}
+
+/// See [`Saved::content`](super::Saved::content).
+pub(super) fn content_of(snapshot: &Snapshot) -> Option<(u64, u64)> {
+    Some((snapshot.changes?, snapshot.size_bytes))
+}
+
+impl State {
+    pub(in crate::state) fn queue_job(
+        &mut self,
+        time_ms: u64,
+        by: &str,
+        command: &QueueJob,
+    ) -> Result<Outcome, Refusal> {
+        if !self.offsite.jobs_of(by, command.request).is_empty() {
+            return Ok(Outcome::Done);
+        }
+        let mut order = Order::clone(&command.order);
+        if order.kind == JobKind::Backup {
+            (order.owner, order.volume) = (Some(METADATA_ID), METADATA.to_string());
+        }
+        self.check_order(&order, &[&order.volume])?;
+        self.queue(time_ms, by, command.request, vec![(order, None)]);
+        Ok(Outcome::Done)
+    }
+
+    /// Checks that a job for each of these volumes can be queued.
+    pub(in crate::state) fn check_order(&self, order: &Order, volumes: &[&str]) -> Result<(), Refusal> {
+        self.check_not_recovering()?;
+        check_store_name(&order.store)?;
+        for text in [&order.series, &order.volume, &order.backup] {
+            check_text(text, "the name of a backup", TEXT_BYTES_MAX)?;
+        }
+        let (stores, open) = (&self.offsite.stores, &self.offsite.open);
+        if !stores.contains_key(&order.store) && stores.len() >= STORES_MAX {
+            let words = format!("a cluster has at most {STORES_MAX} stores: `cairn store forget` frees a place");
+            return Err(Refusal::new(Code::TooMany, words));
+        }
+        // Schedules have a share for each store, and callers one for each tenant. So nobody crowds the others out.
+        let alike = open
+            .values()
+            .map(|job| &job.order)
+            .filter(|it| it.schedule.is_empty() == order.schedule.is_empty());
+        let tenants = std::collections::BTreeSet::from_iter(volumes.iter().map(|name| tenant_of(name)));
+        let is_full = match order.schedule.is_empty() {
+            true if alike.clone().count() + volumes.len() > ASKED_JOBS_MAX => true,
+            true => {
+                alike.filter(|it| tenants.contains(tenant_of(&it.volume))).count() + volumes.len() > JOBS_PER_SHARE_MAX
+            }
+            false => alike.filter(|it| it.store == order.store).count() + volumes.len() > JOBS_PER_SHARE_MAX,
+        };
+        if is_full {
+            return Err(Refusal::new(
+                Code::TooMany,
+                "too many jobs are queued: see `cairn backup jobs`, and try again later",
+            ));
+        }
+        order.restore.as_ref().map_or(Ok(()), |it| self.check_restore(it))
+    }
+
+    pub(crate) fn check_restore(&self, restore: &Restore) -> Result<(), Refusal> {
+        let (target, partial) = (&restore.target, format!("{}{RESTORING}", restore.target));
+        for name in [target, &partial] {
+            check_volume_name(name, tenant_of(name))?;
+        }
+        if target.ends_with(RESTORING) {
+            return Err(Refusal::new(
+                Code::InvalidName,
+                format!("choose a name that does not end in `{RESTORING}`"),
+            ));
+        }
+        let taken = match self.offsite.restore_into(&partial) {
+            Some(_) => Some(format!("another job restores to `{target}`")),
+            None => self
+                .names
+                .get(target)
+                .map(|_| format!("there is a volume `{target}` already")),
+        };
+        if let Some(taken) = taken {
+            return Err(Refusal::new(
+                Code::NameTaken,
+                format!("{taken}, and a restore never overwrites: choose another name"),
+            ));
+        }
+        self.check_name_is_free(target)?;
+        self.check_name_is_free(&partial)?;
+        restore
+            .kek
+            .iter()
+            .try_for_each(|kek| check_name(kek, "KEK", TEXT_BYTES_MAX))?;
+        restore.profile.iter().try_for_each(|name| self.profile(name).map(drop))
+    }
+
+    /// Queues a job for each of the snapshots that a command has just taken.
+    pub(in crate::state) fn queue_for_snapshots(
+        &mut self,
+        time_ms: u64,
+        by: &str,
+        request: RequestId,
+        order: &Order,
+        snapshots: Vec<(VolumeId, Layer)>,
+    ) {
+        let mut jobs = Vec::new();
+        for (id, layer) in snapshots {
+            if self.note_unchanged(time_ms, order, id, layer) {
+                self.expire_snapshot(id, layer);
+                continue;
+            }
+            let (owner, volume) = (Some(id), self.volumes[&id].name.clone());
+            jobs.push((
+                Order {
+                    owner,
+                    volume,
+                    ..order.clone()
+                },
+                Some(layer),
+            ));
+        }
+        self.queue(time_ms, by, request, jobs);
+    }
+
+    /// Whether the schedule's last backup equals the snapshot. A guest that only reads must not make a schedule
+    /// replace its backups.
+    fn note_unchanged(&mut self, time_ms: u64, order: &Order, id: VolumeId, layer: Layer) -> bool {
+        let content = content_of(&self.volumes[&id].history.snapshots[&layer]);
+        let Some(series) = self.offsite.series_mut(&order.store, id) else {
+            return false;
+        };
+        let is_equal = |saved: &&mut super::Saved| content.is_some() && saved.content == content;
+        let Some(saved) = series.scheduled.get_mut(&order.schedule).filter(is_equal) else {
+            return false;
+        };
+        saved.time_ms = time_ms;
+        series
+            .last
+            .iter_mut()
+            .filter(is_equal)
+            .for_each(|last| last.time_ms = time_ms);
+        true
+    }
+
+    fn queue(&mut self, time_ms: u64, by: &str, request: RequestId, jobs: Vec<(Order, Option<Layer>)>) {
+        // Names have whole seconds, and never repeat in a series. The backups of one instant share theirs.
+        let known = jobs
+            .iter()
+            .filter_map(|(order, _)| self.offsite.series_in(&order.store, order.owner?));
+        let named_ms = known
+            .map(|series| series.named_ms.saturating_add(1000))
+            .fold(time_ms, u64::max);
+        let group_volumes = jobs.len() as u32;
+        for (mut order, snapshot) in jobs {
+            self.offsite.last_job += 1;
+            let id = self.offsite.last_job;
+            let new = || Store {
+                number: id,
+                since_ms: time_ms,
+                ..Store::default()
+            };
+            let number = self.offsite.stores.get_or_insert_with(order.store.clone(), new).number;
+            if let (JobKind::Backup, Some(owner)) = (order.kind, order.owner) {
+                let new = || Series {
+                    since_ms: time_ms,
+                    ..Series::default()
+                };
+                self.offsite.series.get_or_insert_with((owner, number), new).named_ms = named_ms;
+                order.backup = utc_stamp(named_ms);
+            }
+            if !by.is_empty() {
+                self.note(order.event(time_ms, EventKind::JobQueued, id, "was queued"));
+            }
+            let job = Job {
+                order,
+                request,
+                group_volumes,
+                snapshot,
+                last_volume: VolumeId(self.last_volume),
+                creator: by.to_string(),
+                created_ms: time_ms,
+                end: None,
+            };
+            self.offsite.open.insert(id, job);
+        }
+    }
+}
+
+impl Order {
+    pub(super) fn event(&self, time_ms: u64, kind: EventKind, id: u64, fate: &str) -> Event {
+        let Order {
+            store, volume, backup, ..
+        } = self;
+        let object = match (volume.is_empty(), backup.is_empty()) {
+            (true, _) => String::new(),
+            (false, true) => format!("`{volume}` in "),
+            (false, false) => format!("`{volume}@{backup}` in "),
+        };
+        let target = self.target().map(|name| format!(" to `{name}`")).unwrap_or_default();
+        let message = format!(
+            "job {id} ({} {object}store `{store}`{target}) {fate}",
+            self.kind.shown().as_str()
+        );
+        // An event that names two tenants is for neither.
+        let tenant = Some(tenant_of(volume)).filter(|own| self.target().is_none_or(|name| tenant_of(name) == *own));
+        Event {
+            name: volume.clone(),
+            volume: self.owner.filter(|id| *id != METADATA_ID && tenant.is_some()),
+            tenant: tenant.unwrap_or_default().to_string(),
+            ..Event::new(time_ms, kind, message)
+        }
+    }
+}

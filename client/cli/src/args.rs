@@ -37,13 +37,13 @@ Exit codes:
   0  done
   1  failed
   2  the command line or the configuration file is wrong
-  3  not found: no such volume, snapshot, profile, tenant, node, device or export
+  3  not found: no such volume, snapshot, backup, job, profile, tenant, node, device or export
   4  exists already
   5  unreachable: no metadata server, or no majority of them, answered in time
   6  refused as things are now: in use, too few devices, not confirmed, a missing key
   7  occupied: a port, a socket or a directory is in use by another process
   8  unhealthy: `cairn status --check` found problems
-  9  damaged: `cairn device inspect` found damage on a device
+  9  damaged: `cairn device inspect` found damage on a device, or a backup is damaged
  10  denied: no credential, a wrong one, or one whose roles do not allow it
 
 Start a cluster on this machine with `cairn dev`.";
@@ -99,7 +99,10 @@ pub(crate) enum Command {
     /// Take, list, roll back to and delete snapshots
     #[command(subcommand, after_help = SNAPSHOT_HELP)]
     Snapshot(SnapshotCommand),
-    /// Take snapshots regularly, and delete the old ones
+    /// Back up volumes to a store outside the cluster, and restore them
+    #[command(subcommand)]
+    Backup(crate::commands::backup::BackupCommand),
+    /// Take snapshots or backups regularly, and delete the old ones
     #[command(subcommand)]
     Schedule(ScheduleCommand),
     /// List, restore and purge deleted volumes

@@ -7,6 +7,16 @@ use cairn_proto::units::ByteSize;
 
 /// How long a command waits for the metadata servers in all.
 pub(crate) const META_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a command waits for a mover to read a page of a store.
+pub(crate) const STORE_DEADLINE: Duration = Duration::from_secs(120);
+/// How long `backup create` waits for its snapshots.
+pub(crate) const BACKUP_SNAPSHOT_BOUND: Duration = Duration::from_secs(120);
+/// How often a command asks how its job is.
+pub(crate) const JOB_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long it goes on asking while the metadata servers are away.
+pub(crate) const JOB_WATCH_DEADLINE: Duration = Duration::from_secs(300);
+/// How long it waits for a mover without a word.
+pub(crate) const JOB_QUIET_BOUND: Duration = Duration::from_secs(10);
 /// How long an export waits for the answer to a report. It must find a new leader before that takes it for down.
 pub(crate) const EXPORT_REPORT_DEADLINE: Duration = Duration::from_secs(2);
 /// How long `cairn support-bundle` waits for one server.

@@ -78,6 +78,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
     match &cli.command {
         Command::Volume(command) => commands::volume::run(global, command),
         Command::Snapshot(command) => commands::snapshot::run(global, command),
+        Command::Backup(command) => commands::backup::run(global, command),
         Command::Schedule(command) => commands::schedule::run(global, command),
         Command::Trash(command) => commands::trash::run(global, command),
         Command::Node(command) => commands::node::run(global, command),

@@ -4,6 +4,7 @@
 pub(crate) mod access;
 pub(crate) mod attach;
 pub(crate) mod audit;
+pub(crate) mod backup;
 pub(crate) mod balance;
 pub(crate) mod completion;
 pub(crate) mod device;

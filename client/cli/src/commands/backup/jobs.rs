@@ -1,0 +1,188 @@
+//! Lists jobs, and watches them.
+
+use std::time::Instant;
+
+use cairn_api::admin::*;
+use cairn_api::{Json, MetaClient};
+use cairn_ops::{Failure, Kind, Meter, Observer as _};
+use cairn_proto::units::{ByteSize, utc};
+use clap::Args;
+
+use super::{cant, text};
+use crate::commands::progress::Terminal;
+use crate::commands::{ago, percent};
+use crate::limits::{JOB_POLL_INTERVAL, JOB_QUIET_BOUND, JOB_WATCH_DEADLINE};
+use crate::output::{self, Table};
+
+/// List the jobs that run or wait, or watch some
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn backup jobs --all\n  cairn backup jobs --wait 7")]
+pub(crate) struct Jobs {
+    /// Also the jobs that have ended lately
+    #[arg(long)]
+    all: bool,
+    /// Watch these jobs until they end, and fail if one does
+    #[arg(long, value_name = "JOB", num_args = 1..=64, conflicts_with = "all")]
+    wait: Vec<u64>,
+}
+
+/// Whether a command watches its jobs.
+#[derive(Args, Debug)]
+pub(crate) struct Wait {
+    /// Only queue the job
+    #[arg(long)]
+    no_wait: bool,
+}
+
+pub(super) async fn list(meta: &MetaClient, json: bool, args: &Jobs) -> Result<(), Failure> {
+    if !args.wait.is_empty() {
+        let jobs = look_up(meta, args.wait.clone()).await?;
+        return follow(meta, json, jobs, &Wait { no_wait: false }).await;
+    }
+    let all = meta.all_jobs(!args.all).await.map_err(cant(meta, "list the jobs"))?;
+    output::show(json, &Json(&all), || match all.jobs.is_empty() {
+        true if args.all => "there is no job: `cairn backup create` makes one\n".to_string(),
+        true => "no job runs or waits: `cairn backup jobs --all` shows those that have ended\n".to_string(),
+        false => table(&all.jobs),
+    })
+}
+
+fn table(jobs: &[Job]) -> String {
+    let mut table = Table::new(&["JOB", "KIND", "WHAT", "STORE", "QUEUED", "STATE", "DETAILS"]).right(&[0]);
+    for job in jobs.iter().rev() {
+        let (kind, state) = (job.kind().as_str().to_string(), job.state().as_str().to_string());
+        table.row([
+            job.id.to_string(),
+            kind,
+            job.object(),
+            job.store.clone(),
+            utc(job.created_unix_ms),
+            state,
+            details(job),
+        ]);
+    }
+    table.render()
+}
+
+fn details(job: &Job) -> String {
+    match (&job.failure, &job.result, &job.progress) {
+        (Some(failure), ..) => failure.message.clone(),
+        (_, Some(result), _) => format!("{} {}", ByteSize(result.store_bytes), result.note()),
+        (.., Some(it)) if it.total_bytes > 0 => {
+            let left = it
+                .seconds_left
+                .map(|s| format!(", {} left", ago(s.saturating_mul(1000))));
+            let (share, rate) = (percent(it.done_bytes, it.total_bytes), ByteSize(it.bytes_per_second));
+            format!(
+                "on {}: {} {share}, {rate}/s{}",
+                job.mover(),
+                it.phase,
+                left.unwrap_or_default()
+            )
+        }
+        (.., Some(_)) => format!("on {}", job.mover()),
+        (None, None, None) => format!("waits for {}", job.waits_for()),
+    }
+}
+
+/// These jobs, in this order.
+async fn look_up(meta: &MetaClient, ids: Vec<u64>) -> Result<Vec<Job>, Failure> {
+    let request = ListJobsRequest {
+        ids: ids.clone(),
+        ..Default::default()
+    };
+    let answer = meta.list_jobs(request).await.map_err(cant(meta, "watch the job"));
+    let found = answer
+        .map_err(|it| it.add_hint("The job goes on: see `cairn backup jobs`.".into()))?
+        .jobs;
+    let known = |id: u64| {
+        let missing =
+            || Failure::new(Kind::NotFound, format!("there is no job {id}")).hint("See `cairn backup jobs --all`.");
+        found.iter().find(|job| job.id == id).cloned().ok_or_else(missing)
+    };
+    ids.into_iter().map(known).collect()
+}
+
+/// Watches jobs until all have ended, and prints what they have done. It fails like the first one that has failed.
+pub(super) async fn follow(meta: &MetaClient, json: bool, mut jobs: Vec<Job>, wait: &Wait) -> Result<(), Failure> {
+    if !wait.no_wait {
+        watch(&meta.clone().with_deadline(JOB_WATCH_DEADLINE), &mut jobs).await?;
+        for job in jobs
+            .iter()
+            .filter(|job| job.state() == JobState::Done && job.target.is_some())
+        {
+            released(meta, job.target()).await;
+        }
+    }
+    let answer = ListJobsResponse { jobs, more: false };
+    output::show(json, &Json(&answer), || answer.jobs.iter().map(text::outcome).collect())?;
+    let mut failures = answer.jobs.iter().filter_map(failure);
+    let first = failures.next();
+    failures.filter(|_| !json).for_each(output::say);
+    first.map_or(Ok(()), Err)
+}
+
+fn failure(job: &Job) -> Option<Failure> {
+    let name = format!("job {} ({} {})", job.id, job.kind().as_str(), job.object());
+    match (&job.failure, &job.result) {
+        (Some(failure), _) => Some(Failure::of_job(&name, failure)),
+        (_, Some(result)) if job.kind() == JobKind::Backup && result.lost_bytes > 0 => {
+            let words = format!(
+                "backup {} lacks {} that the cluster can't read",
+                job.object(),
+                ByteSize(result.lost_bytes)
+            );
+            Some(Failure::new(Kind::Damaged, words).hint("Keep the older backups, and see `cairn status`."))
+        }
+        _ => None,
+    }
+}
+
+async fn watch(meta: &MetaClient, jobs: &mut [Job]) -> Result<(), Failure> {
+    let (mut shown, mut meter, mut since): (_, Meter, _) = (None, Box::new(()), Some(Instant::now()));
+    loop {
+        let mut open = Vec::from_iter(jobs.iter_mut().filter(|job| job.ended_unix_ms.is_none()));
+        let Some(job) = open.iter().find(|job| job.progress.is_some()).or(open.first()) else {
+            return Ok(());
+        };
+        let progress = job.progress.clone().unwrap_or_default();
+        let stage = Some((
+            job.id,
+            job.waits_for.clone(),
+            progress.phase.clone(),
+            progress.total_bytes,
+        ));
+        if shown != stage {
+            (shown, meter, since) = (stage, Box::new(()), Some(Instant::now()));
+            if progress.total_bytes > 0 {
+                let what = format!("job {}: {} {}", job.id, progress.phase, job.object());
+                meter = Terminal.progress(&what, Some(progress.total_bytes));
+            }
+        }
+        meter.reach(progress.done_bytes);
+        if job.waits_for.is_some() && since.take_if(|it| it.elapsed() >= JOB_QUIET_BOUND).is_some() {
+            output::say(format!(
+                "job {} waits for {}. Ctrl-C ends only the watching",
+                job.id,
+                job.waits_for()
+            ));
+        }
+        tokio::time::sleep(JOB_POLL_INTERVAL).await;
+        let news = look_up(meta, open.iter().map(|job| job.id).collect()).await?;
+        open.iter_mut().zip(news).for_each(|(job, new)| **job = new);
+    }
+}
+
+/// The mover detaches a restored volume just after the job's end. The next command of a script must find it free.
+async fn released(meta: &MetaClient, name: &str) {
+    let began = Instant::now();
+    let is_held = |volume: Volume| volume.attachment.is_some_and(|it| it.command);
+    while began.elapsed() < JOB_QUIET_BOUND
+        && meta
+            .get_volume(VolumeSelector::name(name).into())
+            .await
+            .is_ok_and(is_held)
+    {
+        tokio::time::sleep(JOB_POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,182 @@
+//! How backups are named and shown, with a cluster and without one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::str::FromStr;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use cairn_api::Json;
+use cairn_api::admin::*;
+use cairn_api::names::LATEST;
+use cairn_cli::config::Span;
+use cairn_ops::{Failure, Kind};
+use cairn_proto::units::{ByteSize, utc};
+
+use crate::commands::or_dash;
+use crate::output::{self, Table};
+
+const BACKUP_FORM: &str = "write a backup as VOLUME@NAME, such as demo@latest";
+
+/// `VOLUME@NAME`, or `VOLUME`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct BackupName {
+    pub(super) volume: String,
+    pub(super) name: Option<String>,
+}
+
+impl FromStr for BackupName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<BackupName, Self::Err> {
+        match text
+            .split_once('@')
+            .map_or((text, None), |(volume, name)| (volume, Some(name)))
+        {
+            ("", _) | (_, Some("")) => Err(BACKUP_FORM),
+            (volume, name) => Ok(BackupName {
+                volume: volume.into(),
+                name: name.map(String::from),
+            }),
+        }
+    }
+}
+
+impl BackupName {
+    /// Takes only `VOLUME@NAME`.
+    pub(super) fn whole(text: &str) -> Result<BackupName, &'static str> {
+        if text.contains('@') {
+            text.parse()
+        } else {
+            Err(BACKUP_FORM)
+        }
+    }
+}
+
+/// A time in UTC, or a span before now, as Unix time in milliseconds.
+pub(super) fn parse_time(text: &str) -> Result<u64, &'static str> {
+    let before_now = || SystemTime::now().checked_sub(text.parse::<Span>().ok()?.0);
+    let time = humantime::parse_rfc3339_weak(text).ok().or_else(before_now);
+    let since = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    since
+        .map(|it| it.as_millis() as u64)
+        .ok_or("write a time in UTC, as 2026-12-24T18:00:00Z, or how long ago, as 2d")
+}
+
+/// The backup that is meant; without a name the newest one. It never guesses between two series.
+pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Result<&'a StoredBackup, Failure> {
+    let (volume, name) = (&wanted.volume, wanted.name.as_deref().unwrap_or(LATEST));
+    let mut series = BTreeMap::new();
+    for backup in all
+        .backups
+        .iter()
+        .filter(|it| it.volume == *volume && [LATEST, &it.name].contains(&name))
+    {
+        series.entry(&backup.series).or_insert((backup, backup)).1 = backup;
+    }
+    match Vec::from_iter(series.into_values())[..] {
+        [] => Err(unreadable(all).unwrap_or_else(|| {
+            Failure::new(Kind::NotFound, format!("there is no backup {volume}@{name}"))
+                .hint("`cairn backup list` shows those that exist.")
+        })),
+        [(_, last)] => {
+            all.unreadable
+                .iter()
+                .for_each(|why| output::say(format!("warning: a series can't be read: {why}")));
+            Ok(last)
+        }
+        ref several => {
+            let lines = Vec::from_iter(several.iter().map(|(first, last)| {
+                format!(
+                    "--series {}   {} to {}",
+                    first.series,
+                    utc(first.taken_unix_ms),
+                    utc(last.taken_unix_ms)
+                )
+            }));
+            Err(Failure::usage(format!(
+                "{} volumes called `{volume}` have backups in the store",
+                lines.len()
+            ))
+            .hint(format!("Choose one:\n  {}", lines.join("\n  "))))
+        }
+    }
+}
+
+fn unreadable(all: &ListBackupsResponse) -> Option<Failure> {
+    let words = format!(
+        "{} series can't be read: {}",
+        all.unreadable.len(),
+        all.unreadable.first()?
+    );
+    Some(Failure::new(Kind::Damaged, words).hint("--as-of TIME reads what the store had before."))
+}
+
+/// Prints the backups, and fails if series are missing from the list.
+pub(super) fn print_list(json: bool, all: &ListBackupsResponse) -> Result<(), Failure> {
+    output::show(json, &Json(all), || match all.backups.is_empty() {
+        true if all.unreadable.is_empty() => "there is no backup: `cairn backup create` makes one\n".to_string(),
+        _ => table(&all.backups),
+    })?;
+    unreadable(all).map_or(Ok(()), Err)
+}
+
+fn table(backups: &[StoredBackup]) -> String {
+    let mut series = BTreeMap::<&str, BTreeSet<&str>>::new();
+    for backup in backups {
+        series.entry(&backup.volume).or_default().insert(&backup.series);
+    }
+    let mut sorted = Vec::from_iter(backups);
+    sorted.sort_by_key(|&it| &it.volume);
+    let mut table = Table::new(&["BACKUP", "TAKEN", "SIZE", "DATA", "SCHEDULE", "NOTE"]).right(&[2, 3]);
+    for it in sorted {
+        let notes = [
+            it.damaged.then(|| "damaged".to_string()),
+            (it.lost_bytes > 0).then(|| format!("{} lost", ByteSize(it.lost_bytes))),
+            it.consistency_group_id.as_ref().map(|id| format!("group {id:.8}")),
+            (series[it.volume.as_str()].len() > 1).then(|| format!("series {}", it.series)),
+        ];
+        table.row([
+            format!("{}@{}", it.volume, it.name),
+            utc(it.taken_unix_ms),
+            ByteSize(it.size_bytes).to_string(),
+            ByteSize(it.data_bytes).to_string(),
+            or_dash(&it.schedule).to_string(),
+            Vec::from_iter(notes.into_iter().flatten()).join(", "),
+        ]);
+    }
+    table.render()
+}
+
+/// What a job has done; nothing if it has failed.
+pub(super) fn outcome(job: &Job) -> String {
+    let (id, what, store) = (job.id, job.object(), &job.store);
+    let result = match &job.result {
+        _ if job.failure.is_some() => return String::new(),
+        Some(result) => result,
+        None => {
+            return format!(
+                "queued job {id} ({} {what}): `cairn backup jobs --wait {id}` watches it\n",
+                job.kind().as_str()
+            );
+        }
+    };
+    let (local, remote) = (ByteSize(result.volume_bytes), ByteSize(result.store_bytes));
+    let line = match job.kind() {
+        JobKind::Backup => format!("made backup {what} in store {store}: read {local}, uploaded {remote}"),
+        JobKind::Restore if result.lost_bytes > 0 => {
+            format!(
+                "restored {what}, with ZEROES in the place of {}",
+                ByteSize(result.lost_bytes)
+            )
+        }
+        JobKind::Restore => format!("restored {what}: downloaded {remote}, wrote {local}"),
+        JobKind::Delete => format!("deleted backup {what} in store {store}; a later sweep frees its space"),
+        JobKind::Verify => format!("verified {what} in store {store}: read {remote}"),
+        JobKind::Sweep => format!("swept store {store}: deleted {remote}"),
+        JobKind::Unspecified => format!("job {id} is done"),
+    };
+    [&line]
+        .into_iter()
+        .chain(&result.note)
+        .flat_map(|line| [line, "\n"])
+        .collect()
+}

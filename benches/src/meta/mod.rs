@@ -193,6 +193,7 @@ fn creation(number: u32) -> CreateVolume {
         force: true,
         shared: false,
         silent: vec![],
+        labels: Default::default(),
     }
 }
 

@@ -90,6 +90,7 @@ impl Rig<'_> {
     /// Makes a clone, and returns the milliseconds that it took.
     pub(super) fn clone_of(&self, volume: &str, snapshot: &str, name: &str) -> anyhow::Result<f64> {
         self.timed(self.meta.clone_volume(admin::CloneVolumeRequest {
+            present_state: false,
             source: Some(select(volume, snapshot)),
             volume: Some(admin::CreateVolumeRequest {
                 name: name.to_string(),

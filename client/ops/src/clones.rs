@@ -20,6 +20,7 @@ pub async fn create(
     let doing = format!("create volume `{}`", volume.name);
     let answer = meta
         .clone_volume(admin::CloneVolumeRequest {
+            present_state: false,
             source: Some(source),
             volume: Some(volume),
         })

@@ -207,7 +207,7 @@ pub(crate) fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
     };
     admin::Volume {
         id: id.0,
-        name: volume.name.clone(),
+        name: volume.api_name(id),
         tenant: present(&volume.tenant),
         labels: volume.notes.labels.clone(),
         description: volume.notes.description.clone(),
@@ -222,7 +222,11 @@ pub(crate) fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
             })
             .collect(),
         trashed_unix_ms: volume.trash.map(|stay| stay.since_ms),
-        purge_unix_ms: volume.trash.and_then(|stay| stay.until_ms),
+        purge_unix_ms: volume
+            .trash
+            .and_then(|stay| stay.until_ms)
+            .filter(|_| !volume.is_retained()),
+        retained: volume.is_retained(),
         used_bytes: None,
         size_bytes: volume.size_bytes,
         group_count: volume.group_count().into(),

@@ -80,7 +80,7 @@ pub(crate) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Opti
     Some(admin::Snapshot {
         id: uuid_text(snapshot.id(id, layer)),
         volume_id: id.0,
-        volume: volume.name.clone(),
+        volume: volume.api_name(id),
         name: snapshot.name.clone(),
         layer: layer.0,
         cut: snapshot.cut.to_bits(),
@@ -365,10 +365,25 @@ async fn list_snapshots(mut call: Call, mut request: ListSnapshotsRequest) -> Re
             &world.state.lookup().listings.with_snapshots,
             Included(after.unwrap_or_default().0),
         );
-        let ids = match &only {
-            Some(only) => vec![world.state.find(only)?.0],
-            // The first volume may have no snapshot left to list.
-            None => world.listed(access, Rpc::ListSnapshots, listing, from, page(request.limit) + 2),
+        let taken_by = request
+            .request_id
+            .as_deref()
+            .map(request_id)
+            .transpose()?
+            .map(RequestId);
+        // The first volume may have no snapshot left to list.
+        let count = page(request.limit) + 2;
+        let ids = match (&only, taken_by) {
+            (Some(only), _) => vec![world.state.find(only)?.0],
+            (None, None) => world.listed(access, Rpc::ListSnapshots, listing, from, count),
+            (None, Some(taken_by)) => {
+                let all = world.state.lookup().volumes_by_request.of(taken_by).copied();
+                all.skip_while(|id| *id < after.unwrap_or_default().0)
+                    .filter(|id| world.reaches(access, Rpc::ListSnapshots, *id))
+                    .filter(|id| world.state.volumes()[id].offers_snapshots())
+                    .take(count)
+                    .collect()
+            }
         };
         let volumes = ids.iter().map(|id| (id, &world.state.volumes()[id]));
         let keys = volumes.flat_map(|(id, volume)| {
@@ -377,6 +392,7 @@ async fn list_snapshots(mut call: Call, mut request: ListSnapshotsRequest) -> Re
                 volume.history.snapshots.iter(),
             );
             all.filter(move |(_, it)| is_own || it.public)
+                .filter(move |(_, it)| taken_by.is_none() || it.open_request() == taken_by)
                 .map(|(layer, _)| (*id, *layer))
         });
         let mut keys = keys.filter(|key| Some(*key) > after);

@@ -114,6 +114,7 @@ fn creation(
         kek: request.kek,
         spread: spread(request.failure_domain)?,
         shared: request.shared,
+        labels: request.labels,
         profile: request.profile,
         force: request.force,
         silent: world.soft.recently_silent(world.state, world.now)?,
@@ -145,9 +146,11 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
     let (wanted, mut new) = (request.source.unwrap_or_default(), request.volume.unwrap_or_default());
     let read = call.read(move |world, access| {
         let (id, source) = world.volume_of(access, Rpc::CloneVolume, &wanted)?;
-        let layer = layer_of(source, &wanted)?;
+        let is_named = !request.present_state || wanted.layer.is_some() || !wanted.name.is_empty();
+        let layer = is_named.then(|| layer_of(source, &wanted)).transpose()?;
         if new.size_bytes == 0 {
-            new.size_bytes = source.snapshot(layer)?.size_bytes;
+            let snapshot = layer.map(|layer| source.snapshot(layer)).transpose()?;
+            new.size_bytes = snapshot.map_or(source.size_bytes, |it| it.size_bytes);
         }
         let is_told = !new.profile.is_empty() || (new.replicas, new.write_quorum, new.failure_domain) != (0, 0, 0);
         if !is_told && world.state.profile(&source.profile).is_ok() {
@@ -171,13 +174,20 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
         if !has_spread {
             volume.spread = spread;
         }
-        Ok(command::CloneVolume {
-            source: (id, layer),
-            volume,
+        Ok(match layer {
+            Some(layer) if !request.present_state => Command::from(command::CloneVolume {
+                source: (id, layer),
+                volume,
+            }),
+            taken => Command::from(command::CloneHead {
+                source: id,
+                taken,
+                volume,
+            }),
         })
     });
     let command = read.await?;
-    call.propose(|_, _| Ok(command.into()), created).await
+    call.propose(|_, _| Ok(command), created).await
 }
 
 async fn flatten_volume(mut call: Call, request: FlattenVolumeRequest) -> Result<FlattenVolumeResponse, Status> {
@@ -220,7 +230,11 @@ async fn get_volume(mut call: Call, request: GetVolumeRequest) -> Result<Volume,
             let source = source.filter(|source| access.reaches_volume(Rpc::ListSnapshots, source, false));
             origin.name = source.and_then(|source| {
                 let snapshot = source.history.snapshots.get(&Layer(origin.layer))?;
-                Some(format!("{}@{}", source.name, snapshot.name))
+                Some(format!(
+                    "{}@{}",
+                    source.api_name(VolumeId(origin.volume_id)),
+                    snapshot.name
+                ))
             });
         }
         Ok(volume)
@@ -404,47 +418,49 @@ async fn set_shared(mut call: Call, request: UpdateVolumeRequest, shared: bool) 
     change_volume(&call, command::SetVolume { volume, shared, force }).await
 }
 
-async fn trash_volume(call: Call, request: TrashVolumeRequest) -> Result<Volume, Status> {
-    remove(call, request.volume, request.force, |volume, force| {
-        command::TrashVolume { volume, force }.into()
-    })
-    .await
+async fn trash_volume(mut call: Call, request: TrashVolumeRequest) -> Result<Volume, Status> {
+    let (volume, force, when_unused) = (call.about(request.volume)?, request.force, request.when_unused);
+    let make = move |world: &mut World<'_>, _: &Access| {
+        if !force {
+            check_not_open(world, &volume, when_unused)?;
+        }
+        let id = world.state.find(&volume)?.0;
+        let dead = world.soft.heal.dead_guest(id, world.state, world.now);
+        Ok(command::TrashVolume {
+            volume,
+            force,
+            when_unused,
+            dead,
+        }
+        .into())
+    };
+    call.propose(make, |outcome, _| volume_of(outcome)).await
 }
 
-async fn delete_volume(call: Call, request: DeleteVolumeRequest) -> Result<Volume, Status> {
-    remove(call, request.volume, request.force, |volume, force| {
-        command::DeleteVolume { volume, force }.into()
-    })
-    .await
+async fn delete_volume(mut call: Call, request: DeleteVolumeRequest) -> Result<Volume, Status> {
+    let (volume, force) = (call.about(request.volume)?, request.force);
+    let make = move |world: &mut World<'_>, _: &Access| {
+        if !force {
+            check_not_open(world, &volume, false)?;
+        }
+        Ok(command::DeleteVolume { volume, force }.into())
+    };
+    call.propose(make, |outcome, _| volume_of(outcome)).await
 }
 
-/// Proposes either of the two, unless somebody reads a snapshot of the volume, or has plugged it in.
-async fn remove(
-    mut call: Call,
-    volume: Option<VolumeSelector>,
-    force: bool,
-    make: fn(command::Selector, bool) -> command::Command,
-) -> Result<Volume, Status> {
-    let selector = call.about(volume)?;
-    let answer = call.propose(
-        move |world, _| {
-            let (id, volume) = world.state.find(&selector)?;
-            let mut layers = volume.history.snapshots.keys().filter(|_| !force);
-            if let Some(reader) = layers.find_map(|layer| world.soft.readers.reader_of((id, *layer), world.now)) {
-                let words = format!(
-                    "a snapshot of `{}` is open in {reader}: close it there, or say --force",
-                    volume.name
-                );
-                return Err(Refusal::new(Code::SnapshotInUse, words));
-            }
-            if !force {
-                world.check_unplugged(&selector)?;
-            }
-            Ok(make(selector, force))
-        },
-        |outcome, _| volume_of(outcome),
-    );
-    answer.await
+/// Refuses a deletion if somebody has plugged the volume in, or reads a snapshot that would go with it.
+fn check_not_open(world: &World<'_>, selector: &Selector, when_unused: bool) -> Result<(), Refusal> {
+    let (id, volume) = world.state.find(selector)?;
+    let they_stay = when_unused && volume.has_lasting_snapshots();
+    let mut layers = volume.history.snapshots.keys().filter(|_| !they_stay);
+    if let Some(reader) = layers.find_map(|layer| world.soft.readers.reader_of((id, *layer), world.now)) {
+        let words = format!(
+            "a snapshot of `{}` is open in {reader}: close it there, or say --force",
+            volume.name
+        );
+        return Err(Refusal::new(Code::SnapshotInUse, words));
+    }
+    world.check_unplugged(selector)
 }
 
 async fn restore_volume(mut call: Call, request: RestoreVolumeRequest) -> Result<Volume, Status> {

@@ -38,12 +38,13 @@ impl Moment<'_> {
     }
 
     /// Deletes what has had its time. Snapshots in the trash stay, so that a restore brings all back.
+    /// Those of a retained volume are still in use, and expire.
     pub(super) fn outdated(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
         let sure = ids.into_iter().filter(|id| !(self.is_in_doubt)(*id));
         let volumes = sure.filter_map(|id| self.state.volumes().get_key_value(&id));
         volumes.flat_map(move |(id, volume)| {
             let is_over = |end: Option<u64>| end.zip(self.unix_ms).is_some_and(|(end, now)| end <= now);
-            if let Some(stay) = volume.trash {
+            if let Some(stay) = volume.trash.filter(|_| !volume.is_retained()) {
                 let is_due = is_over(stay.until_ms) && volume.history.locked_until_ms().is_none();
                 return Vec::from_iter(is_due.then(|| self.delete((*id, None), "its time in the trash was over")));
             }
@@ -126,7 +127,7 @@ impl Moment<'_> {
             let spare = spare.filter(|(_, snapshot)| snapshot.lock.is_none());
             let mut spare = spare.map(|(layer, it)| (it.taken_ms, Some(layer), usage(Some(layer)).exclusive));
             let victim = match volume.trash {
-                Some(_) if volume.history.locked_until_ms().is_some() => None,
+                Some(_) if volume.is_retained() || volume.history.locked_until_ms().is_some() => None,
                 Some(stay) => stay.until_ms.map(|_| (stay.since_ms, None, usage(None).new)),
                 // The devices have not carried out the last deletion yet, which may be enough.
                 None if volume.history.is_untold() && !volume.is_held_for_guest() => None,

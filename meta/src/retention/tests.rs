@@ -12,7 +12,7 @@ use crate::state::history::{Import, ImportStep};
 use crate::state::labels::Schedule;
 use crate::state::labels::tests::update;
 use crate::state::tests::{Fixture, GIB, attach, create, device};
-use crate::state::trash::tests::trash;
+use crate::state::trash::tests::{retain, trash};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -398,4 +398,16 @@ fn volumes_take_their_turns_all_over_the_interval() {
             .count();
         assert!((7..=13).contains(&due), "{due} in minute {minute}");
     }
+}
+
+#[test]
+fn a_retained_volume_outlasts_the_trash_and_gets_its_day_when_only_scheduled_snapshots_are_left() {
+    let mut leader = Leader::keeping(2);
+    leader.work(HOUR);
+    let snapshots = &mut leader.fixture.0.volumes.get_mut(&V).unwrap().history.snapshots;
+    snapshots.get_mut(&Layer(0)).unwrap().expires_ms = Some(100 * HOUR);
+    leader.fixture.apply(retain("v")).unwrap();
+    let both = leader.pass(98 * HOUR);
+    assert_eq!(both, format!("mine {}", leader.pass(HOUR)));
+    assert_eq!(leader.fixture.0.volumes[&V].trash.unwrap().until_ms, Some(124 * HOUR));
 }

@@ -436,6 +436,9 @@ impl State {
                 };
                 by_id(rpc, id).and(access.check_creation(&clone.volume))
             }
+            Command::CloneHead(clone) => by_id(Rpc::CloneVolume, clone.source)
+                .and(by_id(Rpc::DeleteSnapshots, clone.source))
+                .and(access.check_creation(&clone.volume)),
             Command::FlattenVolume(flatten) => on(Rpc::FlattenVolume, &flatten.volume, false),
             Command::CreateSnapshots(create) => create
                 .snapshots

@@ -4,6 +4,8 @@
 //! A command that needs other fields gets a new tag; tags are never used again. An unknown tag is an error at the
 //! proposer. In the log it stops the member, because skipping it would let members differ.
 
+use std::collections::BTreeMap;
+
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::*;
 use cairn_proto::layout::Layout;
@@ -16,8 +18,8 @@ pub use crate::state::events::NoteWaits;
 pub use crate::state::exports::{RegisterExport, RemoveExport};
 pub use crate::state::guests::{ClaimVolume, EvictVolume, SetVolume};
 pub use crate::state::history::{
-    CloneVolume, CloseSpans, CreateSnapshots, DeleteSnapshots, EndAttempt, EndOrigin, EvictGuests, FlattenVolume,
-    NumberLayers, RollBack,
+    CloneHead, CloneVolume, CloseSpans, CreateSnapshots, DeleteSnapshots, EndAttempt, EndOrigin, EvictGuests,
+    FlattenVolume, NumberLayers, RollBack,
 };
 pub use crate::state::labels::{ChangeSchedules, UpdateVolume};
 use crate::state::model::{FailureDomain, Purpose, Spread, VolumeKey};
@@ -190,6 +192,8 @@ record! {
         pub force: bool,
         /// Whether all guests of one export may write.
         pub shared: bool,
+        /// Notes for programs.
+        pub labels: BTreeMap<String, String>,
         /// Devices that the proposer holds for dead: nothing is placed there.
         pub silent: Vec<DeviceId>,
     }
@@ -623,6 +627,8 @@ commands! {
     RollBack = 146,
     /// Creates a volume from a snapshot.
     CloneVolume = 147,
+    /// Creates a volume from another one as it is now.
+    CloneHead = 130,
     /// Has the origin of a clone copied.
     FlattenVolume = 148,
     /// Makes a clone a volume like any other.

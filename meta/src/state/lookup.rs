@@ -9,6 +9,7 @@ use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::keys::Fingerprint;
 
 use crate::state::exports::Export;
+use crate::state::history::{RequestId, Snapshot};
 use crate::state::map::{Map, Set};
 use crate::state::model::{Device, Node, State, Volume};
 use crate::state::principals::Principal;
@@ -46,6 +47,8 @@ pub(crate) struct Tables {
     /// By the export id of their guest, and by the run that has served it last.
     pub(crate) volumes_by_export: Table<[u8; 16], VolumeId>,
     pub(crate) volumes_by_origin: Table<VolumeId, VolumeId>,
+    /// By the requests that have taken their snapshots.
+    pub(crate) volumes_by_request: Table<RequestId, VolumeId>,
     pub(crate) found_by_origin: Table<VolumeId, VolumeId>,
     pub(crate) found_by_name: Table<String, VolumeId>,
     /// How many volumes have each profile and number of replicas.
@@ -125,7 +128,7 @@ impl Default for Listings {
                 (it.trash.is_none() && !it.notes.schedules.is_empty()).then(|| it.name.clone())
             }),
             with_snapshots: Listing::new(|id, it| {
-                (it.trash.is_none() && !it.history.snapshots.is_empty()).then_some(id)
+                (it.offers_snapshots() && !it.history.snapshots.is_empty()).then_some(id)
             }),
             trash: Listing::new(|id, it| it.trash.is_some().then_some(id)),
         }
@@ -261,6 +264,9 @@ impl State {
                 .volumes_by_holder
                 .follow(change, |it| Some(it.holder.as_ref()?.principal.clone()));
             tables.volumes_by_origin.follow(change, origin);
+            tables.volumes_by_request.follow(change, |it| {
+                Vec::from_iter(it.history.snapshots.values().filter_map(Snapshot::open_request))
+            });
             tables.volumes_by_export.follow(change, |it| {
                 let owner = it.guests.guest.as_ref().filter(|_| it.trash.is_none());
                 let ids = owner.map(|owner| [owner.guest.export.0, owner.last.run.0]);

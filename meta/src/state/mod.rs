@@ -240,6 +240,7 @@ impl State {
             Command::EvictGuests(command) => self.evict_guests(time_ms, command),
             Command::RollBack(command) => self.roll_back(time_ms, by, command),
             Command::CloneVolume(command) => self.clone_volume(time_ms, command),
+            Command::CloneHead(command) => self.clone_head(time_ms, command),
             Command::FlattenVolume(command) => self.flatten_volume(time_ms, command),
             Command::UndoImport(command) => self.undo_import(time_ms, command),
             Command::EndOrigin(command) => self.end_origin(time_ms, command),

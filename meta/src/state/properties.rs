@@ -132,6 +132,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                     spread,
                     shared: false,
                     silent,
+                    labels: Default::default(),
                 }
                 .into()
             }

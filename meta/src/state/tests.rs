@@ -62,6 +62,7 @@ pub(crate) fn create(name: &str, size_bytes: u64) -> CreateVolume {
         force: true,
         shared: false,
         silent: vec![],
+        labels: Default::default(),
     }
 }
 

@@ -1,12 +1,20 @@
 //! The trash. A volume there has no name and no guest. It keeps its id and its replicas, and the cluster still heals it.
+//!
+//! A volume that was deleted with `when_unused` is *retained* while it has snapshots (rule C7). Invariants:
+//!
+//! 1. Nobody purges a retained volume. Its snapshots can be listed, read, cloned and deleted, and they expire.
+//! 2. It is called `NAME~ID`, which no other volume can be. *Why not `NAME`:* 1. A new volume takes that name, and gets
+//!    a snapshot of the same name. 2. Somebody deletes what a list has shown, and hits the new snapshot.
 
 use cairn_api::Code;
 use cairn_api::names::full_name;
-use cairn_proto::ids::VolumeId;
+use cairn_proto::ids::{GuestTurn, VolumeId};
+use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 
 use super::codec::record;
 use super::command::{DeleteVolume, Selector};
 use super::events::{Event, EventKind};
+use super::history::Kind;
 use super::model::{State, Volume};
 use super::tenants::check_volume_name;
 use super::{Outcome, Refusal};
@@ -19,6 +27,8 @@ record! {
         pub since_ms: u64,
         /// When the leader deletes the volume. `None` after a recovery, which may have missed a restore.
         pub until_ms: Option<u64>,
+        /// The volume is retained while it has snapshots. The stay begins anew after the last one.
+        pub when_unused: bool,
     }
 }
 
@@ -29,6 +39,10 @@ record! {
         pub volume: Selector,
         /// Even when a client holds it, or a guest may come back.
         pub force: bool,
+        /// Retains it for its snapshots.
+        pub when_unused: bool,
+        /// The turn of its guest, if the proposer believes that guest dead (D7).
+        pub dead: Option<GuestTurn>,
     }
 }
 
@@ -58,6 +72,40 @@ record! {
 }
 
 impl Volume {
+    /// Whether `when_unused` would retain it. A schedule's snapshots would do that for ever: nobody replaces them.
+    pub(crate) fn has_lasting_snapshots(&self) -> bool {
+        let mut snapshots = self.history.snapshots.values();
+        snapshots.any(|it| it.is_cloned() || (it.kind == Kind::Kept && it.schedule.is_empty()))
+    }
+
+    pub(crate) fn is_retained(&self) -> bool {
+        self.trash.is_some_and(|stay| stay.when_unused) && self.has_lasting_snapshots()
+    }
+
+    /// Whether users may list, read and clone its snapshots.
+    pub(crate) fn offers_snapshots(&self) -> bool {
+        self.trash.is_none() || self.is_retained()
+    }
+
+    /// Its name in the API.
+    pub(crate) fn api_name(&self, id: VolumeId) -> String {
+        if !self.is_retained() {
+            return self.name.clone();
+        }
+        let end = format!("~{id}");
+        format!("{:.*}{end}", VOLUME_NAME_BYTES_MAX - end.len(), self.name)
+    }
+
+    pub(super) fn check_not_retained(&self, id: VolumeId) -> Result<(), Refusal> {
+        if !self.is_retained() {
+            return Ok(());
+        }
+        let name = self.api_name(id);
+        let words =
+            format!("volume `{name}` stays for its snapshots and their clones: see `cairn snapshot list {name}`");
+        Err(Refusal::new(Code::SnapshotInUse, words))
+    }
+
     /// Its name in reports. Another volume may have the name of one in the trash.
     pub(crate) fn shown_name(&self) -> String {
         format!(
@@ -85,28 +133,82 @@ impl State {
         Err(Refusal::new(Code::VolumeNotFound, words))
     }
 
+    /// As [`find_live`](Self::find_live), for the use of a snapshot.
+    pub(crate) fn find_for_snapshot(&self, id: VolumeId) -> Result<&Volume, Refusal> {
+        match self.volumes.get(&id) {
+            Some(volume) if volume.is_retained() => Ok(volume),
+            _ => Ok(self.find_live(&Selector::Id(id))?.1),
+        }
+    }
+
+    /// The retained volume of this name.
+    pub(super) fn retained_as(&self, name: &str) -> Option<VolumeId> {
+        let id = VolumeId(name.split_once('~')?.1.parse().ok()?);
+        (self.volumes.get(&id)?.api_name(id) == name).then_some(id)
+    }
+
+    /// The volume has lost a snapshot. If that has retained it, its time in the trash begins.
+    pub(super) fn end_retention(&mut self, time_ms: u64, id: VolumeId) {
+        if let Some(volume) = self.volumes.get_mut(&id)
+            && let Some(stay) = volume.trash.filter(|stay| stay.when_unused && !volume.is_retained())
+        {
+            volume.trash = Some(Trashed {
+                since_ms: time_ms,
+                until_ms: stay
+                    .until_ms
+                    .and(Some(time_ms.saturating_add(self.settings.trash_keep_ms))),
+                when_unused: false,
+            });
+            volume.revise();
+            let message = format!(
+                "volume `{}` was put into the trash after its last snapshot",
+                volume.name
+            );
+            let event = Event::new(time_ms, EventKind::VolumeTrashed, message).of_volume(id, &volume.name);
+            self.note(event);
+        }
+    }
+
     pub(super) fn trash_volume(&mut self, time_ms: u64, command: &TrashVolume) -> Result<Outcome, Refusal> {
         let (id, volume) = self.find(&command.volume)?;
         if volume.trash.is_some() {
             return Ok(Outcome::Volume(id, volume.clone()));
         }
-        self.check_may_delete(id, command.force)?;
+        let is_dead = command.dead == Some(volume.guests.turn);
+        if !command.when_unused {
+            self.check_may_delete(id, command.force)?;
+        } else if !(command.force || is_dead || volume.is_evicted()) {
+            volume.check_unused(&format!(", or run `cairn volume evict {}`", volume.name))?;
+        }
+        let when_unused = command.when_unused && volume.has_lasting_snapshots();
         let until_ms = Some(time_ms.saturating_add(self.settings.trash_keep_ms));
         let (_, volume) = self.find_mut(&command.volume)?;
         volume.trash = Some(Trashed {
             since_ms: time_ms,
             until_ms,
+            when_unused,
         });
         volume.history.flatten = false;
-        volume.guests.take_disk("`cairn volume delete --force`", time_ms);
+        let (by, how) = match command.force {
+            true => ("`cairn volume delete --force`", "by force"),
+            false => ("`cairn volume delete --when-unused`", "its guest was dead or evicted"),
+        };
+        volume.guests.take_disk(by, time_ms);
         // A repair worker seals a newer generation soon, which ends the I/O of this holder.
         let holder = volume.holder.take_if(|holder| !holder.repair_worker);
         volume.holder_revoked |= holder.is_some();
         volume.revise_at_once();
         let volume = volume.clone();
         self.names.remove(&volume.name);
-        let message = format!("volume `{}` was put into the trash", volume.name);
-        let cause = holder.map(|holder| format!("by force: {} held it", holder.address));
+        let message = match when_unused {
+            true => format!(
+                "volume `{}` stays for its snapshots, as `{}`",
+                volume.name,
+                volume.api_name(id)
+            ),
+            false => format!("volume `{}` was put into the trash", volume.name),
+        };
+        let cause = holder.map(|holder| format!("{how}: {} held it", holder.address));
         let event = Event::new(time_ms, EventKind::VolumeTrashed, message).because(cause.unwrap_or_default());
         self.note(event.of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
@@ -166,7 +268,8 @@ fn not_in_trash(volume: &Volume) -> Refusal {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::state::command::Attach;
+    use crate::state::command::{Attach, DeleteSnapshots};
+    use crate::state::history::tests::{V, W, clone, delete};
     use crate::state::tests::{Fixture, GIB, attach, by_name, create};
 
     const FIRST: Selector = Selector::Id(VolumeId(1));
@@ -175,6 +278,23 @@ pub(crate) mod tests {
         TrashVolume {
             volume: by_name(name),
             force,
+            when_unused: false,
+            dead: None,
+        }
+    }
+
+    pub(crate) fn retain(name: &str) -> TrashVolume {
+        TrashVolume {
+            when_unused: true,
+            ..trash(name, false)
+        }
+    }
+
+    fn purge(fixture: &Fixture, id: VolumeId) -> PurgeVolume {
+        PurgeVolume {
+            volume: Selector::Id(id),
+            stay: fixture.0.volumes[&id].trash,
+            cause: String::new(),
         }
     }
 
@@ -186,15 +306,46 @@ pub(crate) mod tests {
         assert_eq!(fixture.refused(trash("v", false)), Code::VolumeAttached);
         fixture.apply(trash("v", true)).unwrap();
         fixture.apply(create("v", GIB)).unwrap();
-        let stay = fixture.0.find(&FIRST).unwrap().1.trash;
-        (
-            fixture,
-            PurgeVolume {
-                volume: FIRST,
-                stay,
-                cause: String::new(),
-            },
-        )
+        let purge = purge(&fixture, V);
+        (fixture, purge)
+    }
+
+    #[test]
+    fn a_volume_is_retained_until_its_last_snapshot_and_clone_are_gone() {
+        let mut fixture = Fixture::with_volume();
+        let layer = fixture.take(V, "s");
+        fixture.apply(retain("v")).unwrap();
+        fixture.apply(clone(V, layer, "v")).unwrap();
+        let found = ["v", "v~1", "v~2", "w~1"].map(|name| Some(fixture.0.find(&by_name(name)).ok()?.0));
+        assert_eq!(found, [Some(W), Some(V), None, None]);
+        assert_eq!(fixture.refused(attach("v~1", 1, true)), Code::VolumeNotFound);
+        fixture
+            .apply(DeleteSnapshots {
+                when_unused: true,
+                ..delete(layer)
+            })
+            .unwrap();
+        fixture.apply(retain("v")).unwrap();
+        assert_eq!(fixture.refused(purge(&fixture, V)), Code::SnapshotInUse);
+        assert_eq!(State::decode(&fixture.0.encode()).as_ref(), Ok(&fixture.0));
+        fixture.apply(purge(&fixture, W)).unwrap();
+        assert!(!fixture.0.volumes[&V].trash.unwrap().when_unused);
+        fixture.apply(purge(&fixture, V)).unwrap();
+    }
+
+    #[test]
+    fn when_unused_evicts_only_the_guest_that_was_believed_dead() {
+        let mut fixture = Fixture::with_volume();
+        fixture.apply(attach("v", 1, false)).unwrap();
+        let (turn, believing) = (fixture.0.volumes[&V].guests.turn, |dead| TrashVolume {
+            dead,
+            ..retain("v")
+        });
+        for dead in [None, Some(GuestTurn(turn.0 + 1))] {
+            assert_eq!(fixture.refused(believing(dead)), Code::VolumeAttached);
+        }
+        fixture.apply(believing(Some(turn))).unwrap();
+        assert!(fixture.0.volumes[&V].holder_revoked);
     }
 
     #[test]

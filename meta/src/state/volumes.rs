@@ -12,6 +12,7 @@ use crate::state::command::{Attach, CreateVolume, DeleteVolume, Detach, GrowVolu
 use crate::state::events::{Event, EventKind};
 use crate::state::growth::wanted_group_bytes;
 use crate::state::guests::Guests;
+use crate::state::labels::{Notes, check_labels};
 use crate::state::model::{Group, Holder, State, Volume, VolumeKey};
 use crate::state::placement::Placer;
 use crate::state::recovery::holder_unknown;
@@ -71,7 +72,7 @@ impl State {
     pub fn find(&self, selector: &Selector) -> Result<(VolumeId, &Volume), Refusal> {
         let id = match selector {
             Selector::Id(id) => Some(*id),
-            Selector::Name(name) => self.names.get(name).copied(),
+            Selector::Name(name) => self.names.get(name).copied().or_else(|| self.retained_as(name)),
         };
         let found = id.and_then(|id| self.volumes.get_key_value(&id));
         found
@@ -109,6 +110,7 @@ impl State {
         check_volume_name(name, &command.tenant)?;
         check_size(command.size_bytes)?;
         check_copies(command.replicas, command.write_quorum)?;
+        check_labels(&command.labels)?;
         let key = command.kek.as_deref().map(VolumeKey::undrawn).transpose()?;
         self.check_name_is_free(name)?;
         let more = Tally {
@@ -131,7 +133,10 @@ impl State {
         let mut volume = Volume {
             name: name.clone(),
             tenant: command.tenant.clone(),
-            notes: Default::default(),
+            notes: Notes {
+                labels: command.labels.clone(),
+                ..Notes::default()
+            },
             trash: None,
             size_bytes: command.size_bytes,
             // The devices decide it below.
@@ -224,6 +229,7 @@ impl State {
 
     pub(super) fn delete_volume(&mut self, time_ms: u64, command: &DeleteVolume) -> Result<Outcome, Refusal> {
         let id = self.find(&command.volume)?.0;
+        self.volumes[&id].check_not_retained(id)?;
         self.volumes[&id].check_unlocked("its volume can be in the trash until then, and goes no further")?;
         self.check_may_delete(id, command.force)?;
         self.remove_groups(id);

@@ -14,3 +14,8 @@ pub fn full_name(tenant: &str, name: &str) -> String {
         false => format!("{tenant}/{name}"),
     }
 }
+
+/// The name that a deleted volume had. A retained one is called `NAME~ID`.
+pub fn former_name(name: &str) -> &str {
+    name.split_once('~').map_or(name, |(former, _)| former)
+}

@@ -155,6 +155,7 @@ impl OperatorActor {
             force: true,
             shared: false,
             silent: self.silent.clone(),
+            labels: Default::default(),
         };
         let mut calls = Vec::new();
         let request = Request::Command(Command::CreateVolume(command));

@@ -237,6 +237,7 @@ impl World {
             spread: source.spread,
             shared: false,
             silent: self.gone_devices(),
+            labels: Default::default(),
         };
         Some(
             self.order(

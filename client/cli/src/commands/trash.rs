@@ -1,6 +1,7 @@
 //! `cairn volume delete` and `cairn trash`.
 
 use cairn_api::admin::VolumeSelector;
+use cairn_api::names::former_name;
 use cairn_api::{Json, MetaClient, admin};
 use cairn_ops::settle::{Obstacle, look_up_settled};
 use cairn_ops::volumes::failed;
@@ -25,6 +26,9 @@ pub(crate) struct DeleteVolume {
     /// Skip the trash: free the space at once, with no way back
     #[arg(long)]
     pub(crate) now: bool,
+    /// Free the name, but keep its snapshots and clones usable. The trash takes it after the last snapshot
+    #[arg(long, conflicts_with = "now")]
+    pub(crate) when_unused: bool,
     /// Even when it is in use; the I/O of its guest fails from then on
     #[arg(long)]
     pub(crate) force: bool,
@@ -49,7 +53,7 @@ pub(crate) enum TrashCommand {
     Purge {
         #[command(flatten)]
         which: InTrash,
-        /// All that `cairn trash list` shows
+        /// All that `cairn trash list` shows, except those that stay for their snapshots
         #[arg(long, group = "InTrash")]
         all: bool,
         /// Do not ask. Needed where there is no terminal to ask on
@@ -83,8 +87,11 @@ pub(crate) fn run(global: &Global, command: &TrashCommand) -> Result<(), Failure
             TrashCommand::List => show(global, &trash, table(&trash)),
             TrashCommand::Restore { which, name } => restore(global, meta, &choose(trash, which)?, name.clone()).await,
             TrashCommand::Purge { all: true, yes, .. } => {
+                let (retained, mut trash): (Vec<_>, Vec<_>) = trash.into_iter().partition(|volume| volume.retained);
+                if !retained.is_empty() {
+                    output::say(format!("volumes that stay for their snapshots: {}", retained.len()));
+                }
                 // The refusal for a locked volume comes last, so that it holds up no other one.
-                let mut trash = trash;
                 trash.sort_by_key(|volume| volume.locked_until_unix_ms.is_none());
                 purge(global, meta, &trash, *yes).await
             }
@@ -103,6 +110,7 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
     let size = ByteSize(volume.size_bytes);
     let question = match args.now {
         true => format!("Delete volume {name} ({size}) with all its data and snapshots, for good?"),
+        false if args.when_unused => format!("Delete volume {name} ({size}), and keep its snapshots?"),
         false => format!("Put volume {name} ({size}) into the trash?"),
     };
     // By id: a volume that took the name in the meantime is not the one that was confirmed.
@@ -120,6 +128,7 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
             meta.trash_volume(admin::TrashVolumeRequest {
                 volume: selector(),
                 force,
+                when_unused: args.when_unused,
             })
             .await
         }
@@ -134,6 +143,11 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
             "volume {name} is in the trash until {}\n\
              `cairn trash restore {name}` brings it back. `cairn trash purge {name}` frees its space now.\n",
             utc(until)
+        ),
+        None if volume.retained => format!(
+            "volume {0} stays for its snapshots, and goes into the trash after the last one\n\
+             `cairn snapshot list {0}` shows them. `cairn trash restore {0}` brings it back.\n",
+            volume.name
         ),
         None => deleted(&volume),
     };
@@ -157,14 +171,21 @@ fn deleted(volume: &admin::Volume) -> String {
 }
 
 fn choose(mut trash: Vec<admin::Volume>, which: &InTrash) -> Result<admin::Volume, Failure> {
-    trash.retain(|volume| which.id == Some(volume.id) || which.volume.as_ref() == Some(&volume.name));
+    let is_named = |name: &str| {
+        which
+            .volume
+            .as_deref()
+            .is_some_and(|it| it == name || it == former_name(name))
+    };
+    trash.retain(|volume| which.id == Some(volume.id) || is_named(&volume.name));
     match trash.len() {
         0 => Err(Failure::new(Kind::NotFound, "the trash has no such volume").hint("See `cairn trash list`.")),
         1 => Ok(trash.remove(0)),
-        count => Err(
-            Failure::usage(format!("{count} volumes in the trash had the name `{}`", trash[0].name))
-                .hint("Choose one from `cairn trash list`, and say --id ID instead of the name."),
-        ),
+        count => Err(Failure::usage(format!(
+            "{count} volumes in the trash had the name `{}`",
+            former_name(&trash[0].name)
+        ))
+        .hint("Choose one from `cairn trash list`, and say --id ID instead of the name.")),
     }
 }
 
@@ -185,7 +206,10 @@ fn table(trash: &[admin::Volume]) -> String {
             size_if_known(volume.used_bytes),
             volume.key.as_ref().map_or("-".into(), |key| key.kek.clone()),
             utc(volume.trashed_unix_ms()),
-            kept_until(volume).map_or("you purge it".into(), utc),
+            match volume.retained {
+                true => "its last snapshot is gone".into(),
+                false => kept_until(volume).map_or("you purge it".into(), utc),
+            },
         ]);
     }
     table.render()

@@ -116,7 +116,7 @@ pub(super) async fn trash(visit: &Visit<'_>) -> Result<Page, Failure> {
         td.num.dim { (it.id) }
         td.num { (bytes(it.size_bytes)) }
         td { (time(it.trashed_unix_ms())) }
-        td { @if let Some(at) = it.purge_unix_ms { (time(at)) } }
+        td { @if let Some(at) = it.purge_unix_ms { (time(at)) } @else if it.retained { "after its last snapshot" } }
         td.num { (button(visit, "restore", &it.id.to_string())) }
     } } };
     let body = html! {

@@ -27,7 +27,7 @@ pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> R
         let mut chain = Vec::new();
         if wanted.layer.is_some() || !wanted.name.is_empty() {
             let layer = layer_of(volume, &wanted)?;
-            world.state.find_live(&Selector::Id(id))?.1.snapshot(layer)?;
+            world.state.find_for_snapshot(id)?.snapshot(layer)?;
             chain.push((id, layer));
         }
         let snapshot = chain.first().and_then(|(id, layer)| to_snapshot(world, *id, *layer));

@@ -414,6 +414,7 @@ async fn other_tenants_only_read_and_clone_a_public_snapshot() {
     let golden = take(&admin, "foreign/v", "v1").await.unwrap();
     assert_eq!(take(&admin, "foreign/v", "v1").await.unwrap(), golden);
     let clone = CloneVolumeRequest {
+        present_state: false,
         source: Some(at("foreign/v", "v1")),
         volume: Some(create("vm")),
     };

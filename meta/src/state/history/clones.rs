@@ -7,7 +7,7 @@ use cairn_proto::ids::{Epoch, Generation, Layer, VolumeId};
 use cairn_proto::tasks::CloneOrigin;
 use cairn_proto::units::ByteSize;
 
-use super::{Kind, Snapshot};
+use super::{DeleteSnapshots, Kind, Snapshot};
 use crate::limits::{CLONES_NAMED_MAX, ORIGINS_MAX};
 use crate::state::codec::record;
 use crate::state::command::{CreateVolume, Selector};
@@ -21,6 +21,18 @@ record! {
         /// The snapshot.
         pub source: (VolumeId, Layer),
         /// The new volume. The clone of an encrypted volume is encrypted too, by default under the same KEK.
+        pub volume: CreateVolume,
+    }
+}
+
+record! {
+    /// Clones a volume as it is now. Clones of an unchanged volume share one hidden snapshot (rule C8).
+    pub struct CloneHead {
+        /// The volume.
+        pub source: VolumeId,
+        /// A snapshot that was just taken for this. It gets hidden, or deleted if a hidden one equals it.
+        pub taken: Option<Layer>,
+        /// As in [`CloneVolume`].
         pub volume: CreateVolume,
     }
 }
@@ -99,11 +111,47 @@ impl State {
     }
 
     pub(in crate::state) fn clone_volume(&mut self, time_ms: u64, command: &CloneVolume) -> Result<Outcome, Refusal> {
-        let (mut create, (volume, layer)) = (command.volume.clone(), command.source);
-        let (_, source) = self.find_live(&Selector::Id(volume))?;
+        let (id, layer) = command.source;
+        self.find_for_snapshot(id)?.snapshot(layer)?;
+        self.add_clone(time_ms, command.source, command.volume.clone())
+    }
+
+    pub(in crate::state) fn clone_head(&mut self, time_ms: u64, command: &CloneHead) -> Result<Outcome, Refusal> {
+        let (id, source) = self.find_live(&Selector::Id(command.source))?;
+        let taken = command.taken.map(|layer| source.snapshot(layer)).transpose()?;
+        let mut hidden = source
+            .history
+            .snapshots
+            .iter()
+            .filter(|(_, it)| it.kind == Kind::Hidden);
+        let shared = hidden.find(|(_, it)| taken.map_or(!source.may_differ_from(it), |taken| taken.equals(it)));
+        let layer = shared.map(|(layer, _)| *layer).or(command.taken);
+        let layer = layer.ok_or_else(|| source.no_snapshot("that is hidden and equals it"))?;
+        let outcome = self.add_clone(time_ms, (id, layer), command.volume.clone())?;
+        if let Some(layer) = command.taken {
+            let deletion = DeleteSnapshots {
+                snapshots: vec![(id, layer)],
+                when_unused: true,
+                cause: "it was taken only for a clone".into(),
+                ..Default::default()
+            };
+            // A lock or a recovery may keep the snapshot. The clone is good all the same.
+            let _ = self.delete_snapshots(time_ms, &deletion);
+        }
+        Ok(outcome)
+    }
+
+    /// The snapshot must exist, with its data.
+    fn add_clone(
+        &mut self,
+        time_ms: u64,
+        (volume, layer): (VolumeId, Layer),
+        mut create: CreateVolume,
+    ) -> Result<Outcome, Refusal> {
+        let source = &self.volumes[&volume];
         let Snapshot {
             name, cut, size_bytes, ..
-        } = source.snapshot(layer)?;
+        } = &source.history.snapshots[&layer];
         let origin = CloneOrigin {
             volume,
             layer,
@@ -244,18 +292,19 @@ impl State {
             );
             self.note_of(origin.volume, time_ms, EventKind::SnapshotDeleted, message);
         }
+        self.end_retention(time_ms, origin.volume);
     }
 
     /// Refuses to delete a volume that a clone may need.
     pub(in crate::state) fn check_not_cloned(&self, volume: &Volume, force: bool) -> Result<(), Refusal> {
         volume.history.snapshots.values().try_for_each(|snapshot| {
-            self.check_no_clones(volume, snapshot, "")?;
+            self.check_no_clones(volume, snapshot)?;
             volume.check_clones_known(snapshot, force)
         })
     }
 
     /// The refusal names no volume of another tenant.
-    pub(super) fn check_no_clones(&self, volume: &Volume, snapshot: &Snapshot, advice: &str) -> Result<(), Refusal> {
+    pub(super) fn check_no_clones(&self, volume: &Volume, snapshot: &Snapshot) -> Result<(), Refusal> {
         if snapshot.clones.is_empty() {
             return Ok(());
         }
@@ -282,8 +331,8 @@ impl State {
             count => names.push(format!("and {count} more")),
         }
         let words = format!(
-            "snapshot `{}@{}` has clones ({}): flatten them, or delete them and `cairn trash purge` them\
-             {advice}{foreign}",
+            "snapshot `{}@{}` has clones ({}): flatten them, or delete them and `cairn trash purge` them, or say \
+             --when-unused{foreign}",
             volume.name,
             snapshot.name,
             names.join(", ")

@@ -75,6 +75,10 @@ impl State {
         }
         self.volumes.extend(changed);
         events.into_iter().for_each(|event| self.note(event));
+        command
+            .snapshots
+            .iter()
+            .for_each(|(id, _)| self.end_retention(time_ms, *id));
         Ok(Outcome::Done)
     }
 
@@ -111,7 +115,7 @@ impl State {
             return Err(Refusal::new(Code::Recovering, words));
         }
         if !command.when_unused {
-            self.check_no_clones(volume, &snapshot, ", or say --when-unused")?;
+            self.check_no_clones(volume, &snapshot)?;
         }
         volume.check_clones_known(&snapshot, command.force)?;
         (snapshot.may_have_clones, snapshot.public, snapshot.expires_ms) = (false, false, None);

@@ -27,7 +27,7 @@ use cairn_proto::tasks::{CloneOrigin, VolumeViews};
 use cairn_proto::units::utc;
 use cairn_proto::views::{Kept, TableError, ViewTable};
 pub use changes::Changes;
-pub use clones::{CloneVolume, EndOrigin, FlattenVolume};
+pub use clones::{CloneHead, CloneVolume, EndOrigin, FlattenVolume};
 pub use delete::{CloseSpans, DeleteSnapshots};
 pub use import::{Import, ImportStep, UndoImport};
 pub(super) use locks::check_lock_length;
@@ -184,6 +184,11 @@ impl Snapshot {
     /// Whether it has data that its devices have not confirmed.
     pub fn is_unconfirmed(&self) -> bool {
         !self.confirmed && self.kind != Kind::Mark
+    }
+
+    /// The request of a caller that has taken it, while users have it.
+    pub(crate) fn open_request(&self) -> Option<RequestId> {
+        (self.kind == Kind::Kept && !self.creator.is_empty()).then_some(self.request)
     }
 
     /// Whether a clone may need it.

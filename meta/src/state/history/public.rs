@@ -24,11 +24,11 @@ record! {
 }
 
 impl Volume {
-    /// Its public snapshots. The trash has none.
+    /// Its public snapshots. In the trash, only a retained volume has some.
     pub(crate) fn public_layers(&self) -> impl Iterator<Item = Layer> {
         let snapshots = self.history.snapshots.iter();
         snapshots
-            .filter(|(_, it)| it.public && self.trash.is_none())
+            .filter(|(_, it)| it.public && self.offers_snapshots())
             .map(|(layer, _)| *layer)
     }
 
@@ -60,7 +60,7 @@ impl State {
             snapshot: (id, layer),
             public,
         } = *command;
-        let (_, volume) = self.find_live(&Selector::Id(id))?;
+        let volume = self.find_for_snapshot(id)?;
         let (mut snapshot, name) = (volume.snapshot(layer)?.clone(), &volume.name);
         if public && !self.is_origin_public(volume) {
             let words = format!(

@@ -351,3 +351,32 @@ fn a_volume_at_rest_that_is_rolled_back_during_an_attempt_gets_another_attempt()
     assert_eq!(fixture.apply(attempt).unwrap_err().code, Code::StaleNumber);
     fixture.take(V, "second");
 }
+
+#[test]
+fn clones_of_a_volume_share_one_hidden_snapshot_until_a_guest_may_have_written() {
+    let mut fixture = Fixture::with_volume();
+    let head = |name: &str, taken| CloneHead {
+        source: V,
+        taken,
+        volume: create(name, GIB),
+    };
+    let clone_anew = |fixture: &mut Fixture, name: &str| {
+        let taken = fixture.take(V, "for-a-clone");
+        fixture.apply(head(name, Some(taken))).unwrap();
+    };
+    assert_eq!(fixture.refused(head("a", None)), Code::SnapshotNotFound);
+    clone_anew(&mut fixture, "a");
+    fixture.apply(head("b", None)).unwrap();
+    clone_anew(&mut fixture, "c");
+    fixture.apply(attach("v", 1, false)).unwrap();
+    assert_eq!(fixture.refused(head("d", None)), Code::SnapshotNotFound);
+    fixture.release(V, true);
+    assert_eq!(fixture.refused(head("d", None)), Code::SnapshotNotFound);
+    clone_anew(&mut fixture, "d");
+    let left = fixture
+        .history()
+        .snapshots
+        .values()
+        .map(|it| (it.kind, it.clones.len()));
+    assert_eq!(Vec::from_iter(left), [(Kind::Hidden, 3), (Kind::Hidden, 1)]);
+}

@@ -11,7 +11,7 @@ use crate::state::command::{Attach, DeleteSnapshots, DeleteVolume, Detach, GrowV
 use crate::state::history::tests::{clone, delete};
 use crate::state::model::VolumeKey;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
-use crate::state::trash::tests::trash;
+use crate::state::trash::tests::{retain, trash};
 
 const V: VolumeId = VolumeId(1);
 const GROUP: GroupId = GroupId {
@@ -464,6 +464,7 @@ fn the_largest_record_comes_back_from_its_descriptor() {
     volume.trash = Some(crate::state::trash::Trashed {
         since_ms: 0,
         until_ms: Some(1),
+        when_unused: true,
     });
     volume.history.origin = Some(cairn_proto::tasks::CloneOrigin {
         volume: VolumeId(9),
@@ -647,6 +648,34 @@ fn the_trash_comes_back_from_the_devices_and_waits_for_an_operator() {
         (new.0.names.len(), new.0.volumes[&V].trash.unwrap().until_ms),
         (0, None)
     );
+}
+
+#[test]
+fn a_retained_volume_comes_back_with_usable_snapshots_and_is_never_purged_unasked() {
+    let mut old = Fixture::with_volume();
+    old.apply(attach("v", 1, false)).unwrap();
+    let layer = old.take(V, "s");
+    old.release(V, true);
+    old.apply(retain("v")).unwrap();
+    let mut new = recovered(&State::default(), 10);
+    new.hear(&[1, 2, 3], &[&told(&old, V)]);
+    new.apply(finish(&[], &[])).unwrap();
+    new.apply(clone(V, layer, "v")).unwrap();
+    new.apply(DeleteVolume {
+        volume: by_name("v"),
+        force: false,
+    })
+    .unwrap();
+    let displace = Some(new.0.volumes[&V].generation);
+    new.apply(Attach {
+        repair_worker: true,
+        displace,
+        ..attach("v~1", 2, false)
+    })
+    .unwrap();
+    new.apply(delete(layer)).unwrap();
+    let stay = new.0.volumes[&V].trash.unwrap();
+    assert_eq!((stay.when_unused, stay.until_ms), (false, None));
 }
 
 #[test]

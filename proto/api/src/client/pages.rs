@@ -54,7 +54,7 @@ impl MetaClient {
         |last| ListSnapshotsRequest {
             volume: volume.clone(),
             after: last.map(|it: &Snapshot| SnapshotKey { volume_id: it.volume_id, layer: it.layer }),
-            limit: 0,
+                ..Default::default()
         }
     }
 

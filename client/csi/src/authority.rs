@@ -123,3 +123,61 @@ fn rewrite(decoder: &mut Decoder<'_>, block: &[u8]) -> Option<Vec<u8>> {
 fn malformed() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "a frame is malformed or too large")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DATA: u8 = 0;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+
+    #[tokio::test]
+    async fn a_call_is_answered_whatever_its_authority() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("csi.sock");
+        tokio::spawn(crate::server::Plugin::default().serve(tokio::net::UnixListener::bind(&path).unwrap()));
+        let (mut client, mut encoder) = (UnixStream::connect(&path).await.unwrap(), loona_hpack::Encoder::new());
+        let frame = |kind, flags, stream, payload| {
+            Frame {
+                kind,
+                flags,
+                stream,
+                payload,
+            }
+            .encode()
+        };
+        client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+        client.write_all(&frame(SETTINGS, 0, 0, Vec::new())).await.unwrap();
+        for (stream, authority) in [(1, "localhost"), (3, "/csi/csi.sock"), (5, "%2Fcsi%2Fcsi.sock")] {
+            let headers = [
+                (":method", "POST"),
+                (":scheme", "http"),
+                (":path", "/csi.v1.Identity/Probe"),
+                (":authority", authority),
+                ("content-type", "application/grpc"),
+                // Later calls find this one in the dynamic table.
+                ("te", "trailers"),
+            ];
+            let block = encoder.encode(headers.map(|(name, value)| (name.as_bytes(), value.as_bytes())));
+            let call = [
+                frame(
+                    HEADERS,
+                    PADDED | PRIORITY,
+                    stream,
+                    [&[2, 0, 0, 0, 0, 0], &block[..9], &[0, 0]].concat(),
+                ),
+                frame(CONTINUATION, END_HEADERS, stream, block[9..].to_vec()),
+                frame(DATA, END_STREAM, stream, vec![0; 5]),
+            ];
+            client.write_all(&call.concat()).await.unwrap();
+            let answer = loop {
+                let answer = Frame::read(&mut client).await.unwrap();
+                if answer.stream == stream && [DATA, RST_STREAM].contains(&answer.kind) {
+                    break answer;
+                }
+            };
+            assert_eq!(answer.kind, DATA, "{authority}");
+        }
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use cairn_proto::ids::{ClusterId, VolumeId};
+use cairn_proto::ids::{ClientId, ClusterId, Layer, VolumeId};
 use tonic::Status;
 
 use crate::errors::required;
@@ -37,6 +37,65 @@ impl VolumeHandle {
 impl fmt::Display for VolumeHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.cluster, self.volume)
+    }
+}
+
+/// The id of a snapshot: `CLUSTER:NUMBER@LAYER`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct SnapshotHandle {
+    pub(crate) volume: VolumeHandle,
+    pub(crate) layer: Layer,
+}
+
+impl SnapshotHandle {
+    /// As [`VolumeHandle::parse`].
+    pub(crate) fn parse(text: &str) -> Result<SnapshotHandle, Status> {
+        let read = required("snapshot_id", text)?
+            .split_once('@')
+            .and_then(|(volume, layer)| {
+                Some(SnapshotHandle {
+                    volume: VolumeHandle::read(volume)?,
+                    layer: Layer(layer.parse().ok()?),
+                })
+            });
+        read.ok_or_else(|| unknown("snapshot", text, "CLUSTER:NUMBER@LAYER"))
+    }
+}
+
+impl fmt::Display for SnapshotHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.volume, self.layer)
+    }
+}
+
+/// The id of a group snapshot: `CLUSTER:REQUEST:TIME`. A later group of the same name differs in its time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct GroupHandle {
+    pub(crate) cluster: ClusterId,
+    pub(crate) request: ClientId,
+    pub(crate) taken_unix_ms: u64,
+}
+
+impl GroupHandle {
+    /// As [`VolumeHandle::parse`].
+    pub(crate) fn parse(text: &str) -> Result<GroupHandle, Status> {
+        let read = required("group_snapshot_id", text)?
+            .split_once(':')
+            .and_then(|(cluster, rest)| {
+                let (request, time) = rest.split_once(':')?;
+                Some(GroupHandle {
+                    cluster: cluster.parse().ok()?,
+                    request: request.parse().ok()?,
+                    taken_unix_ms: time.parse().ok()?,
+                })
+            });
+        read.ok_or_else(|| unknown("group snapshot", text, "CLUSTER:REQUEST:TIME"))
+    }
+}
+
+impl fmt::Display for GroupHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}:{}", self.cluster, self.request, self.taken_unix_ms)
     }
 }
 

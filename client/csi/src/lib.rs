@@ -8,6 +8,7 @@
 
 mod authority;
 pub mod capability;
+mod controller;
 pub mod errors;
 mod identity;
 pub mod ids;

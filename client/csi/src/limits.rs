@@ -16,3 +16,30 @@ pub(crate) const FRAME_BYTES_MAX: usize = 16 << 10;
 pub(crate) const HEADER_TABLE_BYTES_MAX: usize = 4 << 10;
 /// The pause after a failed `accept`.
 pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Bytes of a name, by the specification.
+pub(crate) const NAME_BYTES_MAX: usize = 128;
+/// Bytes of the value of a label, as the metadata servers allow.
+pub(crate) const LABEL_BYTES_MAX: usize = 256;
+/// The size of a volume whose request names none.
+pub(crate) const VOLUME_BYTES_DEFAULT: u64 = 1 << 30;
+/// `mkfs.xfs` refuses a smaller device.
+pub(crate) const XFS_BYTES_MIN: u64 = 300 << 20;
+/// Entries of one page of a list.
+pub(crate) const PAGE_MAX: usize = 1000;
+/// Pages of the metadata servers that are searched for one page of snapshots. They also list hidden ones.
+pub(crate) const PAGES_SEARCHED_MAX: usize = 16;
+/// Volumes of one group snapshot, as the metadata servers allow.
+pub(crate) const GROUP_VOLUMES_MAX: usize = 64;
+/// Attempts at a change whose outcome was not known, or that has met the last request of a killed plugin.
+pub(crate) const ATTEMPTS_MAX: usize = 3;
+/// How long a deletion waits for a goodbye that may be on its way.
+pub(crate) const GOODBYE_WAIT: Duration = Duration::from_secs(3);
+/// How often it asks meanwhile.
+pub(crate) const GOODBYE_POLL: Duration = Duration::from_millis(200);
+/// How long a snapshot waits for the volume's client. A dead one is replaced after a minute.
+pub(crate) const SNAPSHOT_WAIT: Duration = Duration::from_secs(120);
+/// The snapshot for a clone expires after so long, if the plugin dies before it makes the clone.
+pub(crate) const CLONE_SNAPSHOT_LIFETIME_MS: u64 = 600_000;
+/// A new clone with so many origins is flattened. The metadata servers allow twice as many.
+pub(crate) const FLATTEN_AT_ORIGINS: usize = 8;

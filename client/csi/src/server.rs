@@ -1,5 +1,6 @@
 //! Serves the plugin's services on a Unix socket.
 
+use cairn_api::MetaClient;
 use tokio::net::UnixListener;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -7,8 +8,11 @@ use tonic::service::Routes;
 use tonic::transport::{Error, Server};
 
 use crate::authority;
+use crate::controller::Controller;
 use crate::identity::Identity;
 use crate::limits::{ACCEPT_PAUSE, CALLS_PER_CONNECTION_MAX};
+use crate::v1::controller_server::ControllerServer;
+use crate::v1::group_controller_server::GroupControllerServer;
 use crate::v1::identity_server::IdentityServer;
 
 /// The services of one process. A call of any other service is `UNIMPLEMENTED`.
@@ -22,6 +26,13 @@ impl Default for Plugin {
 }
 
 impl Plugin {
+    /// Adds the services Controller and GroupController. The client needs role `provisioner`.
+    pub fn with_controller(self, meta: MetaClient) -> Plugin {
+        let controller = Controller::new(meta);
+        let routes = self.0.add_service(ControllerServer::new(controller.clone()));
+        Plugin(routes.add_service(GroupControllerServer::new(controller)))
+    }
+
     /// Serves until the future is dropped.
     ///
     /// # Errors

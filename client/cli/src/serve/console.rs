@@ -12,11 +12,10 @@ use cairn_trust::Role;
 use clap::Args;
 use tokio::net::TcpListener;
 
-use super::credential::{self, Follower};
-use super::{Settings, StopSignals, shutdown_requested};
+use super::{Settings, StopSignals, credential, shutdown_requested};
 use crate::args::Global;
-use crate::context::{self, Found};
-use crate::limits::{CREDENTIAL_INTERVAL, META_DEADLINE};
+use crate::context;
+use crate::limits::META_DEADLINE;
 use crate::output;
 
 /// Show the cluster in a browser on this host, with your own credential.
@@ -86,22 +85,11 @@ pub(crate) fn run_team(global: &Global, args: &TeamConsole) -> Result<(), Failur
     super::run("console", &settings, |shutdown| async move {
         let address = start(args.listen, sign_in, &meta, found.path.clone()).await?;
         tracing::info!("serving the console on https://{address}/");
-        follow(found, meta);
+        credential::follow(found, meta, "console");
         super::systemd::ready();
         shutdown_requested(shutdown).await;
         Ok(())
     })
-}
-
-/// Takes a new key from the credential file, until the process ends.
-fn follow(found: Found, meta: MetaClient) {
-    let mut follower = Follower::new(found, meta);
-    std::thread::spawn(move || {
-        loop {
-            std::thread::sleep(CREDENTIAL_INTERVAL);
-            follower.step(None, "console");
-        }
-    });
 }
 
 /// Serves a console until the runtime ends. `announce` shows each one-time address.

@@ -9,6 +9,7 @@ use cairn_trust::{Credential, Role, RootProgress};
 use tokio::sync::watch;
 
 use crate::context::Found;
+use crate::limits::CREDENTIAL_INTERVAL;
 
 /// The client of a node or an export, which needs one of these roles. Both parse what others send, so neither may have
 /// the cluster key in its memory.
@@ -28,6 +29,17 @@ pub(super) fn client(found: &Found, roles: &[Role], doing: &str) -> Result<MetaC
             "Name another file with --credential. `cairn access create NAME --role {role}` makes one."
         )),
     )
+}
+
+/// Takes a new key from the credential file, until the process ends.
+pub(super) fn follow(found: Found, meta: MetaClient, service: &'static str) {
+    let mut follower = Follower::new(found, meta);
+    std::thread::spawn(move || {
+        loop {
+            std::thread::sleep(CREDENTIAL_INTERVAL);
+            follower.step(None, service);
+        }
+    });
 }
 
 /// Keeps a client and its credential file in step. It reads the file on SIGHUP and every few seconds.

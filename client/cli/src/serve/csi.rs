@@ -6,12 +6,14 @@ use std::path::{Path, PathBuf};
 
 use cairn_csi::server::Plugin;
 use cairn_ops::{Failure, Kind};
+use cairn_trust::Role;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use tokio::net::{UnixListener, UnixSocket};
 
-use super::{Settings, shutdown_requested};
+use super::{Settings, credential, shutdown_requested};
 use crate::args::Global;
+use crate::context;
 use crate::limits::CSI_BACKLOG;
 
 /// Run the CSI plugin, by which Kubernetes and Nomad create and mount volumes.
@@ -36,6 +38,12 @@ pub(crate) struct Csi {
 
 pub(crate) fn run(global: &Global, args: &Csi) -> Result<(), Failure> {
     let mut plugin = Plugin::default();
+    if args.controller {
+        let found = context::credential(global, &context::command_config(global)?)?;
+        let meta = credential::client(&found, &[Role::Provisioner, Role::Operator], "be a CSI controller")?;
+        credential::follow(found, meta.clone(), "csi");
+        plugin = plugin.with_controller(meta);
+    }
     let settings = Settings::new(global.log.as_deref(), &Default::default(), &Default::default());
     super::run("csi", &settings, |shutdown| async move {
         let listener = listen(&args.endpoint)?;

@@ -16,6 +16,7 @@ mod cli;
 mod clocks;
 mod clones;
 mod console;
+mod csi;
 mod damage;
 mod dev;
 mod edges;

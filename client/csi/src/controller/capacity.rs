@@ -1,0 +1,113 @@
+//! `GetCapacity`. Volumes are thin, so the largest new one may exceed the space that is available.
+
+use cairn_api::admin;
+use cairn_proto::limits::{BLOCK_BYTES, VOLUME_BYTES_MAX};
+use tonic::Status;
+
+use super::create::floor_of;
+use super::{Controller, parameters};
+use crate::capability::{Mode, Unfit};
+use crate::errors::{missing, of_meta};
+use crate::turns::Call;
+use crate::v1::*;
+
+/// In bytes of one replica.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+struct Room {
+    /// What can still be written.
+    writable: u64,
+    /// What can still be promised to new volumes.
+    unpromised: u64,
+}
+
+impl Controller {
+    pub(super) async fn capacity(
+        &self,
+        _: Call,
+        mut request: GetCapacityRequest,
+    ) -> Result<GetCapacityResponse, Status> {
+        let class = parameters::of_volume(&request.parameters, &Default::default())?;
+        // Kubernetes asks with a capability that has no mode.
+        let capabilities = &mut request.volume_capabilities;
+        capabilities.retain(|it| it.access_mode.is_none_or(|it| it.mode != Mode::Unknown as i32));
+        let floor = if capabilities.is_empty() {
+            Ok(0)
+        } else {
+            floor_of(capabilities)
+        };
+        let (floor, room) = match floor {
+            Ok(floor) => (floor, self.room(&class).await?),
+            Err(Unfit::Unsupported(_)) => Default::default(),
+            Err(Unfit::Lacks(field)) => return Err(missing(field)),
+        };
+        let whole = |bytes: u64| i64::try_from(bytes - bytes % BLOCK_BYTES as u64).unwrap_or(i64::MAX);
+        Ok(GetCapacityResponse {
+            available_capacity: whole(room.writable.min(room.unpromised)),
+            maximum_volume_size: Some(whole(room.unpromised.min(VOLUME_BYTES_MAX))),
+            minimum_volume_size: Some(whole(floor.max(BLOCK_BYTES as u64))),
+        })
+    }
+
+    async fn room(&self, class: &admin::CreateVolumeRequest) -> Result<Room, Status> {
+        let (mut medium, mut replicas) = (None, class.replicas);
+        if !class.profile.is_empty() {
+            let all = self
+                .meta
+                .list_profiles(admin::ListProfilesRequest {})
+                .await
+                .map_err(of_meta)?;
+            let Some(profile) = all.profiles.into_iter().find(|it| it.name == class.profile) else {
+                let words = format!("there is no profile `{:.64}`: see `cairn profile list`", class.profile);
+                return Err(Status::invalid_argument(words));
+            };
+            (medium, replicas) = (profile.medium, profile.replicas);
+        }
+        let status = self.meta.status().await.map_err(of_meta)?;
+        if !status.is_from_leader() {
+            return Err(Status::unavailable(
+                "the metadata servers have no leader: see `cairn status`",
+            ));
+        }
+        let settings = status.settings.unwrap_or_default();
+        let pools = status.pools.iter().filter(|it| medium.is_none() || it.medium == medium);
+        // A volume lies in one pool.
+        let room = pools
+            .map(|it| Room::of(it, replicas, &settings))
+            .max()
+            .unwrap_or_default();
+        let name = self.tenant(&class.tenant);
+        if name.is_empty() {
+            return Ok(room);
+        }
+        let tenant = self.meta.get_tenant(admin::GetTenantRequest { name }).await;
+        Ok(room.within(&tenant.map_err(of_meta)?))
+    }
+}
+
+impl Room {
+    fn of(pool: &admin::Pool, replicas: u32, settings: &admin::Settings) -> Room {
+        let replicas = u64::from(if replicas == 0 { pool.replicas.max(1) } else { replicas });
+        let allowed = (pool.capacity_bytes / 100).saturating_mul(settings.overcommit_percent().into());
+        Room {
+            writable: pool.writable_bytes.saturating_mul(pool.replicas.into()) / replicas,
+            unpromised: match settings.refuse_overcommit() {
+                true => allowed.saturating_sub(pool.promised_bytes) / replicas,
+                false => u64::MAX,
+            },
+        }
+    }
+
+    fn within(self, tenant: &admin::Tenant) -> Room {
+        let left = |quota: Option<u64>, has| quota.map_or(u64::MAX, |quota| quota.saturating_sub(has));
+        let quotas = tenant.quotas.unwrap_or_default();
+        if tenant.full || left(quotas.volumes, tenant.volumes) == 0 {
+            return Room::default();
+        }
+        Room {
+            writable: self.writable.min(left(quotas.used_bytes, tenant.used_bytes())),
+            unpromised: self
+                .unpromised
+                .min(left(quotas.provisioned_bytes, tenant.provisioned_bytes)),
+        }
+    }
+}

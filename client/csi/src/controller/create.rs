@@ -1,0 +1,247 @@
+//! `CreateVolume`. A volume gets its labels in the command that creates it. So a repeated call knows it, and no call
+//! takes over a volume that somebody else has made.
+
+use cairn_api::admin::{self, VolumeSelector};
+use cairn_api::names::full_name;
+use cairn_api::{ClientError, Code};
+use cairn_ops::snapshots::{exactly, request_id};
+use tonic::Status;
+
+use super::parameters::{self, Sizes};
+use super::{Controller, if_found, if_sure, names, unsure};
+use crate::capability::{Capability, FileSystem, Unfit};
+use crate::errors::{missing, of_meta};
+use crate::ids::{SnapshotHandle, VolumeHandle};
+use crate::limits::{
+    ATTEMPTS_MAX, CLONE_SNAPSHOT_LIFETIME_MS, FLATTEN_AT_ORIGINS, VOLUME_BYTES_DEFAULT, XFS_BYTES_MIN,
+};
+use crate::turns::{Call, Turn};
+use crate::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
+use crate::v1::*;
+
+/// The caller's name for the volume.
+const NAME_LABEL: &str = "csi/name";
+/// The id of the snapshot or volume that it was made of.
+const SOURCE_LABEL: &str = "csi/source";
+
+/// What a request asks for.
+struct Wanted {
+    /// Without a size.
+    volume: admin::CreateVolumeRequest,
+    sizes: Sizes,
+    /// The size that its file system needs.
+    floor: u64,
+    source: Option<Source>,
+}
+
+#[derive(Clone, Copy)]
+enum Source {
+    Snapshot(SnapshotHandle),
+    Volume(VolumeHandle),
+}
+
+impl Controller {
+    pub(super) async fn create(
+        &self,
+        call: Call,
+        request: CreateVolumeRequest,
+    ) -> Result<CreateVolumeResponse, Status> {
+        let wanted = self.wanted(&request)?;
+        let created = self.change(call, wanted.volume.name.clone(), |this, turn| async move {
+            for _ in 0..ATTEMPTS_MAX {
+                if let Some(volume) = this.find_or_make(call, &turn, &wanted).await? {
+                    if let Err(error) = this.bound_origins(&volume).await {
+                        tracing::warn!("volume `{}` keeps its origins: {error}", volume.name);
+                    }
+                    return Ok(this.describe(&volume));
+                }
+            }
+            Err(unsure())
+        });
+        Ok(CreateVolumeResponse {
+            volume: Some(created.await?),
+        })
+    }
+
+    pub(super) fn describe(&self, volume: &admin::Volume) -> Volume {
+        let source = volume
+            .labels
+            .get(SOURCE_LABEL)
+            .cloned()
+            .map(|id| match id.contains('@') {
+                true => Type::Snapshot(SnapshotSource { snapshot_id: id }),
+                false => Type::Volume(VolumeSource { volume_id: id }),
+            });
+        Volume {
+            capacity_bytes: volume.size_bytes as i64,
+            volume_id: self.handle(volume.id).to_string(),
+            volume_context: Default::default(),
+            content_source: source.map(|it| VolumeContentSource { r#type: Some(it) }),
+        }
+    }
+
+    fn wanted(&self, request: &CreateVolumeRequest) -> Result<Wanted, Status> {
+        names::check(&request.name)?;
+        let floor = floor_of(&request.volume_capabilities).map_err(|it| it.status(tonic::Code::InvalidArgument))?;
+        let mut volume = parameters::of_volume(&request.parameters, &request.mutable_parameters)?;
+        let sizes = Sizes::parse(request.capacity_range.unwrap_or_default())?.admitting(floor, "XFS")?;
+        let source = match request.volume_content_source.as_ref().map(|it| &it.r#type) {
+            None => None,
+            Some(None) => return Err(missing("volume_content_source.type")),
+            Some(Some(Type::Snapshot(it))) => Some(Source::Snapshot(SnapshotHandle::parse(&it.snapshot_id)?)),
+            Some(Some(Type::Volume(it))) => Some(Source::Volume(VolumeHandle::parse("volume_id", &it.volume_id)?)),
+        };
+        volume.tenant = self.tenant(&volume.tenant);
+        volume.name = names::clean(&full_name(&volume.tenant, ""), &request.name);
+        volume
+            .labels
+            .insert(NAME_LABEL.into(), request.name.replace(char::is_control, " "));
+        volume.labels.extend(source.map(|source| match source {
+            Source::Snapshot(id) => (SOURCE_LABEL.to_string(), id.to_string()),
+            Source::Volume(id) => (SOURCE_LABEL.to_string(), id.to_string()),
+        }));
+        Ok(Wanted {
+            volume,
+            sizes,
+            floor,
+            source,
+        })
+    }
+
+    /// One attempt. `None` asks for another.
+    async fn find_or_make(&self, call: Call, turn: &Turn, wanted: &Wanted) -> Result<Option<admin::Volume>, Status> {
+        let found = self
+            .meta
+            .get_volume(VolumeSelector::name(&wanted.volume.name).into())
+            .await;
+        if let Some(found) = if_found(found.map_err(of_meta))? {
+            return wanted.check_is(&found).map(|()| Some(found));
+        }
+        match wanted.source {
+            None => if_sure(self.meta.create_volume(wanted.sized(0, VOLUME_BYTES_DEFAULT)).await),
+            Some(Source::Snapshot(handle)) => {
+                let source = self.snapshot(handle).await?;
+                let request = admin::CloneVolumeRequest {
+                    source: Some(exactly(&source)),
+                    volume: Some(wanted.clone_of(&source.volume, source.size_bytes)?),
+                    present_state: false,
+                };
+                if_sure(self.meta.clone_volume(request).await)
+            }
+            Some(Source::Volume(handle)) => {
+                let turns = [turn.clone(), self.source_turn(call, turn, handle).await?];
+                let source = self.volume(handle).await?;
+                let clone = wanted.clone_of(&source.name, source.size_bytes)?;
+                match self.clone_present_state(&turns, source.id, clone).await {
+                    // Another instance of the plugin has taken the snapshot for a leftover.
+                    Err(error) if error.code == Code::SnapshotNotFound => Ok(None),
+                    result => if_sure(result),
+                }
+            }
+        }
+    }
+
+    async fn clone_present_state(
+        &self,
+        turns: &[Turn],
+        source: u64,
+        clone: admin::CreateVolumeRequest,
+    ) -> Result<admin::Volume, ClientError> {
+        let named = |name: &str| admin::SnapshotSelector {
+            volume: VolumeSelector::id(source),
+            name: name.into(),
+            layer: None,
+        };
+        let from = |source| admin::CloneVolumeRequest {
+            source,
+            volume: Some(clone.clone()),
+            present_state: true,
+        };
+        match self.meta.clone_volume(from(Some(named("")))).await {
+            Err(error) if error.code == Code::SnapshotNotFound => {}
+            result => return result,
+        }
+        // What an earlier call has left may lack writes from before this call.
+        let snapshots = vec![named(names::CLONE_SNAPSHOT)];
+        match self.discard(snapshots.clone()).await {
+            Err(error) if error.code != Code::SnapshotNotFound => return Err(error),
+            _ => {}
+        }
+        let request = admin::CreateSnapshotsRequest {
+            snapshots,
+            id: request_id(),
+            lifetime_ms: Some(CLONE_SNAPSHOT_LIFETIME_MS),
+            ..Default::default()
+        };
+        let taken = self.take(turns, request).await?;
+        self.meta.clone_volume(from(taken.first().map(exactly))).await
+    }
+
+    /// Each restore of a restored volume adds an origin, and CSI has no call that flattens.
+    async fn bound_origins(&self, clone: &admin::Volume) -> Result<(), ClientError> {
+        let mut origin = clone.origin.clone();
+        for _ in 1..FLATTEN_AT_ORIGINS {
+            let Some(next) = origin.take() else { break };
+            origin = match self.meta.get_volume(VolumeSelector::id(next.volume_id).into()).await {
+                // A public snapshot of another tenant.
+                Err(error) if error.code == Code::VolumeNotFound => None,
+                found => found?.origin,
+            };
+        }
+        if origin.is_some() {
+            let volume = VolumeSelector::id(clone.id);
+            self.meta.flatten_volume(admin::FlattenVolumeRequest { volume }).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Reads a required list of capabilities, and returns the size that they need.
+pub(super) fn floor_of(capabilities: &[VolumeCapability]) -> Result<u64, Unfit> {
+    if capabilities.is_empty() {
+        return Err(Unfit::Lacks("volume_capabilities"));
+    }
+    capabilities.iter().try_fold(0, |floor, capability| {
+        Ok(
+            match Capability::parse(Some(capability))?.mount.and_then(|it| it.file_system) {
+                Some(FileSystem::Xfs) => XFS_BYTES_MIN,
+                _ => floor,
+            },
+        )
+    })
+}
+
+impl Wanted {
+    fn sized(&self, floor: u64, default: u64) -> admin::CreateVolumeRequest {
+        admin::CreateVolumeRequest {
+            size_bytes: self.sizes.choose(self.floor.max(floor), default),
+            ..self.volume.clone()
+        }
+    }
+
+    fn clone_of(&self, source: &str, size_bytes: u64) -> Result<admin::CreateVolumeRequest, Status> {
+        // The clone would get the source's tenant, and a repeated call would not find it under its name.
+        if let Some((tenant, _)) = source.split_once('/').filter(|_| self.volume.tenant.is_empty()) {
+            let words = format!("the source belongs to tenant `{tenant}`: use a class with the parameter `tenant`");
+            return Err(Status::invalid_argument(words));
+        }
+        self.sizes.admitting(size_bytes, "the source")?;
+        Ok(self.sized(size_bytes, size_bytes))
+    }
+
+    fn check_is(&self, found: &admin::Volume) -> Result<(), Status> {
+        let differs = |label: &str| self.volume.labels.get(label) != found.labels.get(label);
+        let size = found.size_bytes;
+        let why = match parameters::difference(&self.volume, found) {
+            _ if differs(NAME_LABEL) => "CSI has not created it under this name".to_string(),
+            _ if differs(SOURCE_LABEL) => "it has another source".to_string(),
+            _ if !self.sizes.contains(size) || size < self.floor => format!("it has {size} bytes"),
+            Some(key) => format!("it differs in `{key}`"),
+            None => return Ok(()),
+        };
+        Err(Status::already_exists(format!(
+            "there is a volume `{}` already, and {why}: choose another name",
+            found.name
+        )))
+    }
+}

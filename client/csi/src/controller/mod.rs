@@ -1,0 +1,201 @@
+//! The services Controller and GroupController. They keep no state: each call asks the metadata servers (rule C1).
+
+mod capacity;
+mod create;
+mod groups;
+mod names;
+mod parameters;
+mod snapshots;
+mod volumes;
+
+use cairn_api::admin::VolumeSelector;
+use cairn_api::{ClientError, Code, MetaClient};
+use cairn_proto::ids::{ClusterId, VolumeId};
+use tonic::{Request, Response, Status};
+
+use crate::errors::{Answer, of_meta};
+use crate::ids::VolumeHandle;
+use crate::limits::PAGE_MAX;
+use crate::turns::{Call, Turn, Turns};
+use crate::v1::*;
+
+/// Clones share their connections and their turns.
+#[derive(Clone)]
+pub(crate) struct Controller {
+    meta: MetaClient,
+    /// A connection carries only so many calls. Snapshots may wait for a minute, so they have their own (C10).
+    slow_meta: MetaClient,
+    cluster: ClusterId,
+    turns: Turns,
+}
+
+/// Implements each call by the method behind its `=`.
+macro_rules! service {
+    ($service:path { $($method:ident($request:ident) -> $response:ident = $handler:ident;)* }) => {
+        #[tonic::async_trait]
+        impl $service for Controller {
+            $(async fn $method(&self, request: Request<$request>) -> Answer<$response> {
+                let (call, request) = Call::of(stringify!($request).trim_end_matches("Request"), request);
+                self.$handler(call, request).await.map(Response::new)
+            })*
+        }
+    };
+}
+
+service! {
+    controller_server::Controller {
+        controller_get_capabilities(ControllerGetCapabilitiesRequest) -> ControllerGetCapabilitiesResponse = abilities;
+        create_volume(CreateVolumeRequest) -> CreateVolumeResponse = create;
+        delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse = delete;
+        controller_expand_volume(ControllerExpandVolumeRequest) -> ControllerExpandVolumeResponse = expand;
+        controller_get_volume(ControllerGetVolumeRequest) -> ControllerGetVolumeResponse = show;
+        list_volumes(ListVolumesRequest) -> ListVolumesResponse = list;
+        validate_volume_capabilities(ValidateVolumeCapabilitiesRequest)
+            -> ValidateVolumeCapabilitiesResponse = validate;
+        get_capacity(GetCapacityRequest) -> GetCapacityResponse = capacity;
+        create_snapshot(CreateSnapshotRequest) -> CreateSnapshotResponse = take_snapshot;
+        delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse = remove_snapshot;
+        list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse = show_snapshots;
+    }
+}
+
+service! {
+    group_controller_server::GroupController {
+        group_controller_get_capabilities(GroupControllerGetCapabilitiesRequest)
+            -> GroupControllerGetCapabilitiesResponse = group_abilities;
+        create_volume_group_snapshot(CreateVolumeGroupSnapshotRequest)
+            -> CreateVolumeGroupSnapshotResponse = take_group;
+        delete_volume_group_snapshot(DeleteVolumeGroupSnapshotRequest)
+            -> DeleteVolumeGroupSnapshotResponse = remove_group;
+        get_volume_group_snapshot(GetVolumeGroupSnapshotRequest) -> GetVolumeGroupSnapshotResponse = show_group;
+    }
+}
+
+impl Controller {
+    pub(crate) fn new(meta: MetaClient) -> Controller {
+        Controller {
+            slow_meta: MetaClient::new(meta.endpoints(), meta.identity().clone()),
+            cluster: meta.identity().cluster(),
+            turns: Turns::default(),
+            meta,
+        }
+    }
+
+    async fn abilities(
+        &self,
+        _: Call,
+        _: ControllerGetCapabilitiesRequest,
+    ) -> Result<ControllerGetCapabilitiesResponse, Status> {
+        use controller_service_capability::{Rpc, Type, rpc};
+        let all = [
+            rpc::Type::CreateDeleteVolume,
+            rpc::Type::CloneVolume,
+            rpc::Type::ExpandVolume,
+            rpc::Type::GetVolume,
+            rpc::Type::ListVolumes,
+            rpc::Type::GetCapacity,
+            rpc::Type::CreateDeleteSnapshot,
+            rpc::Type::ListSnapshots,
+            rpc::Type::SingleNodeMultiWriter,
+        ];
+        let all = all.map(|it| ControllerServiceCapability {
+            r#type: Some(Type::Rpc(Rpc { r#type: it.into() })),
+        });
+        Ok(ControllerGetCapabilitiesResponse {
+            capabilities: all.into(),
+        })
+    }
+
+    /// Does work that changes something, in the turn of `key`.
+    async fn change<T, F>(
+        &self,
+        call: Call,
+        key: impl ToString,
+        work: impl FnOnce(Controller, Turn) -> F,
+    ) -> Result<T, Status>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Status>> + Send + 'static,
+    {
+        let answer = self.turns.run(call, key, |turn| {
+            self.waits_for_meta(&turn);
+            work(self.clone(), turn)
+        });
+        answer.await.map(Response::into_inner)
+    }
+
+    /// Takes the turn of a volume from which the work of `own` makes something.
+    async fn source_turn(&self, call: Call, own: &Turn, source: VolumeHandle) -> Result<Turn, Status> {
+        own.waits_for(format!("another call on volume `{source}`"));
+        let turn = self.turns.take(call, &source.to_string()).await?;
+        [own, &turn].into_iter().for_each(|it| self.waits_for_meta(it));
+        Ok(turn)
+    }
+
+    fn waits_for_meta(&self, turn: &Turn) {
+        turn.waits_for(format!("the metadata servers ({})", self.meta.endpoints().join(", ")));
+    }
+
+    fn handle(&self, number: u64) -> VolumeHandle {
+        VolumeHandle {
+            cluster: self.cluster,
+            volume: VolumeId(number),
+        }
+    }
+
+    /// Another cluster has other volumes under the same numbers.
+    fn check_cluster(&self, cluster: ClusterId) -> Result<(), Status> {
+        if cluster == self.cluster {
+            return Ok(());
+        }
+        let own = self.cluster;
+        Err(Status::not_found(format!(
+            "the id is of cluster {cluster}, and the plugin's credential is of {own}"
+        )))
+    }
+
+    fn select(&self, handle: VolumeHandle) -> Result<Option<VolumeSelector>, Status> {
+        self.check_cluster(handle.cluster)?;
+        Ok(VolumeSelector::id(handle.volume.0))
+    }
+
+    /// The tenant for the volumes of a class that names this one; empty for none.
+    fn tenant(&self, named: &str) -> String {
+        match &self.meta.identity().key().claims.tenants[..] {
+            [only] if named.is_empty() => only.clone(),
+            _ => named.to_string(),
+        }
+    }
+}
+
+/// `None` for `NOT_FOUND`.
+fn if_found<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
+    match result {
+        Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// `None` if the caller shall look again: the change may be made, by this request or by that of a killed plugin.
+fn if_sure<T>(result: Result<T, ClientError>) -> Result<Option<T>, Status> {
+    match result {
+        Err(error) if error.outcome_unknown || error.code == Code::NameTaken => Ok(None),
+        result => result.map(Some).map_err(of_meta),
+    }
+}
+
+fn unsure() -> Status {
+    Status::unavailable("the metadata servers have not confirmed the change: see `cairn status`, and try again")
+}
+
+fn page_size(max_entries: i32) -> Result<usize, Status> {
+    match usize::try_from(max_entries) {
+        Ok(0) => Ok(PAGE_MAX),
+        Ok(count) => Ok(count.min(PAGE_MAX)),
+        Err(_) => Err(Status::invalid_argument("`max_entries` is negative")),
+    }
+}
+
+fn bad_token() -> Status {
+    Status::aborted("`starting_token` is not valid: list again from the beginning")
+}

@@ -1,0 +1,158 @@
+//! The parameters of a storage class, and sizes. Pure.
+
+use std::collections::BTreeMap;
+
+use cairn_api::admin::{self, FailureDomain, OnFull};
+use cairn_proto::limits::{BLOCK_BYTES, REPLICAS_MAX, VOLUME_BYTES_MAX};
+use tonic::Status;
+
+use crate::limits::LABEL_BYTES_MAX;
+use crate::v1::CapacityRange;
+
+pub(super) type Texts = BTreeMap<String, String>;
+
+/// Kubernetes adds parameters with this prefix.
+const KUBERNETES: &str = "csi.storage.k8s.io/";
+
+/// The request for a volume of this class, without name and size.
+pub(super) fn of_volume(parameters: &Texts, mutable: &Texts) -> Result<admin::CreateVolumeRequest, Status> {
+    if !mutable.is_empty() {
+        return Err(Status::invalid_argument(
+            "Cairn has no mutable parameters: use those of the storage class",
+        ));
+    }
+    let mut class = admin::CreateVolumeRequest {
+        labels: labels(parameters),
+        ..Default::default()
+    };
+    for (key, value) in parameters.iter().filter(|(key, _)| !key.starts_with(KUBERNETES)) {
+        let wrong = |say: &str| Status::invalid_argument(format!("parameter `{key}` is `{value:.64}`: say {say}"));
+        match (key.as_str(), value.as_str()) {
+            // An empty `kek` from a template must not switch encryption off.
+            ("profile" | "tenant" | "kek", "") => return Err(wrong("a name, or leave it out")),
+            ("profile", name) => class.profile = name.into(),
+            ("tenant", name) => class.tenant = name.into(),
+            ("kek", name) => class.kek = Some(name.into()),
+            ("replicas", count) => {
+                let count = count.parse().ok().filter(|it| (1..=REPLICAS_MAX as u32).contains(it));
+                class.replicas = count.ok_or_else(|| wrong(&format!("1 to {REPLICAS_MAX}")))?;
+            }
+            ("failureDomain", "device") => class.set_failure_domain(FailureDomain::Device),
+            ("failureDomain", "host") => class.set_failure_domain(FailureDomain::Host),
+            ("failureDomain", "rack") => class.set_failure_domain(FailureDomain::Rack),
+            ("failureDomain", "room") => class.set_failure_domain(FailureDomain::Room),
+            ("failureDomain", _) => return Err(wrong("device, host, rack or room")),
+            ("onFull", "error") => class.set_on_full(OnFull::Error),
+            ("onFull", "wait") => class.set_on_full(OnFull::Wait),
+            ("onFull", _) => return Err(wrong("error or wait")),
+            _ => {
+                return Err(unknown(
+                    key,
+                    "Cairn knows profile, replicas, failureDomain, tenant, kek and onFull",
+                ));
+            }
+        }
+    }
+    if !class.profile.is_empty() && (class.replicas, class.failure_domain) != (0, 0) {
+        return Err(Status::invalid_argument(
+            "a profile sets `replicas` and `failureDomain`: leave them out",
+        ));
+    }
+    Ok(class)
+}
+
+/// The labels for a snapshot of this class.
+pub(super) fn of_snapshot(parameters: &Texts) -> Result<Texts, Status> {
+    match parameters.keys().find(|key| !key.starts_with(KUBERNETES)) {
+        Some(key) => Err(unknown(key, "snapshots have no parameters")),
+        None => Ok(labels(parameters)),
+    }
+}
+
+fn unknown(key: &str, known: &str) -> Status {
+    Status::invalid_argument(format!("parameter `{key:.64}` is unknown: {known}"))
+}
+
+/// They tell an operator whose a volume or a snapshot is.
+fn labels(parameters: &Texts) -> Texts {
+    let known = parameters.iter().filter_map(|(key, value)| {
+        let label = match key.strip_prefix(KUBERNETES)?.split_once('/')? {
+            (_, "namespace") => "csi/namespace",
+            ("pvc" | "volumesnapshot" | "volumegroupsnapshot", "name") => "csi/object",
+            _ => return None,
+        };
+        (value.len() <= LABEL_BYTES_MAX).then(|| (label.to_string(), value.clone()))
+    });
+    known.collect()
+}
+
+/// A parameter of the class that the volume does not fulfil.
+pub(super) fn difference(class: &admin::CreateVolumeRequest, volume: &admin::Volume) -> Option<&'static str> {
+    fn differs<T: Default + PartialEq>(asked: T, has: T) -> bool {
+        asked != T::default() && asked != has
+    }
+    let all = [
+        ("profile", differs(class.profile.as_str(), volume.profile())),
+        ("tenant", differs(class.tenant.as_str(), volume.tenant())),
+        (
+            "kek",
+            differs(class.kek.as_ref(), volume.key.as_ref().map(|key| &key.kek)),
+        ),
+        ("replicas", differs(class.replicas, volume.replicas)),
+        ("failureDomain", differs(class.failure_domain, volume.failure_domain)),
+        ("onFull", differs(class.on_full, volume.on_full)),
+    ];
+    all.into_iter().find_map(|(key, differs)| differs.then_some(key))
+}
+
+/// The sizes that a caller accepts.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sizes {
+    /// 0 if it leaves the choice to the plugin.
+    pub(super) required: u64,
+    limit: u64,
+}
+
+impl Sizes {
+    pub(super) fn parse(range: CapacityRange) -> Result<Sizes, Status> {
+        let (Ok(required), Ok(limit)) = (u64::try_from(range.required_bytes), u64::try_from(range.limit_bytes)) else {
+            return Err(Status::invalid_argument("`capacity_range` has a negative size"));
+        };
+        let limit = if limit == 0 {
+            VOLUME_BYTES_MAX
+        } else {
+            limit.min(VOLUME_BYTES_MAX)
+        };
+        Sizes { required, limit }.admitting(required, "the request")
+    }
+
+    /// The same, if they go up to the size that something needs.
+    pub(super) fn admitting(self, bytes: u64, what: &str) -> Result<Sizes, Status> {
+        let (bytes, limit) = (rounded(bytes), self.limit);
+        if bytes <= limit {
+            return Ok(self);
+        }
+        Err(Status::out_of_range(format!(
+            "{what} needs {bytes} bytes, and the limit is {limit}: sizes are multiples of 4 KiB, up to 256 TiB"
+        )))
+    }
+
+    /// The smallest one from `floor` on, which they must admit. Without a required size, the one next to `default`.
+    pub(super) fn choose(self, floor: u64, default: u64) -> u64 {
+        let largest = self.limit - self.limit % BLOCK_BYTES as u64;
+        let asked = if self.required == 0 {
+            default.min(largest)
+        } else {
+            self.required
+        };
+        rounded(asked.max(floor))
+    }
+
+    pub(super) fn contains(self, bytes: u64) -> bool {
+        (self.required..=self.limit).contains(&bytes)
+    }
+}
+
+fn rounded(bytes: u64) -> u64 {
+    bytes.max(1).next_multiple_of(BLOCK_BYTES as u64)
+}

@@ -14,7 +14,7 @@
 use std::any::Any;
 use std::io;
 
-use cairn_proto::ids::{GuestName, RingPosition, VolumeId};
+use cairn_proto::ids::{GuestName, Layer, RingPosition, VolumeId};
 pub use mio::Interest;
 pub use mio::event::Event as FileEvent;
 
@@ -125,6 +125,8 @@ pub enum Lookup {
     Name,
     /// By this id, whatever its name is now.
     Id(VolumeId),
+    /// The snapshot with this layer, whatever its name is now.
+    Snapshot(VolumeId, Layer),
 }
 
 /// A block device of the host as a guest (rules D7 and D8).

@@ -6,7 +6,7 @@
 //! | any test | [`seeds`], [`rng`], [`wait`], [`tools`] |
 //! | processes | [`process`], [`addresses`], [`scrape`], [`signals`] |
 //! | clusters | [`dev`] runs `cairn dev`; [`cluster`] starts each process by its own command line |
-//! | guests | [`nbd`], [`vhost`], [`tls`], [`stamped`], [`fio`], [`machine`] (QEMU) |
+//! | guests | [`nbd`], [`vhost`], [`tls`], [`stamped`], [`fio`], [`machine`] and [`linux`] (QEMU) |
 //! | faults | [`inject`], [`meta_disk`] |
 
 #![allow(
@@ -19,6 +19,7 @@ pub mod cluster;
 pub mod dev;
 pub mod fio;
 pub mod inject;
+pub mod linux;
 pub mod machine;
 pub mod meta_disk;
 pub mod nbd;

@@ -1,41 +1,61 @@
 //! `DIR/control.sock`: `cairn attach` and `cairn detach` ask the export there.
 //!
 //! A connection carries one line of JSON each way: `{"attach": NAME}` or `{"detach": NAME}`, and then `{"path": PATH}` or
-//! `{"error": KIND, "words": WORDS}`. Only root and the export's user may ask.
+//! `{"error": KIND, "words": WORDS}`. Only root and the export's user may ask. Calls for
+//! [block devices](crate::block) are `{"block": CALL}`, and get `{"block": ANSWER}`.
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use cairn_client::driver::limits::DEADLINE_CHECK;
 use cairn_client::driver::socket::Stream;
 use cairn_client::frontend::Address;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
+use crate::block::{Call, Devices};
 use crate::guests::Link;
-use crate::limits::{CONTROL_BYTES_MAX, CONTROL_DEADLINE};
+use crate::limits::{CONTROL_ANSWER_BYTES_MAX, CONTROL_BYTES_MAX, CONTROL_CALLS_MAX, CONTROL_DEADLINE};
 
 /// The name of the control socket in an export's directory.
 pub const CONTROL_SOCKET: &str = "control.sock";
 
-/// Why a vhost-user socket was not made or removed.
+/// Why a vhost-user socket or a block device was not made or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
     /// No export answers at the control socket.
     #[error("no export answers: {0}")]
     NoExport(io::Error),
-    /// There is no such socket.
+    /// There is no such socket or device.
     #[error("it is not attached")]
     NotAttached,
-    /// This guest is connected to it.
-    #[error("{0} is connected to its socket")]
+    /// Somebody on this host uses it.
+    #[error("{0}")]
     InUse(String),
+    /// There is no such volume or snapshot.
+    #[error("{0}")]
+    NotFound(String),
+    /// Another guest has the disk.
+    #[error("{0}")]
+    Held(String),
+    /// The cluster has not answered in time. Another call may succeed.
+    #[error("{0}")]
+    Unavailable(String),
     /// Anything else, in words.
     #[error("{0}")]
     Refused(String),
+}
+
+impl From<io::Error> for AttachError {
+    fn from(error: io::Error) -> AttachError {
+        AttachError::Refused(error.to_string())
+    }
 }
 
 /// Has the export in `dir` serve a disk over vhost-user, also after its restarts. `name` is `VOLUME` or
@@ -44,7 +64,7 @@ pub enum AttachError {
 /// # Errors
 /// No export answers, or the export can't make the socket. Nobody checks that the disk exists.
 pub async fn attach(dir: &Path, name: &str) -> Result<PathBuf, AttachError> {
-    send(dir, json!({ "attach": name })).await
+    exchange(dir, json!({ "attach": name }), "path", CONTROL_DEADLINE).await
 }
 
 /// Has the export in `dir` remove that socket. Returns its path.
@@ -52,33 +72,40 @@ pub async fn attach(dir: &Path, name: &str) -> Result<PathBuf, AttachError> {
 /// # Errors
 /// No export answers, there is no such socket, or a hypervisor is connected to it.
 pub async fn detach(dir: &Path, name: &str) -> Result<PathBuf, AttachError> {
-    send(dir, json!({ "detach": name })).await
+    exchange(dir, json!({ "detach": name }), "path", CONTROL_DEADLINE).await
 }
 
-async fn send(dir: &Path, request: Value) -> Result<PathBuf, AttachError> {
+/// Sends a request, and returns what the answer has under `key`.
+pub(crate) async fn exchange<T: DeserializeOwned>(
+    dir: &Path,
+    request: Value,
+    key: &str,
+    deadline: Duration,
+) -> Result<T, AttachError> {
     let exchange = async {
         let mut stream = UnixStream::connect(dir.join(CONTROL_SOCKET)).await?;
         stream.write_all(format!("{request}\n").as_bytes()).await?;
-        read_line(&mut stream).await
+        read_line(&mut stream, CONTROL_ANSWER_BYTES_MAX).await
     };
-    let answer = timeout(CONTROL_DEADLINE, exchange).await;
+    let answer = timeout(deadline, exchange).await;
     let answer = answer
         .unwrap_or_else(|late| Err(late.into()))
         .map_err(AttachError::NoExport)?;
     let words = answer["words"].as_str().unwrap_or_default().to_string();
-    match (answer["path"].as_str(), answer["error"].as_str()) {
-        (Some(path), _) => Ok(path.into()),
-        (None, Some("not-attached")) => Err(AttachError::NotAttached),
-        (None, Some("in-use")) => Err(AttachError::InUse(words)),
-        (None, _) => Err(AttachError::Refused(words)),
-    }
+    Err(match answer["error"].as_str() {
+        None => return Ok(T::deserialize(&answer[key]).map_err(io::Error::from)?),
+        Some("not-attached") => AttachError::NotAttached,
+        Some("in-use") => AttachError::InUse(words),
+        Some("not-found") => AttachError::NotFound(words),
+        Some("held") => AttachError::Held(words),
+        Some("unavailable") => AttachError::Unavailable(words),
+        Some(_) => AttachError::Refused(words),
+    })
 }
 
-async fn read_line(stream: &mut UnixStream) -> io::Result<Value> {
+async fn read_line(stream: &mut UnixStream, bytes_max: u64) -> io::Result<Value> {
     let mut line = String::new();
-    BufReader::new(stream.take(CONTROL_BYTES_MAX))
-        .read_line(&mut line)
-        .await?;
+    BufReader::new(stream.take(bytes_max)).read_line(&mut line).await?;
     Ok(serde_json::from_str(&line)?)
 }
 
@@ -108,26 +135,57 @@ pub(crate) fn ask_sockets(
     result
 }
 
-/// Answers one caller after the other, for ever.
-pub(crate) async fn serve(listener: UnixListener, sockets: Address) {
+/// Answers callers for ever. None waits for another.
+pub(crate) async fn serve(listener: UnixListener, sockets: Address, devices: Option<Arc<Devices>>) {
+    let places = Arc::new(Semaphore::new(CONTROL_CALLS_MAX));
     loop {
+        let (place, sockets, devices) = (places.clone().acquire_owned().await, sockets.clone(), devices.clone());
         match listener.accept().await {
-            // A caller that is slow or has gone gets no answer.
-            Ok((stream, _)) => drop(timeout(CONTROL_DEADLINE, answer(stream, &sockets)).await),
+            Ok((stream, _)) => drop(tokio::spawn(
+                async move { (answer(stream, &sockets, devices).await, place) },
+            )),
             Err(_) => tokio::time::sleep(DEADLINE_CHECK).await,
         }
     }
 }
 
-async fn answer(mut stream: UnixStream, sockets: &Address) -> io::Result<()> {
+/// A caller that is slow or has gone gets no answer.
+async fn answer(mut stream: UnixStream, sockets: &Address, devices: Option<Arc<Devices>>) -> io::Result<()> {
     let user = cairn_wire::local::peer_user(&stream)?;
     if user != 0 && user != rustix::process::geteuid().as_raw() {
         return Ok(());
     }
-    let request = read_line(&mut stream).await?;
+    let request = timeout(CONTROL_DEADLINE, read_line(&mut stream, CONTROL_BYTES_MAX)).await??;
+    let result = match (serde_json::from_value::<Call>(request["block"].clone()), devices) {
+        (Ok(call), Some(devices)) => devices.answer(call, &stream).await.map(|it| json!({ "block": it })),
+        (Ok(_), None) => Err(AttachError::Refused(
+            "this export makes no block devices: run `systemctl enable --now cairn-block`, or start an export with \
+             --block-devices"
+                .to_string(),
+        )),
+        (Err(_), _) => for_sockets(&request, sockets)
+            .await
+            .map(|it| json!({ "path": it.to_string_lossy() })),
+    };
+    let answer = result.unwrap_or_else(|error| {
+        let kind = match error {
+            AttachError::NotAttached => "not-attached",
+            AttachError::InUse(_) => "in-use",
+            AttachError::NotFound(_) => "not-found",
+            AttachError::Held(_) => "held",
+            AttachError::Unavailable(_) => "unavailable",
+            AttachError::NoExport(_) | AttachError::Refused(_) => "refused",
+        };
+        json!({ "error": kind, "words": error.to_string() })
+    });
+    let line = format!("{answer}\n");
+    timeout(CONTROL_DEADLINE, stream.write_all(line.as_bytes())).await?
+}
+
+async fn for_sockets(request: &Value, sockets: &Address) -> Result<PathBuf, AttachError> {
     let refused = |message: &str| Err(AttachError::Refused(message.to_string()));
     // Without an answer the drain has begun, and the export serves no socket any more.
-    let result = match ["attach", "detach"].map(|verb| request[verb].as_str().map(str::to_string)) {
+    match ["attach", "detach"].map(|verb| request[verb].as_str().map(str::to_string)) {
         [Some(name), None] => ask_sockets(sockets, name, Verb::Attach)
             .await
             .unwrap_or_else(|_| refused("the export is shutting down: try again")),
@@ -135,14 +193,7 @@ async fn answer(mut stream: UnixStream, sockets: &Address) -> io::Result<()> {
             .await
             .unwrap_or(Err(AttachError::NotAttached)),
         _ => refused("the export does not know this request"),
-    };
-    let answer = match result {
-        Ok(path) => json!({ "path": path.to_string_lossy() }),
-        Err(AttachError::NotAttached) => json!({ "error": "not-attached" }),
-        Err(AttachError::InUse(guest)) => json!({ "error": "in-use", "words": guest }),
-        Err(error) => json!({ "error": "refused", "words": error.to_string() }),
-    };
-    stream.write_all(format!("{answer}\n").as_bytes()).await
+    }
 }
 
 /// Whether this can be the name of a socket's file. An empty ID is refused: a script with an unset variable must not

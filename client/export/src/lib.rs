@@ -4,8 +4,10 @@
 //! `cairn-client`. `DESIGN.md` has the invariants, and says how to add a frontend.
 //!
 //! Reading order: `server` (what is started), then [`nbd`] or [`vhost`]. `access` says who may open a volume, `listen`
-//! makes sockets, and `control` answers `cairn attach`. `guests` looks after the VMs of libvirt.
+//! makes sockets, and `control` answers `cairn attach`. `guests` looks after the VMs of libvirt. [`block`] makes
+//! block devices of the host.
 
+pub mod block;
 pub mod limits;
 pub mod nbd;
 pub mod vhost;

@@ -6,10 +6,39 @@ use std::time::Duration;
 pub const THREADS_DEFAULT_MAX: usize = 4;
 /// The pause before meta is asked again for guests that wait.
 pub const DESCRIBE_PAUSE: Duration = Duration::from_secs(1);
-/// Bytes of a request or an answer on the control socket.
+/// Bytes of a request on the control socket.
 pub const CONTROL_BYTES_MAX: u64 = 4096;
+/// Bytes of an answer, which may list all block devices.
+pub const CONTROL_ANSWER_BYTES_MAX: u64 = 2 * CONTROL_BYTES_MAX * BLOCK_DEVICES_MAX as u64;
 /// How long both may take together.
 pub const CONTROL_DEADLINE: Duration = Duration::from_secs(10);
+/// Calls that are answered at a time. More wait in the listen queue.
+pub const CONTROL_CALLS_MAX: usize = 1024;
+
+/// Block devices of one export.
+pub const BLOCK_DEVICES_MAX: usize = 1024;
+/// Bytes of a device's label, and of its family.
+pub const BLOCK_LABEL_BYTES_MAX: usize = 512;
+/// How long a call for a device waits for each answer of the cluster or the kernel.
+pub const BLOCK_STEP_DEADLINE: Duration = Duration::from_secs(20);
+/// How long the caller waits for all steps.
+pub const BLOCK_CALL_DEADLINE: Duration = Duration::from_secs(120);
+/// How long a detach waits for meta to note the goodbye.
+pub const BLOCK_GOODBYE_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a detach waits for others to close the device. udev opens it for a moment after each writer.
+pub const BLOCK_CLOSE_DEADLINE: Duration = Duration::from_secs(2);
+/// The pause between two looks at sysfs.
+pub const BLOCK_LOOK_PAUSE: Duration = Duration::from_millis(10);
+/// The pause after the kernel has closed a socket, or refused a change.
+pub const BLOCK_RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long the kernel lets requests wait for an export (B3).
+pub const BLOCK_REQUEST_PATIENCE: Duration = Duration::from_secs(365 * 24 * 3600);
+/// How often the kernel looks whether it must repeat a request on a new socket (B3).
+pub const BLOCK_REPEAT_PERIOD: Duration = Duration::from_secs(1);
+/// The send buffer that each end of a device's socket asks for. `net.core.wmem_max` may allow less.
+pub const BLOCK_SOCKET_BYTES: usize = 4 << 20;
+/// Bytes of one netlink message from the kernel.
+pub const NETLINK_BYTES_MAX: usize = 8192;
 
 /// NBD connections at a time, unless told otherwise. One user gets half, and libvirt runs all its VMs as one user.
 /// Unauthenticated peers have places of their own.

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
@@ -280,6 +280,18 @@ fn is_stale(path: &Path) -> Result<bool, ListenError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(ListenError::Io(listen(), error)),
         Ok(_) | Err(_) => Err(ListenError::InUse(listen())),
+    }
+}
+
+/// Makes a directory if it is missing, and checks that no other user can change it.
+pub(crate) fn make_own_dir(dir: &Path, mode: u32) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(mode).create(dir)?;
+    let found = fs::symlink_metadata(dir)?;
+    match found.is_dir() && found.uid() == rustix::process::geteuid().as_raw() && found.mode() & 0o022 == 0 {
+        true => Ok(()),
+        false => Err(io::Error::other(
+            "it must be a directory that only this user can change",
+        )),
     }
 }
 

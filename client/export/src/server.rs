@@ -18,7 +18,7 @@ use crate::guests::{self, Libvirt, Roster};
 use crate::limits::THREADS_DEFAULT_MAX;
 use crate::listen::{Listen, ListenError, Listener};
 use crate::shared::Shared;
-use crate::{nbd, vhost};
+use crate::{block, nbd, vhost};
 
 /// What is served, and where.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +27,8 @@ pub struct ExportConfig {
     pub listen: Vec<Listen>,
     /// An existing directory for the control socket, and for the vhost-user sockets that [`attach`](crate::attach) makes.
     pub dir: Option<PathBuf>,
+    /// Whether it makes [block devices](crate::block). That needs `dir`, and `CAP_SYS_ADMIN`.
+    pub block_devices: bool,
     /// Makes the vhost-user sockets by itself, and freezes guests for snapshots.
     pub libvirt: Option<Libvirt>,
     /// Names of the volumes that are served; every volume of the cluster if there is no list.
@@ -73,6 +75,7 @@ pub enum ExportError {
 pub struct ExportServer {
     running: Running,
     roster: Arc<Roster>,
+    devices: Option<Arc<block::Devices>>,
     places: Vec<Listen>,
 }
 
@@ -101,8 +104,16 @@ impl ExportServer {
                 }
             });
         }
+        let config = &parts.export.config;
+        let dir = config.dir.as_ref().filter(|_| config.block_devices);
+        let devices = dir.map(|dir| block::Devices::start(parts.export.clone(), dir, meta.identity().cluster()));
+        let devices = devices.transpose().map_err(StartError::System)?;
         if let Some((socket, sockets)) = parts.control.zip(parts.export.vhost_sockets.get()) {
-            let serving = control::serve(socket.for_tokio().map_err(StartError::System)?, sockets.clone());
+            let serving = control::serve(
+                socket.for_tokio().map_err(StartError::System)?,
+                sockets.clone(),
+                devices.clone(),
+            );
             let ended = running.ended();
             tokio::spawn(async move {
                 tokio::select! {
@@ -115,6 +126,7 @@ impl ExportServer {
         Ok(ExportServer {
             running,
             roster: parts.export.roster.clone(),
+            devices,
             places,
         })
     }
@@ -143,6 +155,9 @@ impl ExportServer {
     /// # Errors
     /// A thread had died before.
     pub async fn shut_down(self) -> Result<Ended, Died> {
+        if let Some(devices) = &self.devices {
+            devices.end().await;
+        }
         let ended = self.running.shut_down().await;
         self.roster.save();
         ended
@@ -183,6 +198,9 @@ impl Parts {
                 SocketAccess::default(),
             )?);
             frontends.push(Box::new(vhost::Sockets::new(export.clone(), dir.join("vhost"))));
+        }
+        if config.block_devices {
+            frontends.push(Box::new(block::Port(export.clone())));
         }
         let settings = Settings {
             threads,

@@ -20,6 +20,8 @@ pub(crate) struct Shared {
     pub(crate) freeze_failures: Counter,
     /// The frontend that has the vhost-user sockets.
     pub(crate) vhost_sockets: OnceLock<Address>,
+    /// The frontend that starts the connections of block devices.
+    pub(crate) block_port: OnceLock<Address>,
     pub(crate) nbd_connections: Gauge,
     pub(crate) vhost_connections: Gauge,
     pub(crate) rings_broken: Counter,
@@ -35,6 +37,7 @@ impl Shared {
             admission: Mutex::default(),
 
             vhost_sockets: OnceLock::new(),
+            block_port: OnceLock::new(),
             nbd_connections: gauge!("cairn_export_connections"),
             vhost_connections: gauge!("cairn_export_vhost_connections"),
             rings_broken: counter!("cairn_export_broken_rings_total"),

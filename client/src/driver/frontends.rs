@@ -217,6 +217,11 @@ impl Driver {
         let name = name.to_string();
         let job = match lookup {
             Lookup::Id(id) => Job::DescribeId { ticket, id },
+            Lookup::Snapshot(id, layer) => Job::DescribeSnapshot {
+                ticket,
+                name,
+                disk: (id, Some(layer)),
+            },
             Lookup::Name | Lookup::NameOrOpen => Job::Describe { ticket, name, deadline },
         };
         self.send_for_description(ticket, job);

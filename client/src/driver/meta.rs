@@ -100,6 +100,12 @@ pub(super) enum Job {
     DescribeId { ticket: usize, id: VolumeId },
     /// Which volumes are there?
     Catalogue { ticket: usize },
+    /// What is this snapshot? Answered like [`Job::Describe`].
+    DescribeSnapshot {
+        ticket: usize,
+        name: String,
+        disk: super::volumes::DiskId,
+    },
     /// What is the key of this encrypted volume? Answered like [`Job::Describe`].
     Unlock { ticket: usize, volume: VolumeDescription },
     /// For the core, with the draft of an encrypted volume that has no key here yet.
@@ -138,7 +144,7 @@ impl Job {
             // Guests may wait for it, so it stands behind no patient question.
             Job::Answer(_) => 4,
             Job::Follow(_) | Job::Reading(_) | Job::Load(_) | Job::Resolve { .. } => 0,
-            Job::Describe { .. } | Job::DescribeId { .. } | Job::Bases(_) => 1,
+            Job::Describe { .. } | Job::DescribeId { .. } | Job::DescribeSnapshot { .. } | Job::Bases(_) => 1,
             Job::Catalogue { .. }
             | Job::Core(..)
             | Job::Claim(..)
@@ -261,6 +267,11 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
                 MetaError::NotFound(_) => OpenError::NotFound(format!("with id {id}")),
                 other => other.into(),
             });
+            Command::Described { ticket, answer }
+        }
+        Job::DescribeSnapshot { ticket, name, disk } => {
+            let client = client.with_deadline(DESCRIBE_DEADLINE);
+            let answer = snapshots::describe(&client, &name, snapshots::select_id(disk)).await;
             Command::Described { ticket, answer }
         }
         Job::Catalogue { ticket } => Command::Catalogue {
@@ -438,7 +449,7 @@ fn description_for_guest(mut volume: admin::Volume) -> Result<VolumeDescription,
 
 async fn describe(client: &MetaClient, name: &str, is_command: bool) -> Result<VolumeDescription, OpenError> {
     if name.contains('@') {
-        return snapshots::describe(client, name).await;
+        return snapshots::describe(client, name, snapshots::select_name(name)).await;
     }
     let by = admin::volume_selector::By::Name(name.to_string());
     let volume = Some(admin::VolumeSelector { by: Some(by) });

@@ -180,6 +180,8 @@ pub const ALL: &[(&str, &[Metric])] = &[
     ("Exports.", &[
         gauge("cairn_export_connections", "NBD connections."),
         gauge("cairn_export_vhost_connections", "vhost-user connections."),
+        gauge("cairn_export_block_devices", "Block devices, by state: serving, waiting, following or lost."),
+        counter("cairn_export_block_reconnects_total", "New sockets for block devices, as after a restart."),
         counter("cairn_export_refused_total", "Connections of guests that were refused."),
         gauge("cairn_export_held_bytes", "Memory of guests' requests and answers."),
         counter("cairn_export_broken_rings_total", "vhost-user rings that broke the protocol."),

@@ -88,6 +88,11 @@ impl Outcome {
     }
 }
 
+/// Where `.ci/fetch-guest` has put its files.
+pub(crate) fn files() -> PathBuf {
+    std::env::var_os(GUEST_DIR).map_or_else(default_files, PathBuf::from)
+}
+
 /// What guests are made of.
 pub struct Guest {
     files: PathBuf,
@@ -109,7 +114,7 @@ impl Guest {
         if !tools::available(&needed) {
             return None;
         }
-        let files = std::env::var_os(GUEST_DIR).map_or_else(default_files, PathBuf::from);
+        let files = files();
         if !files.join("vmlinuz").is_file() || !files.join("busybox").is_file() {
             tools::skip(&format!(
                 "needs the packages linux-image-cloud-amd64 and busybox-static unpacked in {}: run .ci/fetch-guest",

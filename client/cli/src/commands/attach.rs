@@ -9,22 +9,27 @@ use cairn_ops::{Failure, Kind};
 use clap::Args;
 use serde_json::json;
 
-use super::{block_on, call};
+use super::{block, block_on, call};
 use crate::args::Global;
 use crate::context::command_config;
 use crate::output;
 
-/// Serve a volume to a VM of this host over vhost-user-blk, and print the path of its socket
+/// Serve a volume on this host, as a vhost-user-blk socket or a block device, and print its path
 ///
-/// The socket stays until `cairn detach`, also when the export restarts. It serves one hypervisor at a time.
+/// Both stay until `cairn detach`, also when the export restarts. A socket serves one hypervisor at a time.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
   cairn attach vm1 --vhost-user
   cairn attach vm1 --libvirt
+  cairn attach data --block
+  cairn attach --list
   qemu-system-x86_64 -m 1G -object memory-backend-memfd,id=m,size=1G,share=on -machine memory-backend=m \\
       -chardev socket,id=c,path=$(cairn attach vm1),reconnect=1 -device vhost-user-blk-pci,chardev=c")]
 pub(crate) struct Attach {
+    /// The volume, or VOLUME@SNAPSHOT for a read-only snapshot
+    #[arg(required_unless_present = "list")]
+    pub(crate) name: Option<String>,
     #[command(flatten)]
     pub(crate) attachment: Attachment,
     /// Use vhost-user-blk; this is the default
@@ -36,12 +41,19 @@ pub(crate) struct Attach {
     /// The disk's name in that XML
     #[arg(long, value_name = "DEV", default_value = "vda", requires = "libvirt", value_parser = target)]
     pub(crate) target: String,
+    #[command(flatten)]
+    pub(crate) device: block::Options,
 }
 
-/// Remove the vhost-user socket of a volume; the volume and its data stay.
+/// Remove the vhost-user socket or the block device of a volume; the volume and its data stay.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  cairn detach vm1")]
+#[command(after_help = "Examples:\n  cairn detach vm1\n  cairn detach /dev/nbd0 --force")]
 pub(crate) struct Detach {
+    /// The volume, VOLUME@SNAPSHOT, or the path of a block device
+    pub(crate) name: String,
+    /// Remove a block device that is in use, or whose export does not run; what it has not written yet is lost
+    #[arg(long, conflicts_with = "guest")]
+    pub(crate) force: bool,
     #[command(flatten)]
     pub(crate) attachment: Attachment,
 }
@@ -49,12 +61,11 @@ pub(crate) struct Detach {
 /// Which socket of which export.
 #[derive(Args, Debug)]
 pub(crate) struct Attachment {
-    /// The volume, or VOLUME@SNAPSHOT for a read-only snapshot
-    pub(crate) name: String,
     /// The ID that names the guest instead of its process; each start and each migration has a new one
     #[arg(long, value_name = "ID")]
     pub(crate) guest: Option<String>,
-    /// The export's directory [default: `dir` under `[export]`, that of `cairn dev`, or /run/cairn]
+    /// The export's directory [default: `dir` under `[export]`, that of `cairn dev`, or /run/cairn; for block
+    /// devices /run/cairn-block, if it exists]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
 }
@@ -72,11 +83,16 @@ const DEFAULT_DIR: &str = "/run/cairn";
 const MEMORY_XML: &str = "<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>";
 
 pub(crate) fn attach(global: &Global, args: &Attach) -> Result<(), Failure> {
-    let (dir, socket) = locate(global, &args.attachment)?;
-    let name = &args.attachment.name;
+    let Some(name) = &args.name else {
+        return block::list(global, &args.attachment);
+    };
+    if let Some(driver) = args.device.block {
+        return block::attach(global, name, driver, args);
+    }
+    let (dir, socket) = (export_dir(global, &args.attachment)?, args.attachment.socket(name));
     check_exists(global, name)?;
-    let path =
-        block_on(cairn_export::attach(&dir, &socket)).map_err(|error| failure("attach", &socket, &dir, error))?;
+    let path = block_on(cairn_export::attach(&dir, &socket))
+        .map_err(|error| failure(&format!("attach `{socket}`"), &dir, error))?;
     let xml = disk_xml(&path, &args.target);
     let record = json!({
         "name": name, "guest": args.attachment.guest, "path": path,
@@ -100,16 +116,27 @@ pub(super) async fn hasten_socket(global: &Global, volume: &str) {
     }
 }
 
-pub(crate) fn detach(global: &Global, Detach { attachment }: &Detach) -> Result<(), Failure> {
-    let (dir, socket) = locate(global, attachment)?;
-    let path =
-        block_on(cairn_export::detach(&dir, &socket)).map_err(|error| failure("detach", &socket, &dir, error))?;
-    let record = json!({ "name": attachment.name, "guest": attachment.guest, "path": path });
+pub(crate) fn detach(global: &Global, args: &Detach) -> Result<(), Failure> {
+    let Detach { name, attachment, .. } = args;
+    if attachment.guest.is_none() && block::detach(global, args)? {
+        return Ok(());
+    }
+    let (dir, socket) = (export_dir(global, attachment)?, attachment.socket(name));
+    let path = block_on(cairn_export::detach(&dir, &socket))
+        .map_err(|error| failure(&format!("detach `{socket}`"), &dir, error))?;
+    let record = json!({ "name": name, "guest": attachment.guest, "path": path });
     output::show(global.json, &record, || format!("removed {}\n", path.display()))
 }
 
-/// The export's directory, and the socket's name.
-fn locate(global: &Global, attachment: &Attachment) -> Result<(PathBuf, String), Failure> {
+impl Attachment {
+    fn socket(&self, name: &str) -> String {
+        self.guest
+            .as_ref()
+            .map_or_else(|| name.to_string(), |id| format!("{name}:{id}"))
+    }
+}
+
+pub(super) fn export_dir(global: &Global, attachment: &Attachment) -> Result<PathBuf, Failure> {
     let config = command_config(global)?;
     // `cairn dev` has its configuration in the export's directory.
     let beside = config.path.as_deref().and_then(Path::parent);
@@ -117,11 +144,7 @@ fn locate(global: &Global, attachment: &Attachment) -> Result<(PathBuf, String),
         .filter(|dir| dir.join(CONTROL_SOCKET).exists())
         .map(Path::to_path_buf);
     let dir = attachment.dir.clone().or(config.export.and_then(|export| export.dir));
-    let socket = match &attachment.guest {
-        Some(id) => format!("{}:{id}", attachment.name),
-        None => attachment.name.clone(),
-    };
-    Ok((dir.or(beside).unwrap_or_else(|| DEFAULT_DIR.into()), socket))
+    Ok(dir.or(beside).unwrap_or_else(|| DEFAULT_DIR.into()))
 }
 
 fn check_exists(global: &Global, name: &str) -> Result<(), Failure> {
@@ -145,8 +168,8 @@ fn check_exists(global: &Global, name: &str) -> Result<(), Failure> {
     })
 }
 
-fn failure(verb: &str, socket: &str, dir: &Path, error: AttachError) -> Failure {
-    let what = format!("can't {verb} `{socket}` in {}: {error}", dir.display());
+pub(super) fn failure(doing: &str, dir: &Path, error: AttachError) -> Failure {
+    let what = format!("can't {doing} in {}: {error}", dir.display());
     match error {
         AttachError::NoExport(error) if error.kind() == ErrorKind::PermissionDenied => {
             Failure::new(Kind::Denied, what).hint("Run the command as root, or as the export's user.")
@@ -157,7 +180,9 @@ fn failure(verb: &str, socket: &str, dir: &Path, error: AttachError) -> Failure 
             Failure::new(Kind::NotFound, what).hint(format!("`ls {}` shows the sockets.", dir.join("vhost").display()))
         }
         AttachError::InUse(_) => Failure::new(Kind::Refused, what).hint("Stop the VM, or unplug its disk, first."),
-        AttachError::Refused(_) => Failure::new(Kind::Refused, what),
+        AttachError::NotFound(_) => Failure::new(Kind::NotFound, what),
+        AttachError::Unavailable(_) => Failure::new(Kind::Unreachable, what).hint("`cairn status` shows what is down."),
+        AttachError::Held(_) | AttachError::Refused(_) => Failure::new(Kind::Refused, what),
     }
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod attach;
 pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod balance;
+pub(crate) mod block;
 pub(crate) mod completion;
 pub(crate) mod device;
 pub(crate) mod events;

@@ -149,7 +149,7 @@ impl Config {
             _ => self.export.as_ref().and_then(|it| it.metrics),
         };
         ProcessSection {
-            metrics: own.or(self.process.metrics),
+            metrics: own.or(self.process.metrics).filter(|_| section != "block"),
             ..self.process.clone()
         }
     }

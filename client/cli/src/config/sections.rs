@@ -108,6 +108,9 @@ pub struct ExportSection {
     /// The directory for `nbd.sock`, `control.sock` and the vhost-user sockets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dir: Option<PathBuf>,
+    /// Whether `cairn attach --block` makes block devices here. The export then needs root with `CAP_SYS_ADMIN`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub block_devices: bool,
     /// Whether the export makes the vhost-user sockets by itself, and freezes guests for snapshots.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub libvirt: bool,

@@ -105,6 +105,12 @@ pub(crate) struct Export {
     /// Serve DIR/nbd.sock, and the sockets that `cairn attach` makes in DIR/vhost
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
+    /// Make block devices for `cairn attach --block`; needs a directory, and root with CAP_SYS_ADMIN
+    #[arg(long)]
+    pub(crate) block_devices: bool,
+    /// The same, beside another export of this host: ignore the section `[export]`, and the configuration's metrics
+    #[arg(long, requires = "dir")]
+    pub(crate) block_service: bool,
     /// Serve NBD on this Unix socket [default: DIR/nbd.sock]
     #[arg(long, value_name = "PATH")]
     pub(crate) nbd_unix: Option<PathBuf>,

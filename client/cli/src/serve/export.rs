@@ -26,7 +26,8 @@ use crate::serve::args::{Export, Socket};
 
 pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), Failure> {
     let config = named_config(global)?;
-    let settings = Settings::new(global.log.as_deref(), &args.process, &config.process_of("export"));
+    let section = if args.block_service { "block" } else { "export" };
+    let settings = Settings::new(global.log.as_deref(), &args.process, &config.process_of(section));
     let export = export_config(args, &config, &settings)?;
     if let Some(dir) = &export.dir {
         let made = DirBuilder::new().recursive(true).mode(0o755).create(dir);
@@ -39,7 +40,7 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
         global,
         flags: &args.process,
         started: config,
-        section: "export",
+        section,
         http: metrics.clone(),
         credential: credential::Follower::new(found, meta.clone()),
         part: Box::new(move |config, settings| export_config(args, config, settings).map(drop)),
@@ -47,7 +48,14 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
     if args.process.check {
         return reloader.check();
     }
+    // Rule B6. All threads inherit it, and I/O can wait for each of them.
+    let flusher = export
+        .block_devices
+        .then(|| rustix::process::configure_io_flusher_behavior(true));
     super::run("export", &settings, |shutdown| {
+        if let Some(Err(error)) = flusher {
+            tracing::warn!(%error, "block devices can hang when memory is short: give the export CAP_SYS_RESOURCE");
+        }
         reloader.spawn();
         serve(meta, export, metrics, shutdown)
     })
@@ -171,7 +179,11 @@ fn access(args: &Export, section: &ExportSection) -> Result<Access, Failure> {
 }
 
 fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<ExportConfig, Failure> {
-    let section = config.export.clone().unwrap_or_default();
+    let section = config
+        .export
+        .clone()
+        .filter(|_| !args.block_service)
+        .unwrap_or_default();
     let access = access(args, &section)?;
     if section.nbd_connections == Some(0) {
         return Err(
@@ -180,6 +192,10 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
     }
     let dir = args.dir.clone().or(section.dir).map(std::path::absolute).transpose();
     let dir = dir.map_err(|error| Failure::usage(format!("the export's directory is no path: {error}")))?;
+    let block_devices = args.block_devices || args.block_service || section.block_devices;
+    if block_devices && dir.is_none() {
+        return Err(Failure::usage("block devices need a directory").hint("Say --dir DIR."));
+    }
     let unix = args.nbd_unix.clone().or(section.nbd_unix);
     let unix = unix.or_else(|| Some(dir.as_ref()?.join("nbd.sock"))).map(Listen::Unix);
     let tcp = args.nbd_tcp.or(section.nbd_tcp).map(Listen::Tcp);
@@ -201,6 +217,7 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
     Ok(ExportConfig {
         listen,
         dir,
+        block_devices,
         libvirt: section.libvirt.then(|| Libvirt {
             // systemd sets it.
             state_dir: std::env::var_os("STATE_DIRECTORY").map(Into::into),

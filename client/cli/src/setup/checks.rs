@@ -110,6 +110,9 @@ pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> R
         let sizes = Vec::from_iter(paths.iter().map(|path| bytes_of(path).unwrap_or(0)));
         report.add("memory", enough_memory(&sizes, indexes, memory::of_host()));
     }
+    if let Some(dir) = crate::commands::block::configured_dir(&plan.config).filter(|_| should_run) {
+        super::block::check(&dir, plan.host.has_systemd, &mut report).await;
+    }
     report.add("space", space(&plan.meta_dir()));
     // They stand in for the servers while the leader connects.
     let mut listeners = Vec::new();

@@ -3,6 +3,7 @@
 //! `host` is what stands on this host, and `plan` what should. `checks` and `cluster` look for what is wrong with that.
 //! Only `steps` changes anything, and only after all checks have passed.
 
+mod block;
 mod checks;
 mod cluster;
 mod host;

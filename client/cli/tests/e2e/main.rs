@@ -12,6 +12,7 @@ mod attacks;
 mod audit;
 mod backups;
 mod balance;
+mod block;
 mod cli;
 mod clocks;
 mod clones;

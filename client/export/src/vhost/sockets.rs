@@ -2,7 +2,7 @@
 //! export ends, and the next export serves them.
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -18,7 +18,7 @@ use super::seat::Seat;
 use crate::control::{AttachError, Request, Verb, is_socket_name};
 use crate::guests::Link;
 use crate::limits::{SOCKET_KEPT, SOCKETS_CHECKED_PER_TICK, VHOST_SOCKETS_MAX};
-use crate::listen::Listener;
+use crate::listen::{Listener, make_own_dir};
 use crate::shared::{Shared, split_name};
 
 const SUFFIX: &str = ".sock";
@@ -203,7 +203,7 @@ impl Sockets {
     fn remove(&mut self, cx: &mut Context<'_>, name: &str) -> Result<Socket, AttachError> {
         let key = self.key_of(name).ok_or(AttachError::NotAttached)?;
         if let Some(client) = self.sockets[key].seat.client() {
-            return Err(AttachError::InUse(client));
+            return Err(AttachError::InUse(format!("{client} is connected to its socket")));
         }
         cx.unwatch(key);
         self.ready.remove(&key);
@@ -260,13 +260,7 @@ pub(crate) fn socket_name(file: &str) -> Option<String> {
 /// The names of the sockets in the directory, which is made if it is missing.
 fn left_names(dir: &Path) -> io::Result<Vec<String>> {
     // The mode of each socket says who may connect.
-    fs::DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
-    let found = fs::symlink_metadata(dir)?;
-    if !found.is_dir() || found.uid() != rustix::process::geteuid().as_raw() || found.mode() & 0o022 != 0 {
-        return Err(io::Error::other(
-            "it must be a directory that only this user can change",
-        ));
-    }
+    make_own_dir(dir, 0o755)?;
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

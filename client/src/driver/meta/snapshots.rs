@@ -65,14 +65,16 @@ async fn open(
 }
 
 /// What `VOLUME@SNAPSHOT` is.
-pub(super) async fn describe(client: &MetaClient, name: &str) -> Result<VolumeDescription, OpenError> {
+pub(super) async fn describe(
+    client: &MetaClient,
+    name: &str,
+    disk: admin::SnapshotSelector,
+) -> Result<VolumeDescription, OpenError> {
     let not_found = || OpenError::NotFound(name.to_string());
-    let response = open(client, select_name(name))
-        .await
-        .map_err(|error| match error.code {
-            Code::VolumeNotFound | Code::SnapshotNotFound | Code::InvalidName => not_found(),
-            _ => OpenError::from(failed(error)),
-        })?;
+    let response = open(client, disk).await.map_err(|error| match error.code {
+        Code::VolumeNotFound | Code::SnapshotNotFound | Code::InvalidName => not_found(),
+        _ => OpenError::from(failed(error)),
+    })?;
     let snapshot = response.snapshot.ok_or_else(not_found)?;
     Ok(VolumeDescription {
         name: name.to_string(),

@@ -22,3 +22,4 @@ mod wire;
 pub use contexts::{Bitmap, Context};
 pub use handshake::{CloseReason, ExportInfo, Handshake, HandshakeAction, Negotiated, Refusal, TlsMode};
 pub use transmission::{Input, RequestToken, Transmission, TransmissionLimits};
+pub(crate) use wire::export_flag;

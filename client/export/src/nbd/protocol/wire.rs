@@ -18,7 +18,7 @@ pub(super) mod handshake_flag {
 }
 
 /// Transmission flags.
-pub(super) mod export_flag {
+pub(crate) mod export_flag {
     pub(crate) const HAS_FLAGS: u16 = 1 << 0;
     pub(crate) const READ_ONLY: u16 = 1 << 1;
     pub(crate) const SEND_FLUSH: u16 = 1 << 2;

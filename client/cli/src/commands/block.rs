@@ -1,0 +1,122 @@
+//! What `cairn attach` and `cairn detach` do for block devices.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use cairn_cli::config::Config;
+use cairn_export::AttachError;
+use cairn_export::block::{self, Device, Disk, Driver};
+use cairn_ops::Failure;
+use cairn_proto::units::ByteSize;
+use clap::Args;
+use serde_json::json;
+
+use super::attach::{Attach, Attachment, Detach, export_dir};
+use super::block_on;
+use crate::args::Global;
+use crate::context::command_config;
+use crate::output::{self, Table};
+
+/// That of `cairn-block.service`.
+const SERVICE_DIR: &str = "/run/cairn-block";
+const FOR_SOCKETS: [&str; 3] = ["vhost_user", "libvirt", "guest"];
+
+#[derive(Args, Debug)]
+pub(crate) struct Options {
+    /// Make a block device. DRIVER is nbd; loop is for tests only, and is lost when the export ends
+    #[arg(long, value_name = "DRIVER", num_args = 0..=1, require_equals = true, default_missing_value = "nbd")]
+    #[arg(conflicts_with_all = FOR_SOCKETS)]
+    pub(crate) block: Option<Driver>,
+    /// The device refuses writes, and takes the volume from nobody
+    #[arg(long, requires = "block", conflicts_with_all = ["family", "force"], conflicts_with_all = FOR_SOCKETS)]
+    read_only: bool,
+    /// For live migration: the device reads beside one of the same family, and its first write takes the volume
+    #[arg(long, value_name = "ID", requires = "block", conflicts_with_all = FOR_SOCKETS)]
+    family: Option<String>,
+    /// The device takes the volume from a living guest, which gets I/O errors from then on
+    #[arg(long, requires = "block", conflicts_with_all = FOR_SOCKETS)]
+    force: bool,
+    /// List the block devices of this host
+    #[arg(long, conflicts_with = "name", conflicts_with_all = FOR_SOCKETS)]
+    list: bool,
+}
+
+pub(super) fn attach(global: &Global, name: &str, driver: Driver, args: &Attach) -> Result<(), Failure> {
+    let dir = locate(global, &args.attachment)?;
+    let request = block::Attach {
+        driver,
+        read_only: args.device.read_only,
+        family: args.device.family.clone(),
+        force: args.device.force,
+        ..block::Attach::new(Disk::Name(name.to_string()))
+    };
+    let attached =
+        block_on(block::attach(&dir, &request)).map_err(|error| failure(&format!("attach `{name}`"), &dir, error))?;
+    output::show(global.json, &attached, || {
+        format!("{}\n", attached.device.path.display())
+    })
+}
+
+pub(super) fn list(global: &Global, attachment: &Attachment) -> Result<(), Failure> {
+    let dir = locate(global, attachment)?;
+    let mut devices = block_on(block::list(&dir)).map_err(|error| failure("list the block devices", &dir, error))?;
+    devices.sort_by(|a, b| (&a.name, &a.path).cmp(&(&b.name, &b.path)));
+    output::show(global.json, &json!({ "devices": devices }), || {
+        let mut table = Table::new(&["DEVICE", "VOLUME", "SIZE", "MODE", "STATE", "REASON"]).right(&[2]);
+        for device in devices {
+            let (path, size) = (device.path.display().to_string(), ByteSize(device.size).to_string());
+            let mode = if device.read_only { "ro" } else { "rw" }.to_string();
+            table.row([path, device.name, size, mode, device.state.to_string(), device.reason]);
+        }
+        table.render()
+    })
+}
+
+/// Returns false if the name has no device, and may be that of a socket.
+pub(super) fn detach(global: &Global, args: &Detach) -> Result<bool, Failure> {
+    let (dir, name) = (locate(global, &args.attachment)?, &args.name);
+    let fail = |error| failure(&format!("detach `{name}`"), &dir, error);
+    let path = if name.starts_with('/') {
+        std::fs::canonicalize(name).unwrap_or_else(|_| name.into())
+    } else {
+        let mut devices = block_on(block::list(&dir)).unwrap_or_default();
+        devices.retain(|it| it.name == *name);
+        match &devices[..] {
+            [] if args.force => return Err(fail(AttachError::NotAttached)),
+            [] => return Ok(false),
+            [only] => only.path.clone(),
+            several => {
+                let shown = |it: &Device| format!("{} ({})", it.path.display(), it.state);
+                let paths = Vec::from_iter(several.iter().map(shown)).join(", ");
+                return Err(Failure::usage(format!("`{name}` has several devices: {paths}")).hint("Name one of them."));
+            }
+        }
+    };
+    let device = block_on(block::detach(&dir, &path, args.force)).map_err(fail)?;
+    let record = json!({ "name": device.name, "guest": device.guest, "path": path });
+    output::show(global.json, &record, || format!("removed {}\n", path.display())).map(|()| true)
+}
+
+/// The directory of the export that is set up for block devices.
+pub(crate) fn configured_dir(config: &Config) -> Option<PathBuf> {
+    let own = config.export.as_ref().filter(|it| it.block_devices);
+    own.and_then(|it| it.dir.clone())
+        .or_else(|| Some(PathBuf::from(SERVICE_DIR)).filter(|dir| dir.exists()))
+}
+
+pub(crate) fn locate(global: &Global, attachment: &Attachment) -> Result<PathBuf, Failure> {
+    let dir = attachment.dir.clone().or(configured_dir(&command_config(global)?));
+    dir.map_or_else(|| export_dir(global, attachment), Ok)
+}
+
+fn failure(doing: &str, dir: &Path, error: AttachError) -> Failure {
+    let hint = match &error {
+        AttachError::NoExport(error) if error.kind() == ErrorKind::PermissionDenied => "Run the command as root.",
+        AttachError::NoExport(_) if doing.starts_with("detach") => "Start the export again, or say --force.",
+        AttachError::NoExport(_) => "Run `systemctl enable --now cairn-block`, or name an export with --dir.",
+        AttachError::NotAttached => "`cairn attach --list` shows the devices.",
+        AttachError::InUse(_) => "Unmount it, and end the programs that use it. With --force they get I/O errors.",
+        _ => return super::attach::failure(doing, dir, error),
+    };
+    super::attach::failure(doing, dir, error).hint(hint)
+}

@@ -1,0 +1,438 @@
+//! The frontend of one device. It holds the disk for as long as the device exists, and serves one socket of the kernel
+//! after the other. A [`Handle`] steers it from the tokio runtime.
+
+use std::collections::VecDeque;
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+
+use cairn_client::core::api::VolumeDescription;
+use cairn_client::driver::OpenError;
+use cairn_client::driver::limits::ROUNDS_MAX;
+use cairn_client::driver::socket::{ReadOutcome, Readiness, Stream};
+use cairn_client::frontend::{
+    Address, BlockDevice, Context, Departure, DeviceState, DiskId, Event, FileEvent, Flow, Frontend, Interest, Lookup,
+    Plug, Tag, disk_id,
+};
+use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
+use cairn_proto::ids::{GuestName, VolumeId};
+use cairn_proto::time::Time;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::State;
+use crate::AttachError;
+use crate::limits::DESCRIBE_PAUSE;
+use crate::nbd::protocol::{
+    CloseReason, ExportInfo, Input, Negotiated, RequestToken, Transmission, TransmissionLimits,
+};
+use crate::shared::Shared;
+
+/// Of the export's own operation.
+const OWN_TAG: Tag = Tag(usize::MAX);
+const WAITS_FOR_META: &str = "the metadata servers have not answered yet";
+
+type Reply = oneshot::Sender<Result<VolumeReply, VolumeError>>;
+
+pub(super) enum Order {
+    /// Opens a disk. Nothing is taken yet.
+    Open(String, Lookup),
+    /// Becomes its guest, as soon as it is open.
+    Begin(BlockDevice),
+    /// Serves a socket. Tells when all its operations have ended, and whether the kernel has removed the device.
+    Serve(UnixStream, bool, oneshot::Sender<bool>),
+    Submit(VolumeOp, Reply),
+    /// Fails all requests from now on, for this reason.
+    Fail(String),
+    /// Gives the disk up, after [`Order::Fail`]. Tells when meta knows.
+    Goodbye(VolumeId, GuestName, oneshot::Sender<()>),
+}
+
+/// What a connection tells of itself.
+#[derive(Clone)]
+pub(super) struct Status {
+    address: Option<Address>,
+    /// The open disk, and its name.
+    pub(super) disk: Option<(DiskId, String)>,
+    /// How to report that the disk can't be opened.
+    pub(super) refusal: Option<fn(String) -> AttachError>,
+    pub(super) state: State,
+    pub(super) reason: String,
+    /// Of the disk, in bytes.
+    pub(super) size: u64,
+    /// Whether it has a socket, on which no request waits or some were just answered.
+    pub(super) is_flowing: bool,
+}
+
+/// The connection ends with its handle, without a goodbye.
+pub(super) struct Handle {
+    /// Not messages, which get lost while a frontend moves to its volume's thread. Each call sends only a few.
+    orders: mpsc::UnboundedSender<Order>,
+    pub(super) status: watch::Receiver<Status>,
+}
+
+impl Handle {
+    pub(super) fn start(export: &Arc<Shared>) -> Handle {
+        let (sender, orders) = mpsc::unbounded_channel();
+        let (status, receiver) = watch::channel(Status {
+            address: None,
+            disk: None,
+            refusal: None,
+            state: State::Waiting,
+            reason: WAITS_FOR_META.to_string(),
+            size: 0,
+            is_flowing: false,
+        });
+        let port = export.block_port.get().expect("it starts with the export");
+        port.send(Connection {
+            export: export.clone(),
+            orders,
+            status,
+            wanted: None,
+            describe_at: None,
+            guest: None,
+            stage: Stage::Opening,
+            link: None,
+            own_ops: VecDeque::new(),
+            own_reply: None,
+        });
+        Handle {
+            orders: sender,
+            status: receiver,
+        }
+    }
+
+    pub(super) fn send(&self, order: Order) {
+        let _ = self.orders.send(order);
+        if let Some(address) = self.now().address {
+            address.send(());
+        }
+    }
+
+    pub(super) fn now(&self) -> Status {
+        self.status.borrow().clone()
+    }
+}
+
+/// Starts the connections that it is sent.
+pub(crate) struct Port(pub(crate) Arc<Shared>);
+
+impl Frontend for Port {
+    fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        self.0.block_port.get_or_init(|| cx.address());
+        Ok(())
+    }
+
+    fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
+        match event {
+            _ if cx.is_draining() => return Flow::Close,
+            Event::Message(it) => drop(cx.add(*it.downcast::<Connection>().expect("only handles send here"))),
+            _ => {}
+        }
+        Flow::Wait
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Opening,
+    InSession,
+    Failed { is_in_session: bool },
+}
+
+struct Connection {
+    export: Arc<Shared>,
+    orders: mpsc::UnboundedReceiver<Order>,
+    status: watch::Sender<Status>,
+    wanted: Option<(String, Lookup)>,
+    describe_at: Option<Time>,
+    guest: Option<BlockDevice>,
+    stage: Stage,
+    link: Option<Link>,
+    own_ops: VecDeque<(VolumeOp, Reply)>,
+    own_reply: Option<Reply>,
+}
+
+/// One socket of the kernel.
+struct Link {
+    stream: Stream,
+    readiness: Readiness,
+    transmission: Transmission,
+    /// Nothing is read or written any more.
+    is_broken: bool,
+    is_removed: bool,
+    /// Since the last tick.
+    has_answered: bool,
+    ended: oneshot::Sender<bool>,
+}
+
+impl Frontend for Connection {
+    fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        self.status.send_modify(|it| it.address = Some(cx.address()));
+        cx.address().send(());
+        Ok(())
+    }
+
+    fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
+        let may_read = matches!(event, Event::Turn);
+        if !matches!(event, Event::Turn | Event::Resume) {
+            // Orders wait after `open`, for the frontend may be about to move.
+            if let Event::Described(answer) = event {
+                self.described(cx, answer);
+                return Flow::Wait;
+            }
+            if !self.act(cx, event) {
+                return Flow::Close;
+            }
+        }
+        self.advance(cx);
+        self.drive(cx, may_read)
+    }
+
+    fn complete(&mut self, tag: Tag, result: Result<VolumeReply, VolumeError>) {
+        if self.stage != Stage::InSession {
+            return;
+        }
+        if let Some(reply) = self.own_reply.take_if(|_| tag == OWN_TAG) {
+            let _ = reply.send(result);
+        } else if let Some(link) = &mut self.link {
+            // B4. Any error would reach the file system. Without an answer the kernel repeats the request.
+            link.is_broken |= matches!(result, Err(VolumeError::Shutdown));
+            link.has_answered = true;
+            link.transmission.complete(RequestToken(tag.0), result);
+        }
+    }
+
+    fn may_open(&self, volume: &VolumeDescription) -> bool {
+        self.guest.is_some() || self.export.serves(&volume.name)
+    }
+
+    fn note(&mut self, _file: usize, event: &FileEvent) {
+        if let Some(link) = &mut self.link {
+            link.readiness.note(event);
+        }
+    }
+}
+
+impl Connection {
+    /// Returns whether the connection goes on.
+    fn act(&mut self, cx: &mut Context<'_>, event: Event) -> bool {
+        match event {
+            Event::Close(_) => return false,
+            Event::Tick => self.tick(cx),
+            Event::Opened(Err(error)) => self.described(cx, Err(error)),
+            Event::Opened(Ok(volume)) => self.status.send_modify(|it| {
+                (it.address, it.size) = (Some(cx.address()), volume.size.0);
+                it.disk = Some((disk_id(&volume), volume.name));
+            }),
+            Event::Device(state) if self.stage == Stage::InSession => match state {
+                DeviceState::Waiting => self.tell(State::Waiting, WAITS_FOR_META.to_string()),
+                DeviceState::Serving => self.tell(State::Serving, String::new()),
+                DeviceState::Following => self.tell(State::Following, String::new()),
+                DeviceState::Busy(why) | DeviceState::Lost(why) => self.fail(why),
+            },
+            _ => {}
+        }
+        while let Ok(order) = self.orders.try_recv() {
+            self.obey(cx, order);
+        }
+        !self.orders.is_closed() || !self.orders.is_empty()
+    }
+
+    fn obey(&mut self, cx: &mut Context<'_>, order: Order) {
+        match order {
+            Order::Open(name, lookup) => {
+                cx.describe(&name, lookup);
+                self.wanted = Some((name, lookup));
+            }
+            Order::Begin(guest) => self.guest = Some(guest),
+            Order::Serve(socket, read_only, ended) => {
+                assert!(self.link.is_none(), "a device has one socket at a time");
+                let link = self.link.insert(Link::new(socket, read_only, ended));
+                link.is_broken = cx
+                    .watch(0, &link.stream, Interest::READABLE | Interest::WRITABLE)
+                    .is_err();
+            }
+            Order::Submit(..) if self.stage != Stage::InSession => {}
+            Order::Submit(op, reply) => {
+                self.own_ops.retain(|(_, reply)| !reply.is_closed());
+                self.own_ops.push_back((op, reply));
+            }
+            Order::Fail(why) => self.fail(why),
+            Order::Goodbye(volume, name, reply) => {
+                match std::mem::replace(&mut self.stage, Stage::Failed { is_in_session: false }) {
+                    Stage::Failed { is_in_session: true } => cx.end_session(Departure::Goodbye),
+                    _ if self.guest.as_ref().is_some_and(|it| matches!(it.plug, Plug::ReadOnly)) => {}
+                    _ => cx.guest_ended(volume, name),
+                }
+                cx.leave_and_tell(reply);
+            }
+        }
+    }
+
+    fn tell(&self, state: State, reason: String) {
+        self.status.send_modify(|it| (it.state, it.reason) = (state, reason));
+    }
+
+    fn tick(&mut self, cx: &mut Context<'_>) {
+        if self.describe_at.take_if(|at| *at <= cx.now()).is_some()
+            && let Some((name, lookup)) = &self.wanted
+        {
+            cx.describe(name, *lookup);
+        }
+        let is_flowing = self.link.as_mut().is_some_and(|link| {
+            (std::mem::take(&mut link.has_answered) || link.transmission.is_idle()) && !link.is_broken
+        });
+        self.status.send_if_modified(|it| {
+            let before = (it.size, it.is_flowing);
+            (it.size, it.is_flowing) = (cx.size().unwrap_or(it.size), is_flowing);
+            before != (it.size, it.is_flowing)
+        });
+    }
+
+    /// A device that exists waits for all that can be mended, such as a missing key (B3).
+    fn described(&mut self, cx: &mut Context<'_>, answer: Result<Box<VolumeDescription>, OpenError>) {
+        let error = match answer {
+            _ if self.stage != Stage::Opening => return,
+            Ok(volume) => return cx.open(volume),
+            Err(error) => error,
+        };
+        let refusal: Option<fn(String) -> AttachError> = match error {
+            OpenError::NotFound(_) => Some(AttachError::NotFound),
+            OpenError::Unreachable(_) | OpenError::Shutdown => None,
+            _ => Some(AttachError::Refused),
+        };
+        self.status
+            .send_modify(|it| (it.refusal, it.reason) = (refusal, error.to_string()));
+        match error {
+            OpenError::NotFound(_) => self.fail(error.to_string()),
+            _ => self.describe_at = Some(cx.now() + DESCRIBE_PAUSE),
+        }
+    }
+
+    fn fail(&mut self, why: String) {
+        if matches!(self.stage, Stage::Failed { .. }) {
+            return;
+        }
+        let is_in_session = self.stage == Stage::InSession;
+        self.tell(State::Lost, why);
+        (self.stage, self.own_reply) = (Stage::Failed { is_in_session }, None);
+        self.own_ops.clear();
+        // Their results may wait for a quorum for ever.
+        if let Some(Link { transmission, .. }) = &mut self.link {
+            for token in Vec::from_iter(transmission.tokens()) {
+                transmission.complete(token, Err(VolumeError::Fenced));
+            }
+        }
+    }
+
+    fn advance(&mut self, cx: &mut Context<'_>) {
+        if self.stage == Stage::Opening
+            && cx.is_open()
+            && let Some(guest) = &self.guest
+        {
+            cx.begin_device(guest);
+            self.stage = Stage::InSession;
+        }
+        if !self.own_ops.is_empty()
+            && self.own_reply.is_none()
+            && cx.has_room(true)
+            && let Some((op, reply)) = self.own_ops.pop_front()
+        {
+            self.own_reply = Some(reply);
+            cx.submit(OWN_TAG, op, false);
+        }
+    }
+
+    fn drive(&mut self, cx: &mut Context<'_>, may_read: bool) -> Flow {
+        if let Some(link) = self.link.as_mut().filter(|link| !link.is_broken) {
+            link.is_broken = link.drive(cx, self.stage, may_read).is_err();
+            cx.hold(link.transmission.held_bytes());
+            if link.is_removed {
+                self.fail("it is detached".to_string());
+            }
+        }
+        // The next socket waits for the operations of this one. 1. The kernel repeats w1 there, and gets its answer.
+        // 2. It writes w2 to the same block. 3. The first w1 overwrites w2.
+        if let Some(link) = self.link.take_if(|it| it.is_broken && it.transmission.in_flight() == 0) {
+            cx.unwatch(0);
+            cx.hold(0);
+            self.status.send_modify(|it| it.is_flowing = false);
+            let _ = link.ended.send(link.is_removed);
+        }
+        if cx.is_draining() && self.link.as_ref().is_none_or(|link| link.transmission.is_idle()) {
+            return Flow::Close;
+        }
+        let link = self.link.as_mut().filter(|it| it.readiness.readable && !it.is_broken);
+        match link.and_then(|link| link.transmission.read_target()) {
+            Some(_) => Flow::Again,
+            None => Flow::Wait,
+        }
+    }
+}
+
+impl Link {
+    fn new(socket: UnixStream, read_only: bool, ended: oneshot::Sender<bool>) -> Link {
+        // The volume checks each request against the size that it has then.
+        let size = u64::MAX;
+        let negotiated = Negotiated {
+            export: String::new(),
+            info: ExportInfo { size, read_only },
+            structured: false,
+            contexts: Vec::new(),
+        };
+        Link {
+            stream: Stream::Unix(mio::net::UnixStream::from_std(socket)),
+            readiness: Readiness::default(),
+            transmission: Transmission::new(negotiated, &[], TransmissionLimits::default()),
+            is_broken: false,
+            is_removed: false,
+            has_answered: false,
+            ended,
+        }
+    }
+
+    /// Any end of the socket is an error.
+    fn drive(&mut self, cx: &mut Context<'_>, stage: Stage, may_read: bool) -> io::Result<()> {
+        for round in 0..=ROUNDS_MAX {
+            self.take_requests(cx, stage)?;
+            while self.readiness.writable && !self.transmission.outbox().is_empty() {
+                self.readiness.writable = self.stream.write_from(self.transmission.outbox(), cx.calls())?;
+                // What was written makes room for more.
+                self.take_requests(cx, stage)?;
+            }
+            let may_read = may_read && round < ROUNDS_MAX && self.readiness.readable;
+            let Some((payload, ahead)) = self.transmission.read_target().filter(|_| may_read) else {
+                break;
+            };
+            let outcome = self.stream.read_into(payload, ahead, cx.calls())?;
+            if outcome == ReadOutcome::End {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            self.transmission.received(outcome.count());
+            self.readiness.after_read(outcome);
+        }
+        let interest = self.readiness.new_interest(&self.stream);
+        interest.map_or(Ok(()), |interest| cx.watch(0, &self.stream, interest))
+    }
+
+    fn take_requests(&mut self, cx: &mut Context<'_>, stage: Stage) -> io::Result<()> {
+        let (transmission, has_failed) = (&mut self.transmission, matches!(stage, Stage::Failed { .. }));
+        while has_failed || (stage == Stage::InSession && cx.has_room(transmission.is_idle())) {
+            match transmission.next_input() {
+                None => break,
+                Some(Input::End(reason)) => {
+                    self.is_removed = reason == CloseReason::Finished;
+                    return Err(io::ErrorKind::ConnectionAborted.into());
+                }
+                Some(Input::Request { token, .. }) if has_failed => {
+                    transmission.complete(token, Err(VolumeError::Fenced));
+                }
+                Some(Input::Request { token, op }) => {
+                    cx.hold(transmission.held_bytes());
+                    cx.submit(Tag(token.0), op, false);
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,302 @@
+//! All block devices of an export, and its answers to [`Call`]s.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::{fmt, io};
+
+use cairn_client::frontend::{DiskId, Lookup, Plug};
+use cairn_proto::ids::{ClusterId, GuestName, VolumeId};
+use metrics::{counter, gauge};
+use rustix::net::{RecvFlags, recv};
+use serde_json::{Value, json};
+use tokio::net::UnixStream;
+use tokio::sync::RwLock;
+
+use super::connection::{Handle, Order};
+use super::keeper::{Hangup, Keeper, wait};
+use super::record::{Record, Records};
+use super::{Attach, Attached, Call, Device, Disk, Driver, State, kernel};
+use crate::AttachError;
+use crate::limits::{BLOCK_DEVICES_MAX, BLOCK_LABEL_BYTES_MAX};
+use crate::listen::make_own_dir;
+use crate::shared::Shared;
+
+pub(crate) struct Devices {
+    export: Arc<Shared>,
+    cluster: String,
+    records: Records,
+    table: Mutex<Table>,
+    is_ending: Arc<RwLock<bool>>,
+}
+
+#[derive(Default)]
+struct Table {
+    by_guest: BTreeMap<String, Arc<Keeper>>,
+    /// Attaches of one disk take turns.
+    turns: BTreeMap<DiskId, Weak<tokio::sync::Mutex<()>>>,
+}
+
+impl Devices {
+    /// Takes up the recorded devices under their old names (B1).
+    pub(crate) fn start(export: Arc<Shared>, dir: &Path, cluster: ClusterId) -> io::Result<Arc<Devices>> {
+        let records = Records::of(dir);
+        let found = make_own_dir(&records.0, 0o700).and_then(|()| records.load());
+        let found = found.map_err(|error| io::Error::other(format!("{}: {error}", records.0.display())))?;
+        let devices = Arc::new(Devices {
+            export,
+            cluster: cluster.to_string(),
+            records,
+            table: Mutex::default(),
+            is_ending: Arc::default(),
+        });
+        for Record { device, .. } in found.iter().filter(|it| it.has_device()) {
+            let why = match device.cluster == devices.cluster {
+                false => "belongs to another cluster",
+                true if devices.export.config.read_only && !device.read_only => "is not read-only",
+                true => continue,
+            };
+            let (path, dir) = (device.path.display(), dir.display());
+            return Err(io::Error::other(format!(
+                "{path} {why}: start the export as before, or run `cairn detach {path} --force --dir {dir}`"
+            )));
+        }
+        counter!("cairn_export_block_reconnects_total").increment(0);
+        for state in [State::Serving, State::Waiting, State::Following, State::Lost] {
+            gauge!("cairn_export_block_devices", "state" => state.to_string()).increment(0);
+        }
+        found.into_iter().for_each(|record| devices.take_up(record));
+        Ok(devices)
+    }
+
+    fn take_up(self: &Arc<Self>, record: Record) {
+        let (keeper, device) = (self.keeper(Handle::start(&self.export), record.clone()), &record.device);
+        keeper.begin(Plug::Resumed);
+        if device.state == State::Lost {
+            keeper.handle.send(Order::Fail(device.reason.clone()));
+        } else if record.has_device() && device.driver == Driver::Nbd {
+            tracing::info!(volume = device.name, "taking up {}", device.path.display());
+            keeper.handle.send(Order::Open(device.name.clone(), record.lookup()));
+        }
+        self.keep(keeper, None);
+    }
+
+    /// Waits for the resizes that run, and lets no more begin.
+    pub(crate) async fn end(&self) {
+        *self.is_ending.write().await = true;
+    }
+
+    pub(crate) async fn answer(self: &Arc<Self>, call: Call, caller: &UnixStream) -> Result<Value, AttachError> {
+        let find = |guest: &str| {
+            self.table()
+                .by_guest
+                .get(guest)
+                .cloned()
+                .ok_or(AttachError::NotAttached)
+        };
+        Ok(match call {
+            Call::Attach(request) => json!(self.attach(&request, caller).await?),
+            Call::List => json!(Vec::from_iter(self.keepers().iter().map(|it| it.device()))),
+            Call::Grow(guest) => json!(self.grow(&*find(&guest)?).await?),
+            Call::Retire(guest) => {
+                let keeper = find(&guest)?;
+                keeper.retire("it has made way for another device").await?;
+                json!(keeper.device())
+            }
+            Call::Remove(guest) => {
+                find(&guest)?.remove().await?;
+                self.table().by_guest.remove(&guest);
+                Value::Null
+            }
+        })
+    }
+
+    async fn attach(self: &Arc<Self>, request: &Attach, caller: &UnixStream) -> Result<Attached, AttachError> {
+        let (name, lookup) = self.check(request).await?;
+        let (mut handle, disk, name) = self.open(name, lookup).await?;
+        let _turn = self.turn_of(disk).lock_owned().await;
+        let record = self.new_record(request, disk, name.clone(), handle.now().size);
+        if let Some(keeper) = self.keepers().into_iter().find(|it| is_like(it, &record)) {
+            match attach_again(&keeper, &record.device).await {
+                // It has just learnt that it is lost, and so is the attachment that `handle` shares with it.
+                Err(AttachError::Held(_)) => (handle, ..) = self.open(name, record.lookup()).await?,
+                result => return result,
+            }
+        }
+        if self.table().by_guest.len() >= BLOCK_DEVICES_MAX {
+            let why = format!("this export has {BLOCK_DEVICES_MAX} block devices: detach some");
+            return Err(AttachError::Refused(why));
+        }
+        let keeper = self.keeper(handle, record);
+        match keeper
+            .create(if request.force { Plug::Forced } else { Plug::New })
+            .await
+        {
+            Ok((hangup, has_data)) => {
+                let (device, is_new) = (keeper.device(), true);
+                tracing::info!(volume = device.name, "attached as {}", device.path.display());
+                self.keep(keeper.clone(), Some(hangup));
+                // Nobody would know of the device, and it would hold the disk for ever.
+                if matches!(recv(caller, &mut [0u8; 1], RecvFlags::DONTWAIT), Ok((0, _))) {
+                    keeper.remove().await?;
+                }
+                Ok(Attached {
+                    device,
+                    is_new,
+                    has_data,
+                })
+            }
+            Err(error) => {
+                if keeper.remove().await.is_err() {
+                    self.keep(keeper, None);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Refuses what it can before the disk is taken from anybody. Returns how to find the disk.
+    async fn check(&self, request: &Attach) -> Result<(String, Lookup), AttachError> {
+        let is_bad = |family: &String| family.is_empty() || family.len() > BLOCK_LABEL_BYTES_MAX;
+        if request.label.len() > BLOCK_LABEL_BYTES_MAX || request.family.as_ref().is_some_and(is_bad) {
+            let why = format!("a family or a label has 1 to {BLOCK_LABEL_BYTES_MAX} bytes");
+            return Err(AttachError::Refused(why));
+        }
+        let driver = request.driver;
+        let checked = tokio::task::spawn_blocking(move || kernel::check(driver)).await;
+        checked.map_err(io::Error::from)??;
+        match &request.disk {
+            Disk::Name(name) => {
+                self.export.check_serves(name).map_err(AttachError::Refused)?;
+                Ok((name.clone(), Lookup::Name))
+            }
+            Disk::Id { cluster, .. } if *cluster != self.cluster => Err(AttachError::NotFound(format!(
+                "the volume is of cluster {cluster}, and this export serves {}",
+                self.cluster
+            ))),
+            Disk::Id { volume, .. } => Ok((format!("with id {volume}"), Lookup::Id(VolumeId(*volume)))),
+        }
+    }
+
+    /// All users of the disk in this export learn its size from that.
+    async fn open(&self, name: String, lookup: Lookup) -> Result<(Handle, DiskId, String), AttachError> {
+        let handle = Handle::start(&self.export);
+        handle.send(Order::Open(name, lookup));
+        let status = wait(&handle, |it| it.disk.is_some() || it.refusal.is_some()).await?;
+        match status.disk {
+            Some((disk, name)) => Ok((handle, disk, name)),
+            None => Err(status.refusal.expect("it was waited for")(status.reason)),
+        }
+    }
+
+    async fn grow(&self, keeper: &Keeper) -> Result<Device, AttachError> {
+        let (device, lookup) = (keeper.device(), keeper.record().lookup());
+        let size = self.open(device.name, lookup).await?.0.now().size;
+        if device.driver == Driver::Loop && size > device.size {
+            return Err(AttachError::Refused(
+                "a loop device can't grow: attach it anew".to_string(),
+            ));
+        }
+        keeper.grow_to(size).await?;
+        Ok(keeper.device())
+    }
+
+    fn new_record(&self, request: &Attach, (volume, snapshot): DiskId, name: String, size: u64) -> Record {
+        let device = Device {
+            path: PathBuf::new(),
+            guest: GuestName(*cairn_trust::random()).to_string(),
+            read_only: request.read_only || self.export.is_read_only(&name),
+            name,
+            cluster: self.cluster.clone(),
+            volume: volume.0,
+            size,
+            driver: request.driver,
+            family: request.family.clone(),
+            label: request.label.clone(),
+            state: State::Waiting,
+            reason: String::new(),
+        };
+        Record {
+            device,
+            snapshot: snapshot.map(|layer| layer.0),
+            is_removed: false,
+        }
+    }
+
+    fn keeper(&self, handle: Handle, record: Record) -> Arc<Keeper> {
+        Arc::new(Keeper::new(
+            handle,
+            self.records.clone(),
+            record,
+            self.is_ending.clone(),
+        ))
+    }
+
+    fn keep(self: &Arc<Self>, keeper: Arc<Keeper>, hangup: Option<Hangup>) {
+        let (devices, guest) = (self.clone(), keeper.device().guest);
+        self.table().by_guest.insert(guest.clone(), keeper.clone());
+        tokio::spawn(async move {
+            keeper.run(hangup).await;
+            // While the export ends, its devices are still listed.
+            if keeper.record().is_removed {
+                devices.table().by_guest.remove(&guest);
+            }
+        });
+    }
+
+    fn keepers(&self) -> Vec<Arc<Keeper>> {
+        let mut all = Vec::from_iter(self.table().by_guest.values().cloned());
+        all.retain(|it| it.record().has_device());
+        all
+    }
+
+    fn turn_of(&self, disk: DiskId) -> Arc<tokio::sync::Mutex<()>> {
+        let turns = &mut self.table().turns;
+        turns.retain(|_, turn| turn.strong_count() > 0);
+        let turn = turns.get(&disk).and_then(Weak::upgrade).unwrap_or_default();
+        turns.insert(disk, Arc::downgrade(&turn));
+        turn
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Whether a device will do in the place of a new one.
+fn is_like(keeper: &Keeper, new: &Record) -> bool {
+    let key = |it: &Record| {
+        let Device {
+            driver,
+            read_only,
+            family,
+            label,
+            ..
+        } = it.device.clone();
+        (it.lookup(), driver, read_only, family, label)
+    };
+    let is_same = key(&keeper.record()) == key(new);
+    is_same && keeper.device().state != State::Lost
+}
+
+async fn attach_again(keeper: &Keeper, wanted: &Device) -> Result<Attached, AttachError> {
+    keeper.note(|record| record.device.name.clone_from(&wanted.name))?;
+    if wanted.driver == Driver::Nbd {
+        // A detach may have been killed halfway.
+        if !keeper.in_kernel(kernel::nbd::keep).await? {
+            keeper.remove().await?;
+        }
+        keeper.grow_to(wanted.size).await?;
+    }
+    Ok(Attached {
+        has_data: keeper.has_data().await?,
+        device: keeper.device(),
+        is_new: false,
+    })
+}
+
+impl fmt::Debug for Devices {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Devices").finish_non_exhaustive()
+    }
+}

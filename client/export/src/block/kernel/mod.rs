@@ -1,0 +1,148 @@
+//! The kernel's side of a device. Only the functions that read sysfs never wait.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this waits for the kernel, on threads that may block"
+)]
+
+mod fuse_loop;
+pub(super) mod nbd;
+mod netlink;
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use rustix::thread::{CapabilitySet, capabilities};
+
+use super::{Device, Driver};
+use crate::AttachError;
+use crate::limits::{BLOCK_LOOK_PAUSE, BLOCK_SOCKET_BYTES};
+use crate::nbd::protocol::export_flag::{HAS_FLAGS, READ_ONLY, SEND_TRIM, SEND_WRITE_ZEROES};
+
+/// Stands before the guest's name in sysfs. The udev rule looks for it.
+const MARK: &str = "cairn-";
+const SECTOR_BYTES: u64 = 512;
+
+/// Whether this process can make such a device.
+pub(super) fn check(driver: Driver) -> io::Result<()> {
+    if driver == Driver::Nbd {
+        nbd::open()?;
+    }
+    match capabilities(None)?.effective.contains(CapabilitySet::SYS_ADMIN) {
+        true => Ok(()),
+        false => Err(io::Error::other(
+            "the export lacks CAP_SYS_ADMIN: use the service cairn-block, or run it as root",
+        )),
+    }
+}
+
+/// The export's end of a new connection, and the kernel's.
+pub(super) fn socket_pair(device: &Device) -> io::Result<(UnixStream, UnixStream)> {
+    let (own, theirs) = UnixStream::pair()?;
+    if device.driver == Driver::Loop {
+        fuse_loop::greet(device, &own)?;
+    }
+    for end in [&own, &theirs] {
+        rustix::net::sockopt::set_socket_send_buffer_size(end, BLOCK_SOCKET_BYTES)?;
+    }
+    own.set_nonblocking(true)?;
+    Ok((own, theirs))
+}
+
+/// Makes a device on a socket that is served already. Returns its path.
+pub(super) fn create(device: &Device, socket: UnixStream, scratch: &Path) -> io::Result<PathBuf> {
+    match device.driver {
+        Driver::Nbd => nbd::connect(device, &socket),
+        Driver::Loop => fuse_loop::create(device, socket, scratch),
+    }
+}
+
+/// Refuses a device that is in use (B5). An NBD device is gone afterwards.
+///
+/// The export must not call this. Opening and closing can wait for the device's I/O, and a killed export would then
+/// never end.
+pub(super) fn release(device: &Device) -> Result<(), AttachError> {
+    let opened = fs::File::options()
+        .read(true)
+        .custom_flags(libc::O_EXCL)
+        .open(&device.path);
+    let in_use = |why: &str| Err(AttachError::InUse(why.to_string()));
+    let file = match opened {
+        _ if !is_ours(device)? => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => return in_use("it is mounted or claimed"),
+        opened => opened?,
+    };
+    match device.driver == Driver::Loop || nbd::close_last(device, file)? {
+        true => Ok(()),
+        false => in_use("a program or a loop device has it open"),
+    }
+}
+
+/// Removes a device, if it is still there. Its open requests fail.
+pub(super) fn remove(device: &Device) -> io::Result<()> {
+    match device.driver {
+        Driver::Nbd => nbd::disconnect(device),
+        Driver::Loop if is_ours(device)? => fuse_loop::remove(device),
+        Driver::Loop => Ok(()),
+    }
+}
+
+pub(super) fn size(device: &Device) -> io::Result<u64> {
+    let sectors = fs::read_to_string(sysfs(&device.path).join("size"))?;
+    Ok(sectors.trim().parse::<u64>().map_err(io::Error::other)? * SECTOR_BYTES)
+}
+
+/// Whether the device at this path is still this guest (B2).
+pub(super) fn is_ours(device: &Device) -> io::Result<bool> {
+    Ok(guest_at(&device.path)?.is_some_and(|guest| guest == device.guest))
+}
+
+/// The devices of all exports of this host.
+pub(super) fn paths_by_guest() -> io::Result<BTreeMap<String, PathBuf>> {
+    let mut paths = BTreeMap::new();
+    for entry in fs::read_dir("/sys/block")? {
+        let path = Path::new("/dev").join(entry?.file_name());
+        paths.extend(guest_at(&path)?.map(|guest| (guest, path)));
+    }
+    Ok(paths)
+}
+
+fn guest_at(path: &Path) -> io::Result<Option<String>> {
+    for file in ["backend", "loop/backing_file"] {
+        match fs::read(sysfs(path).join(file)) {
+            Ok(bytes) => {
+                let text = String::from_utf8_lossy(&bytes);
+                let behind = text.rsplit_once(MARK).map(|(_, behind)| behind);
+                return Ok(behind.and_then(|it| it.split_whitespace().next()).map(String::from));
+            }
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENODEV)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+fn sysfs(path: &Path) -> PathBuf {
+    Path::new("/sys/block").join(path.file_name().unwrap_or_default())
+}
+
+/// There is no flush: an answered write is durable, so the kernel sees a write-through disk.
+fn transmission_flags(device: &Device) -> u16 {
+    match device.read_only {
+        true => HAS_FLAGS | READ_ONLY,
+        false => HAS_FLAGS | SEND_TRIM | SEND_WRITE_ZEROES,
+    }
+}
+
+/// Waits for a condition, at most so long.
+fn wait(bound: Duration, mut is_met: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
+    let end = Instant::now() + bound;
+    while !is_met()? && Instant::now() < end {
+        std::thread::sleep(BLOCK_LOOK_PAUSE);
+    }
+    Ok(())
+}

@@ -220,6 +220,29 @@ fn kind_of(code: Code) -> Kind {
     }
 }
 
+impl From<cairn_offsite::Error> for Failure {
+    fn from(cairn_offsite::Error { kind, what, hint }: cairn_offsite::Error) -> Failure {
+        use cairn_offsite::ErrorKind;
+        let kind = match kind {
+            ErrorKind::Failed => Kind::Failed,
+            ErrorKind::Usage => Kind::Usage,
+            ErrorKind::NotFound => Kind::NotFound,
+            ErrorKind::Exists => Kind::Exists,
+            ErrorKind::Unreachable => Kind::Unreachable,
+            ErrorKind::Refused
+            | ErrorKind::StoreMissing
+            | ErrorKind::StoreBehind
+            | ErrorKind::WrongKek
+            | ErrorKind::NewerFormat
+            | ErrorKind::TakenOver
+            | ErrorKind::Overtaken => Kind::Refused,
+            ErrorKind::Damaged => Kind::Damaged,
+            ErrorKind::Denied => Kind::Denied,
+        };
+        Failure { kind, what, hint }
+    }
+}
+
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "cairn: {}", self.what)?;

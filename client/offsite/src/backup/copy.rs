@@ -1,0 +1,238 @@
+//! The data of one run: it reads blocks, fills packs, and puts them with the maps that change.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cairn_proto::limits::{BLOCK_BYTES, CHUNK_BYTES};
+use cairn_proto::planted::Planted;
+
+use super::plan::{Action, Plan, Planner, inconsistent, is_sparse};
+use super::{Draft, Job};
+use crate::format::byte_range;
+use crate::format::map::{Map, Pack};
+use crate::format::names::Item;
+use crate::format::pack::PackWriter;
+use crate::format::page::{Page, Place};
+use crate::limits::{SECTION_CHUNKS, STORE_REQUESTS_MAX};
+use crate::snapshot::{Reads, Scan};
+use crate::window::Window;
+use crate::{Catalog, Phase, Result};
+
+/// Works on one section at a time, so its memory does not depend on the size of the volume.
+pub(super) struct Copier<'a> {
+    job: Job<'a>,
+    catalog: &'a Catalog,
+    reads: Reads<'a>,
+    puts: Window<'a, ()>,
+    /// Of the current section.
+    map: Map,
+    is_map_changed: bool,
+    pack: Option<PackWriter<'a>>,
+    /// That of the newest pack of the section.
+    place: Place,
+    packs_put: u32,
+    uploaded_bytes: u64,
+    began: Duration,
+}
+
+impl<'a> Copier<'a> {
+    pub(super) fn new(job: Job<'a>, catalog: &'a Catalog) -> Self {
+        Copier {
+            job,
+            catalog,
+            reads: Reads::new(job.source, job.progress),
+            puts: Window::new(STORE_REQUESTS_MAX),
+            map: Map::default(),
+            is_map_changed: false,
+            pack: None,
+            place: Place::LOST,
+            packs_put: 0,
+            uploaded_bytes: 0,
+            began: job.folder.store.host.elapsed(),
+        }
+    }
+
+    /// Advances a draft until it is complete, or a commit is due. Then all that it names is in the store.
+    pub(super) async fn copy(mut self, draft: &mut Draft) -> Result<bool> {
+        let end = draft.manifest.volume.sections() * SECTION_CHUNKS;
+        while draft.state.cursor < end {
+            let number = draft.state.cursor / SECTION_CHUNKS;
+            let Some(planner) = self.open_section(number, draft).await? else {
+                draft.state.cursor = (number + 1) * SECTION_CHUNKS;
+                continue;
+            };
+            let is_comparing = draft.state.base.is_none() && self.map.pages.range(planner.cursor..).next().is_some();
+            let stopped_at = self
+                .copy_section(planner, if is_comparing { Phase::Comparing } else { Phase::Copying })
+                .await?;
+            draft.state.cursor = stopped_at.unwrap_or((number + 1) * SECTION_CHUNKS);
+            self.close_section(number, draft).await?;
+            if stopped_at.is_some() || self.is_commit_due() {
+                break;
+            }
+        }
+        self.puts.finish().await?;
+        draft.state.uploaded_bytes = draft.state.uploaded_bytes.saturating_add(self.uploaded_bytes);
+        Ok(draft.state.cursor >= end)
+    }
+
+    fn is_commit_due(&self) -> bool {
+        let store = self.job.folder.store;
+        store.host.elapsed().saturating_sub(self.began) >= store.tuning.commit_interval
+    }
+
+    /// Loads the map of a section. `None` if the section needs no work.
+    async fn open_section(&mut self, number: u32, draft: &mut Draft) -> Result<Option<Planner<'a>>> {
+        let whole = draft.manifest.volume.bytes_of(number);
+        let mut bytes = u64::from(draft.state.cursor) * CHUNK_BYTES..whole.end;
+        let mut changes = draft
+            .state
+            .base
+            .map(|base| Scan::new(self.job.source, Some(base), bytes.clone()));
+        let section = draft.manifest.sections.get(&number).copied();
+        let needs_renewal =
+            section.is_some_and(|old| draft.is_suspect || old.lost > 0 || is_sparse(old.stored, old.live.into()));
+        if !needs_renewal
+            && let Some(changes) = &mut changes
+            && self.puts.beside(changes.first_from(bytes.start)).await?.is_none()
+        {
+            return Ok(None);
+        }
+        (self.is_map_changed, self.place) = (false, Place::LOST);
+        if let Some(section) = section {
+            self.is_map_changed = self
+                .catalog
+                .damaged
+                .contains_key(&section.run.object(Item::Map(number)));
+            match self.puts.beside(self.job.folder.map(number, section)).await? {
+                Ok(map) => self.map = map,
+                // The section starts over (BK12). The rest of the draft then no longer shows the base: a run that
+                // resumed here with a list of changes would leave zeroes for all that has not changed.
+                Err(_) => (bytes, changes, draft.state.base, self.is_map_changed) = (whole, None, None, true),
+            }
+        }
+        Ok(Some(Planner::new(self.job, self.catalog, &self.map, changes, bytes)))
+    }
+
+    /// Returns the chunk before which it has stopped for a commit.
+    async fn copy_section(&mut self, mut planner: Planner<'a>, phase: Phase) -> Result<Option<u32>> {
+        let size = self.job.request.volume.size_bytes;
+        loop {
+            self.job
+                .progress
+                .enter(phase, u64::from(planner.cursor) * CHUNK_BYTES, size);
+            let plans = self.puts.beside(planner.batch(&self.map)).await?;
+            for plan in &plans {
+                for (piece, _) in plan.steps.iter().filter(|(_, action)| action.reads()) {
+                    self.reads.want(byte_range(plan.chunk, &piece.blocks, size));
+                }
+            }
+            for plan in plans {
+                self.copy_chunk(plan).await?;
+            }
+            let next = self.puts.beside(planner.peek(&self.map)).await?;
+            if next.is_none() || self.is_commit_due() {
+                return Ok(next);
+            }
+        }
+    }
+
+    async fn copy_chunk(&mut self, plan: Plan) -> Result<()> {
+        let (store, mut page, mut hashes) = (self.job.folder.store, Page::default(), plan.hashes.into_iter());
+        for (piece, action) in plan.steps {
+            if !action.reads() {
+                page.extend_to(
+                    piece.blocks.end,
+                    if action == Action::Keep {
+                        piece.place
+                    } else {
+                        Place::ZERO
+                    },
+                );
+                continue;
+            }
+            let zero = if store.has_bug(Planted::DiscardNotBackedUp) {
+                piece.place
+            } else {
+                Place::ZERO
+            };
+            for block in piece.blocks {
+                let hash = if action == Action::Compare {
+                    hashes.next().flatten()
+                } else {
+                    None
+                };
+                let place = match self.puts.beside(self.reads.next()).await? {
+                    None if action == Action::Renew => piece.place,
+                    None => Place::LOST,
+                    Some(data) if data[..] == [0; BLOCK_BYTES] => zero,
+                    Some(data) if hash.is_some_and(|hash| hash == store.key.hash(&data)) => piece.place,
+                    Some(data) => self.add_block(plan.chunk, block, &data).await?,
+                };
+                page.extend_to(block + 1, place);
+            }
+        }
+        if page != plan.page {
+            self.map.replace(plan.chunk, &plan.page, &page).map_err(inconsistent)?;
+            self.is_map_changed = true;
+        }
+        Ok(())
+    }
+
+    async fn add_block(&mut self, chunk: u32, block: u32, data: &[u8]) -> Result<Place> {
+        let store = self.job.folder.store;
+        let pack = self.pack.get_or_insert_with(|| {
+            while !self.place.is_pack() || self.map.packs.contains_key(&self.place) {
+                self.place.0 += 1;
+            }
+            let pack = Pack {
+                run: self.catalog.run,
+                number: self.packs_put,
+                ..Pack::default()
+            };
+            self.map.packs.insert(self.place, pack);
+            PackWriter::new(&store.key, store.key.of_object(&pack.id().name(self.catalog.series)))
+        });
+        pack.add(chunk, block, data);
+        if pack.is_full() || pack.blocks() >= store.tuning.pack_blocks {
+            self.job.progress.status().done_bytes = byte_range(chunk, &(0..block), u64::MAX).end;
+            self.close_pack().await?;
+        }
+        Ok(self.place)
+    }
+
+    async fn close_pack(&mut self) -> Result<()> {
+        let Some(writer) = self.pack.take() else { return Ok(()) };
+        let pack = self.map.packs.get_mut(&self.place).expect("an open pack has its place");
+        pack.blocks = writer.blocks() as u32;
+        let ((bytes, shape), name) = (writer.finish(), pack.id().name(self.catalog.series));
+        pack.shape = shape;
+        self.packs_put += 1;
+        self.put(name, bytes).await
+    }
+
+    async fn close_section(&mut self, number: u32, draft: &mut Draft) -> Result<()> {
+        self.close_pack().await?;
+        let map = std::mem::take(&mut self.map);
+        if map.pages.is_empty() {
+            draft.manifest.sections.remove(&number);
+        } else if self.is_map_changed {
+            let name = self.catalog.run.object(Item::Map(number)).name(self.catalog.series);
+            let (bytes, section) = map.seal(self.catalog.run, self.job.folder.store.key.of_object(&name));
+            draft.manifest.sections.insert(number, section);
+            self.put(name, bytes).await?;
+        }
+        Ok(())
+    }
+
+    async fn put(&mut self, name: String, bytes: Bytes) -> Result<()> {
+        let (job, length) = (self.job, bytes.len() as u64);
+        self.uploaded_bytes += length;
+        self.puts.push(length, async move {
+            job.folder.store.objects.put(&name, bytes).await?;
+            job.progress.status().transferred_bytes += length;
+            Ok(())
+        });
+        self.reads.window.beside(self.puts.wait_for_room()).await
+    }
+}

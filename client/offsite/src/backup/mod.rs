@@ -1,0 +1,278 @@
+//! A backup: one run, or a few if it takes long. `plan` decides what to read, and `copy` reads and uploads it.
+
+mod copy;
+mod plan;
+
+use cairn_proto::limits::VOLUME_BYTES_MAX;
+use cairn_proto::planted::Planted;
+
+use self::copy::Copier;
+use crate::fetch::{Folder, Lister};
+use crate::format::manifest::Manifest;
+use crate::format::names::{Item, ObjectId};
+use crate::format::seal::{Kind, Sealer};
+use crate::limits::{DAMAGED_OBJECTS_MAX, SETTINGS_MAX};
+use crate::store::{check_texts, unfit};
+use crate::{
+    Backup, Catalog, Error, ErrorKind, Label, Owner, Phase, Progress, Result, Retention, RunId, Series, Source, Store,
+    Unfinished, VolumeInfo,
+};
+
+/// What to back up.
+#[derive(Clone, Debug)]
+pub struct BackupRequest {
+    /// Where to.
+    pub series: Series,
+    /// The volume. It must own the series, unless the series is new.
+    pub owner: Owner,
+    /// The snapshot.
+    pub label: Label,
+    /// Size and settings at the time of the snapshot.
+    pub volume: VolumeInfo,
+    /// Shares nothing with other backups, and accepts a log that is behind.
+    pub full: bool,
+    /// Which backups of its schedule stay.
+    pub retention: Option<Retention>,
+}
+
+/// A backup that is confirmed.
+#[derive(Clone, Debug)]
+pub struct BackedUp {
+    /// The catalog that lists it.
+    pub catalog: Catalog,
+    /// Its entry there.
+    pub backup: Backup,
+    /// The backups that its schedule has dropped.
+    pub dropped: Vec<String>,
+    /// Whether it had no list of changes, and compared the volume with an older backup (BK5).
+    pub compared: bool,
+}
+
+impl Store {
+    /// Backs up a snapshot. The same request again resumes it, or confirms it once more if it is complete.
+    ///
+    /// # Errors
+    /// [`ErrorKind::TakenOver`], [`ErrorKind::StoreBehind`], [`ErrorKind::Overtaken`]; [`ErrorKind::Exists`] if another
+    /// snapshot's backup has the name. After any error the backup may be listed or not.
+    pub async fn backup(&self, request: &BackupRequest, source: &dyn Source, progress: &Progress) -> Result<BackedUp> {
+        request.check()?;
+        let job = Job {
+            folder: self.folder(request.series.id),
+            request,
+            source,
+            progress,
+        };
+        let (mut committed, mut compared) = (None::<Unfinished>, false);
+        loop {
+            let own = committed.map(|unfinished| unfinished.run);
+            let admit = |parent: Option<&Catalog>| job.admit(parent, own);
+            let mut catalog = job
+                .folder
+                .begin(own.or(request.series.confirmed), request.full && own.is_none(), &admit)
+                .await?;
+            catalog.owner = request.owner.clone();
+            let mut dropped = Vec::new();
+            if request.listed_in(&catalog).is_some() {
+                job.folder.commit(&mut catalog).await?;
+            } else {
+                let mut draft = job.draft(&catalog).await?;
+                compared |= own.is_none() && draft.state.base.is_none() && !draft.manifest.sections.is_empty();
+                let is_complete = Copier::new(job, &catalog).copy(&mut draft).await?;
+                dropped = job.commit(&mut catalog, draft, is_complete).await?;
+            }
+            if let Some(backup) = request.listed_in(&catalog).cloned() {
+                return Ok(BackedUp {
+                    catalog,
+                    backup,
+                    dropped,
+                    compared,
+                });
+            }
+            if catalog.unfinished.map(|now| now.cursor) <= committed.map(|before| before.cursor) {
+                return Err(unfit("does not return what was just put"));
+            }
+            committed = catalog.unfinished;
+        }
+    }
+}
+
+impl BackupRequest {
+    fn check(&self) -> Result<()> {
+        let BackupRequest {
+            owner, label, volume, ..
+        } = self;
+        if volume.size_bytes > VOLUME_BYTES_MAX || volume.settings.len() > SETTINGS_MAX {
+            let what = format!("a backup holds at most {VOLUME_BYTES_MAX} bytes and {SETTINGS_MAX} settings");
+            return Err(Error::new(ErrorKind::Usage, what));
+        }
+        check_texts(volume.settings.keys().chain(volume.settings.values()))?;
+        check_texts(
+            owner
+                .tenant
+                .iter()
+                .chain(&label.schedule)
+                .chain([&owner.name, &label.name]),
+        )
+    }
+
+    fn listed_in<'a>(&self, catalog: &'a Catalog) -> Option<&'a Backup> {
+        let is_this = |label: &Label| label.name == self.label.name && label.snapshot == self.label.snapshot;
+        catalog.backups.iter().find(|backup| is_this(&backup.label))
+    }
+}
+
+/// What all runs of one backup share.
+#[derive(Clone, Copy)]
+struct Job<'a> {
+    folder: Folder<'a>,
+    request: &'a BackupRequest,
+    source: &'a dyn Source,
+    progress: &'a Progress,
+}
+
+/// A manifest on its way from an older snapshot to the new one.
+struct Draft {
+    manifest: Manifest,
+    state: Unfinished,
+    /// Whether it may name objects that are known to be damaged.
+    is_suspect: bool,
+}
+
+impl Job<'_> {
+    /// `own` is the last run of this very job. If another has come between, the job has been replaced.
+    fn admit(self, parent: Option<&Catalog>, own: Option<RunId>) -> Result<()> {
+        let (request, mut catalog) = (self.request, parent.cloned().unwrap_or_default());
+        let Owner {
+            cluster, volume, name, ..
+        } = &catalog.owner;
+        let is_owner = parent.is_none() || (*cluster, *volume) == (request.owner.cluster, request.owner.volume);
+        if !is_owner && !self.folder.store.has_bug(Planted::OwnerNotChecked) {
+            let what = format!(
+                "volume {name} of cluster {cluster} has taken over series {}",
+                catalog.series
+            );
+            return Err(Error::coded(ErrorKind::TakenOver, what)
+                .hint("Stop the backups of this volume, or send them to another store."));
+        }
+        if own.is_some_and(|own| own != catalog.run) {
+            return Err(self.folder.overtaken());
+        }
+        if request.listed_in(&catalog).is_none() {
+            catalog.owner = request.owner.clone();
+            catalog.add(
+                Backup {
+                    label: request.label.clone(),
+                    ..Backup::default()
+                },
+                request.retention,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// The manifest of the parent to build on (BK4), with what is known of its content.
+    fn origin(self, catalog: &Catalog, fresh: Unfinished) -> Option<Unfinished> {
+        let resumes = |unfinished: &Unfinished| {
+            let is_same = unfinished.snapshot == fresh.snapshot;
+            (is_same || self.folder.store.has_bug(Planted::ResumeNewerSnapshot)) && (unfinished.full || !fresh.full)
+        };
+        let (run, base) = match (catalog.unfinished, catalog.adopted) {
+            (Some(unfinished), _) if resumes(&unfinished) => return Some(unfinished),
+            _ if fresh.full => return None,
+            // It mixes two snapshots, so no list of changes fits it (BK7).
+            (Some(unfinished), _) => (unfinished.run, None),
+            (None, Some(adopted)) => (adopted.run, Some(adopted.bookmark)),
+            (None, None) => catalog
+                .backups
+                .last()
+                .map(|last| (last.run, Some(last.label.snapshot)))?,
+        };
+        Some(Unfinished { run, base, ..fresh })
+    }
+
+    async fn draft(self, catalog: &Catalog) -> Result<Draft> {
+        let (store, volume) = (self.folder.store, &self.request.volume);
+        let fresh = Unfinished {
+            snapshot: self.request.label.snapshot,
+            run: catalog.run,
+            full: self.request.full,
+            ..Unfinished::default()
+        };
+        let mut draft = Draft {
+            manifest: Manifest {
+                volume: volume.clone(),
+                ..Manifest::default()
+            },
+            state: fresh,
+            is_suspect: false,
+        };
+        let mut origin = self.origin(catalog, fresh);
+        if store.has_bug(Planted::BaseNotFromParent) && catalog.unfinished.is_none() {
+            origin = self.any_manifest().await?.map(|run| Unfinished { run, ..fresh });
+        }
+        let Some(mut origin) = origin else { return Ok(draft) };
+        let predates_damage = catalog.damaged.values().any(|recorded| origin.run < *recorded);
+        if predates_damage && catalog.damaged.len() == DAMAGED_OBJECTS_MAX {
+            return Ok(draft);
+        }
+        let Ok((older, _)) = self.folder.manifest(origin.run).await? else {
+            return Ok(draft);
+        };
+        if let Some(base) = origin.base {
+            let is_usable = self.source.has_base(base).await? || store.has_bug(Planted::BaseByAnyBookmark);
+            // No list names what a rollback has cut off.
+            origin.base = (is_usable && older.volume.size_bytes <= volume.size_bytes).then_some(base);
+        }
+        draft.manifest.sections = older.sections;
+        draft.manifest.sections.retain(|number, _| *number < volume.sections());
+        draft.state = Unfinished {
+            run: catalog.run,
+            ..origin
+        };
+        draft.is_suspect = predates_damage || (catalog.unfinished.is_some() && !catalog.damaged.is_empty());
+        Ok(draft)
+    }
+
+    /// Only for a planted bug.
+    async fn any_manifest(self) -> Result<Option<RunId>> {
+        let mut listing = Lister::new(&*self.folder.store.objects, "", None);
+        while let Some(object) = listing.next().await? {
+            if let Some(id) = ObjectId::of_name(self.folder.series, &object.name)
+                && id.item == Item::Manifest
+            {
+                return Ok(Some(id.run));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Puts the manifest, then the catalog. Returns the backups that are dropped.
+    async fn commit(self, catalog: &mut Catalog, draft: Draft, is_complete: bool) -> Result<Vec<String>> {
+        let (store, manifest, mut dropped) = (self.folder.store, &draft.manifest, Vec::new());
+        if is_complete {
+            let size_bytes = manifest.volume.size_bytes;
+            self.progress.enter(Phase::Committing, size_bytes, size_bytes);
+            let backup = Backup {
+                label: self.request.label.clone(),
+                run: catalog.run,
+                size_bytes,
+                encrypted: manifest.volume.encrypted,
+                data_bytes: manifest.data_bytes(),
+                lost_bytes: manifest.lost_bytes(),
+                uploaded_bytes: draft.state.uploaded_bytes,
+                damaged: false,
+            };
+            dropped = catalog.add(backup, self.request.retention)?;
+        } else {
+            catalog.unfinished = Some(draft.state);
+        }
+        if store.has_bug(Planted::CatalogFirst) {
+            self.folder.commit(catalog).await?;
+        }
+        let name = catalog.run.object(Item::Manifest).name(catalog.series);
+        let bytes = Sealer::new(store.key.of_object(&name)).finish(Kind::Manifest, manifest);
+        store.objects.put(&name, bytes).await?;
+        self.folder.commit(catalog).await?;
+        Ok(dropped)
+    }
+}

@@ -1,0 +1,200 @@
+//! What a backup does with each block of a section: changes, comparing and renewal.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use cairn_proto::limits::CHUNK_BYTES;
+
+use super::Job;
+use crate::fetch::Indexes;
+use crate::format::map::{Map, Pack};
+use crate::format::page::{Page, Place};
+use crate::format::{Flaw, volume_block};
+use crate::limits::{CHUNK_PACKS_RENEWED_AT, LONG_CHANGE_BLOCKS};
+use crate::snapshot::{Piece, Scan, pieces};
+use crate::{Catalog, Error, ErrorKind, Result};
+
+/// What happens to a piece.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    Keep,
+    Zero,
+    Upload,
+    /// Uploads the blocks whose hashes differ from those in their pack.
+    Compare,
+    /// Uploads unchanged blocks. One that the cluster can't read stays where it is.
+    Renew,
+}
+
+impl Action {
+    pub(super) fn reads(self) -> bool {
+        !matches!(self, Action::Keep | Action::Zero)
+    }
+}
+
+/// The plan for one chunk.
+pub(super) struct Plan {
+    pub(super) chunk: u32,
+    pub(super) page: Page,
+    pub(super) steps: Vec<(Piece, Action)>,
+    /// For each block to compare, in order. `None` if the index of its pack is damaged.
+    pub(super) hashes: Vec<Option<u64>>,
+}
+
+/// Goes through the chunks of one section that may have work.
+pub(super) struct Planner<'a> {
+    job: Job<'a>,
+    /// `None`: anything may have changed.
+    changes: Option<Scan<'a>>,
+    allocated: Scan<'a>,
+    damaged: BTreeSet<Place>,
+    sparse: BTreeSet<Place>,
+    visits_all_pages: bool,
+    indexes: Indexes,
+    /// The first chunk that has no plan yet.
+    pub(super) cursor: u32,
+}
+
+impl<'a> Planner<'a> {
+    pub(super) fn new(
+        job: Job<'a>,
+        catalog: &Catalog,
+        map: &Map,
+        changes: Option<Scan<'a>>,
+        bytes: Range<u64>,
+    ) -> Self {
+        let damaged = map
+            .packs
+            .iter()
+            .filter(|(_, pack)| catalog.damaged.contains_key(&pack.id()));
+        let (damaged, sparse): (BTreeSet<Place>, _) = (damaged.map(|(place, _)| *place).collect(), sparse_packs(map));
+        Planner {
+            visits_all_pages: changes.is_none() || map.lost > 0 || !damaged.is_empty() || !sparse.is_empty(),
+            cursor: (bytes.start / CHUNK_BYTES) as u32,
+            allocated: Scan::new(job.source, None, bytes),
+            indexes: Indexes::default(),
+            job,
+            changes,
+            damaged,
+            sparse,
+        }
+    }
+
+    /// The next chunk that may have work.
+    pub(super) async fn peek(&mut self, map: &Map) -> Result<Option<u32>> {
+        let scan = self.changes.as_mut().unwrap_or(&mut self.allocated);
+        let listed = scan.first_from(u64::from(self.cursor) * CHUNK_BYTES).await?;
+        let paged = map.pages.range(self.cursor..).next().filter(|_| self.visits_all_pages);
+        let listed = listed.map(|offset| (offset / CHUNK_BYTES) as u32);
+        Ok(listed.into_iter().chain(paged.map(|(chunk, _)| *chunk)).min())
+    }
+
+    /// Plans several chunks, so that reads are in flight together even if each chunk has few. Empty at the end.
+    pub(super) async fn batch(&mut self, map: &Map) -> Result<Vec<Plan>> {
+        let (mut plans, mut weight) = (Vec::new(), 0);
+        while weight < self.job.folder.store.tuning.batch_blocks.max(1)
+            && let Some(chunk) = self.peek(map).await?
+        {
+            let plan = self.plan(map, chunk).await?;
+            // What is not read takes memory too.
+            weight += plan.steps.len().div_ceil(16);
+            for (piece, action) in &plan.steps {
+                weight += if action.reads() { piece.blocks.len() } else { 0 };
+            }
+            plans.push(plan);
+            self.cursor = chunk + 1;
+        }
+        Ok(plans)
+    }
+
+    async fn plan(&mut self, map: &Map, chunk: u32) -> Result<Plan> {
+        let (mut changed, mut allocated) = (None, None);
+        if let Some(changes) = &mut self.changes {
+            changed = Some(changes.blocks(chunk).await?);
+        }
+        if changed
+            .as_ref()
+            .is_none_or(|list| list.iter().any(|blocks| blocks.len() >= LONG_CHANGE_BLOCKS))
+        {
+            allocated = Some(self.allocated.blocks(chunk).await?);
+        }
+        let page = map.page(chunk).map_err(inconsistent)?;
+        let crowded = crowded_packs(&page);
+        let (mut steps, mut compared) = (Vec::new(), BTreeMap::new());
+        for piece in pieces(&page, changed.as_deref(), allocated.as_deref()) {
+            let action = self.action(&piece, &crowded);
+            if action == Action::Compare {
+                compared.insert(
+                    piece.place,
+                    *map.packs.get(&piece.place).ok_or_else(|| inconsistent(Flaw::Missing))?,
+                );
+            }
+            steps.push((piece, action));
+        }
+        let packs = compared.values().copied().collect();
+        self.indexes.load(self.job.folder, chunk, packs).await?;
+        let mut hashes = Vec::new();
+        for (piece, _) in steps.iter().filter(|(_, action)| *action == Action::Compare) {
+            let index = self.indexes.of(&compared[&piece.place]).ok();
+            hashes.extend(
+                piece
+                    .blocks
+                    .clone()
+                    .map(|block| index?.hash_of(volume_block(chunk, block))),
+            );
+        }
+        Ok(Plan {
+            chunk,
+            page,
+            steps,
+            hashes,
+        })
+    }
+
+    fn action(&self, piece: &Piece, crowded: &BTreeSet<Place>) -> Action {
+        let is_renewed = self.sparse.contains(&piece.place) || crowded.contains(&piece.place);
+        match piece.is_changed {
+            true if !piece.is_allocated => Action::Zero,
+            _ if piece.place == Place::LOST || self.damaged.contains(&piece.place) => Action::Upload,
+            true if self.changes.is_none() && piece.place.is_pack() && !is_renewed => Action::Compare,
+            true => Action::Upload,
+            false if is_renewed => Action::Renew,
+            false => Action::Keep,
+        }
+    }
+}
+
+/// Whether packs hold over twice the live blocks.
+pub(super) fn is_sparse(stored: u64, live: u64) -> bool {
+    stored > 2 * live
+}
+
+/// The emptiest packs of a section, until the rest is no longer sparse.
+fn sparse_packs(map: &Map) -> BTreeSet<Place> {
+    let (mut stored, live) = map.stored_and_live();
+    let mut packs: Vec<(&Place, &Pack)> = map.packs.iter().collect();
+    packs.sort_by(|(_, a), (_, b)| (a.live * b.blocks).cmp(&(b.live * a.blocks)));
+    let mut renewed = BTreeSet::new();
+    for (place, pack) in packs {
+        if is_sparse(stored, live) {
+            stored -= u64::from(pack.blocks - pack.live);
+            renewed.insert(*place);
+        }
+    }
+    renewed
+}
+
+/// If a chunk names too many packs: the half with the fewest of its blocks.
+fn crowded_packs(page: &Page) -> BTreeSet<Place> {
+    let mut packs: Vec<(Place, u32)> = page.counts().into_iter().filter(|(place, _)| place.is_pack()).collect();
+    if packs.len() < CHUNK_PACKS_RENEWED_AT {
+        return BTreeSet::new();
+    }
+    packs.sort_by_key(|(_, blocks)| *blocks);
+    packs[..packs.len() / 2].iter().map(|(place, _)| *place).collect()
+}
+
+/// A map is authentic, but contradicts itself.
+pub(super) fn inconsistent(flaw: Flaw) -> Error {
+    Error::new(ErrorKind::Damaged, format!("a map of the last backup is wrong: {flaw}")).hint("Back up with `--full`.")
+}

@@ -1,0 +1,286 @@
+//! Damage in a store: finding it, saying whom it hurts, and keeping it out of later backups (BK12).
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+
+use crate::error::some_of;
+use crate::fetch::Folder;
+use crate::format::manifest::Section;
+use crate::format::map::Map;
+use crate::format::names::{Item, ObjectId};
+use crate::format::{Flaw, pack};
+use crate::limits::{DAMAGED_OBJECTS_MAX, RANGES_MAX, STORE_REQUESTS_MAX};
+use crate::needed::Needed;
+use crate::window::Window;
+use crate::{Catalog, Error, ErrorKind, Phase, Progress, Result, Series, Store, VolumeInfo};
+
+/// Bytes of a volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Ranges {
+    /// The first that were found, at most [`RANGES_MAX`].
+    pub first: Vec<Range<u64>>,
+    /// The bytes of all.
+    pub bytes: u64,
+}
+
+impl Ranges {
+    pub(crate) fn add(&mut self, range: Range<u64>) {
+        self.bytes += range.end - range.start;
+        let has_room = self.first.len() < RANGES_MAX;
+        match self.first.last_mut() {
+            Some(last) if last.end == range.start => last.end = range.end,
+            _ if has_room && !range.is_empty() => self.first.push(range),
+            _ => {}
+        }
+    }
+
+    pub(crate) fn append(&mut self, other: Ranges) {
+        let bytes = self.bytes + other.bytes;
+        other.first.into_iter().for_each(|range| self.add(range));
+        self.bytes = bytes;
+    }
+}
+
+impl From<Range<u64>> for Ranges {
+    fn from(range: Range<u64>) -> Ranges {
+        let mut ranges = Ranges::default();
+        ranges.add(range);
+        ranges
+    }
+}
+
+impl fmt::Display for Ranges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} bytes at {}",
+            self.bytes,
+            some_of(self.first.iter().map(|range| format!("{range:?}")))
+        )
+    }
+}
+
+/// A damaged object.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Damage {
+    /// Its name.
+    pub object: String,
+    /// What is wrong with it.
+    pub reason: String,
+    /// The backups that need it, the newest first. None if only the unfinished one does.
+    pub backups: Vec<String>,
+    /// What the first of them needs it for.
+    pub ranges: Ranges,
+}
+
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} is damaged: {}. ", self.object, self.reason)?;
+        match &self.backups[..] {
+            [] => write!(f, "Only an unfinished backup needs it"),
+            backups => write!(f, "It affects {} of backup {}", self.ranges, some_of(backups)),
+        }
+    }
+}
+
+/// What [`Store::verify`] has found.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Verified {
+    /// The backups that it has checked.
+    pub backups: u64,
+    /// Their objects.
+    pub objects: u64,
+    /// The bytes of these.
+    pub read_bytes: u64,
+    /// What the cluster could not read for them, summed over the backups.
+    pub lost_bytes: u64,
+    /// Pass it to [`Store::record_damage`].
+    pub damage: Vec<Damage>,
+}
+
+impl Verified {
+    /// Fails with [`ErrorKind::Damaged`] if an object is damaged, or a block is lost.
+    pub fn check(&self) -> Result<()> {
+        let what = match &self.damage[..] {
+            [] if self.lost_bytes == 0 => return Ok(()),
+            [] => format!(
+                "the backups lack {} bytes that the cluster could not read",
+                self.lost_bytes
+            ),
+            [one] => one.to_string(),
+            [first, ..] => format!("{first}. In all, {} objects are damaged", self.damage.len()),
+        };
+        Err(Error::new(ErrorKind::Damaged, what)
+            .hint("Make a new backup. `--skip-damaged` restores what is left of a damaged one."))
+    }
+}
+
+impl Store {
+    /// Reads and checks every byte that a backup needs, or that all backups of a catalog need. It changes nothing.
+    pub async fn verify(&self, catalog: &Catalog, name: Option<&str>, progress: &Progress) -> Result<Verified> {
+        let backups = match name {
+            Some(name) => std::slice::from_ref(catalog.find(name)?),
+            None => &catalog.backups[..],
+        };
+        let (folder, mut needed) = (self.folder(catalog.series), Needed::default());
+        let runs = backups.iter().map(|backup| backup.run).collect();
+        needed.add(folder, runs).await?;
+        let mut verified = Verified {
+            backups: backups.len() as u64,
+            read_bytes: needed.bytes(),
+            lost_bytes: backups
+                .iter()
+                .fold(0, |sum, backup| backup.lost_bytes.saturating_add(sum)),
+            ..Verified::default()
+        };
+        progress.enter(Phase::Verifying, 0, verified.read_bytes);
+        let mut gets = Window::new(STORE_REQUESTS_MAX);
+        loop {
+            while gets.has_room()
+                && let Some((id, length)) = needed.pop()
+            {
+                gets.push(length.into(), async move {
+                    Ok((id, length, folder.flaw_of(id, length).await?))
+                });
+            }
+            let Some((id, length, flaw)) = gets.next().await? else {
+                break;
+            };
+            if let Some(flaw) = flaw {
+                needed.note(id, flaw);
+            }
+            verified.objects += 1;
+            progress.status().done_bytes += u64::from(length);
+            progress.status().transferred_bytes += u64::from(length);
+        }
+        verified.damage = folder.locate(catalog, &needed.flaws).await?;
+        Ok(verified)
+    }
+
+    /// Writes damage into the catalog, so that the next backup renews these objects. `None` if nothing of it is new.
+    pub async fn record_damage(&self, series: Series, damage: &[Damage]) -> Result<Option<Catalog>> {
+        let ids: Vec<ObjectId> = damage
+            .iter()
+            .filter_map(|one| ObjectId::of_name(series.id, &one.object))
+            .collect();
+        let is_known = |catalog: Catalog| ids.iter().all(|id| catalog.damaged.contains_key(id));
+        if ids.is_empty() || self.catalog(series).await?.is_none_or(is_known) {
+            return Ok(None);
+        }
+        let record = |catalog: &mut Catalog| {
+            let run = catalog.run;
+            catalog.damaged.extend(ids.iter().map(|id| (*id, run)));
+            if catalog.damaged.len() >= DAMAGED_OBJECTS_MAX {
+                // The list is not complete. It must stay full for as long as any backup of today does.
+                let newest = catalog.damaged.keys().rev().take(DAMAGED_OBJECTS_MAX);
+                catalog.damaged = newest.map(|id| (*id, run)).collect();
+            }
+            for backup in &mut catalog.backups {
+                backup.damaged |= damage.iter().any(|one| one.backups.contains(&backup.label.name));
+            }
+            // The damage may lie before the cursor.
+            if let Some(unfinished) = &mut catalog.unfinished {
+                (unfinished.cursor, unfinished.base) = (0, None);
+            }
+            Ok(())
+        };
+        self.change(series, &record).await.map(Some)
+    }
+}
+
+impl Folder<'_> {
+    async fn flaw_of(self, id: ObjectId, length: u32) -> Result<Option<Flaw>> {
+        // A manifest was read whole to learn what it names.
+        if id.item == Item::Manifest {
+            return Ok(None);
+        }
+        let checked = self.rest(id, 0, length).await?.and_then(|object| match id.item {
+            Item::Map(section) => Map::open(&object, section)?.check(u64::MAX),
+            _ => pack::check(&object, &self.store.key),
+        });
+        Ok(checked.err())
+    }
+
+    /// Finds the backups and the ranges that need these objects. It leaves out those that the catalog does not need.
+    pub(crate) async fn locate(self, catalog: &Catalog, flaws: &BTreeMap<ObjectId, Flaw>) -> Result<Vec<Damage>> {
+        if flaws.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (mut found, mut sections) = (BTreeMap::new(), BTreeMap::new());
+        for run in catalog.manifests().into_iter().rev() {
+            let backup = catalog.backups.iter().find(|backup| backup.run == run);
+            let mut note = |id: ObjectId, flaw: Flaw, ranges: &Ranges| {
+                let damage = found.entry(id).or_insert_with(|| Damage {
+                    object: id.name(self.series),
+                    reason: flaw.to_string(),
+                    backups: Vec::new(),
+                    ranges: Ranges::default(),
+                });
+                if damage.backups.is_empty() {
+                    damage.ranges = ranges.clone();
+                }
+                damage.backups.extend(backup.map(|backup| backup.label.name.clone()));
+            };
+            let id = run.object(Item::Manifest);
+            let manifest = match (flaws.get(&id).copied(), self.manifest(run).await?) {
+                (None, Ok((manifest, _))) => manifest,
+                (Some(flaw), _) | (_, Err(flaw)) => {
+                    note(id, flaw, &(0..backup.map_or(0, |backup| backup.size_bytes)).into());
+                    continue;
+                }
+            };
+            for (number, section) in manifest.sections {
+                if sections.get(&number).is_none_or(|(known, _)| *known != section) {
+                    sections.insert(
+                        number,
+                        (section, self.hits(&manifest.volume, number, section, flaws).await?),
+                    );
+                }
+                sections[&number]
+                    .1
+                    .iter()
+                    .for_each(|(id, flaw, ranges)| note(*id, *flaw, ranges));
+            }
+        }
+        Ok(found.into_values().collect())
+    }
+
+    /// The damaged objects that one section needs.
+    async fn hits(
+        self,
+        volume: &VolumeInfo,
+        number: u32,
+        section: Section,
+        flaws: &BTreeMap<ObjectId, Flaw>,
+    ) -> Result<Vec<(ObjectId, Flaw, Ranges)>> {
+        let id = section.run.object(Item::Map(number));
+        let whole = |flaw| vec![(id, flaw, volume.bytes_of(number).into())];
+        let packs = match (flaws.get(&id).copied(), self.map_index(number, section).await?) {
+            (None, Ok(index)) => index.packs,
+            (Some(flaw), _) | (_, Err(flaw)) => return Ok(whole(flaw)),
+        };
+        let mut hits = BTreeMap::new();
+        for (place, pack) in packs {
+            hits.extend(
+                flaws
+                    .get(&pack.id())
+                    .map(|flaw| (place, (pack.id(), *flaw, Ranges::default()))),
+            );
+        }
+        if hits.is_empty() {
+            return Ok(Vec::new());
+        }
+        let visited = self.map(number, section).await?.and_then(|map| {
+            map.visit(volume.size_bytes, |bytes, place| {
+                if let Some((_, _, ranges)) = hits.get_mut(&place) {
+                    ranges.add(bytes);
+                }
+            })
+        });
+        Ok(hits
+            .into_values()
+            .chain(visited.err().into_iter().flat_map(whole))
+            .collect())
+    }
+}

@@ -1,0 +1,167 @@
+//! Reading objects. The outer result says whether the store has answered, the inner one whether the object is sound:
+//! an outage must never pass for damage.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use crate::format::manifest::{Manifest, Section};
+use crate::format::map::{Map, MapIndex, Pack};
+use crate::format::names::{Item, ObjectId};
+use crate::format::pack::PackIndex;
+use crate::format::seal::{Kind, Sealed, Shape};
+use crate::format::{Checked, Flaw, Record, volume_block};
+use crate::limits::{INDEXES_KEPT_MAX, PART_BYTES_MAX, STORE_REQUESTS_MAX};
+use crate::store::unfit;
+use crate::window::Window;
+use crate::{Catalog, Object, ObjectStore, Result, RunId, SeriesId, Store};
+
+/// A listing, with one page in memory.
+pub(crate) struct Lister<'a> {
+    objects: &'a dyn ObjectStore,
+    prefix: &'a str,
+    after: Option<String>,
+    page: std::vec::IntoIter<Object>,
+    more: bool,
+}
+
+impl<'a> Lister<'a> {
+    pub(crate) fn new(objects: &'a dyn ObjectStore, prefix: &'a str, after: Option<String>) -> Self {
+        Lister {
+            objects,
+            prefix,
+            after,
+            page: Vec::new().into_iter(),
+            more: true,
+        }
+    }
+
+    pub(crate) async fn next(&mut self) -> Result<Option<Object>> {
+        if self.page.len() == 0 && self.more {
+            let page = self.objects.list(self.prefix, self.after.as_deref()).await?;
+            let names = self.after.iter().chain(page.objects.iter().map(|object| &object.name));
+            if !names.is_sorted_by(|a, b| a < b) || (page.more && page.objects.is_empty()) {
+                return Err(unfit("does not list in the order of names"));
+            }
+            self.after = page.objects.last().map(|object| object.name.clone());
+            (self.page, self.more) = (page.objects.into_iter(), page.more);
+        }
+        Ok(self.page.next())
+    }
+}
+
+/// The objects of one series.
+#[derive(Clone, Copy)]
+pub(crate) struct Folder<'a> {
+    pub(crate) store: &'a Store,
+    pub(crate) series: SeriesId,
+}
+
+impl Store {
+    pub(crate) fn folder(&self, series: SeriesId) -> Folder<'_> {
+        Folder { store: self, series }
+    }
+}
+
+impl Folder<'_> {
+    async fn named(self, name: String, range: Range<u32>) -> Result<Checked<Sealed>> {
+        let Some(bytes) = self
+            .store
+            .objects
+            .get(&name, range.start.into()..range.end.into())
+            .await?
+        else {
+            self.store.check_present().await?;
+            return Ok(Err(Flaw::Missing));
+        };
+        Ok(Ok(Sealed {
+            key: self.store.key.of_object(&name),
+            start: range.start,
+            bytes,
+        }))
+    }
+
+    pub(crate) async fn range(self, id: ObjectId, range: Range<u32>) -> Result<Checked<Sealed>> {
+        self.named(id.name(self.series), range).await
+    }
+
+    /// From `start` to the end, and one byte more: an object that has grown then shows no trailer.
+    pub(crate) async fn rest(self, id: ObjectId, start: u32, length: u32) -> Result<Checked<Sealed>> {
+        self.range(id, start..length + 1).await
+    }
+
+    async fn index<R: Record>(self, id: ObjectId, shape: Shape, kind: Kind) -> Result<Checked<R>> {
+        Ok(self
+            .rest(id, shape.index_offset, shape.length)
+            .await?
+            .and_then(|object| object.last(kind)))
+    }
+
+    pub(crate) async fn catalog(self, run: RunId) -> Result<Checked<Catalog>> {
+        let (object, series) = (
+            self.named(run.catalog_name(self.series), 0..PART_BYTES_MAX as u32)
+                .await?,
+            self.series,
+        );
+        Ok(object.and_then(|object| {
+            Ok(Catalog {
+                series,
+                run,
+                ..object.last(Kind::Catalog)?
+            })
+        }))
+    }
+
+    /// A manifest, and the length of its object.
+    pub(crate) async fn manifest(self, run: RunId) -> Result<Checked<(Manifest, u32)>> {
+        let object = self.range(run.object(Item::Manifest), 0..PART_BYTES_MAX as u32).await?;
+        Ok(object.and_then(|object| Ok((object.last(Kind::Manifest)?, object.end() as u32))))
+    }
+
+    pub(crate) async fn map(self, number: u32, section: Section) -> Result<Checked<Map>> {
+        let object = self
+            .rest(section.run.object(Item::Map(number)), 0, section.shape.length)
+            .await?;
+        Ok(object.and_then(|object| Map::open(&object, number)))
+    }
+
+    pub(crate) async fn map_index(self, number: u32, section: Section) -> Result<Checked<MapIndex>> {
+        self.index(section.run.object(Item::Map(number)), section.shape, Kind::MapIndex)
+            .await
+    }
+}
+
+/// The indexes of the packs around one position in a volume.
+#[derive(Default)]
+pub(crate) struct Indexes(BTreeMap<ObjectId, Checked<PackIndex>>);
+
+impl Indexes {
+    /// Fetches those of `packs`, and forgets those that end before `chunk`.
+    pub(crate) async fn load(&mut self, folder: Folder<'_>, chunk: u32, mut packs: Vec<Pack>) -> Result<()> {
+        let has_room = self.0.len() <= INDEXES_KEPT_MAX;
+        self.0.retain(|id, index| {
+            let last = index.as_ref().ok().and_then(|index| index.hashes.last());
+            let is_ahead = last.is_some_and(|(block, _)| *block >= volume_block(chunk, 0));
+            (has_room && is_ahead) || packs.iter().any(|pack| pack.id() == *id)
+        });
+        packs.retain(|pack| !self.0.contains_key(&pack.id()));
+        let mut gets = Window::new(STORE_REQUESTS_MAX);
+        loop {
+            while gets.has_room()
+                && let Some(pack) = packs.pop()
+            {
+                gets.push(0, async move {
+                    Ok((pack.id(), folder.index(pack.id(), pack.shape, Kind::PackIndex).await?))
+                });
+            }
+            let Some((id, index)) = gets.next().await? else {
+                return Ok(());
+            };
+            self.0.insert(id, index);
+        }
+    }
+
+    /// The index of a pack of the last `load`.
+    pub(crate) fn of(&self, pack: &Pack) -> Checked<&PackIndex> {
+        self.0[&pack.id()].as_ref().map_err(|flaw| *flaw)
+    }
+}

@@ -1,0 +1,111 @@
+//! A manifest: the volume, and the map of each of its sections.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use cairn_proto::codec::{Put, Reader};
+use cairn_proto::limits::VOLUME_BYTES_MAX;
+
+use super::names::RunId;
+use super::seal::Shape;
+use super::{BLOCK, Checked, Record, demand, put_pairs, take_pairs};
+use crate::limits::{SECTION_BYTES, SECTIONS_MAX, SETTINGS_MAX};
+
+/// What a restore must know of a volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct VolumeInfo {
+    /// Its size. It need not be whole blocks.
+    pub size_bytes: u64,
+    /// Whether it was encrypted in its cluster (BK13).
+    pub encrypted: bool,
+    /// Further settings, which this crate only carries.
+    pub settings: BTreeMap<String, String>,
+}
+
+impl VolumeInfo {
+    pub(crate) fn sections(&self) -> u32 {
+        self.size_bytes.div_ceil(SECTION_BYTES) as u32
+    }
+
+    pub(crate) fn bytes_of(&self, section: u32) -> Range<u64> {
+        let start = u64::from(section) * SECTION_BYTES;
+        start..self.size_bytes.min(start + SECTION_BYTES)
+    }
+}
+
+/// A map, as a manifest names it. The counts of blocks tell a backup whether it must look at the map at all.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Section {
+    pub(crate) run: RunId,
+    pub(crate) shape: Shape,
+    pub(crate) stored: u64,
+    pub(crate) live: u32,
+    pub(crate) lost: u32,
+}
+
+impl Record for Section {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.run.put(out);
+        self.shape.put(out);
+        out.put_u64(self.stored);
+        out.put_u32(self.live);
+        out.put_u32(self.lost);
+    }
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self> {
+        Ok(Section {
+            run: Record::take(input)?,
+            shape: Record::take(input)?,
+            stored: input.u64()?,
+            live: input.u32()?,
+            lost: input.u32()?,
+        })
+    }
+}
+
+/// The root of one backup.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Manifest {
+    pub(crate) volume: VolumeInfo,
+    /// A section of zeroes has no entry.
+    pub(crate) sections: BTreeMap<u32, Section>,
+}
+
+impl Manifest {
+    pub(crate) fn data_bytes(&self) -> u64 {
+        self.volume.size_bytes.min(
+            self.sections
+                .values()
+                .map(|section| u64::from(section.live) * BLOCK)
+                .sum(),
+        )
+    }
+
+    pub(crate) fn lost_bytes(&self) -> u64 {
+        self.sections
+            .values()
+            .map(|section| u64::from(section.lost) * BLOCK)
+            .sum()
+    }
+}
+
+impl Record for Manifest {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.volume.size_bytes);
+        out.put_u8(self.volume.encrypted.into());
+        put_pairs(out, self.volume.settings.iter());
+        put_pairs(out, self.sections.iter());
+    }
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self> {
+        let volume = VolumeInfo {
+            size_bytes: input.u64()?,
+            encrypted: input.bool("encrypted")?,
+            settings: take_pairs(input, "settings", SETTINGS_MAX)?,
+        };
+        demand(volume.size_bytes <= VOLUME_BYTES_MAX, "size")?;
+        let sections: BTreeMap<u32, Section> = take_pairs(input, "sections", SECTIONS_MAX)?;
+        demand(sections.keys().all(|section| *section < volume.sections()), "sections")?;
+        Ok(Manifest { volume, sections })
+    }
+}

@@ -1,0 +1,191 @@
+//! A map: the pages of one section, and the packs that they name.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use cairn_proto::codec::{Put, Reader};
+use cairn_proto::limits::BLOCKS_PER_CHUNK;
+
+use super::manifest::Section;
+use super::names::{Item, ObjectId, RunId};
+use super::page::{Page, Place};
+use super::seal::{Kind, ObjectKey, Sealed, Sealer, Shape, compress, decompress};
+use super::{Checked, Record, byte_range, demand, invalid, put_pairs, take_pairs};
+use crate::limits::{PACK_BLOCKS_MAX, SECTION_CHUNKS, SECTION_PACKS_MAX};
+
+/// A pack, as a map names it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Pack {
+    pub(crate) run: RunId,
+    pub(crate) number: u32,
+    pub(crate) shape: Shape,
+    pub(crate) blocks: u32,
+    /// Those of its blocks that the map's pages name.
+    pub(crate) live: u32,
+}
+
+impl Pack {
+    pub(crate) fn id(&self) -> ObjectId {
+        self.run.object(Item::Pack(self.number))
+    }
+}
+
+impl Record for Pack {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.run.put(out);
+        out.put_u32(self.number);
+        self.shape.put(out);
+        out.put_u32(self.blocks);
+        out.put_u32(self.live);
+    }
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self> {
+        let pack = Pack {
+            run: Record::take(input)?,
+            number: input.u32()?,
+            shape: Record::take(input)?,
+            blocks: input.count("blocks", PACK_BLOCKS_MAX)? as u32,
+            live: input.u32()?,
+        };
+        demand((1..=pack.blocks).contains(&pack.live), "live")?;
+        Ok(pack)
+    }
+}
+
+/// The last part of a map.
+pub(crate) struct MapIndex {
+    pub(crate) packs: BTreeMap<Place, Pack>,
+    /// The offset of each chunk's page.
+    pages: BTreeMap<u32, u32>,
+    lost: u32,
+}
+
+impl Record for MapIndex {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_pairs(out, self.packs.iter());
+        put_pairs(out, self.pages.iter());
+        out.put_u32(self.lost);
+    }
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self> {
+        let index = MapIndex {
+            packs: take_pairs(input, "packs", SECTION_PACKS_MAX)?,
+            pages: take_pairs(input, "pages", SECTION_CHUNKS as usize)?,
+            lost: input.count("lost", (SECTION_CHUNKS * BLOCKS_PER_CHUNK) as usize)? as u32,
+        };
+        demand(index.packs.keys().all(|place| place.is_pack()), "packs")?;
+        demand(index.pages.values().is_sorted_by(|a, b| a < b), "pages")?;
+        Ok(index)
+    }
+}
+
+/// A map in memory. Its pages stay compressed.
+#[derive(Default)]
+pub(crate) struct Map {
+    pub(crate) packs: BTreeMap<Place, Pack>,
+    /// By chunk. A chunk of zeroes has none.
+    pub(crate) pages: BTreeMap<u32, Box<[u8]>>,
+    pub(crate) lost: u32,
+}
+
+impl Map {
+    pub(crate) fn open(object: &Sealed, section: u32) -> Checked<Map> {
+        let index: MapIndex = object.last(Kind::MapIndex)?;
+        let mut pages = BTreeMap::new();
+        for (chunk, offset) in index.pages {
+            demand(chunk / SECTION_CHUNKS == section, "pages")?;
+            pages.insert(chunk, object.open(Kind::Page, offset)?.into());
+        }
+        Ok(Map {
+            packs: index.packs,
+            pages,
+            lost: index.lost,
+        })
+    }
+
+    /// The object, and its entry in the manifest.
+    pub(crate) fn seal(mut self, run: RunId, key: ObjectKey) -> (Bytes, Section) {
+        self.packs.retain(|_, pack| pack.live > 0);
+        let (stored, live) = self.stored_and_live();
+        let mut sealer = Sealer::new(key);
+        let pages = self
+            .pages
+            .into_iter()
+            .map(|(chunk, page)| (chunk, sealer.add(Kind::Page, &page)))
+            .collect();
+        let (packs, lost, index_offset) = (self.packs, self.lost, sealer.offset());
+        let bytes = sealer.finish(Kind::MapIndex, &MapIndex { packs, pages, lost });
+        let shape = Shape {
+            length: bytes.len() as u32,
+            index_offset,
+        };
+        (
+            bytes,
+            Section {
+                run,
+                shape,
+                stored,
+                live: live as u32,
+                lost,
+            },
+        )
+    }
+
+    /// The blocks in its packs, and those of them that it names.
+    pub(crate) fn stored_and_live(&self) -> (u64, u64) {
+        let add = |(stored, live), pack: &Pack| (stored + u64::from(pack.blocks), live + u64::from(pack.live));
+        self.packs.values().fold((0, 0), add)
+    }
+
+    pub(crate) fn page(&self, chunk: u32) -> Checked<Page> {
+        self.pages
+            .get(&chunk)
+            .map_or_else(|| Ok(Page::zero()), |page| Page::decode(&decompress(page)?))
+    }
+
+    /// Replaces a page, and keeps the counts right.
+    pub(crate) fn replace(&mut self, chunk: u32, old: &Page, new: &Page) -> Checked<()> {
+        assert_eq!(new.end(), BLOCKS_PER_CHUNK, "the page of chunk {chunk}");
+        for (page, sign) in [(old, -1), (new, 1)] {
+            for (place, blocks) in page.counts() {
+                let count = match place {
+                    Place::ZERO => continue,
+                    Place::LOST => &mut self.lost,
+                    _ => &mut self.packs.get_mut(&place).ok_or(invalid("places"))?.live,
+                };
+                *count = count.checked_add_signed(sign * blocks as i32).ok_or(invalid("live"))?;
+            }
+        }
+        if *new == Page::zero() {
+            self.pages.remove(&chunk);
+        } else {
+            self.pages.insert(chunk, compress(&new.encode())[..].into());
+        }
+        Ok(())
+    }
+
+    /// Visits the bytes of a volume of `size` that are not zero, in order.
+    pub(crate) fn visit(&self, size: u64, mut visitor: impl FnMut(Range<u64>, Place)) -> Checked<()> {
+        for chunk in self.pages.keys() {
+            for (blocks, place) in self.page(*chunk)?.extents {
+                if place != Place::ZERO {
+                    visitor(byte_range(*chunk, &blocks, size), place);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that pages and index agree within `size`. A restore goes by the index, and must not overlook a block.
+    pub(crate) fn check(&self, size: u64) -> Checked<()> {
+        let mut left: BTreeMap<Place, i64> = self.packs.iter().map(|(at, pack)| (*at, pack.live.into())).collect();
+        left.insert(Place::LOST, self.lost.into());
+        let mut is_listed = true;
+        self.visit(size, |bytes, place| match left.get_mut(&place) {
+            Some(left) => *left -= (bytes.end - bytes.start).div_ceil(super::BLOCK) as i64,
+            None => is_listed = false,
+        })?;
+        demand(is_listed && left.values().all(|left| *left == 0), "live")
+    }
+}

@@ -1,0 +1,147 @@
+//! The bytes of a store, as `FORMAT.md` has them: one file for each kind of object or part.
+
+pub(crate) mod catalog;
+pub(crate) mod key;
+pub(crate) mod manifest;
+pub(crate) mod map;
+pub(crate) mod names;
+pub(crate) mod pack;
+pub(crate) mod page;
+pub(crate) mod seal;
+
+use cairn_proto::codec::{DecodeError, Put, Reader};
+use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+
+use crate::limits::TEXT_BYTES_MAX;
+
+/// Bytes of a block.
+pub(crate) const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// What is wrong with an object.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(crate) enum Flaw {
+    #[error("it is missing")]
+    Missing,
+    #[error("it has {found} bytes instead of {expected}")]
+    Length { found: u64, expected: u64 },
+    #[error("its end was cut or changed")]
+    Trailer,
+    #[error("it claims format {0}")]
+    Format(u32),
+    #[error("its part at byte {0} was changed, cut or swapped")]
+    Part(u32),
+    #[error(transparent)]
+    Content(#[from] DecodeError),
+}
+
+/// What was read of an object, unless the object is damaged.
+pub(crate) type Checked<T> = Result<T, Flaw>;
+
+/// Something with one encoding.
+pub(crate) trait Record: Sized {
+    fn put(&self, out: &mut Vec<u8>);
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self>;
+
+    fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.put(&mut out);
+        out
+    }
+
+    fn decode(bytes: &[u8]) -> Checked<Self> {
+        let mut input = Reader::new(bytes);
+        let record = Self::take(&mut input)?;
+        input.finish()?;
+        Ok(record)
+    }
+}
+
+impl Record for u32 {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_u32(*self);
+    }
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self> {
+        Ok(input.u32()?)
+    }
+}
+
+impl Record for u64 {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_u64(*self);
+    }
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self> {
+        Ok(input.u64()?)
+    }
+}
+
+impl Record for String {
+    fn put(&self, out: &mut Vec<u8>) {
+        assert!(self.len() <= TEXT_BYTES_MAX, "a text of {} bytes", self.len());
+        out.put_u32(self.len() as u32);
+        out.put_bytes(self.as_bytes());
+    }
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self> {
+        let length = input.count("text", TEXT_BYTES_MAX)?;
+        Ok(str::from_utf8(input.bytes(length)?)
+            .map_err(|_| invalid("text"))?
+            .to_string())
+    }
+}
+
+impl<T: Record> Record for Option<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_u8(self.is_some().into());
+        if let Some(value) = self {
+            value.put(out);
+        }
+    }
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self> {
+        input.bool("presence")?.then(|| T::take(input)).transpose()
+    }
+}
+
+/// Writes a list of pairs whose keys rise.
+fn put_pairs<'a, K: Record + 'a, V: Record + 'a>(
+    out: &mut Vec<u8>,
+    pairs: impl ExactSizeIterator<Item = (&'a K, &'a V)>,
+) {
+    out.put_u32(pairs.len() as u32);
+    for (key, value) in pairs {
+        key.put(out);
+        value.put(out);
+    }
+}
+
+fn take_pairs<K: Record + Ord, V: Record, C: FromIterator<(K, V)>>(
+    input: &mut Reader<'_>,
+    field: &'static str,
+    limit: usize,
+) -> Checked<C> {
+    let pairs = (0..input.count(field, limit)?).map(|_| Ok((K::take(input)?, V::take(input)?)));
+    let pairs: Vec<(K, V)> = pairs.collect::<Checked<_>>()?;
+    demand(pairs.is_sorted_by(|a, b| a.0 < b.0), field)?;
+    Ok(pairs.into_iter().collect())
+}
+
+pub(crate) fn invalid(field: &'static str) -> Flaw {
+    DecodeError::Invalid(field).into()
+}
+
+pub(crate) fn demand(holds: bool, field: &'static str) -> Checked<()> {
+    if holds { Ok(()) } else { Err(invalid(field)) }
+}
+
+/// The number in its volume of a block of a chunk.
+pub(crate) fn volume_block(chunk: u32, block: u32) -> u64 {
+    u64::from(chunk) * u64::from(BLOCKS_PER_CHUNK) + u64::from(block)
+}
+
+/// The bytes of a volume of `size` that some blocks of a chunk cover.
+pub(crate) fn byte_range(chunk: u32, blocks: &std::ops::Range<u32>, size: u64) -> std::ops::Range<u64> {
+    size.min(volume_block(chunk, blocks.start) * BLOCK)..size.min(volume_block(chunk, blocks.end) * BLOCK)
+}

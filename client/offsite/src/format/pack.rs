@@ -1,0 +1,164 @@
+//! A pack: frames of blocks, then their index.
+
+use bytes::Bytes;
+use cairn_proto::codec::{Put, Reader};
+use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+
+use super::key::StoreKey;
+use super::seal::{Kind, ObjectKey, Sealed, Sealer, Shape, compress, decompress};
+use super::{Checked, Record, demand, put_pairs, take_pairs, volume_block};
+use crate::limits::{FRAME_BLOCKS_MAX, PACK_BLOCKS_MAX, PACK_BYTES_MAX};
+
+/// Some blocks of one chunk, in rising order.
+#[derive(Default)]
+pub(crate) struct Frame {
+    pub(crate) chunk: u32,
+    pub(crate) blocks: Vec<u32>,
+    pub(crate) data: Vec<u8>,
+}
+
+impl Frame {
+    pub(crate) fn open(pack: &Sealed, offset: u32) -> Checked<Frame> {
+        Frame::decode(&decompress(&pack.open(Kind::Frame, offset)?)?)
+    }
+
+    /// Each block's number in the volume, with its bytes.
+    pub(crate) fn contents(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        self.blocks
+            .iter()
+            .map(|block| volume_block(self.chunk, *block))
+            .zip(self.data.chunks(BLOCK_BYTES))
+    }
+}
+
+impl Record for Frame {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_u32(self.chunk);
+        out.put_u32(self.blocks.len() as u32);
+        self.blocks.iter().for_each(|block| out.put_u16(*block as u16));
+        out.put_bytes(&self.data);
+    }
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self> {
+        let (chunk, count) = (input.u32()?, input.count("blocks", FRAME_BLOCKS_MAX)?);
+        let blocks: Vec<u32> = (0..count)
+            .map(|_| input.u16().map(u32::from))
+            .collect::<Result<_, _>>()?;
+        demand(blocks.is_sorted_by(|a, b| a < b), "blocks")?;
+        demand(blocks.last().is_some_and(|last| *last < BLOCKS_PER_CHUNK), "blocks")?;
+        let data = input.bytes(count * BLOCK_BYTES)?.to_vec();
+        Ok(Frame { chunk, blocks, data })
+    }
+}
+
+/// The last part of a pack. Blocks have their numbers in the volume.
+#[derive(PartialEq, Eq, Default)]
+pub(crate) struct PackIndex {
+    /// Each block with its hash.
+    pub(crate) hashes: Vec<(u64, u64)>,
+    /// Each frame's first block with the frame's offset.
+    pub(crate) frames: Vec<(u64, u32)>,
+}
+
+impl PackIndex {
+    pub(crate) fn hash_of(&self, block: u64) -> Option<u64> {
+        let at = self.hashes.binary_search_by_key(&block, |(block, _)| *block).ok()?;
+        Some(self.hashes[at].1)
+    }
+
+    fn add(&mut self, frame: &Frame, offset: u32, key: &StoreKey) {
+        self.frames.push((volume_block(frame.chunk, frame.blocks[0]), offset));
+        self.hashes
+            .extend(frame.contents().map(|(block, data)| (block, key.hash(data))));
+    }
+}
+
+impl Record for PackIndex {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_pairs(out, self.hashes.iter().map(|(block, hash)| (block, hash)));
+        put_pairs(out, self.frames.iter().map(|(block, offset)| (block, offset)));
+    }
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self> {
+        let hashes = take_pairs(input, "hashes", PACK_BLOCKS_MAX)?;
+        let frames: Vec<(u64, u32)> = take_pairs(input, "frames", PACK_BLOCKS_MAX)?;
+        demand(frames.is_sorted_by(|a, b| a.1 < b.1), "frames")?;
+        Ok(PackIndex { hashes, frames })
+    }
+}
+
+/// Checks every byte of a whole pack.
+pub(crate) fn check(pack: &Sealed, key: &StoreKey) -> Checked<()> {
+    let (index, mut found) = (pack.last::<PackIndex>(Kind::PackIndex)?, PackIndex::default());
+    for (_, offset) in &index.frames {
+        found.add(&Frame::open(pack, *offset)?, *offset, key);
+    }
+    demand(found == index, "hashes")
+}
+
+/// Where the frames of a whole pack begin. If its index is damaged, each frame's length leads to the next.
+pub(crate) fn frame_offsets(pack: &Sealed, shape: Shape) -> Vec<u32> {
+    match pack.last::<PackIndex>(Kind::PackIndex) {
+        Ok(index) => index.frames.iter().map(|(_, offset)| *offset).collect(),
+        Err(_) => std::iter::successors(Some(0), |offset| pack.behind(*offset))
+            .take_while(|offset| *offset < shape.index_offset)
+            .take(PACK_BLOCKS_MAX)
+            .collect(),
+    }
+}
+
+/// A pack that is being filled, with blocks in rising order.
+pub(crate) struct PackWriter<'a> {
+    key: &'a StoreKey,
+    sealer: Sealer,
+    index: PackIndex,
+    frame: Frame,
+}
+
+impl<'a> PackWriter<'a> {
+    pub(crate) fn new(key: &'a StoreKey, object: ObjectKey) -> Self {
+        PackWriter {
+            key,
+            sealer: Sealer::new(object),
+            index: PackIndex::default(),
+            frame: Frame::default(),
+        }
+    }
+
+    pub(crate) fn blocks(&self) -> usize {
+        self.index.hashes.len() + self.frame.blocks.len()
+    }
+
+    /// Whether one more block might not fit, with the open frame and the index, if nothing compresses.
+    pub(crate) fn is_full(&self) -> bool {
+        let rest = (FRAME_BLOCKS_MAX + 2) * BLOCK_BYTES + 30 * self.blocks();
+        self.blocks() == PACK_BLOCKS_MAX || self.sealer.offset() as usize + rest > PACK_BYTES_MAX
+    }
+
+    pub(crate) fn add(&mut self, chunk: u32, block: u32, data: &[u8]) {
+        if self.frame.chunk != chunk || self.frame.blocks.len() == FRAME_BLOCKS_MAX {
+            self.end_frame();
+        }
+        self.frame.chunk = chunk;
+        self.frame.blocks.push(block);
+        self.frame.data.extend_from_slice(data);
+    }
+
+    fn end_frame(&mut self) {
+        if !self.frame.blocks.is_empty() {
+            let offset = self.sealer.add(Kind::Frame, &compress(&self.frame.encode()));
+            self.index.add(&self.frame, offset, self.key);
+            self.frame.blocks.clear();
+            self.frame.data.clear();
+        }
+    }
+
+    pub(crate) fn finish(mut self) -> (Bytes, Shape) {
+        self.end_frame();
+        let index_offset = self.sealer.offset();
+        let bytes = self.sealer.finish(Kind::PackIndex, &self.index);
+        assert!(bytes.len() <= PACK_BYTES_MAX, "a pack of {} bytes", bytes.len());
+        let length = bytes.len() as u32;
+        (bytes, Shape { length, index_offset })
+    }
+}

@@ -1,0 +1,106 @@
+//! A page: where each block of one chunk is.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use cairn_proto::codec::{Put, Reader};
+use cairn_proto::limits::BLOCKS_PER_CHUNK;
+
+use super::{Checked, Record, demand};
+
+/// Where a block is: nowhere, or in the pack that its map lists under this number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Place(pub(crate) u32);
+
+impl Place {
+    pub(crate) const ZERO: Place = Place(0);
+    /// The cluster could not read it (BK11).
+    pub(crate) const LOST: Place = Place(1);
+
+    pub(crate) fn is_pack(self) -> bool {
+        self > Place::LOST
+    }
+}
+
+impl Record for Place {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_u32(self.0);
+    }
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self> {
+        Ok(Place(input.u32()?))
+    }
+}
+
+/// Extents of blocks with one place. A finished page covers its whole chunk.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Page {
+    pub(crate) extents: Vec<(Range<u32>, Place)>,
+}
+
+impl Page {
+    pub(crate) fn zero() -> Page {
+        Page {
+            extents: vec![(0..BLOCKS_PER_CHUNK, Place::ZERO)],
+        }
+    }
+
+    /// Gives all further blocks below `end` a place.
+    pub(crate) fn extend_to(&mut self, end: u32, place: Place) {
+        match self.extents.last_mut() {
+            Some(last) if last.1 == place => last.0.end = end,
+            _ => self.extents.push((self.end()..end, place)),
+        }
+    }
+
+    pub(crate) fn end(&self) -> u32 {
+        self.extents.last().map_or(0, |last| last.0.end)
+    }
+
+    pub(crate) fn place_of(&self, block: u32) -> Place {
+        self.extents[self.extents.partition_point(|extent| extent.0.end <= block)].1
+    }
+
+    /// How many blocks each place has.
+    pub(crate) fn counts(&self) -> BTreeMap<Place, u32> {
+        let mut counts = BTreeMap::new();
+        for (blocks, place) in &self.extents {
+            *counts.entry(*place).or_default() += blocks.end - blocks.start;
+        }
+        counts
+    }
+}
+
+impl Record for Page {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_u32(self.extents.len() as u32);
+        for shift in [0, 8, 16, 24] {
+            out.extend(self.extents.iter().map(|(_, place)| (place.0 >> shift) as u8));
+        }
+        for shift in [0, 8] {
+            out.extend(
+                self.extents
+                    .iter()
+                    .map(|(blocks, _)| ((blocks.end - blocks.start) >> shift) as u8),
+            );
+        }
+    }
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self> {
+        let count = input.count("extents", BLOCKS_PER_CHUNK as usize)?;
+        let planes = input.bytes(6 * count)?;
+        let (mut extents, mut end) = (Vec::with_capacity(count), 0);
+        for at in 0..count {
+            let byte = |plane: usize| planes[plane * count + at];
+            let length = u32::from_le_bytes([byte(4), byte(5), 0, 0]);
+            demand(length > 0, "lengths")?;
+            extents.push((
+                end..end + length,
+                Place(u32::from_le_bytes([byte(0), byte(1), byte(2), byte(3)])),
+            ));
+            end += length;
+        }
+        demand(end == BLOCKS_PER_CHUNK, "lengths")?;
+        Ok(Page { extents })
+    }
+}

@@ -1,0 +1,186 @@
+//! What all sealed objects share: compressed and encrypted parts, and a trailer.
+
+use std::cell::RefCell;
+
+use bytes::Bytes;
+use cairn_proto::codec::{Put, Reader};
+use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
+use zstd::bulk::{Compressor, Decompressor};
+
+use super::{Checked, Flaw, Record, invalid};
+use crate::limits::{FORMAT, OBJECT_BYTES_MAX, PART_BYTES_MAX};
+
+const MAGIC: [u8; 8] = *b"CAIRNBAK";
+const TRAILER_BYTES: usize = 16;
+const TAG_BYTES: usize = 16;
+const ZSTD_LEVEL: i32 = 3;
+
+/// What a part holds. The cipher authenticates it, so no part passes for another.
+#[derive(Clone, Copy)]
+pub(crate) enum Kind {
+    Frame = 1,
+    PackIndex = 2,
+    Page = 3,
+    MapIndex = 4,
+    Manifest = 5,
+    Catalog = 6,
+}
+
+// Scratch memory only: a new context costs more than a small frame.
+thread_local! {
+    static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::new(Compressor::new(ZSTD_LEVEL).expect("a valid level"));
+    static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
+}
+
+pub(crate) fn compress(plain: &[u8]) -> Vec<u8> {
+    assert!(plain.len() <= PART_BYTES_MAX, "a part of {} bytes", plain.len());
+    COMPRESSOR
+        .with_borrow_mut(|zstd| zstd.compress(plain))
+        .expect("zstd takes any bytes")
+}
+
+pub(crate) fn decompress(packed: &[u8]) -> Checked<Vec<u8>> {
+    let length = zstd::zstd_safe::get_frame_content_size(packed).ok().flatten();
+    let length = length
+        .filter(|length| *length <= PART_BYTES_MAX as u64)
+        .ok_or(invalid("content size"))?;
+    DECOMPRESSOR
+        .with_borrow_mut(|zstd| zstd.decompress(packed, length as usize))
+        .map_err(|_| invalid("zstd"))
+}
+
+/// The key of one object. Its name is never used twice (BK3), so an offset is a unique nonce.
+pub(crate) struct ObjectKey(pub(super) Box<LessSafeKey>);
+
+fn nonce(offset: u32) -> Nonce {
+    let mut nonce = [0; NONCE_LEN];
+    nonce[..4].copy_from_slice(&offset.to_le_bytes());
+    Nonce::assume_unique_for_key(nonce)
+}
+
+/// An object that is being written.
+pub(crate) struct Sealer {
+    key: ObjectKey,
+    bytes: Vec<u8>,
+}
+
+impl Sealer {
+    pub(crate) fn new(key: ObjectKey) -> Sealer {
+        Sealer { key, bytes: Vec::new() }
+    }
+
+    /// Where the next part begins.
+    pub(crate) fn offset(&self) -> u32 {
+        self.bytes.len() as u32
+    }
+
+    /// Appends a compressed part, and returns its offset.
+    pub(crate) fn add(&mut self, kind: Kind, packed: &[u8]) -> u32 {
+        let offset = self.offset();
+        // A power of two, so that a pack never takes more memory than its bound.
+        let capacity = (self.bytes.len() + 4 + packed.len() + TAG_BYTES + TRAILER_BYTES).next_power_of_two();
+        assert!(capacity as u64 <= OBJECT_BYTES_MAX, "an object of over {offset} bytes");
+        self.bytes.reserve_exact(capacity - self.bytes.len());
+        self.bytes.put_u32((packed.len() + TAG_BYTES) as u32);
+        self.bytes.put_bytes(packed);
+        let body = &mut self.bytes[offset as usize + 4..];
+        let tag = self
+            .key
+            .0
+            .seal_in_place_separate_tag(nonce(offset), Aad::from([kind as u8]), body);
+        self.bytes.put_bytes(tag.expect("GCM takes a part").as_ref());
+        offset
+    }
+
+    /// Appends the last part and the trailer.
+    pub(crate) fn finish<R: Record>(mut self, kind: Kind, last: &R) -> Bytes {
+        let plain = last.encode();
+        assert_eq!(
+            R::decode(&plain).err(),
+            None,
+            "no reader would take this part of kind {}",
+            kind as u8
+        );
+        let offset = self.add(kind, &compress(&plain));
+        self.bytes.put_u32(offset);
+        self.bytes.put_u32(FORMAT);
+        self.bytes.put_bytes(&MAGIC);
+        self.bytes.into()
+    }
+}
+
+/// The bytes of an object from `start` on, not checked yet.
+pub(crate) struct Sealed {
+    pub(crate) key: ObjectKey,
+    pub(crate) start: u32,
+    pub(crate) bytes: Bytes,
+}
+
+impl Sealed {
+    pub(crate) fn end(&self) -> u64 {
+        u64::from(self.start) + self.bytes.len() as u64
+    }
+
+    fn ciphertext(&self, offset: u32) -> Option<&[u8]> {
+        let (length, rest) = self
+            .bytes
+            .get(offset.checked_sub(self.start)? as usize..)?
+            .split_first_chunk()?;
+        rest.get(..u32::from_le_bytes(*length) as usize)
+            .filter(|part| part.len() > TAG_BYTES)
+    }
+
+    /// The offset behind the part at `offset`.
+    pub(crate) fn behind(&self, offset: u32) -> Option<u32> {
+        offset.checked_add(4 + self.ciphertext(offset)?.len() as u32)
+    }
+
+    /// A part, still compressed.
+    pub(crate) fn open(&self, kind: Kind, offset: u32) -> Checked<Vec<u8>> {
+        let mut part = self.ciphertext(offset).ok_or(Flaw::Part(offset))?.to_vec();
+        let opened = self
+            .key
+            .0
+            .open_in_place(nonce(offset), Aad::from([kind as u8]), &mut part);
+        opened.map_err(|_| Flaw::Part(offset))?;
+        part.truncate(part.len() - TAG_BYTES);
+        Ok(part)
+    }
+
+    /// The part that the trailer names.
+    pub(crate) fn last<R: Record>(&self, kind: Kind) -> Checked<R> {
+        let trailer = self
+            .bytes
+            .last_chunk::<TRAILER_BYTES>()
+            .filter(|trailer| trailer.ends_with(&MAGIC));
+        let mut trailer = Reader::new(trailer.ok_or(Flaw::Trailer)?);
+        let (offset, format) = (trailer.u32()?, trailer.u32()?);
+        if format != FORMAT {
+            return Err(Flaw::Format(format));
+        }
+        if self.behind(offset).map(u64::from) != Some(self.end() - TRAILER_BYTES as u64) {
+            return Err(Flaw::Trailer);
+        }
+        R::decode(&decompress(&self.open(kind, offset)?)?)
+    }
+}
+
+/// Where an object ends, and where its last part begins: one request fetches that part.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Shape {
+    pub(crate) length: u32,
+    pub(crate) index_offset: u32,
+}
+
+impl Record for Shape {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_u32(self.length);
+        out.put_u32(self.index_offset);
+    }
+
+    fn take(input: &mut Reader<'_>) -> Checked<Self> {
+        let (length, index_offset) = (input.count("length", OBJECT_BYTES_MAX as usize)? as u32, input.u32()?);
+        super::demand(index_offset < length, "index offset")?;
+        Ok(Shape { length, index_offset })
+    }
+}

@@ -1,0 +1,152 @@
+//! The objects that some backups need: what the sweep keeps, `verify` reads, and a lock protects.
+
+use std::collections::BTreeMap;
+
+use crate::fetch::Folder;
+use crate::format::Flaw;
+use crate::format::key::MARKER;
+use crate::format::names::{Item, ObjectId};
+use crate::limits::{DAMAGED_OBJECTS_MAX, STORE_REQUESTS_MAX};
+use crate::window::Window;
+use crate::{Error, ErrorKind, Result, RunId, Series, Store};
+
+/// Objects with their lengths, in about 25 bytes each.
+#[derive(Default)]
+pub(crate) struct Needed {
+    lengths: BTreeMap<RunId, BTreeMap<Item, u32>>,
+    /// Those that were found damaged. If a manifest or a map is among them, more may be needed.
+    pub(crate) flaws: BTreeMap<ObjectId, Flaw>,
+}
+
+impl Needed {
+    /// Adds the manifests of these runs, and all that they name. It reads each manifest and each map's index once.
+    pub(crate) async fn add(&mut self, folder: Folder<'_>, mut runs: Vec<RunId>) -> Result<()> {
+        runs.retain(|run| !self.contains(run.object(Item::Manifest)));
+        let (mut manifests, mut indexes) = (Window::new(STORE_REQUESTS_MAX), Window::new(STORE_REQUESTS_MAX));
+        let mut maps = Vec::new();
+        loop {
+            while manifests.has_room()
+                && let Some(run) = runs.pop()
+            {
+                manifests.push(0, async move {
+                    Ok((run.object(Item::Manifest), folder.manifest(run).await?))
+                });
+            }
+            if indexes.has_room()
+                && maps.is_empty()
+                && let Some((id, manifest)) = indexes.beside(manifests.next()).await?
+            {
+                match manifest {
+                    Ok((manifest, length)) => {
+                        self.insert(id, length);
+                        maps = Vec::from_iter(manifest.sections);
+                    }
+                    Err(flaw) => self.note(id, flaw),
+                }
+            } else if indexes.has_room()
+                && let Some((number, section)) = maps.pop()
+            {
+                let (id, shape) = (section.run.object(Item::Map(number)), section.shape);
+                if self.insert(id, shape.length) {
+                    // In memory an index is several times as large as in the store.
+                    let bytes = 8 * u64::from(shape.length - shape.index_offset);
+                    indexes.push(bytes, async move { Ok((id, folder.map_index(number, section).await?)) });
+                }
+            } else {
+                match manifests.beside(indexes.next()).await? {
+                    None => return Ok(()),
+                    Some((id, Err(flaw))) => self.note(id, flaw),
+                    Some((_, Ok(index))) => {
+                        for pack in index.packs.values() {
+                            self.insert(pack.id(), pack.shape.length);
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    fn contains(&self, id: ObjectId) -> bool {
+        self.lengths
+            .get(&id.run)
+            .is_some_and(|items| items.contains_key(&id.item))
+    }
+
+    /// Whether it is new.
+    fn insert(&mut self, id: ObjectId, length: u32) -> bool {
+        self.lengths
+            .entry(id.run)
+            .or_default()
+            .insert(id.item, length)
+            .is_none()
+    }
+
+    pub(crate) fn remove(&mut self, id: ObjectId) -> Option<u32> {
+        self.lengths.get_mut(&id.run)?.remove(&id.item)
+    }
+
+    /// Removes one of the newest.
+    pub(crate) fn pop(&mut self) -> Option<(ObjectId, u32)> {
+        loop {
+            let mut run = self.lengths.last_entry()?;
+            match run.get_mut().pop_first() {
+                Some((item, length)) => return Some((run.key().object(item), length)),
+                None => run.remove(),
+            };
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.lengths
+            .values()
+            .flat_map(BTreeMap::values)
+            .map(|length| u64::from(*length))
+            .sum()
+    }
+
+    pub(crate) fn note(&mut self, id: ObjectId, flaw: Flaw) {
+        if self.flaws.len() < DAMAGED_OBJECTS_MAX {
+            self.flaws.entry(id).or_insert(flaw);
+        }
+    }
+}
+
+impl Store {
+    /// Extends the lock of all that a restore from the highest catalog needs (BK15). Returns the number of objects.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Damaged`] if an object is missing or can't be read. All others that it knows of are locked then.
+    pub async fn extend_lock(&self, series: Series, until_unix_ms: u64) -> Result<u64> {
+        let Some(catalog) = self.catalog(series).await? else {
+            return Ok(0);
+        };
+        let (mut needed, mut names) = (Needed::default(), self.key_objects().await?);
+        needed.add(self.folder(series.id), catalog.manifests()).await?;
+        names.extend([MARKER.to_string(), catalog.run.catalog_name(series.id)]);
+        let mut trouble = needed
+            .flaws
+            .first_key_value()
+            .map(|(id, flaw)| format!("{}: {flaw}", id.name(series.id)));
+        let (mut requests, mut locked) = (Window::new(STORE_REQUESTS_MAX), 0);
+        loop {
+            while requests.has_room()
+                && let Some(name) = names.pop().or_else(|| Some(needed.pop()?.0.name(series.id)))
+            {
+                requests.push(0, async move { self.objects.retain(&name, until_unix_ms).await });
+            }
+            match requests.next().await {
+                Ok(None) => break,
+                Ok(Some(())) => locked += 1,
+                Err(error) if error.kind == ErrorKind::NotFound => trouble = Some(error.what),
+                Err(error) => return Err(error),
+            }
+        }
+        trouble.map_or(Ok(locked), |trouble| {
+            Err(Error::new(
+                ErrorKind::Damaged,
+                format!("can't lock all backups of {}: {trouble}", catalog.owner.name),
+            )
+            .hint("`cairn backup verify` names the damaged backups."))
+        })
+    }
+}

@@ -1,0 +1,188 @@
+//! Reading a snapshot from front to back: its extents, and its blocks.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use bytes::Bytes;
+use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+
+use crate::format::page::{Page, Place};
+use crate::format::{BLOCK, byte_range};
+use crate::limits::{EXTENTS_BYTES_MAX, READ_BYTES_MAX, VOLUME_REQUESTS_MAX};
+use crate::window::Window;
+use crate::{Error, ErrorKind, Progress, Result, Source, Uuid};
+
+/// A snapshot's changes since a base, or its data. Questions must not go back.
+pub(crate) struct Scan<'a> {
+    source: &'a dyn Source,
+    since: Option<Uuid>,
+    ranges: VecDeque<Range<u64>>,
+    /// The bytes about which the source has not been asked.
+    unknown: Range<u64>,
+}
+
+impl<'a> Scan<'a> {
+    pub(crate) fn new(source: &'a dyn Source, since: Option<Uuid>, bytes: Range<u64>) -> Self {
+        Scan {
+            source,
+            since,
+            ranges: VecDeque::new(),
+            unknown: bytes,
+        }
+    }
+
+    /// The first listed byte from `offset` on.
+    pub(crate) async fn first_from(&mut self, offset: u64) -> Result<Option<u64>> {
+        self.skip_to(offset);
+        while self.ranges.is_empty() && !self.unknown.is_empty() {
+            self.ask().await?;
+        }
+        Ok(self.ranges.front().map(|range| range.start.max(offset)))
+    }
+
+    /// The listed blocks of a chunk.
+    pub(crate) async fn blocks(&mut self, chunk: u32) -> Result<Vec<Range<u32>>> {
+        let Range { start, end } = byte_range(chunk, &(0..BLOCKS_PER_CHUNK), self.unknown.end);
+        self.skip_to(start);
+        while self.unknown.start < end {
+            self.ask().await?;
+        }
+        let blocks = self.ranges.iter().take_while(|range| range.start < end).map(|range| {
+            (range.start.saturating_sub(start) / BLOCK) as u32..(range.end.min(end) - start).div_ceil(BLOCK) as u32
+        });
+        Ok(blocks.collect())
+    }
+
+    fn skip_to(&mut self, offset: u64) {
+        self.ranges
+            .drain(..self.ranges.partition_point(|range| range.end <= offset));
+        self.unknown.start = self.unknown.start.max(offset);
+    }
+
+    async fn ask(&mut self) -> Result<()> {
+        let start = self.unknown.start;
+        let extents = self
+            .source
+            .extents(self.since, start..self.unknown.end.min(start + EXTENTS_BYTES_MAX))
+            .await?;
+        if extents.end <= start || !extents.ranges.is_sorted_by(|a, b| a.end <= b.start) {
+            return Err(Error::new(
+                ErrorKind::Failed,
+                format!("the snapshot's extents at byte {start} are not in order"),
+            ));
+        }
+        let end = extents.end.min(self.unknown.end);
+        let clipped = extents
+            .ranges
+            .into_iter()
+            .map(|range| range.start.max(start)..range.end.min(end));
+        self.ranges.extend(clipped.filter(|range| !range.is_empty()));
+        self.unknown.start = end;
+        Ok(())
+    }
+}
+
+/// Blocks of a chunk about which a page and a snapshot say the same.
+pub(crate) struct Piece {
+    pub(crate) blocks: Range<u32>,
+    pub(crate) place: Place,
+    pub(crate) is_changed: bool,
+    pub(crate) is_allocated: bool,
+}
+
+/// Cuts a chunk wherever an extent of the page or of a list ends. An absent list has all blocks.
+pub(crate) fn pieces(page: &Page, changed: Option<&[Range<u32>]>, allocated: Option<&[Range<u32>]>) -> Vec<Piece> {
+    let look_up = |list: Option<&[Range<u32>]>, block: u32| match list
+        .and_then(|list| list.get(list.partition_point(|range| range.end <= block)))
+    {
+        Some(range) if range.start <= block => (true, range.end),
+        Some(range) => (false, range.start),
+        None => (list.is_none(), BLOCKS_PER_CHUNK),
+    };
+    let (mut pieces, mut start) = (Vec::with_capacity(page.extents.len()), 0);
+    for (blocks, place) in &page.extents {
+        while start < blocks.end {
+            let ((is_changed, one), (is_allocated, other)) = (look_up(changed, start), look_up(allocated, start));
+            let end = blocks.end.min(one).min(other);
+            pieces.push(Piece {
+                blocks: start..end,
+                place: *place,
+                is_changed,
+                is_allocated,
+            });
+            start = end;
+        }
+    }
+    pieces
+}
+
+/// Reads ahead, and hands out block after block.
+pub(crate) struct Reads<'a> {
+    source: &'a dyn Source,
+    progress: &'a Progress,
+    wanted: VecDeque<Range<u64>>,
+    pub(crate) window: Window<'a, Vec<Option<Bytes>>>,
+    ready: std::vec::IntoIter<Option<Bytes>>,
+}
+
+impl<'a> Reads<'a> {
+    pub(crate) fn new(source: &'a dyn Source, progress: &'a Progress) -> Self {
+        Reads {
+            source,
+            progress,
+            wanted: VecDeque::new(),
+            window: Window::new(VOLUME_REQUESTS_MAX),
+            ready: Vec::new().into_iter(),
+        }
+    }
+
+    pub(crate) fn want(&mut self, bytes: Range<u64>) {
+        match self.wanted.back_mut() {
+            Some(last) if last.end == bytes.start => last.end = bytes.end,
+            _ => self.wanted.push_back(bytes),
+        }
+    }
+
+    /// The next block that was wanted. `None` if the cluster can't read it.
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
+        if self.ready.len() == 0 {
+            while self.window.has_room()
+                && let Some(Range { start, end }) = self.wanted.pop_front()
+            {
+                let cut = end.min((start + 1).next_multiple_of(READ_BYTES_MAX));
+                if cut < end {
+                    self.wanted.push_front(cut..end);
+                }
+                self.window.push(cut - start, read_blocks(self.source, start..cut));
+            }
+            self.ready = self.window.next().await?.unwrap_or_default().into_iter();
+            self.progress.status().read_bytes += self.ready.len() as u64 * BLOCK;
+        }
+        Ok(self.ready.next().expect("each block is wanted before it is taken"))
+    }
+}
+
+/// Halves a range that can't be read, so that only the damaged blocks are lost.
+async fn read_blocks(source: &dyn Source, range: Range<u64>) -> Result<Vec<Option<Bytes>>> {
+    let (mut blocks, mut open) = (Vec::new(), vec![range]);
+    while let Some(Range { start, end }) = open.pop() {
+        let count = (end - start).div_ceil(BLOCK);
+        match source.read(start..end).await? {
+            None if count == 1 => blocks.push(None),
+            None => open.extend([start + count / 2 * BLOCK..end, start..start + count / 2 * BLOCK]),
+            Some(data) if data.len() as u64 != end - start => {
+                let what = format!("the snapshot gave {} bytes for the range {start}..{end}", data.len());
+                return Err(Error::new(ErrorKind::Failed, what));
+            }
+            Some(mut data) => {
+                if !data.len().is_multiple_of(BLOCK_BYTES) {
+                    let mut padded = data.to_vec();
+                    padded.resize((count * BLOCK) as usize, 0);
+                    data = padded.into();
+                }
+                blocks.extend((0..count).map(|_| Some(data.split_to(BLOCK_BYTES))));
+            }
+        }
+    }
+    Ok(blocks)
+}

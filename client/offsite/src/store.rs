@@ -1,0 +1,339 @@
+//! A store as a whole: how it is made, opened and rekeyed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cairn_proto::limits::BLOCKS_PER_CHUNK;
+use cairn_proto::planted::Planted;
+
+use crate::error::some_of;
+use crate::fetch::Lister;
+use crate::format::Record;
+use crate::format::key::{KEYS, MARKER, StoreKey, WrappedKey, decode_marker, encode_marker, is_random, kek_of};
+use crate::limits::{COMMIT_INTERVAL, PACK_BLOCKS_MAX, SHOWN_MAX, SMALL_OBJECT_BYTES_MAX, TEXT_BYTES_MAX};
+use crate::{Error, ErrorKind, Host, Keys, ObjectStore, Result, Uuid};
+
+/// Where objects lie that only test the store or read its clock.
+const PROBES: &str = "probes/";
+/// An older probe belongs to a process that has died.
+const PROBE_ABANDONED_AFTER_MS: u64 = 3_600_000;
+
+/// An open store. It holds its key and no other state, so any number of jobs may share it.
+#[derive(Clone)]
+pub struct Store {
+    pub(crate) objects: Arc<dyn ObjectStore>,
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) key: Arc<StoreKey>,
+    pub(crate) tuning: Tuning,
+    pub(crate) as_of_unix_ms: Option<u64>,
+    id: Uuid,
+}
+
+/// How to open a store.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct OpenOptions {
+    /// The id that it must have (BK9).
+    pub id: Option<Uuid>,
+    /// Reads it as it was at this time of its own clock (BK10, BK15). Nothing can change it then.
+    pub as_of_unix_ms: Option<u64>,
+}
+
+/// Limits that tests make tiny.
+#[derive(Clone, Copy, Debug)]
+pub struct Tuning {
+    /// How often a long backup commits itself as unfinished.
+    pub commit_interval: Duration,
+    /// Blocks of a pack at the most.
+    pub pack_blocks: usize,
+    /// A backup plans whole chunks until they have so many blocks to read.
+    pub batch_blocks: usize,
+    /// The planted bug.
+    pub planted: Planted,
+}
+
+impl Default for Tuning {
+    fn default() -> Tuning {
+        Tuning {
+            commit_interval: COMMIT_INTERVAL,
+            pack_blocks: PACK_BLOCKS_MAX,
+            batch_blocks: BLOCKS_PER_CHUNK as usize,
+            planted: Planted::Nothing,
+        }
+    }
+}
+
+impl Store {
+    /// Makes a store with a new key under the KEK `kek`. First it tries each kind of request.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Exists`] if other objects are there. Nothing is written then.
+    pub async fn init(objects: Arc<dyn ObjectStore>, host: Arc<dyn Host>, keys: &dyn Keys, kek: &str) -> Result<Store> {
+        check_empty(&*objects).await?;
+        let store = Store {
+            key: Arc::new(StoreKey::new(random(&*host))),
+            id: Uuid(random(&*host)),
+            tuning: Tuning::default(),
+            as_of_unix_ms: None,
+            objects,
+            host,
+        };
+        store.try_requests().await?;
+        store.put_key(keys, kek).await?;
+        // A key command may have taken long, and somebody else may have made a store here meanwhile.
+        check_empty(&*store.objects).await?;
+        store.objects.put(MARKER, encode_marker(store.id).into()).await?;
+        store.check_present().await?;
+        Ok(store)
+    }
+
+    /// Opens a store with any of its KEKs. It never makes a store or a key (BK9, BK13).
+    ///
+    /// # Errors
+    /// [`ErrorKind::StoreMissing`], [`ErrorKind::NewerFormat`], [`ErrorKind::WrongKek`].
+    pub async fn open(
+        mut objects: Arc<dyn ObjectStore>,
+        host: Arc<dyn Host>,
+        keys: &dyn Keys,
+        options: OpenOptions,
+    ) -> Result<Store> {
+        let as_of_unix_ms = options.as_of_unix_ms;
+        if as_of_unix_ms.is_some()
+            && let Some(oldest) = objects.oldest_versions().await?
+        {
+            objects = oldest;
+        }
+        let id = read_marker(&*objects, options.id).await?;
+        let key = Arc::new(find_key(&*objects, id, keys).await?);
+        Ok(Store {
+            objects,
+            host,
+            key,
+            tuning: Tuning::default(),
+            as_of_unix_ms,
+            id,
+        })
+    }
+
+    /// Its id.
+    pub fn id(&self) -> Uuid {
+        self.id
+    }
+
+    /// With other limits.
+    pub fn with_tuning(self, tuning: Tuning) -> Store {
+        Store { tuning, ..self }
+    }
+
+    /// Wraps the store key under the KEK `kek`, then deletes all other wrappings. Returns the names of their KEKs.
+    pub async fn rekey(&self, keys: &dyn Keys, kek: &str) -> Result<Vec<String>> {
+        self.check_writable()?;
+        self.check_present().await?;
+        // The list comes before the put. Else two rekeys at once could delete each other's wrapping, and leave none.
+        let older = self.key_objects().await?;
+        self.put_key(keys, kek).await?;
+        for name in &older {
+            self.objects.delete(name).await?;
+        }
+        Ok(older
+            .iter()
+            .filter_map(|name| kek_of(name))
+            .map(str::to_string)
+            .collect())
+    }
+
+    pub(crate) async fn key_objects(&self) -> Result<Vec<String>> {
+        let (mut listing, mut names) = (Lister::new(&*self.objects, KEYS, None), Vec::new());
+        while let Some(object) = listing.next().await? {
+            names.extend(kek_of(&object.name).is_some().then_some(object.name));
+        }
+        Ok(names)
+    }
+
+    async fn put_key(&self, keys: &dyn Keys, kek: &str) -> Result<()> {
+        let name = self.random_name(&format!("{KEYS}{kek}-"));
+        if kek_of(&name) != Some(kek) {
+            return Err(Error::new(ErrorKind::Usage, format!("`{kek}` is no name of a KEK"))
+                .hint("Use letters, digits, dots, hyphens and underscores."));
+        }
+        let (secret, ticket) = keys.for_wrapping(kek).await?;
+        check_texts([&ticket])?;
+        let wrapped = WrappedKey::new(&self.key, self.id, &secret, ticket, random(&*self.host));
+        self.objects.put(&name, wrapped.encode().into()).await?;
+        // A wrapping that can't be opened would lose every backup.
+        let opened = open_key(&*self.objects, self.id, keys, &name, kek).await?;
+        opened
+            .map(drop)
+            .map_err(|why| Error::new(ErrorKind::WrongKek, format!("can't use the KEK `{kek}`: {why}")))
+    }
+
+    async fn try_requests(&self) -> Result<()> {
+        let name = self.random_name(PROBES);
+        self.objects.put(&name, Bytes::from_static(b"0123456789")).await?;
+        let part = self.objects.get(&name, 3..7).await?;
+        self.end_probe(&name).await?;
+        if part.as_deref() != Some(&b"3456"[..]) {
+            return Err(unfit("does not return a range of an object"));
+        }
+        match self.objects.get(&name, 0..1).await? {
+            None => Ok(()),
+            Some(_) => Err(unfit("does not delete objects")),
+        }
+    }
+
+    /// The time of the store's own clock: the stamp of a new object.
+    pub(crate) async fn now_unix_ms(&self) -> Result<u64> {
+        let name = self.random_name(PROBES);
+        self.objects.put(&name, Bytes::new()).await?;
+        self.end_probe(&name).await
+    }
+
+    /// Lists a probe, and deletes it with a few abandoned ones. Returns its stamp.
+    async fn end_probe(&self, name: &str) -> Result<u64> {
+        let (mut listing, mut now, mut others) = (Lister::new(&*self.objects, PROBES, None), None, Vec::new());
+        while let Some(object) = listing.next().await? {
+            if object.name == name {
+                now = Some(object.modified_unix_ms);
+            } else if is_probe(&object.name) && others.len() < SHOWN_MAX {
+                others.push(object);
+            }
+        }
+        self.objects.delete(name).await?;
+        let now = now.ok_or_else(|| unfit("does not list what was just put"))?;
+        for other in others {
+            if now.saturating_sub(other.modified_unix_ms) > PROBE_ABANDONED_AFTER_MS {
+                self.objects.delete(&other.name).await?;
+            }
+        }
+        Ok(now)
+    }
+
+    fn random_name(&self, prefix: &str) -> String {
+        format!("{prefix}{:032x}", u128::from_be_bytes(random(&*self.host)))
+    }
+
+    /// An empty answer is no empty store (BK9): a directory may have been unmounted since it was opened.
+    pub(crate) async fn check_present(&self) -> Result<()> {
+        read_marker(&*self.objects, Some(self.id)).await.map(drop)
+    }
+
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        match self.as_of_unix_ms {
+            None => Ok(()),
+            Some(_) => {
+                Err(Error::new(ErrorKind::Usage, "a past state of a store can't change").hint("Omit `--as-of`."))
+            }
+        }
+    }
+
+    pub(crate) fn has_bug(&self, bug: Planted) -> bool {
+        self.tuning.planted.is(bug)
+    }
+}
+
+pub(crate) fn random<const N: usize>(host: &dyn Host) -> [u8; N] {
+    let mut bytes = [0; N];
+    host.fill_random(&mut bytes);
+    bytes
+}
+
+/// The store breaks what the rules rest on.
+pub(crate) fn unfit(how: &str) -> Error {
+    Error::new(ErrorKind::Refused, format!("the store {how}"))
+        .hint("Backups are not safe there. Check the server, and any cache or proxy in front of it.")
+}
+
+pub(crate) fn check_texts<'a>(texts: impl IntoIterator<Item = &'a String>) -> Result<()> {
+    match texts.into_iter().find(|text| text.len() > TEXT_BYTES_MAX) {
+        None => Ok(()),
+        Some(text) => Err(Error::new(
+            ErrorKind::Usage,
+            format!("`{text:.20}…` is longer than {TEXT_BYTES_MAX} bytes"),
+        )),
+    }
+}
+
+fn is_probe(name: &str) -> bool {
+    name.strip_prefix(PROBES).is_some_and(is_random)
+}
+
+/// What an interrupted `init` has left does not count.
+async fn check_empty(objects: &dyn ObjectStore) -> Result<()> {
+    let (mut listing, mut found) = (Lister::new(objects, "", None), Vec::new());
+    while found.len() <= SHOWN_MAX
+        && let Some(object) = listing.next().await?
+    {
+        if kek_of(&object.name).is_none() && !is_probe(&object.name) {
+            found.push(object.name.escape_debug().to_string());
+        }
+    }
+    if objects.get(MARKER, 0..1).await?.is_some() {
+        return Err(Error::new(
+            ErrorKind::Exists,
+            format!("there is a store already: it has the object {MARKER}"),
+        )
+        .hint("Use it with its KEK, or choose an empty prefix or directory."));
+    }
+    if found.is_empty() {
+        return Ok(());
+    }
+    Err(Error::new(
+        ErrorKind::Exists,
+        format!("other objects are there: {}", some_of(found)),
+    )
+    .hint("Choose an empty prefix or directory."))
+}
+
+async fn read_marker(objects: &dyn ObjectStore, expected: Option<Uuid>) -> Result<Uuid> {
+    let marker = objects.get(MARKER, 0..SMALL_OBJECT_BYTES_MAX).await?;
+    let what = match (marker.as_deref().map(decode_marker).transpose()?, expected) {
+        (None, _) => format!("there is no store: the object {MARKER} is missing"),
+        (Some(id), Some(expected)) if id != expected => format!("the store has the id {id}, not {expected}"),
+        (Some(id), _) => return Ok(id),
+    };
+    Err(Error::coded(ErrorKind::StoreMissing, what)
+        .hint("Check the URL, and whether the directory is mounted. Only `cairn store init` makes a store."))
+}
+
+async fn find_key(objects: &dyn ObjectStore, id: Uuid, keys: &dyn Keys) -> Result<StoreKey> {
+    let (mut listing, mut tried) = (Lister::new(objects, KEYS, None), Vec::new());
+    while let Some(object) = listing.next().await? {
+        let Some(kek) = kek_of(&object.name) else { continue };
+        match open_key(objects, id, keys, &object.name, kek).await? {
+            Ok(key) => return Ok(key),
+            Err(why) => tried.push(format!("`{kek}` ({why})")),
+        }
+        tried.truncate(SHOWN_MAX + 1);
+    }
+    if tried.is_empty() {
+        return Err(
+            Error::new(ErrorKind::Damaged, format!("the store has no object under {KEYS}"))
+                .hint("If the bucket keeps versions, restore with `--as-of`."),
+        );
+    }
+    Err(Error::new(
+        ErrorKind::WrongKek,
+        format!("no KEK opens the store. Its KEKs are: {}", some_of(tried)),
+    )
+    .hint("Use the KEK that `cairn store init` or the last `cairn store rekey` had."))
+}
+
+/// The key, or why this wrapping does not give it.
+async fn open_key(
+    objects: &dyn ObjectStore,
+    id: Uuid,
+    keys: &dyn Keys,
+    name: &str,
+    kek: &str,
+) -> Result<Result<StoreKey, String>> {
+    let bytes = objects.get(name, 0..SMALL_OBJECT_BYTES_MAX).await?;
+    let Ok(wrapped) = WrappedKey::decode(&bytes.unwrap_or_default()) else {
+        return Ok(Err(format!("{name} is damaged")));
+    };
+    Ok(match keys.for_unwrapping(kek, &wrapped.ticket).await {
+        Ok(kek) => wrapped
+            .open(id, &kek)
+            .ok_or_else(|| "the given key is another one".to_string()),
+        Err(error) => Err(error.what),
+    })
+}

@@ -7,6 +7,7 @@
 //! | processes | [`process`], [`addresses`], [`scrape`], [`signals`] |
 //! | clusters | [`dev`] runs `cairn dev`; [`cluster`] starts each process by its own command line |
 //! | guests | [`nbd`], [`vhost`], [`tls`], [`stamped`], [`fio`], [`machine`] and [`linux`] (QEMU) |
+//! | stores of backups | [`s3`] |
 //! | faults | [`inject`], [`meta_disk`] |
 
 #![allow(
@@ -25,6 +26,7 @@ pub mod meta_disk;
 pub mod nbd;
 pub mod process;
 pub mod rng;
+pub mod s3;
 pub mod scrape;
 pub mod signals;
 pub mod stamped;

@@ -160,6 +160,9 @@ pub(crate) enum Command {
     /// Make keys for encrypted volumes
     #[command(subcommand)]
     Key(KeyCommand),
+    /// Manage the buckets and directories that hold backups
+    #[command(subcommand)]
+    Store(crate::commands::store::StoreCommand),
     SupportBundle(SupportBundle),
     Completion(Completion),
     Man(Man),

@@ -100,6 +100,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Events(args) => commands::events::run(global, args),
         Command::Console(args) => serve::console::run_own(global, args),
         Command::Key(command) => commands::key::run(global, command),
+        Command::Store(command) => commands::store::run(global, command),
         Command::SupportBundle(args) => commands::support::run(global, args),
         Command::Completion(args) => commands::completion::run(args),
         Command::Setup(command) => setup::run(global, command),

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 /// Bytes that a copy, import or export reads and writes at once.
 pub(crate) const COPY_PIECE_BYTES: u64 = 1 << 20;
+/// How much of a backup an export reads at once: the range of one page of its manifest.
+pub(crate) const BACKUP_WINDOW_BYTES: u64 = 64 << 20;
 /// Pieces that it copies at a time.
 pub(crate) const COPY_PIECES_MAX: usize = 16;
 /// A copy notes its progress at most so often. Each note is an event.

@@ -78,6 +78,34 @@ impl Keks {
         }
     }
 
+    /// A KEK to wrap a key with, and the ticket that gets it again. The ticket is empty unless a command made it.
+    ///
+    /// # Errors
+    /// Why the KEK is unavailable, for people.
+    pub async fn for_wrapping(&self, name: &str) -> Result<(Kek, String), String> {
+        match self.find(name).await? {
+            Found::Kek(kek) => Ok((kek, String::new())),
+            Found::Command(line) => {
+                let kek = Kek(random());
+                let ticket = command::wrap(&line, name, &kek).await?;
+                Ok((kek, ticket))
+            }
+        }
+    }
+
+    /// The KEK that came with this ticket.
+    ///
+    /// # Errors
+    /// Why the KEK is unavailable, for people.
+    pub async fn for_unwrapping(&self, name: &str, ticket: &str) -> Result<Kek, String> {
+        match (self.find(name).await?, ticket) {
+            (Found::Kek(kek), "") => Ok(kek),
+            (Found::Kek(_), _) => Err("it was a `command` when it was first used: name that command".into()),
+            (Found::Command(_), "") => Err("it was a `file` when it was first used: name that file".into()),
+            (Found::Command(line), ticket) => command::unwrap(&line, name, ticket).await,
+        }
+    }
+
     pub(crate) fn keeper<'a>(&'a self, owner: Owner, name: &'a str) -> Keeper<'a> {
         Keeper {
             keys: self,
@@ -154,13 +182,7 @@ impl Keeper<'_> {
 
     async fn wrap(&self, key: &VolumeKey, name: &str) -> Result<StoredKey, ClientError> {
         let unavailable = |why: String| self.unavailable(name, &why);
-        let (ticket, kek) = match self.keys.find(name).await.map_err(unavailable)? {
-            Found::Kek(kek) => (String::new(), kek),
-            Found::Command(line) => {
-                let kek = Kek(random());
-                (command::wrap(&line, name, &kek).await.map_err(unavailable)?, kek)
-            }
-        };
+        let (kek, ticket) = self.keys.for_wrapping(name).await.map_err(unavailable)?;
         let stored = StoredKey {
             kek: name.to_string(),
             wrapped: Wrapping::new(key, self.owner, &kek, ticket, *random()).encode(),
@@ -173,12 +195,7 @@ impl Keeper<'_> {
     async fn try_open(&self, stored: &StoredKey) -> Result<VolumeKey, String> {
         let wrapping = Wrapping::decode(&stored.wrapped);
         let wrapping = wrapping.ok_or("this version can't read the wrapped key: upgrade the client")?;
-        let kek = match (self.keys.find(&stored.kek).await?, wrapping.ticket()) {
-            (Found::Kek(kek), "") => kek,
-            (Found::Kek(_), _) => return Err("it was a `command` when the volume got it: name that command".into()),
-            (Found::Command(_), "") => return Err("it was a `file` when the volume got it: name that file".into()),
-            (Found::Command(line), ticket) => command::unwrap(&line, &stored.kek, ticket).await?,
-        };
+        let kek = self.keys.for_unwrapping(&stored.kek, wrapping.ticket()).await?;
         let wrong = "this host has a different key of that name: give it the right one";
         wrapping.open(self.owner, &kek).ok_or_else(|| wrong.to_string())
     }

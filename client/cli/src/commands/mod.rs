@@ -28,6 +28,7 @@ pub(crate) mod schedule;
 pub(crate) mod setting;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod store;
 pub(crate) mod support;
 pub(crate) mod tenant;
 pub(crate) mod top;

@@ -21,6 +21,7 @@ mod keys;
 mod sections;
 mod socket_mode;
 mod span;
+mod stores;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -33,6 +34,7 @@ pub use sections::{ClusterSection, ExportSection, MetaSection, NodeSection, Proc
 use serde::{Deserialize, Serialize};
 pub use socket_mode::SocketMode;
 pub use span::{ParseSpanError, Span};
+pub use stores::StoreSection;
 
 /// The version that this program reads and writes.
 pub const CONFIG_VERSION: i64 = 1;
@@ -66,6 +68,9 @@ pub struct Config {
     /// A directory with a file `NAME.kek` for each key-encryption key that has no section `[keys.NAME]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kek_dir: Option<PathBuf>,
+    /// The places of backups, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stores: BTreeMap<String, StoreSection>,
     /// The file that it was loaded from, if that can be read again.
     #[serde(skip)]
     pub path: Option<PathBuf>,
@@ -82,6 +87,7 @@ impl Default for Config {
             process: ProcessSection::default(),
             keys: BTreeMap::new(),
             kek_dir: None,
+            stores: BTreeMap::new(),
             path: None,
         }
     }
@@ -178,6 +184,7 @@ impl Config {
         }
         self.kek_dir.as_mut().map(resolve);
         self.keys.values_mut().for_each(|key| key.resolve(directory));
+        self.stores.values_mut().for_each(|store| store.resolve(directory));
         self.process.log_file.as_mut().map(resolve);
         self.process.http_token_file.as_mut().map(resolve);
         self.process.pid_file.as_mut().map(resolve);

@@ -190,15 +190,15 @@ impl ProcessSection {
 }
 
 /// Sizes as people write them, `10GiB`; written back exactly, in bytes.
-mod size {
+pub(super) mod size {
     use super::*;
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<ByteSize>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<ByteSize>, D::Error> {
         let text = String::deserialize(deserializer)?;
         text.parse().map(Some).map_err(serde::de::Error::custom)
     }
 
-    pub(super) fn serialize<S: Serializer>(size: &Option<ByteSize>, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(size: &Option<ByteSize>, serializer: S) -> Result<S::Ok, S::Error> {
         match size {
             Some(size) => serializer.collect_str(&size.0),
             None => serializer.serialize_none(),

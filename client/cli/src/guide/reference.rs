@@ -113,7 +113,7 @@ fn argument(it: &Arg) -> [String; 2] {
 }
 
 fn configuration() -> String {
-    let source = ["mod", "sections", "keys"].map(|file| read(format!("client/cli/src/config/{file}.rs")));
+    let source = ["mod", "sections", "keys", "stores"].map(|file| read(format!("client/cli/src/config/{file}.rs")));
     let source = source.concat();
     let keys = |section: &str, name: &str| {
         let row = |(line, comment): (&str, String)| {

@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, Read as _, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use cairn_api::MetaClient;
 use cairn_proto::ids::ClientId;
 use serde::Serialize;
@@ -96,7 +97,7 @@ pub async fn run(
 }
 
 /// The name of a file must not lie about it.
-fn format_of(args: &Export) -> Result<Format, Failure> {
+pub(super) fn format_of(args: &Export) -> Result<Format, Failure> {
     let (name, named) = (args.output.display(), Format::of_name(&args.output));
     match args
         .format
@@ -235,9 +236,21 @@ async fn lineage_of(meta: &MetaClient, args: &Export) -> Result<Option<Lineage>,
     }))
 }
 
+/// Where the data of an image comes from.
+pub(super) trait Data {
+    /// Hands over the data of a layout, in order and with its offsets. It blocks.
+    fn pour(self, layout: &Layout, take: impl FnMut(u64, Bytes) -> Result<(), Failure>) -> Result<(), Failure>;
+}
+
+impl Data for &Disk {
+    fn pour(self, layout: &Layout, take: impl FnMut(u64, Bytes) -> Result<(), Failure>) -> Result<(), Failure> {
+        self.read(layout, take)
+    }
+}
+
 /// `kept` is the digest of what the backing file adds. With it, the file gets the digest of its disk.
-fn write_qcow2(
-    disk: &Disk,
+pub(super) fn write_qcow2(
+    disk: impl Data,
     layout: &Layout,
     lineage: Option<Lineage>,
     backing: Option<Backing>,
@@ -249,7 +262,7 @@ fn write_qcow2(
         Digest::default(),
     );
     image::write_tables(&mut out, layout, lineage, backing.as_ref()).map_err(unwritable)?;
-    disk.read(layout, |offset, data| {
+    disk.pour(layout, |offset, data| {
         own += Digest::of(offset, &data);
         out.write_all(&data).map_err(unwritable)
     })?;
@@ -261,9 +274,9 @@ fn write_qcow2(
     image::seal(file, lineage, kept + own).map_err(unwritable)
 }
 
-fn write_sparse(disk: &Disk, layout: &Layout, file: &File) -> Result<(), Failure> {
+pub(super) fn write_sparse(disk: impl Data, layout: &Layout, file: &File) -> Result<(), Failure> {
     file.set_len(layout.size_bytes).map_err(unwritable)?;
-    disk.read(layout, |offset, data| {
+    disk.pour(layout, |offset, data| {
         let mut runs = image::split_zeroes(offset, &data)
             .into_iter()
             .filter(|(_, _, content)| *content == Content::Data);
@@ -272,9 +285,9 @@ fn write_sparse(disk: &Disk, layout: &Layout, file: &File) -> Result<(), Failure
     })
 }
 
-fn write_stream(disk: &Disk, layout: &Layout, file: File) -> Result<(), Failure> {
+pub(super) fn write_stream(disk: impl Data, layout: &Layout, file: File) -> Result<(), Failure> {
     let (mut out, mut end) = (BufWriter::with_capacity(COPY_PIECE_BYTES as usize, file), 0);
-    disk.read(layout, |offset, data| {
+    disk.pour(layout, |offset, data| {
         write_zeroes(&mut out, offset - end)?;
         end = offset + data.len() as u64;
         out.write_all(&data).map_err(unwritable)
@@ -289,6 +302,6 @@ fn write_zeroes(out: &mut impl Write, count: u64) -> Result<(), Failure> {
         .map_err(unwritable)
 }
 
-fn unwritable(error: io::Error) -> Failure {
+pub(super) fn unwritable(error: io::Error) -> Failure {
     Failure::failed(format!("can't write the image: {error}"))
 }

@@ -3,6 +3,7 @@
 //! Files and pipes block, so a thread of its own moves the data. The main thread talks to the cluster, and cleans up
 //! after a failure or a signal.
 
+pub mod backup;
 mod base;
 pub(crate) mod copy;
 mod disk;

@@ -1,0 +1,110 @@
+//! `cairn backup export`: from a store to an image, without a cluster.
+
+use bytes::Bytes;
+use cairn_offsite::{Ranges, Reader};
+use tokio::runtime::Handle;
+
+use super::export::{Data, Export, Exported, format_of, unwritable, write_qcow2, write_sparse, write_stream};
+use super::in_thread;
+use super::target::Target;
+use crate::image::{self, Content, Format, Layout};
+use crate::limits::BACKUP_WINDOW_BYTES;
+use crate::{Failure, Meter, Observer};
+
+/// Writes a backup as a raw or qcow2 image. Also returns where the image has zeroes in the place of damaged data.
+///
+/// # Errors
+/// The backup can't be read, or the file exists or can't be written. No file has changed then, but a block device may
+/// be overwritten in part.
+pub async fn export(mut reader: Reader, args: &Export, observer: &dyn Observer) -> Result<(Exported, Ranges), Failure> {
+    let format = format_of(args)?;
+    if ![Format::Raw, Format::Qcow2].contains(&format) {
+        return Err(Failure::usage("a backup is exported as qcow2 or raw").hint("`qemu-img convert` makes the others."));
+    }
+    let (path, force) = (args.output.clone(), args.force);
+    let target = in_thread(move || Target::open(path, force)).await?;
+    let layout = layout_of(&mut reader).await?;
+    let is_raw = format == Format::Raw;
+    target.check_room(if is_raw {
+        layout.size_bytes
+    } else {
+        image::qcow2_bytes(&layout)
+    })?;
+    let done = Exported {
+        file: args.output.display().to_string(),
+        format: format.name(),
+        size_bytes: layout.size_bytes,
+        data_bytes: layout.data_bytes(),
+        snapshot_id: None,
+        since_id: None,
+    };
+    let (file, is_file) = (target.file.try_clone().map_err(unwritable)?, target.is_file());
+    let meter = observer.progress(&args.source, Some(done.data_bytes));
+    let mut data = Stored {
+        reader,
+        meter,
+        runtime: Handle::current(),
+    };
+    let written = in_thread(move || {
+        match (is_raw, is_file) {
+            (false, _) => write_qcow2(&mut data, &layout, None, None, None, &file),
+            (true, true) => write_sparse(&mut data, &layout, &file),
+            (true, false) => write_stream(&mut data, &layout, file),
+        }?;
+        Ok(data.reader.zeroed().clone())
+    });
+    let cancellation = observer.cancellation()?;
+    let zeroed = tokio::select! {
+        zeroed = written => zeroed?,
+        signal = cancellation => return Err(Failure::failed(format!("{signal} has ended the export"))),
+    };
+    in_thread(move || target.finish().map_err(unwritable)).await?;
+    Ok((done, zeroed))
+}
+
+async fn layout_of(reader: &mut Reader) -> Result<Layout, Failure> {
+    let (mut layout, mut offset) = (Layout::full(reader.volume().size_bytes), 0);
+    while offset < layout.size_bytes {
+        let extents = reader.extents(offset).await?;
+        for range in extents.ranges {
+            layout.add(range, Content::Data)?;
+        }
+        offset = extents.end;
+    }
+    Ok(layout)
+}
+
+struct Stored {
+    reader: Reader,
+    meter: Meter,
+    runtime: Handle,
+}
+
+impl Data for &mut Stored {
+    /// Each read costs requests, so it covers all data of a window, with the holes between.
+    fn pour(self, layout: &Layout, mut take: impl FnMut(u64, Bytes) -> Result<(), Failure>) -> Result<(), Failure> {
+        let window = |offset| offset / BACKUP_WINDOW_BYTES;
+        let pieces = layout.data().flat_map(|run| {
+            let starts = (window(run.start)..=window(run.end - 1)).map(|index| index * BACKUP_WINDOW_BYTES);
+            starts.map(move |start| run.start.max(start)..run.end.min(start + BACKUP_WINDOW_BYTES))
+        });
+        let (mut pieces, mut done) = (pieces.peekable(), 0);
+        while let Some(start) = pieces.peek().map(|piece| piece.start) {
+            let near = Vec::from_iter(std::iter::from_fn(|| {
+                pieces.next_if(|it| window(it.start) == window(start))
+            }));
+            let data = self
+                .runtime
+                .block_on(self.reader.read(start..near[near.len() - 1].end))?;
+            for piece in near {
+                take(
+                    piece.start,
+                    data.slice((piece.start - start) as usize..(piece.end - start) as usize),
+                )?;
+                done += piece.end - piece.start;
+            }
+            self.meter.reach(done);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,183 @@
+//! The way to a store, which all jobs share: its rate, time limits and retries.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use cairn_offsite::{Error, ErrorKind, Result};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::limits::{
+    EXPECTED_BYTES_MAX, EXPECTED_RATE, FIRST_TRIES, HALVINGS_MAX, PAUSE_MAX, PAUSE_MIN, REQUEST_TIMEOUT, TRIES,
+};
+
+/// What has passed between this process and a store, with retries.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Traffic {
+    /// Of all kinds.
+    pub requests: u64,
+    /// Of objects.
+    pub sent_bytes: u64,
+    /// Of objects.
+    pub received_bytes: u64,
+}
+
+/// How much of an object a request carries.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Load {
+    None,
+    Up(u64),
+    DownAtMost(u64),
+}
+
+#[derive(Debug)]
+pub(crate) struct Link {
+    rate: Option<u64>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    traffic: Traffic,
+    /// When the rate has paid for all bytes so far.
+    paid_at: Option<Instant>,
+    /// Of the expected rate.
+    halvings: u32,
+    has_succeeded: bool,
+}
+
+impl Link {
+    pub(crate) fn new(rate: Option<u64>) -> Link {
+        Link {
+            rate,
+            state: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn traffic(&self) -> Traffic {
+        self.state().traffic
+    }
+
+    /// Counts a request, and waits until the rate allows it.
+    pub(crate) async fn begin(&self, load: Load) {
+        self.state().traffic.requests += 1;
+        if let Load::Up(bytes) = load {
+            self.pace(bytes).await;
+            self.state().traffic.sent_bytes += bytes;
+        }
+    }
+
+    /// Counts the data of an answer, and waits until the rate allows it.
+    pub(crate) async fn received(&self, bytes: usize) {
+        self.state().traffic.received_bytes += bytes as u64;
+        self.pace(bytes as u64).await;
+    }
+
+    /// Makes a request, and repeats it while the store is unreachable.
+    pub(crate) async fn request<T, F>(&self, url: &str, load: Load, attempt: impl Fn() -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let mut tries = 0;
+        loop {
+            self.begin(load).await;
+            let (began, limit) = (Instant::now(), self.time_limit(load));
+            let result = timeout(limit, attempt()).await;
+            self.learn(load, limit, began.elapsed());
+            let error = match result {
+                Ok(Err(error)) if error.kind == ErrorKind::Unreachable => error,
+                Ok(result) => {
+                    self.state().has_succeeded |= result.is_ok();
+                    return result;
+                }
+                Err(_) => Error::new(ErrorKind::Unreachable, format!("{url} has not answered in {limit:.0?}")),
+            };
+            tries += 1;
+            let allowed = if self.state().has_succeeded { TRIES } else { FIRST_TRIES };
+            if tries >= allowed {
+                return Err(error.hint("Check the endpoint, the network and the server. A private CA needs `ca_file`."));
+            }
+            tracing::info!("{}; trying again", error.what);
+            sleep(PAUSE_MAX.min(PAUSE_MIN * (1 << (tries - 1)))).await;
+        }
+    }
+
+    async fn pace(&self, bytes: u64) {
+        if let Some(turn) = self.turn(bytes, Instant::now()) {
+            sleep_until(turn).await;
+        }
+    }
+
+    /// When so many bytes may pass. `None` if the rate does not apply.
+    fn turn(&self, bytes: u64, now: Instant) -> Option<Instant> {
+        let (rate, mut state) = (self.rate.filter(|_| bytes > 0)?, self.state());
+        let turn = state.paid_at.map_or(now, |at| at.max(now));
+        state.paid_at = Some(turn + time_for(bytes, rate));
+        Some(turn)
+    }
+
+    /// With a fixed limit, a pack would never pass a slow line.
+    fn time_limit(&self, load: Load) -> Duration {
+        let bytes = match load {
+            Load::None => 0,
+            Load::Up(bytes) => bytes,
+            Load::DownAtMost(bytes) => bytes.min(EXPECTED_BYTES_MAX),
+        };
+        REQUEST_TIMEOUT
+            + time_for(
+                bytes << self.state().halvings,
+                self.rate.unwrap_or(u64::MAX).min(EXPECTED_RATE),
+            )
+    }
+
+    /// Only a large put shows that the line is fast again: a get may have got little.
+    fn learn(&self, load: Load, limit: Duration, took: Duration) {
+        let mut state = self.state();
+        if took >= limit {
+            state.halvings = HALVINGS_MAX.min(state.halvings + 1);
+        } else if matches!(load, Load::Up(EXPECTED_RATE..)) && took < (limit - REQUEST_TIMEOUT) / 4 {
+            state.halvings = state.halvings.saturating_sub(1);
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn time_for(bytes: u64, rate: u64) -> Duration {
+    Duration::from_secs_f64(bytes as f64 / rate as f64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PACK: u64 = 16 << 20;
+
+    /// The tries that a pack needs on a line of so many bytes a second.
+    fn tries(link: &Link, line: u64) -> Option<u32> {
+        (1..=TRIES).find(|_| {
+            let (limit, needed) = (link.time_limit(Load::Up(PACK)), time_for(PACK, line));
+            link.learn(Load::Up(PACK), limit, needed.min(limit));
+            needed < limit
+        })
+    }
+
+    #[test]
+    fn packs_pass_a_line_of_two_megabits_and_only_the_first_one_is_repeated() {
+        let (link, slow, fast) = (Link::new(None), 250_000, 1 << 30);
+        assert_eq!(
+            [slow, slow, fast, fast].map(|line| tries(&link, line)),
+            [3, 1, 1, 1].map(Some)
+        );
+        assert_eq!(link.state().halvings, 0);
+        assert_eq!(tries(&Link::new(Some(slow)), slow), Some(1));
+    }
+
+    #[test]
+    fn requests_take_turns_and_idle_time_is_no_credit() {
+        let (link, start) = (Link::new(Some(1 << 20)), Instant::now());
+        let turn = |now_s| (link.turn(PACK, start + Duration::from_secs(now_s)).unwrap() - start).as_secs();
+        assert_eq!([0, 0, 20, 1000, 1000].map(turn), [0, 16, 32, 1000, 1016]);
+    }
+}

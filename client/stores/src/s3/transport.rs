@@ -1,0 +1,181 @@
+//! HTTP below `object_store`. It bounds each answer, and keeps the server's code of a refusal, which `object_store`
+//! drops: there a missing bucket looks like a missing object.
+
+use std::path::Path;
+use std::{fmt, iter};
+
+use cairn_offsite::{Error, ErrorKind, Result, async_trait};
+use http::StatusCode;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+};
+use object_store::{Certificate, ClientOptions};
+use serde::Deserialize;
+use tokio_stream::StreamExt as _;
+
+use crate::limits::{ANSWER_BYTES_MAX, MESSAGE_CHARS_MAX};
+use crate::settings::Address;
+
+/// Clones share their connections.
+#[derive(Clone, Debug)]
+pub(super) struct Transport(HttpClient);
+
+impl Transport {
+    pub(super) fn new(address: &Address, ca_file: Option<&Path>) -> Result<Transport> {
+        // `reqwest` takes the provider of the process. It is an error only if there is one already.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let is_plain = address.endpoint.starts_with("http:");
+        let options = ClientOptions::new()
+            .with_timeout_disabled()
+            .with_allow_http(is_plain)
+            .with_no_system_certificates(is_plain || ca_file.is_some());
+        let roots = ca_file.map(certificates).transpose()?.into_iter().flatten();
+        let client = ReqwestConnector::default().connect(&roots.fold(options, ClientOptions::with_root_certificate));
+        client.map(Transport).map_err(|error| {
+            Error::new(
+                ErrorKind::Usage,
+                format!("can't set up TLS: {}", Fault::from(error).cause()),
+            )
+            .hint("Install the package ca-certificates, or name a `ca_file`.")
+        })
+    }
+}
+
+fn certificates(path: &Path) -> Result<Vec<Certificate>> {
+    let wrong = |why: &str| Error::new(ErrorKind::Usage, format!("can't read {}: {why}", path.display()));
+    let text = std::fs::read(path).map_err(|error| wrong(&error.to_string()))?;
+    let found = Certificate::from_pem_bundle(&text)
+        .ok()
+        .filter(|found| !found.is_empty());
+    found.ok_or_else(|| wrong("it must have certificates in PEM"))
+}
+
+impl HttpConnector for Transport {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+#[async_trait]
+impl HttpService for Transport {
+    async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
+        let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
+        let (asked, token) = (
+            header("range").and_then(length_of),
+            header("x-amz-security-token").map(String::from),
+        );
+        let (head, body) = self.0.execute(request).await?.into_parts();
+        let (mut pieces, mut bytes) = (body.bytes_stream(), Vec::new());
+        while let Some(piece) = pieces.try_next().await? {
+            if (bytes.len() + piece.len()) as u64 > asked.unwrap_or(0).max(ANSWER_BYTES_MAX) {
+                return Err(HttpError::new_boxed(
+                    HttpErrorKind::Decode,
+                    "the answer is too long".into(),
+                ));
+            }
+            bytes.extend_from_slice(&piece);
+        }
+        let mut refusal = Refusal::default();
+        match head.status {
+            // Some servers ignore the range of an empty object.
+            StatusCode::OK if asked.is_some() && bytes.is_empty() => refusal.code = "InvalidRange".into(),
+            status if status.is_success() => return Ok(HttpResponse::from_parts(head, bytes.into())),
+            _ => refusal = quick_xml::de::from_reader(&*bytes).unwrap_or_default(),
+        }
+        refusal.status = head.status;
+        if let Some(token) = token {
+            refusal.message = refusal.message.replace(&token, "…");
+        }
+        Err(HttpError::new(HttpErrorKind::Unknown, refusal))
+    }
+}
+
+fn length_of(range: &str) -> Option<u64> {
+    let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
+    last.parse::<u64>()
+        .ok()?
+        .checked_sub(first.parse().ok()?)?
+        .checked_add(1)
+}
+
+/// The rest of the server's answer is dropped: it may repeat the request, with its token.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Refusal {
+    #[serde(skip)]
+    status: StatusCode,
+    code: String,
+    message: String,
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &*self.code {
+            "" => write!(f, "the server says {}", self.status),
+            code => write!(f, "the server says {code}: {}", self.message),
+        }
+    }
+}
+
+impl std::error::Error for Refusal {}
+
+impl Refusal {
+    fn judge(&self) -> (ErrorKind, &'static str) {
+        match (&*self.code, self.status.as_u16()) {
+            ("NoSuchBucket", _) => (ErrorKind::StoreMissing, "Check the URL. Cairn does not create buckets."),
+            ("RequestTimeTooSkewed", _) => (ErrorKind::Denied, "Set the clock of this host."),
+            ("AuthorizationHeaderMalformed", _) | (_, 301) => (ErrorKind::Usage, "Check the region and the endpoint."),
+            ("ExpiredToken" | "InvalidToken", _) | (_, 401 | 403) => (
+                ErrorKind::Denied,
+                "Check the secret, its rights, and the clock of this host.",
+            ),
+            ("RequestTimeout" | "IncompleteBody" | "OperationAborted", _) | (_, 408 | 429 | 500 | 502..=504) => {
+                (ErrorKind::Unreachable, "")
+            }
+            _ => (ErrorKind::Failed, "Check the endpoint, and the server's log."),
+        }
+    }
+}
+
+/// Why one try of a request has failed.
+pub(super) struct Fault(Box<dyn std::error::Error + Send + Sync>);
+
+impl<E: std::error::Error + Send + Sync + 'static> From<E> for Fault {
+    fn from(error: E) -> Fault {
+        Fault(Box::new(error))
+    }
+}
+
+impl Fault {
+    /// Whether the server has refused with this code.
+    pub(super) fn is(&self, code: &str) -> bool {
+        self.find::<Refusal>().is_some_and(|refusal| refusal.code == code)
+    }
+
+    pub(super) fn explain(&self, url: &str, doing: &str) -> Error {
+        if let Some(own) = self.find::<Error>() {
+            return own.clone();
+        }
+        let (kind, hint) = match self.find::<Refusal>() {
+            Some(refusal) => refusal.judge(),
+            None if self.find::<HttpError>().is_some() => (ErrorKind::Unreachable, ""),
+            None => (ErrorKind::Failed, "Check that the endpoint is an S3 server."),
+        };
+        Error::new(kind, format!("{url}: can't {doing}: {}", self.cause())).hint(hint)
+    }
+
+    /// The innermost error. The others only repeat it.
+    pub(super) fn cause(&self) -> String {
+        let text = self.chain().last().map(ToString::to_string).unwrap_or_default();
+        text.chars().take(MESSAGE_CHARS_MAX).collect()
+    }
+
+    fn find<E: std::error::Error + 'static>(&self) -> Option<&E> {
+        self.chain().find_map(|error| error.downcast_ref())
+    }
+
+    fn chain(&self) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+        let first: &(dyn std::error::Error + 'static) = &*self.0;
+        iter::successors(Some(first), |&error| error.source())
+    }
+}

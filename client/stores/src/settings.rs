@@ -1,0 +1,178 @@
+//! Where a store is, and how it is used.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use cairn_offsite::{Error, ErrorKind, Result};
+use url::Url;
+
+use crate::limits::{LOCK_MAX, RATE_MIN};
+
+/// Where a store is, and how it is used. It holds no secret.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Settings {
+    /// `s3://BUCKET/PREFIX` or `file:///PATH`.
+    pub url: String,
+    /// The URL of the server. `None` for AWS.
+    pub endpoint: Option<String>,
+    /// `None` for `us-east-1`.
+    pub region: Option<String>,
+    /// The certificates to trust, in PEM. `None` for those of the system.
+    pub ca_file: Option<PathBuf>,
+    /// The access key. `None` for the `AWS_…` variables, or the instance's role.
+    pub secret_file: Option<PathBuf>,
+    /// The name of the key-encryption key.
+    pub kek: String,
+    /// Bytes a second, in both directions together.
+    pub rate: Option<u64>,
+    /// How long the sweep keeps what no backup needs (BK10).
+    pub grace: Duration,
+    /// How long objects stay locked after they were last needed (BK15).
+    pub lock: Option<Duration>,
+}
+
+/// What the URLs of the settings name.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) enum Place {
+    Directory(PathBuf),
+    Bucket(Address),
+}
+
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) struct Address {
+    /// Without a slash at its end.
+    pub(crate) endpoint: String,
+    pub(crate) region: String,
+    pub(crate) bucket: String,
+    /// Empty, or with a slash at its end.
+    pub(crate) prefix: String,
+}
+
+impl Settings {
+    /// Checks all that needs no I/O.
+    ///
+    /// # Errors
+    /// A value is wrong. The error never repeats it, because people write passwords into URLs.
+    pub fn check(&self) -> Result<()> {
+        self.place().map(drop)
+    }
+
+    pub(crate) fn place(&self) -> Result<Place> {
+        let wrong = |what: &str| Err(Error::new(ErrorKind::Usage, what));
+        if self.rate.is_some_and(|rate| rate < RATE_MIN) {
+            return wrong("`rate` must be at least 16KiB: leave it out for no limit");
+        }
+        if self.lock.is_some_and(|lock| lock.is_zero() || lock > LOCK_MAX) {
+            return wrong("`lock` must be above zero, and at most ten years");
+        }
+        if let Some(path) = directory(&self.url) {
+            return match self.lock {
+                Some(_) => wrong("a directory can't lock its files: remove `lock`, or use a bucket"),
+                None => Ok(Place::Directory(path)),
+            };
+        }
+        let path = self.url.strip_prefix("s3://").unwrap_or_default().trim_end_matches('/');
+        if !path.split('/').all(is_plain) {
+            return wrong("the URL must be file:///PATH, or s3://BUCKET/PREFIX of letters, digits and . _ - /");
+        }
+        let region = self.region.as_deref().unwrap_or("us-east-1");
+        if !is_plain(region) {
+            return wrong("the region must be a name such as eu-central-1");
+        }
+        let aws = || format!("https://s3.{region}.amazonaws.com");
+        let Some(endpoint) = origin(&self.endpoint.clone().unwrap_or_else(aws)) else {
+            return wrong("the endpoint must be https://HOST[:PORT] or http://HOST[:PORT], without a user or a path");
+        };
+        let mut parts = path.split('/');
+        Ok(Place::Bucket(Address {
+            endpoint,
+            region: region.into(),
+            bucket: parts.next().unwrap_or_default().into(),
+            prefix: parts.flat_map(|part| [part, "/"]).collect(),
+        }))
+    }
+}
+
+fn directory(text: &str) -> Option<PathBuf> {
+    let is_path = text.starts_with("file:///") && !text.contains(['?', '#']);
+    Url::parse(text).ok().filter(|_| is_path)?.to_file_path().ok()
+}
+
+/// Whether no URL and no server changes this part of a name.
+fn is_plain(part: &str) -> bool {
+    !["", ".", ".."].contains(&part) && part.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+}
+
+/// `None` if the URL has more than a scheme of HTTP, a host and a port.
+fn origin(text: &str) -> Option<String> {
+    let url = Url::parse(text).ok()?;
+    let origin = url.origin().ascii_serialization();
+    let is_http = origin.starts_with("http") && origin.parse::<http::Uri>().is_ok();
+    (is_http && url.as_str().strip_suffix('/') == Some(&origin)).then_some(origin)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn place(url: &str, endpoint: Option<&str>) -> Result<Place> {
+        Settings {
+            url: url.into(),
+            endpoint: endpoint.map(String::from),
+            ..Settings::default()
+        }
+        .place()
+    }
+
+    #[test]
+    fn urls_name_directories_buckets_and_prefixes() {
+        assert_eq!(
+            place("file:///mnt/a%20b", None).unwrap(),
+            Place::Directory("/mnt/a b".into())
+        );
+        for (url, prefix) in [
+            ("s3://b", ""),
+            ("s3://b/", ""),
+            ("s3://b/x/y", "x/y/"),
+            ("s3://b/x/", "x/"),
+        ] {
+            let Ok(Place::Bucket(address)) = place(url, Some("http://[::1]:9000/")) else {
+                panic!("{url}")
+            };
+            assert_eq!(
+                [address.endpoint, address.bucket, address.prefix],
+                ["http://[::1]:9000", "b", prefix]
+            );
+        }
+    }
+
+    #[test]
+    fn a_wrong_url_is_refused_and_not_repeated() {
+        let urls = [
+            "",
+            "/mnt",
+            "file://mnt",
+            "s3://",
+            "s3://b//x",
+            "s3://b/../c",
+            "s3://me:hunter2@b",
+        ];
+        let endpoints = [
+            "host:9000",
+            "ftp://h",
+            "https://me:hunter2@h",
+            "https://h/b",
+            "https://h?hunter2",
+        ];
+        let urls = urls.map(|url| place(url, None)).into_iter();
+        for error in urls
+            .chain(endpoints.map(|it| place("s3://b", Some(it))))
+            .map(Result::unwrap_err)
+        {
+            assert!(
+                error.kind == ErrorKind::Usage && !error.what.contains("hunter2"),
+                "{error}"
+            );
+        }
+    }
+}

@@ -3,7 +3,6 @@
 //!
 //! Reading order: [`ids`], [`capability`], [`turns`], [`server`], and then the services.
 
-#![forbid(unsafe_code)]
 #![allow(clippy::disallowed_methods, reason = "calls wait for a real cluster in real time")]
 
 mod authority;
@@ -13,6 +12,7 @@ pub mod errors;
 mod identity;
 pub mod ids;
 mod limits;
+pub mod node;
 pub mod server;
 pub mod turns;
 

@@ -8,6 +8,20 @@ pub(crate) const CALL_TIME_MAX: Duration = Duration::from_secs(100);
 pub(crate) const DEADLINE_MARGIN: Duration = Duration::from_secs(1);
 /// Volumes with a call under way.
 pub(crate) const TURNS_MAX: usize = 10_000;
+/// Runs of `mkfs` at a time. Each works in memory, so no disk can hold it up.
+pub(crate) const MKFS_AT_ONCE_MAX: usize = 2;
+/// Above this size XFS gets no larger log, and ext4 fewer copies of its descriptors. That bounds the memory of `mkfs`.
+pub(crate) const LARGE_FILE_SYSTEM_BYTES: u64 = 512 << 30;
+/// So much of a tool's output goes into an error.
+pub(crate) const TOOL_MESSAGE_CHARS_MAX: usize = 500;
+/// Tries to remove a device that is still in use. udev holds one for a moment, and so does a container that starts.
+pub(crate) const DETACH_TRIES_MAX: u32 = 10;
+/// The pause between them.
+pub(crate) const DETACH_PAUSE: Duration = Duration::from_millis(200);
+/// So long the API server of Kubernetes may take to show a pod and its owner.
+pub(crate) const API_SERVER_TIME_MAX: Duration = Duration::from_secs(20);
+/// Bytes of a pod as JSON. The API server takes 3 MiB.
+pub(crate) const POD_BYTES_MAX: usize = 8 << 20;
 /// Calls in work on one connection. Further ones wait in the client.
 pub(crate) const CALLS_PER_CONNECTION_MAX: u32 = 1024;
 /// Bytes of an HTTP/2 frame, and of the headers of one call. It is HTTP/2's default, which the server never raises.

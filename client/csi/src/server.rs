@@ -11,9 +11,11 @@ use crate::authority;
 use crate::controller::Controller;
 use crate::identity::Identity;
 use crate::limits::{ACCEPT_PAUSE, CALLS_PER_CONNECTION_MAX};
+use crate::node::Node;
 use crate::v1::controller_server::ControllerServer;
 use crate::v1::group_controller_server::GroupControllerServer;
 use crate::v1::identity_server::IdentityServer;
+use crate::v1::node_server::NodeServer;
 
 /// The services of one process. A call of any other service is `UNIMPLEMENTED`.
 pub struct Plugin(Routes);
@@ -31,6 +33,11 @@ impl Plugin {
         let controller = Controller::new(meta);
         let routes = self.0.add_service(ControllerServer::new(controller.clone()));
         Plugin(routes.add_service(GroupControllerServer::new(controller)))
+    }
+
+    /// Adds the Node service.
+    pub fn with_node(self, node: Node) -> Plugin {
+        Plugin(self.0.add_service(NodeServer::new(node)))
     }
 
     /// Serves until the future is dropped.

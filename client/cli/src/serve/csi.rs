@@ -4,7 +4,9 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use cairn_csi::node::Node;
 use cairn_csi::server::Plugin;
+use cairn_export::block::Driver;
 use cairn_ops::{Failure, Kind};
 use cairn_trust::Role;
 use clap::builder::NonEmptyStringValueParser;
@@ -13,6 +15,8 @@ use tokio::net::{UnixListener, UnixSocket};
 
 use super::{Settings, credential, shutdown_requested};
 use crate::args::Global;
+use crate::commands::attach::Attachment;
+use crate::commands::block;
 use crate::context;
 use crate::limits::CSI_BACKLOG;
 
@@ -34,6 +38,12 @@ pub(crate) struct Csi {
     /// Mount volumes on this host, which has this name in Kubernetes or Nomad. It needs the host's export
     #[arg(long, value_name = "NAME", group = "services", value_parser = NonEmptyStringValueParser::new())]
     node: Option<String>,
+    /// The directory of the export that makes the devices [default: as for `cairn attach --block`]
+    #[arg(long, value_name = "DIR", requires = "node")]
+    dir: Option<PathBuf>,
+    /// What makes the devices: nbd, or loop for tests only
+    #[arg(long, value_name = "DRIVER", default_value = "nbd", requires = "node")]
+    block: Driver,
 }
 
 pub(crate) fn run(global: &Global, args: &Csi) -> Result<(), Failure> {
@@ -43,6 +53,16 @@ pub(crate) fn run(global: &Global, args: &Csi) -> Result<(), Failure> {
         let meta = credential::client(&found, &[Role::Provisioner, Role::Operator], "be a CSI controller")?;
         credential::follow(found, meta.clone(), "csi");
         plugin = plugin.with_controller(meta);
+    }
+    if let Some(name) = &args.node {
+        let dir = block::locate(
+            global,
+            &Attachment {
+                guest: None,
+                dir: args.dir.clone(),
+            },
+        )?;
+        plugin = plugin.with_node(Node::new(name.clone(), dir, args.block));
     }
     let settings = Settings::new(global.log.as_deref(), &Default::default(), &Default::default());
     super::run("csi", &settings, |shutdown| async move {

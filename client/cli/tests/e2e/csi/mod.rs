@@ -2,6 +2,7 @@
 
 mod controller;
 mod kills;
+mod node;
 mod requests;
 mod specification;
 

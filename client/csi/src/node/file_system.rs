@@ -1,0 +1,111 @@
+//! Recognises, checks and grows ext4 and XFS.
+
+use std::fs::File;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::Path;
+use std::process::Command;
+
+use cairn_export::block::Attached;
+use rustix::fs::FlockOperation;
+use rustix::io::Errno;
+use tonic::Status;
+
+use super::cannot;
+use super::format::{self, Block};
+use super::mounts::Entry;
+use super::volume::Volume;
+use crate::capability::FileSystem;
+use crate::limits::TOOL_MESSAGE_CHARS_MAX;
+use crate::turns::Turn;
+
+/// Makes the device ready for a mount, and returns the file system that it has. Rule C2.
+pub(super) fn prepare(volume: &Volume, attached: &Attached, wanted: Option<FileSystem>) -> Result<FileSystem, Status> {
+    let (device, name, turn) = (&attached.device, &attached.device.name, &volume.turn);
+    let file = lock(turn, &device.path)?;
+    turn.waits_for(format!("a read of {}", device.path.display()));
+    let mut first: Block = format::ZEROS;
+    file.read_exact_at(&mut first, 0)
+        .map_err(cannot(format!("read `{name}`")))?;
+    let is_unfinished = first == format::mark(volume.id);
+    let refuse = |why: &str| Err(Status::failed_precondition(format!("volume `{name}` {why}")));
+    if is_unfinished || (!attached.has_data && first == format::ZEROS) {
+        if device.read_only {
+            return refuse("has no file system yet: mount it once with a mode that writes");
+        }
+        let file_system = wanted.unwrap_or_default();
+        return format::format(volume, device, &file, file_system, is_unfinished).map(|()| file_system);
+    }
+    let Some(found) = recognise(&first) else {
+        return refuse("has data, but neither ext4 nor XFS, so it is not formatted: use it as a raw block volume");
+    };
+    if let Some(wanted) = wanted.filter(|it| *it != found) {
+        let (found, wanted) = (found.name(), wanted.name());
+        return refuse(&format!(
+            "has {found}, so it is not formatted with {wanted}: ask for {found}"
+        ));
+    }
+    // ext4 does not grow while it remembers an error. XFS checks its log when it is mounted.
+    let is_unused = || {
+        File::options()
+            .read(true)
+            .custom_flags(libc::O_EXCL)
+            .open(&device.path)
+            .is_ok()
+    };
+    if found == FileSystem::Ext4 && !device.read_only && is_unused() {
+        run(turn, &file, Command::new("e2fsck").arg("-p").arg(&device.path))?;
+    }
+    Ok(found)
+}
+
+fn recognise(first: &Block) -> Option<FileSystem> {
+    if first.starts_with(b"XFSB") {
+        return Some(FileSystem::Xfs);
+    }
+    (first[1080..1082] == 0xef53_u16.to_le_bytes()).then_some(FileSystem::Ext4)
+}
+
+/// Lets a mounted file system fill its device. The kernel journals that, so it may be interrupted.
+pub(super) fn grow(turn: &Turn, mount: &Entry) -> Result<(), Status> {
+    let (tool, argument) = match mount.file_system {
+        Some(FileSystem::Ext4) => ("resize2fs", &mount.device),
+        Some(FileSystem::Xfs) => ("xfs_growfs", &mount.path),
+        None => return Ok(()),
+    };
+    run(turn, &lock(turn, &mount.device)?, Command::new(tool).arg(argument))
+}
+
+/// The mount table does not show each failure. But ext4 and XFS refuse to read an attribute once they have shut down.
+pub(super) fn has_failed(mount: &Entry) -> bool {
+    let read = || rustix::fs::getxattr(&mount.path, "trusted.cairn", &mut [0_u8; 1]);
+    mount.file_system.is_some() && (mount.has_stopped || read() == Err(Errno::IO))
+}
+
+/// Opens a device. A tool inherits the lock, so the next call waits for one that has outlived a killed plugin.
+fn lock(turn: &Turn, device: &Path) -> Result<File, Status> {
+    turn.waits_for(format!("a program that has locked {}", device.display()));
+    let file = File::open(device).map_err(cannot(format!("open {}", device.display())))?;
+    let lock = || rustix::fs::flock(&file, FlockOperation::LockExclusive);
+    rustix::io::retry_on_intr(lock).map_err(cannot("lock the device"))?;
+    Ok(file)
+}
+
+/// Runs a tool to its end, with `file` as its standard input.
+pub(super) fn run(turn: &Turn, file: &File, command: &mut Command) -> Result<(), Status> {
+    let tool = command.get_program().to_string_lossy().into_owned();
+    turn.waits_for(&tool);
+    let output = file.try_clone().and_then(|file| command.stdin(file).output());
+    let output = output.map_err(cannot(format!(
+        "run {tool} (the plugin needs e2fsprogs, xfsprogs and util-linux)"
+    )))?;
+    let has_repaired = tool == "e2fsck" && output.status.code() == Some(1);
+    if output.status.success() || has_repaired {
+        return Ok(());
+    }
+    let said = [output.stderr, output.stdout].concat();
+    let said = Vec::from_iter(String::from_utf8_lossy(&said).split_whitespace()).join(" ");
+    Err(Status::internal(format!(
+        "{tool} has failed ({}): {said:.TOOL_MESSAGE_CHARS_MAX$}",
+        output.status
+    )))
+}

@@ -1,0 +1,128 @@
+//! Gives an empty volume a file system, all or nothing (C1, C2).
+//!
+//! `mkfs` must not write to the volume itself:
+//! 1. It writes a part, and then the plugin's container or the node dies.
+//! 2. The volume has data and no file system. By C2 nobody may format it, and its pod waits for ever.
+//!
+//! So `mkfs` writes to a sparse file in memory. The volume gets a mark in its first block, then all other blocks, and
+//! last the first block, which has the superblock. A volume with its mark has nothing but such blocks.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::process::Command;
+
+use cairn_export::block::Device;
+use rustix::fs::{MemfdFlags, SeekFrom};
+use rustix::io::Errno;
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+use super::cannot;
+use super::file_system::run;
+use super::volume::Volume;
+use crate::capability::FileSystem;
+use crate::ids::VolumeHandle;
+use crate::limits::{LARGE_FILE_SYSTEM_BYTES, MKFS_AT_ONCE_MAX};
+
+const BLOCK_BYTES: usize = 4096;
+pub(super) type Block = [u8; BLOCK_BYTES];
+pub(super) const ZEROS: Block = [0; BLOCK_BYTES];
+
+/// The blocks that are not zero, with their offsets, in order.
+type Image = Vec<(u64, Block)>;
+
+/// It names the volume, so a copy of it on another volume means nothing.
+pub(super) fn mark(id: VolumeHandle) -> Block {
+    let (mut block, text) = (ZEROS, format!("cairn csi is formatting volume {id}\n"));
+    block[..text.len()].copy_from_slice(text.as_bytes());
+    block
+}
+
+pub(super) fn format(
+    volume: &Volume,
+    device: &Device,
+    lock: &File,
+    file_system: FileSystem,
+    is_unfinished: bool,
+) -> Result<(), Status> {
+    let image = make_image(volume, device.size, file_system)?;
+    let discard = |part| {
+        let mut command = Command::new("blkdiscard");
+        run(
+            &volume.turn,
+            lock,
+            command
+                .args(["--force", part, &BLOCK_BYTES.to_string()])
+                .arg(&device.path),
+        )
+    };
+    if is_unfinished {
+        discard("--offset")?;
+    }
+    volume
+        .turn
+        .waits_for(format!("the writes that format {}", device.path.display()));
+    let what = format!("format `{}`", device.name);
+    let file = File::options()
+        .write(true)
+        .custom_flags(libc::O_EXCL)
+        .open(&device.path)
+        .map_err(cannot(&what))?;
+    let write = |blocks: &[(u64, Block)]| {
+        blocks
+            .iter()
+            .try_for_each(|(offset, block)| file.write_all_at(block, *offset))?;
+        file.sync_data()
+    };
+    let (first, rest) = image.split_at(1);
+    let written = write(&[(0, mark(volume.id))]).and_then(|()| write(rest));
+    if let Err(error) = written {
+        drop(file);
+        // The mark goes last. If this fails too, the next stage finds it.
+        let _ = discard("--offset").and_then(|()| discard("--length"));
+        return Err(cannot(what)(error));
+    }
+    // Whether or not this write lands, the volume is in order.
+    write(first).map_err(cannot(what))
+}
+
+fn make_image(volume: &Volume, size: u64, file_system: FileSystem) -> Result<Image, Status> {
+    static PLACES: Semaphore = Semaphore::const_new(MKFS_AT_ONCE_MAX);
+    volume.turn.waits_for("memory for mkfs");
+    let _place = volume.runtime.block_on(PLACES.acquire());
+    let file = rustix::fs::memfd_create("mkfs", MemfdFlags::CLOEXEC).map(File::from);
+    let file = file.map_err(cannot("make a file for mkfs"))?;
+    file.set_len(size).map_err(cannot("make a file for mkfs"))?;
+    let (tool, options, if_large) = match file_system {
+        FileSystem::Ext4 => (
+            "mke2fs",
+            "-q -t ext4 -b 4096 -m 0 -e remount-ro -E lazy_journal_init",
+            "-O meta_bg,^resize_inode",
+        ),
+        FileSystem::Xfs => ("mkfs.xfs", "-q -s size=4096", "-l size=256m"),
+    };
+    let mut command = Command::new(tool);
+    command.args(options.split(' '));
+    if size > LARGE_FILE_SYSTEM_BYTES {
+        command.args(if_large.split(' '));
+    }
+    run(&volume.turn, &file, command.arg("/proc/self/fd/0"))?;
+    read_image(&file).map_err(cannot(format!("read what {tool} has written")))
+}
+
+fn read_image(file: &File) -> io::Result<Image> {
+    let (mut image, mut offset, mut block) = (Image::new(), 0, ZEROS);
+    loop {
+        offset = match rustix::fs::seek(file, SeekFrom::Data(offset)) {
+            Err(Errno::NXIO) if matches!(image.first(), Some((0, _))) => return Ok(image),
+            Err(Errno::NXIO) => return Err(io::Error::other("there is no superblock")),
+            found => found?,
+        };
+        file.read_exact_at(&mut block, offset)?;
+        if block != ZEROS {
+            image.push((offset, block));
+        }
+        offset += BLOCK_BYTES as u64;
+    }
+}

@@ -1,0 +1,217 @@
+//! The Node service. It checks a request here, and does the work in `volume`. It keeps no state (C1).
+
+mod family;
+mod file_system;
+mod format;
+mod mounts;
+mod volume;
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+
+use cairn_export::block::Driver;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tonic::{Code, Request, Response, Status};
+
+use self::volume::Volume;
+use crate::capability::Capability;
+use crate::errors::{Answer, required};
+use crate::ids::VolumeHandle;
+use crate::turns::{Call, Turn, Turns};
+use crate::v1::node_service_capability::{Rpc, Type, rpc};
+use crate::v1::*;
+
+/// Mounts volumes on one host. It needs the host's export, and no credential.
+pub struct Node {
+    name: String,
+    export_dir: PathBuf,
+    driver: Driver,
+    turns: Turns,
+}
+
+impl Node {
+    /// `name` is the host's name in Kubernetes or Nomad.
+    pub fn new(name: String, export_dir: PathBuf, driver: Driver) -> Node {
+        Node {
+            name,
+            export_dir,
+            driver,
+            turns: Turns::default(),
+        }
+    }
+
+    fn volume(&self, id: VolumeHandle, turn: Turn) -> Volume {
+        Volume {
+            id,
+            turn,
+            export_dir: self.export_dir.clone(),
+            driver: self.driver,
+            runtime: Handle::current(),
+        }
+    }
+
+    async fn in_turn<T: Send + 'static>(
+        &self,
+        call: Call,
+        id: VolumeHandle,
+        work: impl FnOnce(Volume) -> Result<T, Status> + Send + 'static,
+    ) -> Answer<T> {
+        self.turns
+            .run(call, id, |turn| on_thread(self.volume(id, turn), work))
+            .await
+    }
+}
+
+#[tonic::async_trait]
+impl node_server::Node for Node {
+    async fn node_get_capabilities(
+        &self,
+        _: Request<NodeGetCapabilitiesRequest>,
+    ) -> Answer<NodeGetCapabilitiesResponse> {
+        use rpc::Type::{ExpandVolume, GetVolumeStats, SingleNodeMultiWriter, StageUnstageVolume};
+        let all = [
+            StageUnstageVolume,
+            GetVolumeStats,
+            ExpandVolume,
+            rpc::Type::VolumeCondition,
+            SingleNodeMultiWriter,
+        ];
+        let capabilities = Vec::from(all.map(|it| NodeServiceCapability {
+            r#type: Some(Type::Rpc(Rpc { r#type: it.into() })),
+        }));
+        Ok(Response::new(NodeGetCapabilitiesResponse { capabilities }))
+    }
+
+    async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> Answer<NodeGetInfoResponse> {
+        Ok(Response::new(NodeGetInfoResponse {
+            node_id: self.name.clone(),
+            max_volumes_per_node: 0,
+        }))
+    }
+
+    async fn node_stage_volume(&self, request: Request<NodeStageVolumeRequest>) -> Answer<NodeStageVolumeResponse> {
+        let (call, request) = Call::of("NodeStageVolume", request);
+        required("volume_id", &request.volume_id)?;
+        let staging = absolute("staging_target_path", &request.staging_target_path)?;
+        let capability = capability(request.volume_capability.as_ref())?;
+        let id = VolumeHandle::parse("volume_id", &request.volume_id)?;
+        let work = move |volume: Volume| volume.stage(&staging, &capability).map(|()| NodeStageVolumeResponse {});
+        self.in_turn(call, id, work).await
+    }
+
+    async fn node_unstage_volume(
+        &self,
+        request: Request<NodeUnstageVolumeRequest>,
+    ) -> Answer<NodeUnstageVolumeResponse> {
+        let (call, request) = Call::of("NodeUnstageVolume", request);
+        let staging = absolute("staging_target_path", &request.staging_target_path)?;
+        let Ok(id) = VolumeHandle::parse("volume_id", required("volume_id", &request.volume_id)?) else {
+            return Ok(Response::new(NodeUnstageVolumeResponse {}));
+        };
+        let work = move |volume: Volume| volume.unstage(&staging).map(|()| NodeUnstageVolumeResponse {});
+        self.in_turn(call, id, work).await
+    }
+
+    async fn node_publish_volume(
+        &self,
+        request: Request<NodePublishVolumeRequest>,
+    ) -> Answer<NodePublishVolumeResponse> {
+        let (call, request) = Call::of("NodePublishVolume", request);
+        required("volume_id", &request.volume_id)?;
+        let target = absolute("target_path", &request.target_path)?;
+        let capability = capability(request.volume_capability.as_ref())?;
+        if request.staging_target_path.is_empty() {
+            return Err(Status::failed_precondition(
+                "the request lacks `staging_target_path`: stage the volume first",
+            ));
+        }
+        let staging = absolute("staging_target_path", &request.staging_target_path)?;
+        let id = VolumeHandle::parse("volume_id", &request.volume_id)?;
+        let work = move |volume: Volume| {
+            volume.publish(
+                &staging,
+                &target,
+                &capability,
+                request.readonly,
+                &request.volume_context,
+            )?;
+            Ok(NodePublishVolumeResponse {})
+        };
+        self.in_turn(call, id, work).await
+    }
+
+    async fn node_unpublish_volume(
+        &self,
+        request: Request<NodeUnpublishVolumeRequest>,
+    ) -> Answer<NodeUnpublishVolumeResponse> {
+        let (call, request) = Call::of("NodeUnpublishVolume", request);
+        let target = absolute("target_path", &request.target_path)?;
+        let Ok(id) = VolumeHandle::parse("volume_id", required("volume_id", &request.volume_id)?) else {
+            return Ok(Response::new(NodeUnpublishVolumeResponse {}));
+        };
+        let work = move |volume: Volume| volume.unpublish(&target).map(|()| NodeUnpublishVolumeResponse {});
+        self.in_turn(call, id, work).await
+    }
+
+    async fn node_get_volume_stats(
+        &self,
+        request: Request<NodeGetVolumeStatsRequest>,
+    ) -> Answer<NodeGetVolumeStatsResponse> {
+        let (call, request) = Call::of("NodeGetVolumeStats", request);
+        let path = PathBuf::from(required("volume_path", &request.volume_path)?);
+        let id = VolumeHandle::parse("volume_id", &request.volume_id)?;
+        // Not the volume's turn: the condition matters most while another call hangs.
+        let turn = self.turns.take(call, &format!("{id}, statistics")).await?;
+        on_thread(self.volume(id, turn), move |volume| {
+            volume.statistics(&path).map(Response::new)
+        })
+        .await
+    }
+
+    async fn node_expand_volume(&self, request: Request<NodeExpandVolumeRequest>) -> Answer<NodeExpandVolumeResponse> {
+        let (call, request) = Call::of("NodeExpandVolume", request);
+        let path = PathBuf::from(required("volume_path", &request.volume_path)?);
+        if let Some(given) = &request.volume_capability {
+            Capability::parse(Some(given)).map_err(|it| it.status(Code::InvalidArgument))?;
+        }
+        let range = request.capacity_range.unwrap_or_default();
+        if range.required_bytes < 0 || range.limit_bytes < 0 {
+            return Err(Status::invalid_argument("`capacity_range` must not be negative"));
+        }
+        let id = VolumeHandle::parse("volume_id", &request.volume_id)?;
+        self.in_turn(call, id, move |volume| volume.expand(&path, range)).await
+    }
+}
+
+/// A system call on a disk that waits blocks its thread. In a pool, such calls would hold up other volumes (C10).
+async fn on_thread<T: Send + 'static>(
+    volume: Volume,
+    work: impl FnOnce(Volume) -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    let (sender, result) = oneshot::channel();
+    let thread = std::thread::Builder::new().name("volume".into());
+    thread
+        .spawn(move || drop(sender.send(work(volume))))
+        .map_err(cannot("start a thread"))?;
+    result.await.map_err(cannot("finish the call"))?
+}
+
+fn capability(given: Option<&VolumeCapability>) -> Result<Capability, Status> {
+    Capability::parse(given).map_err(|it| it.status(Code::FailedPrecondition))
+}
+
+fn absolute(field: &str, text: &str) -> Result<PathBuf, Status> {
+    let path = Path::new(required(field, text)?);
+    if !path.is_absolute() || path.file_name().is_none() {
+        return Err(Status::invalid_argument(format!(
+            "`{field}` must be an absolute path that ends with a name"
+        )));
+    }
+    Ok(path.into())
+}
+
+/// `INTERNAL`, for `map_err`.
+fn cannot<E: Display>(what: impl Display) -> impl FnOnce(E) -> Status {
+    move |error| Status::internal(format!("can't {what}: {error}"))
+}

@@ -1,0 +1,418 @@
+//! The node's work on one volume. Each call looks at the export's devices and at the mount table, and does what is
+//! missing. So it may be killed anywhere, and repeated (C1).
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use cairn_export::AttachError;
+use cairn_export::block::{self, Attach, Attached, Device, Disk, Driver, State};
+use rustix::mount::UnmountFlags;
+use tokio::runtime::Handle;
+use tonic::Status;
+
+use super::mounts::{Entry, Options, Table};
+use super::{cannot, family, file_system};
+use crate::capability::{Capability, Mode, Mount};
+use crate::ids::VolumeHandle;
+use crate::limits::{DETACH_PAUSE, DETACH_TRIES_MAX};
+use crate::turns::Turn;
+use crate::v1::volume_usage::Unit;
+use crate::v1::{CapacityRange, NodeExpandVolumeResponse, NodeGetVolumeStatsResponse, VolumeCondition, VolumeUsage};
+
+/// The labels of the plugin's devices. It touches no others. They differ so that no pod writes below a file system.
+const MOUNTED: &str = "csi";
+const RAW: &str = "csi-raw";
+
+/// A volume whose turn it is. All methods block.
+pub(super) struct Volume {
+    pub(super) id: VolumeHandle,
+    pub(super) turn: Turn,
+    pub(super) export_dir: PathBuf,
+    pub(super) driver: Driver,
+    pub(super) runtime: Handle,
+}
+
+/// What is mounted at a path.
+enum Found {
+    Nothing,
+    Own(Entry, Box<Device>),
+    /// An operator has removed its device with `cairn detach --force`.
+    Orphan(Entry),
+    Foreign(Entry),
+}
+
+impl Volume {
+    pub(super) fn stage(&self, staging: &Path, capability: &Capability) -> Result<(), Status> {
+        let Some(mount) = &capability.mount else {
+            // A raw volume gets its device at publish (C5).
+            return Table::read()?.at(staging).map_or(Ok(()), |it| Err(occupied(it)));
+        };
+        let staged = self.mount(staging, capability, mount);
+        self.tidy_after(staged.and_then(|(entry, _)| {
+            if !fits(
+                &entry,
+                capability,
+                &Options::parse(&mount.flags, capability.is_read_only()),
+            ) {
+                return Err(occupied(&entry));
+            }
+            self.try_to_grow(&entry);
+            Ok(())
+        }))
+    }
+
+    pub(super) fn unstage(&self, staging: &Path) -> Result<(), Status> {
+        self.unmount(staging)?;
+        self.remove_unused_devices()
+    }
+
+    pub(super) fn publish(
+        &self,
+        staging: &Path,
+        target: &Path,
+        capability: &Capability,
+        is_read_only: bool,
+        context: &BTreeMap<String, String>,
+    ) -> Result<(), Status> {
+        let flags = capability.mount.as_ref().map_or(&[][..], |it| &it.flags[..]);
+        let options = Options::parse(flags, is_read_only || capability.is_read_only());
+        let dead = match self.find(target)? {
+            Found::Nothing => None,
+            Found::Own(entry, _) if !fits(&entry, capability, &options) => return Err(occupied(&entry)),
+            Found::Own(entry, device) if self.is_alive(&entry, &device) => return Ok(()),
+            Found::Own(entry, _) | Found::Orphan(entry) => Some(entry),
+            Found::Foreign(entry) => return Err(occupied(&entry)),
+        };
+        let source = match &capability.mount {
+            Some(mount) => self.mount(staging, capability, mount).and_then(|(entry, is_new)| {
+                if is_new {
+                    self.try_to_grow(&entry);
+                }
+                let is_other_kind = mount.file_system.is_some_and(|it| Some(it) != entry.file_system);
+                if is_other_kind || (entry.is_read_only && !options.is_read_only()) {
+                    return Err(Status::failed_precondition(occupied(&entry).message()));
+                }
+                Ok(entry.path)
+            }),
+            None => self.raw_device(capability.mode, options.is_read_only(), context),
+        };
+        self.tidy_after(source.and_then(|source| {
+            self.check_other_targets(staging, capability.mode)?;
+            // Only now: a container that restarts must find the dead mount rather than a directory of the host.
+            dead.map_or(Ok(()), |it| it.unmount(UnmountFlags::DETACH))?;
+            let made = match capability.mount {
+                Some(_) => fs::create_dir_all(target),
+                None => fs::File::options().create(true).append(true).open(target).map(drop),
+            };
+            made.and_then(|()| options.bind(&source, target))
+                .map_err(cannot(format!("publish at {}", target.display())))
+        }))
+    }
+
+    pub(super) fn unpublish(&self, target: &Path) -> Result<(), Status> {
+        if self.unmount(target)? {
+            let removed = target.symlink_metadata().and_then(|it| match it.is_dir() {
+                true => fs::remove_dir(target),
+                false if it.len() == 0 => fs::remove_file(target),
+                false => Err(std::io::Error::other("it is not empty")),
+            });
+            if let Some(error) = removed.err().filter(|it| it.kind() != ErrorKind::NotFound) {
+                return Err(cannot(format!("remove {}", target.display()))(error));
+            }
+        }
+        self.tidy_after(Ok(()))
+    }
+
+    pub(super) fn expand(&self, path: &Path, range: CapacityRange) -> Result<NodeExpandVolumeResponse, Status> {
+        let Found::Own(entry, device) = self.find(path)? else {
+            return Err(self.not_at(path));
+        };
+        let device = self
+            .ask("to grow the device", block::grow(&self.export_dir, &device.path))
+            .map_err(refusal)?;
+        let (name, capacity_bytes) = (&device.name, device.size.cast_signed());
+        if capacity_bytes < range.required_bytes || (1..capacity_bytes).contains(&range.limit_bytes) {
+            let why = "only the controller expands a volume, and none shrinks";
+            return Err(Status::out_of_range(format!(
+                "the device of `{name}` has {capacity_bytes} bytes: {why}"
+            )));
+        }
+        if entry.file_system.is_some() {
+            let table = Table::read()?;
+            let Some(writable) = table.of(&device.path).find(|it| !it.is_read_only) else {
+                let why = format!("`{name}` is staged read-only: its file system grows when it is staged for writing");
+                return Err(Status::failed_precondition(why));
+            };
+            file_system::grow(&self.turn, writable)?;
+        }
+        Ok(NodeExpandVolumeResponse { capacity_bytes })
+    }
+
+    pub(super) fn statistics(&self, path: &Path) -> Result<NodeGetVolumeStatsResponse, Status> {
+        let (entry, size, trouble) = match self.find(path)? {
+            Found::Nothing | Found::Foreign(_) => return Err(self.not_at(path)),
+            Found::Orphan(entry) => (entry, 0, Some("the device was removed. Replace the pod".into())),
+            Found::Own(entry, device) => {
+                let trouble = match device.state {
+                    State::Waiting => Some(format!("I/O waits: {}", device.reason)),
+                    State::Lost => Some(format!("the device is lost: {}. Replace the pod", device.reason)),
+                    _ if self.is_alive(&entry, &device) => None,
+                    _ => Some("the file system has failed: see the kernel's log. Replace the pod".into()),
+                };
+                (entry, device.size, trouble)
+            }
+        };
+        let usage = |unit: Unit, each: u64, counts: [u64; 3]| {
+            let [total, free, available] = counts.map(|it| it.saturating_mul(each).cast_signed());
+            VolumeUsage {
+                total,
+                available,
+                used: total - free,
+                unit: unit.into(),
+            }
+        };
+        let usage = match entry.file_system.and_then(|_| rustix::fs::statvfs(path).ok()) {
+            Some(it) => vec![
+                usage(Unit::Bytes, it.f_frsize, [it.f_blocks, it.f_bfree, it.f_bavail]),
+                usage(Unit::Inodes, 1, [it.f_files, it.f_ffree, it.f_ffree]),
+            ],
+            None => vec![usage(Unit::Bytes, 1, [size, size, 0])],
+        };
+        let volume_condition = Some(VolumeCondition {
+            abnormal: trouble.is_some(),
+            message: trouble.unwrap_or_else(|| "the device serves".into()),
+        });
+        Ok(NodeGetVolumeStatsResponse {
+            usage,
+            volume_condition,
+        })
+    }
+
+    /// Sees to a living file system at `staging` (C4). Also returns whether the mount is new.
+    fn mount(&self, staging: &Path, capability: &Capability, mount: &Mount) -> Result<(Entry, bool), Status> {
+        let options = Options::parse(&mount.flags, capability.is_read_only());
+        match self.find(staging)? {
+            Found::Nothing => {}
+            Found::Foreign(entry) => return Err(occupied(&entry)),
+            Found::Own(entry, device) if self.is_alive(&entry, &device) => return Ok((entry, false)),
+            Found::Own(entry, device) => {
+                // Old pods keep the dead file system. It must never write again beside the new one.
+                self.ask("to retire the device", block::retire(&self.export_dir, &device.path))
+                    .map_err(refusal)?;
+                entry.unmount(UnmountFlags::DETACH)?;
+            }
+            Found::Orphan(entry) => entry.unmount(UnmountFlags::DETACH)?,
+        }
+        fs::create_dir_all(staging).map_err(cannot(format!("create {}", staging.display())))?;
+        let attached = self.attach(MOUNTED, capability.is_read_only(), None)?;
+        let file_system = file_system::prepare(self, &attached, mount.file_system)?;
+        let Device { path, name, .. } = &attached.device;
+        self.turn.waits_for(format!("the kernel to mount {}", path.display()));
+        options.mount(path, staging, file_system).map_err(|error| {
+            let hint = match error.kind() {
+                ErrorKind::ReadOnlyFilesystem => "Its journal needs a replay: mount it once with a mode that writes",
+                _ => "Check the mount options, and the kernel's log",
+            };
+            Status::failed_precondition(format!(
+                "can't mount `{name}` as {}: {error}. {hint}",
+                file_system.name()
+            ))
+        })?;
+        let entry = Table::read()?.at(staging).cloned();
+        Ok((entry.ok_or_else(|| self.not_at(staging))?, true))
+    }
+
+    /// Rule C9. A file system that can't grow must not keep its pod from its data. `expand` reports that failure.
+    fn try_to_grow(&self, entry: &Entry) {
+        if !entry.is_read_only
+            && let Err(status) = file_system::grow(&self.turn, entry)
+        {
+            tracing::warn!("the file system of `{}` keeps its size: {}", self.id, status.message());
+        }
+    }
+
+    /// Rules C5 and C6. The export gives equal requests the same device.
+    fn raw_device(
+        &self,
+        mode: Mode,
+        is_read_only: bool,
+        context: &BTreeMap<String, String>,
+    ) -> Result<PathBuf, Status> {
+        let mut family = None;
+        if mode == Mode::MultiNodeMultiWriter && !is_read_only {
+            self.turn.waits_for("the API server of Kubernetes");
+            family = self.runtime.block_on(family::of_pod(context))?;
+        }
+        Ok(self.attach(RAW, is_read_only, family)?.device.path)
+    }
+
+    /// The specification allows a second target only in the modes for several users.
+    fn check_other_targets(&self, staging: &Path, mode: Mode) -> Result<(), Status> {
+        if !matches!(
+            mode,
+            Mode::SingleNodeWriter | Mode::SingleNodeSingleWriter | Mode::SingleNodeReaderOnly
+        ) {
+            return Ok(());
+        }
+        let (devices, table) = (self.devices()?, Table::read()?);
+        let staged = table.at(staging);
+        let living = devices.iter().filter(|it| self.owns(it) && it.state != State::Lost);
+        let mut mounts = living.flat_map(|it| table.of(&it.path));
+        let Some(other) = mounts.find(|it| staged.is_none_or(|staged| !table.is_same_place(it, staged))) else {
+            return Ok(());
+        };
+        let (other, mode) = (other.path.display(), mode.as_str_name());
+        Err(Status::failed_precondition(format!(
+            "the volume is in use at {other}, and {mode} allows one user"
+        )))
+    }
+
+    /// Returns whether the path is free now. The mount of another volume stays.
+    fn unmount(&self, path: &Path) -> Result<bool, Status> {
+        match self.find(path)? {
+            Found::Nothing => Ok(true),
+            // But a raw target only has a number. After `cairn detach --force`, another volume may have got that.
+            Found::Foreign(entry) if entry.file_system.is_some() || !self.is_of_driver(&entry) => Ok(false),
+            Found::Own(entry, _) | Found::Orphan(entry) | Found::Foreign(entry) => {
+                self.turn.waits_for(format!(
+                    "the last writes to {}: see `cairn attach --list`",
+                    entry.device.display()
+                ));
+                entry.unmount(UnmountFlags::empty()).map(|()| true)
+            }
+        }
+    }
+
+    /// Rule C3. After a final error no unstage comes, so an error is final only if no device stays behind.
+    fn tidy_after(&self, result: Result<(), Status>) -> Result<(), Status> {
+        let Err(left) = self.remove_unused_devices() else {
+            return result;
+        };
+        tracing::warn!(
+            "a device of `{}` stays until the next call: {}",
+            self.id,
+            left.message()
+        );
+        result.map_err(|status| Status::unavailable(status.message()))
+    }
+
+    fn remove_unused_devices(&self) -> Result<(), Status> {
+        let devices = match self.ask("to list its devices", block::list(&self.export_dir)) {
+            // None has run since the boot.
+            Err(AttachError::NoExport(error)) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            listed => listed.map_err(refusal)?,
+        };
+        let table = Table::read()?;
+        let unused = devices
+            .iter()
+            .filter(|it| self.owns(it) && table.of(&it.path).next().is_none());
+        // One that is stuck must not keep the others.
+        Vec::from_iter(unused.map(|it| self.detach(it))).into_iter().collect()
+    }
+
+    fn attach(&self, label: &str, read_only: bool, family: Option<String>) -> Result<Attached, Status> {
+        let disk = Disk::Id {
+            cluster: self.id.cluster.to_string(),
+            volume: self.id.volume.0,
+        };
+        let request = Attach {
+            driver: self.driver,
+            label: label.into(),
+            read_only,
+            family,
+            ..Attach::new(disk)
+        };
+        let what = "to get the volume from the metadata servers and the storage nodes";
+        self.ask(what, block::attach(&self.export_dir, &request))
+            .map_err(refusal)
+    }
+
+    fn detach(&self, device: &Device) -> Result<(), Status> {
+        let mut tries = 1..DETACH_TRIES_MAX;
+        loop {
+            match self.ask(
+                "to remove the device",
+                block::detach(&self.export_dir, &device.path, false),
+            ) {
+                Ok(_) | Err(AttachError::NotAttached) => return Ok(()),
+                Err(AttachError::InUse(_)) if tries.next().is_some() => std::thread::sleep(DETACH_PAUSE),
+                Err(error) => return Err(refusal(error)),
+            }
+        }
+    }
+
+    fn find(&self, path: &Path) -> Result<Found, Status> {
+        let Some(entry) = Table::read()?.at(path).cloned() else {
+            return Ok(Found::Nothing);
+        };
+        Ok(match self.devices()?.into_iter().find(|it| it.path == entry.device) {
+            Some(device) if self.owns(&device) => Found::Own(entry, Box::new(device)),
+            None if self.is_of_driver(&entry) => Found::Orphan(entry),
+            _ => Found::Foreign(entry),
+        })
+    }
+
+    fn is_of_driver(&self, entry: &Entry) -> bool {
+        entry
+            .device
+            .to_string_lossy()
+            .starts_with(&format!("/dev/{}", self.driver))
+    }
+
+    fn is_alive(&self, entry: &Entry, device: &Device) -> bool {
+        self.turn
+            .waits_for(format!("the file system on {}", device.path.display()));
+        device.state != State::Lost && !file_system::has_failed(entry)
+    }
+
+    fn owns(&self, device: &Device) -> bool {
+        device.volume == self.id.volume.0
+            && device.cluster == self.id.cluster.to_string()
+            && [MOUNTED, RAW].contains(&device.label.as_str())
+    }
+
+    fn devices(&self) -> Result<Vec<Device>, Status> {
+        self.ask("to list its devices", block::list(&self.export_dir))
+            .map_err(refusal)
+    }
+
+    fn ask<T>(&self, what: &str, call: impl Future<Output = T>) -> T {
+        self.turn.waits_for(format!("the export {what}"));
+        self.runtime.block_on(call)
+    }
+
+    fn not_at(&self, path: &Path) -> Status {
+        Status::not_found(format!("volume `{}` is not mounted at {}", self.id, path.display()))
+    }
+}
+
+fn fits(entry: &Entry, capability: &Capability, options: &Options) -> bool {
+    let is_same_kind = match (&capability.mount, entry.file_system) {
+        (Some(mount), Some(found)) => mount.file_system.is_none_or(|it| it == found),
+        (mount, found) => mount.is_none() && found.is_none(),
+    };
+    is_same_kind && entry.is_read_only == options.is_read_only()
+}
+
+fn occupied(entry: &Entry) -> Status {
+    let (path, device) = (entry.path.display(), entry.device.display());
+    let access = if entry.is_read_only { "read-only" } else { "writable" };
+    let kind = entry.file_system.map_or("", |it| it.name());
+    let mount = format!("{access} {kind}");
+    Status::already_exists(format!(
+        "{path} has {device} ({}), which does not fit the request",
+        mount.trim()
+    ))
+}
+
+fn refusal(error: AttachError) -> Status {
+    let words = error.to_string();
+    match error {
+        AttachError::NotFound(_) | AttachError::NotAttached => Status::not_found(words),
+        AttachError::Held(_) | AttachError::InUse(_) | AttachError::Refused(_) => Status::failed_precondition(words),
+        AttachError::Unavailable(_) => Status::unavailable(words),
+        AttachError::NoExport(_) => Status::unavailable(format!("{words}: see the log of this node's export")),
+    }
+}

@@ -1,0 +1,36 @@
+{{- if .Values.export.enabled }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: cairn-export
+spec:
+  selector:
+    matchLabels: {app.kubernetes.io/name: cairn-export}
+  # The plugin is updated first, and fetches the image. Else all disks of a node would wait for the registry.
+  updateStrategy: {type: OnDelete}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: cairn-export}
+    spec:
+      {{- include "cairn.daemon" . | nindent 6 }}
+      automountServiceAccountToken: false
+      nodeSelector: {{ merge dict .Values.export.nodeSelector .Values.node.nodeSelector | toJson }}
+      securityContext: {runAsUser: 0, runAsGroup: 0}
+      containers:
+        - name: export
+          image: {{ .Values.export.image | default (include "cairn.image" .) }}
+          imagePullPolicy: IfNotPresent
+          args: [serve, export, --dir=/run/cairn-block, --block-devices]
+          securityContext: {privileged: true}
+          resources: {{ toJson .Values.export.resources }}
+          volumeMounts:
+            - {name: dev, mountPath: /dev}
+            - {name: sys, mountPath: /sys}
+            - {name: export, mountPath: /run/cairn-block}
+            - {name: etc, mountPath: /etc/cairn, readOnly: true}
+      volumes:
+        - {name: dev, hostPath: {path: /dev}}
+        - {name: sys, hostPath: {path: /sys}}
+        - {name: export, hostPath: {path: {{ quote .Values.export.dir }}, type: DirectoryOrCreate}}
+        {{- include "cairn.etc" (list . .Values.export.secret) | nindent 8 }}
+{{- end }}

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
+use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 use std::{fmt, fs};
@@ -199,7 +200,8 @@ pub struct Dev {
     // In this order: `cairn dev` and what was started by hand end before the directory goes.
     main: Guarded,
     restarted: BTreeMap<String, Guarded>,
-    lines: Receiver<String>,
+    /// In a mutex only so that threads can share the cluster.
+    lines: Mutex<Receiver<String>>,
     printed: Vec<String>,
     dir: DevDir,
 }
@@ -244,7 +246,7 @@ impl Dev {
             options,
             main,
             restarted: BTreeMap::new(),
-            lines,
+            lines: Mutex::new(lines),
             printed: Vec::new(),
             dir,
         };
@@ -262,7 +264,12 @@ impl Dev {
     fn wait_line(&mut self, wanted: &str, bound: Duration) -> Result<(), String> {
         let end = Instant::now() + bound;
         loop {
-            match self.lines.recv_timeout(end.saturating_duration_since(Instant::now())) {
+            match self
+                .lines
+                .get_mut()
+                .expect("nobody locks it")
+                .recv_timeout(end.saturating_duration_since(Instant::now()))
+            {
                 Ok(line) => {
                     self.printed.push(line);
                     if self.printed.last().is_some_and(|line| line == wanted) {
@@ -282,7 +289,8 @@ impl Dev {
 
     /// What it has printed, and said on standard error.
     pub fn output(&mut self) -> String {
-        self.printed.extend(self.lines.try_iter());
+        self.printed
+            .extend(self.lines.get_mut().expect("nobody locks it").try_iter());
         let errors = fs::read(self.path().join("stderr")).unwrap_or_default();
         format!("{}\n{}", self.printed.join("\n"), String::from_utf8_lossy(&errors))
     }

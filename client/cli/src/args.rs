@@ -154,7 +154,7 @@ pub(crate) enum Command {
     /// Create, back up or recover a cluster; list and remove metadata servers
     #[command(subcommand)]
     Meta(MetaCommand),
-    /// Run a metadata server, a storage node, an export or a console
+    /// Run a metadata server, a storage node, an export, a mover or a console
     #[command(subcommand)]
     Serve(ServeCommand),
     /// Make keys for encrypted volumes

@@ -75,6 +75,10 @@ pub(crate) const NODE_MEMORY_BESIDE: (ByteSize, ByteSize) = (ByteSize(64 << 20),
 pub(crate) const WORKER_THREADS: usize = 2;
 /// How long `cairn dev` waits for processes that it asked to stop before it kills them.
 pub(crate) const STOP_BOUND: Duration = Duration::from_secs(9);
+/// How long `cairn dev` waits for its mover, once the volumes are ready.
+pub(crate) const MOVER_START_BOUND: Duration = Duration::from_secs(20);
+/// How long `cairn doctor` waits for a store.
+pub(crate) const STORE_CHECK_BOUND: Duration = Duration::from_secs(20);
 /// How long a killed process may take to be gone.
 pub(crate) const KILL_BOUND: Duration = Duration::from_secs(5);
 /// How long a cluster may take from its start until its volumes can be used.

@@ -112,6 +112,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Serve(ServeCommand::Linger(args)) => serve::linger::run(global, args),
         Command::Serve(ServeCommand::Node(args)) => serve::node::run(global, args),
         Command::Serve(ServeCommand::Export(args)) => serve::export::run(global, args),
+        Command::Serve(ServeCommand::Mover(args)) => serve::mover::run(global, args),
         Command::Serve(ServeCommand::Console(args)) => serve::console::run_team(global, args),
     }
 }

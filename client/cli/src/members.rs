@@ -37,7 +37,7 @@ pub(crate) fn remember(state_dir: &Path, service: &str, client: &MetaClient) -> 
 
 /// Adds the addresses of all such files that this user can read.
 pub(crate) fn recall(state_dir: &Path, credential: &mut Credential) {
-    for service in ["meta", "node", "export", "block"] {
+    for service in ["meta", "node", "export", "block", "mover"] {
         let text = read(&state_dir.join(service).join("members")).unwrap_or_default();
         let lines = text
             .strip_prefix(&format!("{}\n", credential.cluster))

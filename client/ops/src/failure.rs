@@ -176,6 +176,7 @@ fn kind_of(code: Code) -> Kind {
         | Code::StoreMissing
         | Code::StoreBehind
         | Code::StoreFormat
+        | Code::StoreRefused
         | Code::SeriesTakenOver
         | Code::NoMover
         | Code::SnapshotInUse

@@ -93,6 +93,8 @@ codes! {
     StoreBehind = "store-behind" / FailedPrecondition,
     /// A later version has written the store.
     StoreFormat = "store-format" / FailedPrecondition,
+    /// The store or the series does not allow it.
+    StoreRefused = "store-refused" / FailedPrecondition,
     /// The store's server refuses the mover's secret or clock.
     StoreDenied = "store-denied" / FailedPrecondition,
     /// The store's server does not answer.

@@ -147,7 +147,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
         gauge("cairn_meta_volumes_locked", "Volumes that have a locked snapshot."),
         gauge("cairn_meta_balance_remaining_bytes", "About how much balancing has yet to move, by `medium`."),
     ]),
-    ("Exports, and the repair workers of storage nodes.", &[
+    ("Exports, movers, and the repair workers of storage nodes.", &[
         gauge("cairn_client_open_volumes", "Volumes and snapshots that are open."),
         histogram("cairn_client_operation_seconds", "The latency that guests see, by operation."),
         counter("cairn_client_operation_bytes_total", "Data of guests' operations, by operation."),
@@ -192,6 +192,14 @@ pub const ALL: &[(&str, &[Metric])] = &[
         counter("cairn_volume_bytes_total", "Data that they have read and written."),
         counter("cairn_volume_errors_total", "Reads and writes that ended with an error."),
         counter("cairn_volume_limited_seconds_total", "The time that operations have waited for the volume's limits, added up."),
+    ]),
+    ("Movers.", &[
+        gauge("cairn_mover_jobs", "Jobs that the mover works on."),
+        counter("cairn_mover_jobs_total", "Jobs that it has ended, by `kind` and `result`."),
+        counter("cairn_mover_retries_total", "Jobs that it has begun again, because cluster or store was away."),
+        counter("cairn_mover_requests_total", "Requests to each `store`."),
+        counter("cairn_mover_sent_bytes_total", "What was uploaded to each `store`."),
+        counter("cairn_mover_received_bytes_total", "What was downloaded from each `store`."),
     ]),
     ("Every process.", &[
         gauge("cairn_build_info", "Always 1. The labels have the `service` and its `version`."),

@@ -30,7 +30,7 @@ pub(crate) struct SupportBundle {
     /// The file to write; it must not exist
     #[arg(default_value = "cairn-support.tar.gz")]
     file: PathBuf,
-    /// Ask only these nodes and exports, besides the metadata servers
+    /// Ask only these nodes, exports and movers, besides the metadata servers
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     only: Vec<String>,
 }
@@ -122,7 +122,7 @@ impl Bundle<'_> {
         Ok(self.summary)
     }
 
-    /// Adds what the leader knows. [`Json`] leaves keys out. Returns the nodes and exports to ask.
+    /// Adds what the leader knows. [`Json`] leaves keys out. Returns the processes to ask.
     async fn add_lists(&mut self, meta: &MetaClient, only: &[String]) -> io::Result<Vec<String>> {
         macro_rules! add {
             ($name:literal, $call:expr) => {{
@@ -152,9 +152,13 @@ impl Bundle<'_> {
         let missed = self.summary.missing.len();
         let nodes = add!("nodes", meta.all_nodes()).nodes;
         let exports = add!("exports", meta.all_exports()).exports;
+        add!("jobs", meta.list_jobs(Default::default()));
+        let stores = add!("stores", meta.list_stores(Default::default())).stores;
+        let movers = std::collections::BTreeSet::from_iter(stores.into_iter().flat_map(|it| it.movers));
 
         let nodes = nodes.iter().map(|it| ("node", &it.name, it.state()));
         let all = nodes.chain(exports.iter().map(|it| ("export", &it.name, it.state())));
+        let all = all.chain(movers.iter().map(|name| ("mover", name, State::Up)));
         // A list that did not come proves nothing.
         if self.summary.missing.len() == missed {
             let is_unknown = |name: &&String| !all.clone().any(|(_, known, _)| known == *name);

@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 pub use device::{DeviceSection, WriteCache};
 pub use error::ConfigError;
 pub use keys::KeySection;
-pub use sections::{ClusterSection, ExportSection, MetaSection, NodeSection, ProcessSection};
+pub use sections::{ClusterSection, ExportSection, MetaSection, MoverSection, NodeSection, ProcessSection};
 use serde::{Deserialize, Serialize};
 pub use socket_mode::SocketMode;
 pub use span::{ParseSpanError, Span};
@@ -59,6 +59,9 @@ pub struct Config {
     /// What `cairn serve export` runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub export: Option<ExportSection>,
+    /// What `cairn serve mover` runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mover: Option<MoverSection>,
     /// What every process of this file does: logs, metrics, its process id.
     #[serde(default, skip_serializing_if = "ProcessSection::is_empty")]
     pub process: ProcessSection,
@@ -84,6 +87,7 @@ impl Default for Config {
             meta: None,
             node: None,
             export: None,
+            mover: None,
             process: ProcessSection::default(),
             keys: BTreeMap::new(),
             kek_dir: None,
@@ -152,6 +156,7 @@ impl Config {
         let own = match section {
             "meta" => self.meta.as_ref().and_then(|it| it.metrics),
             "node" => self.node.as_ref().and_then(|it| it.metrics),
+            "mover" => self.mover.as_ref().and_then(|it| it.metrics),
             _ => self.export.as_ref().and_then(|it| it.metrics),
         };
         ProcessSection {

@@ -158,6 +158,21 @@ pub struct ExportSection {
     pub users: Option<BTreeMap<String, Vec<String>>>,
 }
 
+/// `[mover]`: the process that copies between the cluster and the stores of this file.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct MoverSection {
+    /// Its name in lists of jobs and stores; the host's name unless told otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// How often a long backup saves its progress in the store; by default `"5m"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub commit_interval: Option<Span>,
+    /// Where it serves metrics, instead of `metrics` under `[process]`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metrics: Option<SocketAddr>,
+}
+
 /// `[process]`: what every process does beside its task.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]

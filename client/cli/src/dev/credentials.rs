@@ -13,10 +13,11 @@ use crate::serve::meta::failure;
 /// The principal with all rights. Commands and metadata servers use its file.
 pub(crate) const OPERATOR: &str = "operator";
 
-pub(super) const PRINCIPALS: [(&str, &[Role]); 3] = [
+pub(super) const PRINCIPALS: [(&str, &[Role]); 4] = [
     (OPERATOR, &[Role::Operator, Role::Meta, Role::Node, Role::Hypervisor]),
     ("node", &[Role::Node]),
     ("export", &[Role::Hypervisor]),
+    ("mover", &[Role::Mover]),
 ];
 
 /// The principal that runs a part.

@@ -24,15 +24,23 @@ pub(crate) enum Part {
     Node(u32),
     /// The export of all volumes.
     Export,
+    /// The mover of backups.
+    Mover,
 }
 
 impl Part {
+    /// Whether it has a directory and a port.
+    pub(crate) fn is_server(self) -> bool {
+        matches!(self, Part::Meta(_) | Part::Node(_))
+    }
+
     /// The command that runs it.
     pub(crate) fn command(self) -> &'static str {
         match self {
             Part::Meta(_) => "meta",
             Part::Node(_) => "node",
             Part::Export => "export",
+            Part::Mover => "mover",
         }
     }
 }
@@ -41,7 +49,7 @@ impl fmt::Display for Part {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Part::Meta(k) | Part::Node(k) => write!(f, "{}-{k}", self.command()),
-            Part::Export => f.write_str("export"),
+            Part::Export | Part::Mover => f.write_str(self.command()),
         }
     }
 }
@@ -50,8 +58,11 @@ impl std::str::FromStr for Part {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Part, ()> {
-        if text == "export" {
-            return Ok(Part::Export);
+        if let Some(part) = [Part::Export, Part::Mover]
+            .into_iter()
+            .find(|part| part.command() == text)
+        {
+            return Ok(part);
         }
         let (command, k) = text.split_once('-').ok_or(())?;
         let number = k.parse().map_err(|_| ())?;
@@ -175,6 +186,11 @@ impl Layout {
         self.sub("keys")
     }
 
+    /// Where the store of backups is.
+    pub(crate) fn store_url(&self) -> String {
+        format!("file://{}", percent_encoded(self.sub("backups").as_os_str()))
+    }
+
     /// Locked while a `cairn dev` uses the directory.
     pub(crate) fn lock(&self) -> PathBuf {
         self.sub("dev.lock")
@@ -259,7 +275,7 @@ mod tests {
 
     #[test]
     fn parts_have_names_that_lead_back_to_them() {
-        for part in [Part::Meta(1), Part::Node(12), Part::Export] {
+        for part in [Part::Meta(1), Part::Node(12), Part::Export, Part::Mover] {
             assert_eq!(part.to_string().parse(), Ok(part));
         }
         for wrong in ["meta", "meta-", "node-0", "node-01", "export-1", "x-1", ""] {

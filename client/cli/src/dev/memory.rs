@@ -30,7 +30,7 @@ pub(crate) struct Memory {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Ports {
-    /// Where it serves; none for the export, which has a Unix socket.
+    /// Where it serves; none for the export and the mover.
     #[serde(skip_serializing_if = "Option::is_none")]
     listen: Option<u16>,
     /// Where it shows its metrics.
@@ -103,7 +103,7 @@ impl Memory {
         (count("meta"), count("node"))
     }
 
-    /// All parts of the cluster, metadata servers first, the export last.
+    /// All parts of the cluster, metadata servers first, the mover last.
     pub(crate) fn parts(&self) -> Vec<Part> {
         let mut parts: Vec<Part> = self.parts.keys().filter_map(|name| name.parse().ok()).collect();
         parts.sort();
@@ -129,13 +129,13 @@ impl Memory {
         let parts = (1..=metas)
             .map(Part::Meta)
             .chain((1..=nodes).map(Part::Node))
-            .chain([Part::Export]);
+            .chain([Part::Export, Part::Mover]);
         let mut chooser = Chooser::new(self.parts.values());
         let mut changed = Vec::new();
         for part in parts {
             let old = self.parts.get(&part.to_string()).copied();
             let mut ports = old.unwrap_or_default();
-            if part != Part::Export {
+            if part.is_server() {
                 ports.listen = Some(match ports.listen {
                     Some(port) if is_free(port) => port,
                     Some(port) if matches!(part, Part::Meta(_)) => wait_until_free(part, port)?,
@@ -263,7 +263,7 @@ mod tests {
         assert!(memory.is_empty() && !memory.was_ready());
         assert_eq!(memory.assign(3, 2).unwrap(), []);
         assert_eq!(memory.counts(), (3, 2));
-        assert_eq!(memory.parts().len(), 6);
+        assert_eq!(memory.parts().len(), 7);
         let ports = |memory: &Memory| -> Vec<_> {
             let parts = memory.parts();
             parts
@@ -276,7 +276,7 @@ mod tests {
         let mut distinct = before.clone();
         distinct.sort();
         distinct.dedup();
-        assert_eq!((before.len(), distinct.len()), (11, 11));
+        assert_eq!((before.len(), distinct.len()), (12, 12));
         memory.store(&path).unwrap();
         let mut again = Memory::load(&path).unwrap();
         assert_eq!(again, memory);

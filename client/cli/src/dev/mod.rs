@@ -24,6 +24,7 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use cairn_api::MetaClient;
+use cairn_cli::config::Config;
 use cairn_ops::{Failure, Kind};
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::process::memory::{DEVICE_MEMORY_MIN, of_host};
@@ -49,6 +50,8 @@ use crate::serve::{StopSignals, console, refuse_canary};
 const COUNTS: (u32, u32) = (3, 3);
 /// The size of a new device file.
 const DEVICE_SIZE: ByteSize = ByteSize(8 << 30);
+/// The store of backups, which is a directory.
+const STORE: &str = "local";
 
 /// Talk, which goes to standard error.
 macro_rules! say {
@@ -116,6 +119,9 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     // All on this thread: the processes die with the thread that started them.
     block_on(async {
         let signals = StopSignals::listen()?;
+        if !memory.was_ready() {
+            create_store(&layout).await?;
+        }
         let parts = Parts::new(&layout)?;
         let mut cluster = Cluster {
             layout: &layout,
@@ -132,6 +138,24 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
         let stopped = cluster.stop().await;
         result.and(stopped)
     })
+}
+
+/// Only for a new cluster: an empty store must not hide that the old one is gone (BK9).
+async fn create_store(layout: &Layout) -> Result<(), Failure> {
+    let config = Config::load(&layout.config())?;
+    let settings = config.store(STORE)?;
+    let kek = layout.keks().join(format!("{}.kek", settings.kek));
+    if !kek.exists() {
+        crate::commands::key::create(&kek)?;
+    }
+    match cairn_stores::Remote::new(settings)
+        .init(&config.keks())
+        .await
+        .map_err(Failure::from)
+    {
+        Err(failure) if failure.kind != Kind::Exists => Err(failure),
+        _ => Ok(()),
+    }
 }
 
 /// Whether TCP clients may do without TLS. On loopback they may, so that there is nothing to set up.

@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Instant;
 
-use cairn_cli::config::{ClusterSection, Config, ExportSection, MetaSection, NodeSection, ProcessSection};
+use cairn_cli::config::{
+    ClusterSection, Config, ExportSection, MetaSection, MoverSection, NodeSection, ProcessSection, StoreSection,
+};
 use cairn_ops::Failure;
 use cairn_proto::units::ByteSize;
 use rustix::process::Signal;
@@ -49,6 +51,10 @@ pub(crate) struct Wishes {
 
 /// Writes the configuration of these parts. The one for other commands goes with the export's.
 pub(crate) fn write_configs(layout: &Layout, memory: &Memory, parts: &[Part], wishes: &Wishes) -> Result<(), Failure> {
+    let store = StoreSection {
+        url: layout.store_url(),
+        ..StoreSection::default()
+    };
     let common = Config {
         cluster: ClusterSection {
             state_dir: None,
@@ -56,11 +62,12 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, parts: &[Part], wi
             credential: Some(layout.credential(OPERATOR)),
         },
         kek_dir: Some(layout.keks()),
+        stores: [(super::STORE.to_string(), store)].into(),
         ..Config::default()
     };
     for &part in parts {
         let data = layout.data(part);
-        if part != Part::Export {
+        if part.is_server() {
             // What guests write is nobody else's business.
             fs::DirBuilder::new()
                 .recursive(true)
@@ -96,6 +103,12 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, parts: &[Part], wi
                     device_size: Some(wishes.device_size),
                     memory: Some(wishes.node_memory),
                     ..NodeSection::default()
+                });
+            }
+            Part::Mover => {
+                config.mover = Some(MoverSection {
+                    name: Some(part.to_string()),
+                    ..MoverSection::default()
                 });
             }
             Part::Export => {
@@ -238,12 +251,12 @@ impl Parts {
         }
     }
 
-    /// Stops all processes of the directory in good order: the export first, so that it gives its volumes back, then the
-    /// nodes, then the metadata servers. Also those that somebody has started again by hand. What has not ended in time
-    /// is killed; gives what that was.
+    /// Stops all processes of the directory in good order: mover and export first, so that they detach their volumes,
+    /// then the nodes, then the metadata servers. Also those that somebody has started again by hand. What has not
+    /// ended in time is killed; gives what that was.
     pub(crate) async fn stop(&self) -> Vec<Part> {
         let mut killed = Vec::new();
-        for command in ["export", "node", "meta"] {
+        for command in ["mover", "export", "node", "meta"] {
             let of_stage = || {
                 let mut running = lock::running(&self.layout);
                 running.retain(|(part, _)| part.command() == command);

@@ -19,7 +19,7 @@ use super::layout::{Layout, Part};
 use super::probe::{ProbeError, read_first_block};
 use super::say;
 use crate::dev::args::VolumeSpec;
-use crate::limits::{POLL_INTERVAL, PROBES_MAX};
+use crate::limits::{MOVER_START_BOUND, POLL_INTERVAL, PROBES_MAX};
 use crate::output::{self, count};
 
 /// The volume of a new cluster for which none was asked.
@@ -113,7 +113,27 @@ impl Start<'_> {
         };
         // There may be no room for a new one, for as long as a node is broken: the others are of use all the same.
         let (ready, ()) = tokio::try_join!(self.probe(all, &volumes), self.create_all(&missing, &volumes))?;
+        // The volumes are of use without it.
+        if tokio::time::timeout(MOVER_START_BOUND, self.wait_for_mover())
+            .await
+            .is_err()
+        {
+            say!(
+                "the mover does not answer: {} may tell why",
+                self.layout.log(Part::Mover).display()
+            );
+        }
         Ok(ready)
+    }
+
+    async fn wait_for_mover(&self) {
+        self.progress.wait_for("the mover");
+        while !self.progress.is_dead(Part::Mover) {
+            match self.meta.list_stores(admin::ListStoresRequest {}).await {
+                Ok(all) if all.stores.iter().any(|store| !store.movers.is_empty()) => return,
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
     }
 
     fn elapsed(&self) -> String {

@@ -15,6 +15,7 @@ pub(crate) enum ServeCommand {
     Meta(Meta),
     Node(Node),
     Export(Export),
+    Mover(Mover),
     Console(super::console::TeamConsole),
     Linger(super::linger::Linger),
 }
@@ -131,6 +132,17 @@ pub(crate) struct Export {
     /// Serve only this volume; may be repeated [default: all]
     #[arg(long = "volume", value_name = "NAME")]
     pub(crate) volumes: Vec<String>,
+    #[command(flatten)]
+    pub(crate) process: Process,
+}
+
+/// Copy backups between the cluster and the stores of the configuration.
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn serve mover --config /etc/cairn/cairn.toml --credential mover.cairn")]
+pub(crate) struct Mover {
+    /// Its name in lists of jobs and stores [default: the host's name]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) name: Option<String>,
     #[command(flatten)]
     pub(crate) process: Process,
 }

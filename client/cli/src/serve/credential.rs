@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use crate::context::Found;
 use crate::limits::CREDENTIAL_INTERVAL;
 
-/// The client of a node or an export, which needs one of these roles. Both parse what others send, so neither may have
-/// the cluster key in its memory.
+/// The client of a node, an export or a mover, which needs one of these roles. They parse what others send, so none may
+/// have the cluster key in its memory.
 pub(super) fn client(found: &Found, roles: &[Role], doing: &str) -> Result<MetaClient, Failure> {
     let client = MetaClient::of(&found.credential);
     let own = client.identity().key().claims.roles;

@@ -95,11 +95,15 @@ fn process() -> String {
     text
 }
 
-/// Notes the configuration that was read last. The arguments of a key command may have a token.
+/// Notes the configuration that was read last. The arguments of a key command may have a token, and so may a URL.
 pub(super) fn note_config(config: &Config) {
     let mut config = config.clone();
     for key in config.keys.values_mut().filter(|key| !key.command.is_empty()) {
         key.command = vec!["(redacted)".to_string()];
+    }
+    for store in config.stores.values_mut() {
+        store.url = "(redacted)".to_string();
+        store.endpoint = store.endpoint.as_ref().map(|_| store.url.clone());
     }
     *lock(&CONFIG) = toml::to_string(&config).unwrap_or_default();
 }

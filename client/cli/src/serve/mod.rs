@@ -1,4 +1,4 @@
-//! Running one part of a cluster in this process: what all three parts have in common.
+//! Running one part of a cluster in this process: what all parts have in common.
 //!
 //! One file per part translates flags and configuration into what the part's library wants. The rest (logs, metrics,
 //! the process id file, signals) is here.
@@ -13,6 +13,7 @@ pub(crate) mod export;
 pub(crate) mod linger;
 mod logging;
 pub(crate) mod meta;
+pub(crate) mod mover;
 pub(crate) mod node;
 mod parent;
 mod pid_file;

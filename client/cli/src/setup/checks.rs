@@ -6,6 +6,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use cairn_cli::config::Config;
 use cairn_client::accounts::{group_id, user_id};
 use cairn_ops::{Failure, Kind};
 use cairn_proto::units::ByteSize;
@@ -17,7 +18,7 @@ use serde::Serialize;
 
 use super::host::{Service, systemctl};
 use super::plan::{Plan, Port, has};
-use crate::limits::{INDEX_MIN_PER_TIB, NODE_MEMORY_BESIDE, STATE_FREE_MIN};
+use crate::limits::{INDEX_MIN_PER_TIB, NODE_MEMORY_BESIDE, STATE_FREE_MIN, STORE_CHECK_BOUND};
 use crate::output::{Table, count};
 
 /// What is well, or what is wrong and its cure.
@@ -113,6 +114,11 @@ pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> R
     if let Some(dir) = crate::commands::block::configured_dir(&plan.config).filter(|_| should_run) {
         super::block::check(&dir, plan.host.has_systemd, &mut report).await;
     }
+    if should_run && plan.config.mover.is_some() {
+        for name in plan.config.stores.keys() {
+            report.add("store", store(plan, name).await);
+        }
+    }
     report.add("space", space(&plan.meta_dir()));
     // They stand in for the servers while the leader connects.
     let mut listeners = Vec::new();
@@ -200,6 +206,36 @@ fn files(plan: &Plan, service: Service, should_run: bool) -> Finding {
         return wrong(what, "Put its files back into /etc/cairn, or move the directory away.");
     }
     Ok(String::new())
+}
+
+/// Whether the store opens, and the mover's user may read the secrets for it.
+async fn store(plan: &Plan, name: &str) -> Finding {
+    let config = Config::load(&plan.host.config())?;
+    let settings = config.store(name)?;
+    let kek = match config.keys.get(&settings.kek) {
+        Some(key) => key.file.clone(),
+        None => config
+            .kek_dir
+            .as_ref()
+            .map(|dir| dir.join(format!("{}.kek", settings.kek))),
+    };
+    for path in kek.iter().chain(&config.stores[name].secret_file) {
+        if plan.host.has_systemd && fs::metadata(path).is_ok_and(|file| !may(Service::Mover, "cairn", 0o4, &file)) {
+            let path = path.display();
+            return wrong(
+                format!("cairn-mover can't use {path}"),
+                format!("Run `chown root:cairn-mover {path}; chmod 640 {path}`."),
+            );
+        }
+    }
+    let (remote, keys) = (cairn_stores::Remote::new(settings), config.keks());
+    match tokio::time::timeout(STORE_CHECK_BOUND, remote.open(&keys, Default::default())).await {
+        Ok(opened) => Ok(format!("`{name}` opens, and has the id {}", opened?.id())),
+        Err(_) => wrong(
+            format!("`{name}` does not answer"),
+            "Check its `url` and `endpoint`, and the firewall.",
+        ),
+    }
 }
 
 fn device(plan: &Plan, path: &Path) -> Finding {

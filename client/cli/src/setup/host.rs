@@ -18,13 +18,14 @@ pub(super) enum Service {
     Meta,
     Node,
     Export,
+    Mover,
 }
 
 impl Service {
-    pub(super) const ALL: [Service; 3] = [Service::Meta, Service::Node, Service::Export];
+    pub(super) const ALL: [Service; 4] = [Service::Meta, Service::Node, Service::Export, Service::Mover];
 
     pub(super) fn role(self) -> Role {
-        [Role::Meta, Role::Node, Role::Hypervisor][self as usize]
+        [Role::Meta, Role::Node, Role::Hypervisor, Role::Mover][self as usize]
     }
 
     /// The name of its unit, user and group.
@@ -40,7 +41,7 @@ impl Service {
 
 impl fmt::Display for Service {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(["meta", "node", "export"][*self as usize])
+        f.write_str(["meta", "node", "export", "mover"][*self as usize])
     }
 }
 

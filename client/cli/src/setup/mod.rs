@@ -30,7 +30,7 @@ pub(crate) enum SetupCommand {
     /// Create a cluster, with this host as its first
     #[command(after_help = "Example:\n  cairn setup new --device /dev/nvme1n1")]
     New {
-        /// What this host does; meta is always among it
+        /// What this host does: meta (always), node, hypervisor, mover
         #[arg(
             long = "role",
             value_name = "ROLE",
@@ -49,7 +49,7 @@ Examples:
   cairn setup join host2.cairn --device /dev/nvme1n1
   cairn setup join --device /dev/nvme2n1")]
     Join {
-        /// Credentials from `cairn access create`, with the roles meta, node or hypervisor
+        /// Credentials from `cairn access create`, with the roles meta, node, hypervisor or mover
         #[arg(value_name = "FILE")]
         files: Vec<PathBuf>,
         #[command(flatten)]

@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use cairn_api::MetaClient;
-use cairn_cli::config::{Config, ExportSection, MetaSection, NodeSection};
+use cairn_cli::config::{Config, ExportSection, MetaSection, MoverSection, NodeSection};
 use cairn_meta::Bootstrap;
 use cairn_ops::{Failure, Kind};
 use cairn_trust::{Credential, Role, Roles};
@@ -44,7 +44,12 @@ pub(super) struct Port {
 }
 
 pub(super) fn has(config: &Config, service: Service) -> bool {
-    [config.meta.is_some(), config.node.is_some(), config.export.is_some()][service as usize]
+    [
+        config.meta.is_some(),
+        config.node.is_some(),
+        config.export.is_some(),
+        config.mover.is_some(),
+    ][service as usize]
 }
 
 fn roles_of(credential: &Credential) -> Roles {
@@ -100,8 +105,10 @@ impl Plan {
     pub(super) fn found(&mut self, roles: &[Role]) -> Result<(), Failure> {
         for role in roles.iter().chain(&[Role::Meta]) {
             let service = Service::ALL.into_iter().find(|service| service.role() == *role);
-            let wrong =
-                || Failure::usage(format!("no service has role {role}")).hint("Choose from meta, node and hypervisor.");
+            let wrong = || {
+                Failure::usage(format!("no service has role {role}"))
+                    .hint("Choose from meta, node, hypervisor and mover.")
+            };
             self.wanted.insert(service.ok_or_else(wrong)?);
         }
         let has_joined = self.config.meta.as_ref().is_some_and(|meta| meta.join);
@@ -149,7 +156,7 @@ impl Plan {
             if services.is_empty() {
                 return Err(
                     Failure::usage(format!("`{name}` has role {roles}, which runs no service"))
-                        .hint("Create a credential with the roles meta, node or hypervisor."),
+                        .hint("Create a credential with the roles meta, node, hypervisor or mover."),
                 );
             }
             for service in services {
@@ -194,6 +201,13 @@ impl Plan {
                         listen: at(7402),
                         metrics: at(9402),
                         ..NodeSection::default()
+                    });
+                }
+                Service::Mover => {
+                    config.mover = Some(MoverSection {
+                        name: Some(self.name.clone()),
+                        metrics: at(9404),
+                        ..MoverSection::default()
                     });
                 }
                 Service::Export => {
@@ -306,6 +320,11 @@ impl Plan {
             (Service::Meta, meta.and_then(|it| it.metrics), true),
             (Service::Node, node.and_then(|it| it.metrics), true),
             (Service::Export, export.and_then(|it| it.metrics), true),
+            (
+                Service::Mover,
+                self.config.mover.as_ref().and_then(|it| it.metrics),
+                true,
+            ),
         ];
         all.into_iter()
             .filter_map(|(service, address, is_http)| {
@@ -323,7 +342,7 @@ impl Plan {
         let (told, listen) = match service {
             Service::Meta => self.config.meta.as_ref().map(|it| (&it.advertise, it.listen))?,
             Service::Node => self.config.node.as_ref().map(|it| (&it.advertise, it.listen))?,
-            Service::Export => return None,
+            Service::Export | Service::Mover => return None,
         };
         told.clone().or(listen.map(|listen| listen.to_string()))
     }

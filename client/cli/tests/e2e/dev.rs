@@ -27,7 +27,9 @@ fn it_prints_where_each_volume_is_and_leaves_files_that_tools_find() {
     assert_eq!(printed.last().map(String::as_str), Some("cluster ready"));
 
     let parts: BTreeSet<String> = dev.pids().into_keys().collect();
-    let wanted = ["export", "meta-1", "meta-2", "meta-3", "node-1", "node-2", "node-3"];
+    let wanted = [
+        "export", "meta-1", "meta-2", "meta-3", "mover", "node-1", "node-2", "node-3",
+    ];
     assert_eq!(parts, BTreeSet::from(wanted.map(String::from)));
     for (part, pid) in dev.pids() {
         assert!(

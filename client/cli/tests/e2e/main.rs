@@ -37,6 +37,7 @@ mod memory;
 mod migrate;
 mod missing_copy;
 mod monitoring;
+mod movers;
 mod nbd_clients;
 mod nodes;
 mod on_full;

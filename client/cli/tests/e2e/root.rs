@@ -141,7 +141,13 @@ fn the_root_is_replaced_under_load_and_waits_for_a_host_that_is_away() {
     assert!(finish.wait(BOUND).unwrap().success());
     says(&dev, 6, "access rotate-root --finish", "no replacement");
 
-    for file in ["operator.cairn", "node.cairn", "away.cairn", "export.cairn"] {
+    for file in [
+        "operator.cairn",
+        "node.cairn",
+        "away.cairn",
+        "export.cairn",
+        "mover.cairn",
+    ] {
         assert!(wait_until(BOUND, || load(&dev, file).roots.0.len() == 1), "{file}");
         assert!(load(&dev, file).old_cluster_key.is_none());
     }

@@ -63,12 +63,14 @@ fn a_bundle_has_all_hosts_and_no_key_no_token_and_no_guest_data() {
         files["bundle.json"]
     );
     for (name, words, count) in [
-        ("/log.txt", " starts", 7),
+        ("/log.txt", " starts", 8),
         ("/log.txt", "TRACE", 0),
-        ("/metrics.txt", "cairn_build_info", 7),
-        ("/process.txt", "MemTotal", 7),
-        ("/config.toml", "[cluster]", 7),
+        ("/metrics.txt", "cairn_build_info", 8),
+        ("/process.txt", "MemTotal", 8),
+        ("/config.toml", "[cluster]", 8),
         ("/config.toml", "[keys.vault]", 1),
+        ("/config.toml", "[stores.local]", 8),
+        ("/config.toml", "file://", 0),
         ("status.json", "rebuild_after_ms", 4),
         ("events.json", "`locked` was created", 1),
     ] {
@@ -158,17 +160,21 @@ fn secrets(dev: &Dev) -> Vec<Vec<u8>> {
     let lines = run(grep.args(["-rhIE", "^(cluster_)?key = "]).arg(dev.path())).out;
     assert_eq!(
         lines.lines().count(),
-        4,
-        "the keys of operator, node, export and cluster"
+        5,
+        "the keys of operator, node, export, mover and cluster"
     );
     let mut keys = Vec::from_iter(
         lines
             .lines()
             .map(|line| BASE64_STANDARD.decode(line.rsplit(['"', ':']).nth(1).unwrap()).unwrap()),
     );
-    let kek = fs::read_to_string(dev.path().join("keys/default.kek")).unwrap();
-    keys.push(cairn_crypt::Kek::from_hex(kek.trim().as_bytes()).unwrap().0.to_vec());
-    assert!(keys.iter().all(|key| shows(&lines, key) || shows(&kek, key)));
+    let keks =
+        ["default", "backup"].map(|name| fs::read_to_string(dev.path().join(format!("keys/{name}.kek"))).unwrap());
+    keys.extend(
+        keks.iter()
+            .map(|kek| cairn_crypt::Kek::from_hex(kek.trim().as_bytes()).unwrap().0.to_vec()),
+    );
+    assert!(keys.iter().all(|key| shows(&lines, key) || shows(&keks.concat(), key)));
     all.extend(keys);
 
     let operator = Config::load(&dev.path().join("cairn.toml"))

@@ -16,7 +16,9 @@ use serde_json::{Value, json};
 use crate::support::cluster::{WHOLE_BOUND, ends, log_of, metric};
 use crate::support::start;
 
-const PARTS: [&str; 7] = ["meta-1", "meta-2", "meta-3", "node-1", "node-2", "node-3", "export"];
+const PARTS: [&str; 8] = [
+    "meta-1", "meta-2", "meta-3", "node-1", "node-2", "node-3", "export", "mover",
+];
 
 fn deployed(name: &str) -> String {
     fs::read_to_string(format!("{}/../deploy/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()

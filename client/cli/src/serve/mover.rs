@@ -1,0 +1,77 @@
+//! `cairn serve mover`: flags and configuration become a mover.
+
+use std::collections::BTreeMap;
+
+use cairn_api::limits::STORES_MAX;
+use cairn_cli::config::Config;
+use cairn_http::{HttpPort, serve_metrics};
+use cairn_mover::{Mover, Stores};
+use cairn_ops::Failure;
+use cairn_trust::Role;
+use tokio::sync::watch;
+
+use super::reload::Reloader;
+use super::{Settings, Shutdown, args, credential, shutdown_requested};
+use crate::args::Global;
+use crate::context::{self, named_config};
+
+pub(crate) fn run(global: &'static Global, args: &'static args::Mover) -> Result<(), Failure> {
+    let config = named_config(global)?;
+    let settings = Settings::new(global.log.as_deref(), &args.process, &config.process_of("mover"));
+    let stores = Stores::default();
+    stores.configure(stores_of(&config)?);
+    let found = context::credential(global, &config)?;
+    let section = config.mover.clone().unwrap_or_default();
+    let mover = Mover {
+        meta: credential::client(&found, &[Role::Mover], "run a mover")?,
+        name: args.name.clone().or(section.name).unwrap_or_else(super::host_name),
+        keys: config.keks(),
+        stores: stores.clone(),
+        commit_interval: section.commit_interval.map(|span| span.0),
+    };
+    let metrics = settings.http_port()?;
+    let reloader = Reloader {
+        global,
+        flags: &args.process,
+        started: config,
+        section: "mover",
+        http: metrics.clone(),
+        credential: credential::Follower::new(found, mover.meta.clone()),
+        part: Box::new(move |config, _| stores_of(config).map(|all| stores.configure(all))),
+    };
+    if args.process.check {
+        return reloader.check();
+    }
+    super::run("mover", &settings, |shutdown| {
+        reloader.spawn();
+        serve(mover, metrics, shutdown)
+    })
+}
+
+/// It asks no store: one that is away must not keep the mover from the others.
+fn stores_of(config: &Config) -> Result<BTreeMap<String, cairn_stores::Settings>, Failure> {
+    if config.stores.len() > STORES_MAX {
+        return Err(Failure::usage(format!("a mover has at most {STORES_MAX} stores")).hint("Remove some."));
+    }
+    config
+        .stores
+        .keys()
+        .map(|name| Ok((name.clone(), config.store(name)?)))
+        .collect()
+}
+
+async fn serve(mover: Mover, metrics: Option<HttpPort>, shutdown: Shutdown) -> Result<(), Failure> {
+    let _metrics = match metrics {
+        Some(port) => Some(
+            serve_metrics(port, mover.meta.identity())
+                .await
+                .map_err(super::metrics_failure)?,
+        ),
+        None => None,
+    };
+    let name = watch::Sender::new(format!("mover/{}", mover.name));
+    super::diagnostics::answer_as(mover.meta.clone(), name.subscribe());
+    super::systemd::ready();
+    mover.run(shutdown_requested(shutdown)).await;
+    Ok(())
+}

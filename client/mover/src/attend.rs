@@ -1,0 +1,199 @@
+//! The loop: it tells the leader how far the jobs are, starts new ones, and stops those that are no longer its own.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Instant;
+
+use cairn_api::limits::JOBS_PER_MOVER_MAX;
+use cairn_api::{Code, admin, internal};
+use cairn_offsite::Progress;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use crate::fault::Fault;
+use crate::job::Job;
+use crate::limits::{CALL_INTERVAL_MIN, CALL_PAUSE, LEAVE_BOUND, QUERIES_MAX, QUERY_BOUND, RATE_SAMPLES_MAX};
+use crate::{Mover, care};
+
+impl Mover {
+    /// Works until `stop` completes, and then leaves its jobs to other movers. Needs a tokio runtime with workers.
+    pub async fn run(self, stop: impl Future<Output = ()>) {
+        let meta = self.meta.clone();
+        let mut work = Work {
+            mover: self,
+            id: u64::from_le_bytes(*cairn_trust::random()),
+            jobs: BTreeMap::new(),
+            queries: BTreeMap::new(),
+        };
+        tokio::select! {
+            never = work.attend() => match never {},
+            never = meta.watch() => match never {},
+            () = stop => {}
+        }
+        work.leave().await;
+    }
+
+    async fn answer(&self, query: &internal::CatalogQuery) {
+        let listed = timeout(QUERY_BOUND, async {
+            let place = self.stores.get(&query.store)?;
+            let store = place
+                .open_for_list(&self.keys, &query.store_id, query.as_of_unix_ms)
+                .await?;
+            Ok(care::list(&store, query).await?)
+        });
+        let late = format!(
+            "store `{}` does not answer: see the log of mover {}",
+            query.store, self.name
+        );
+        let listed = listed.await.unwrap_or(Err(Fault::new(Code::StoreUnreachable, late)));
+        let mut answer = listed.unwrap_or_else(|fault| internal::AnswerQueryRequest {
+            failure: Some(fault.into()),
+            ..Default::default()
+        });
+        answer.id = query.id;
+        if let Err(error) = self.meta.answer_query(answer).await {
+            tracing::warn!("can't send a list of backups: {error}");
+        }
+    }
+}
+
+struct Work {
+    mover: Mover,
+    id: u64,
+    /// A job that was stopped stays until its thread has ended. So it never runs twice in one process.
+    jobs: BTreeMap<u64, Running>,
+    queries: BTreeMap<u64, JoinHandle<()>>,
+}
+
+struct Running {
+    thread: JoinHandle<()>,
+    /// Dropping it stops the job.
+    wanted: Option<oneshot::Sender<Infallible>>,
+    progress: Arc<Progress>,
+    /// The last reports: when, bytes done, and bytes transferred.
+    samples: VecDeque<(Instant, u64, u64)>,
+}
+
+impl Work {
+    async fn attend(&mut self) -> Infallible {
+        let mut complaint = None;
+        loop {
+            let (request, pause) = (self.request(), sleep(CALL_INTERVAL_MIN));
+            match self.mover.meta.attend(request).await {
+                Ok(answer) => {
+                    complaint = None;
+                    self.obey(answer);
+                    pause.await;
+                }
+                Err(error) => {
+                    if complaint.replace(error.code) != Some(error.code) {
+                        tracing::warn!("can't ask for jobs: {error}");
+                    }
+                    sleep(CALL_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Only this forgets jobs. Else: 1. The leader answers with a job. 2. The job ends. 3. The answer starts it again.
+    fn request(&mut self) -> internal::AttendRequest {
+        self.jobs.retain(|_, job| !job.thread.is_finished());
+        self.queries.retain(|_, thread| !thread.is_finished());
+        metrics::gauge!("cairn_mover_jobs").set(self.jobs.len() as f64);
+        self.mover.stores.count_traffic();
+        internal::AttendRequest {
+            mover: self.id,
+            host: self.mover.name.clone(),
+            stores: self.mover.stores.names(),
+            jobs: self.jobs.iter_mut().map(|(id, job)| (*id, job.report())).collect(),
+            queries: self.queries.keys().copied().collect(),
+            leaving: false,
+        }
+    }
+
+    fn obey(&mut self, answer: internal::AttendResponse) {
+        for (id, job) in &mut self.jobs {
+            job.wanted.take_if(|_| answer.jobs.iter().all(|it| it.id != *id));
+        }
+        for order in answer.jobs {
+            if self.jobs.len() < JOBS_PER_MOVER_MAX && !self.jobs.contains_key(&order.id) {
+                self.start(order);
+            }
+        }
+        for query in answer.queries {
+            if self.queries.len() < QUERIES_MAX && !self.queries.contains_key(&query.id) {
+                let (id, mover) = (query.id, self.mover.clone());
+                self.queries
+                    .extend(spawn(async move || mover.answer(&query).await).map(|thread| (id, thread)));
+            }
+        }
+    }
+
+    fn start(&mut self, order: internal::MoverJob) {
+        let (id, (wanted, unwanted)) = (order.id, oneshot::channel());
+        let job = Job::new(self.mover.clone(), self.id, order);
+        let progress = job.progress.clone();
+        if let Some(thread) = spawn(async move || job.run(unwanted).await) {
+            self.jobs.insert(
+                id,
+                Running {
+                    thread,
+                    wanted: Some(wanted),
+                    progress,
+                    samples: VecDeque::new(),
+                },
+            );
+        }
+    }
+
+    async fn leave(mut self) {
+        self.obey(internal::AttendResponse::default());
+        let began = Instant::now();
+        while !self.request().jobs.is_empty() && began.elapsed() < LEAVE_BOUND {
+            sleep(CALL_INTERVAL_MIN).await;
+        }
+        let goodbye = internal::AttendRequest {
+            leaving: true,
+            ..self.request()
+        };
+        // Without the goodbye, the others wait until the lease has ended.
+        let _ = timeout(LEAVE_BOUND, self.mover.meta.attend(goodbye)).await;
+    }
+}
+
+impl Running {
+    fn report(&mut self) -> admin::JobProgress {
+        let now = self.progress.get();
+        if self.samples.len() == RATE_SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+        self.samples
+            .push_back((Instant::now(), now.done_bytes, now.transferred_bytes));
+        let (since, done, transferred) = self.samples[0];
+        let rate = |new: u64, old: u64| (new.saturating_sub(old) as f64 / since.elapsed().as_secs_f64()) as u64;
+        admin::JobProgress {
+            phase: now.phase.name().to_string(),
+            done_bytes: now.done_bytes,
+            total_bytes: now.total_bytes,
+            bytes_per_second: rate(now.transferred_bytes, transferred),
+            seconds_left: now
+                .total_bytes
+                .saturating_sub(now.done_bytes)
+                .checked_div(rate(now.done_bytes, done)),
+        }
+    }
+}
+
+/// Jobs compress and encrypt. On the runtime's workers, they would hold up the reports that keep their leases.
+fn spawn(work: impl AsyncFnOnce() + Send + 'static) -> Option<JoinHandle<()>> {
+    let (runtime, thread) = (
+        tokio::runtime::Handle::current(),
+        std::thread::Builder::new().name("cairn-job".into()),
+    );
+    let spawned = thread.spawn(move || runtime.block_on(work()));
+    spawned
+        .inspect_err(|error| tracing::error!("can't start a thread: {error}"))
+        .ok()
+}

@@ -1,0 +1,223 @@
+//! What needs only the store: listing, deleting, verifying and sweeping. Commands without a cluster use it too.
+
+use std::fmt::Display;
+use std::str::FromStr;
+use std::time::Instant;
+
+use cairn_api::admin::StoredBackup;
+use cairn_api::internal::{AnswerQueryRequest, CatalogQuery, FinishJobRequest, MoverJob, SeriesDamage};
+use cairn_api::limits::DAMAGED_SERIES_MAX;
+use cairn_offsite::{Backup, Catalog, Damage, Error, ErrorKind, Progress, Result, Series, SeriesId, Store};
+use cairn_stores::Remote;
+use futures_util::{StreamExt as _, stream};
+
+use crate::fault::shortened;
+use crate::limits::{PAGE_BACKUPS, PAGE_TIME, SERIES_AT_ONCE};
+
+/// The complete backups of a catalog in the store of this name.
+pub fn stored(store: &str, catalog: &Catalog) -> Vec<StoredBackup> {
+    let owner = &catalog.owner;
+    let entry = |backup: &Backup| StoredBackup {
+        store: store.to_string(),
+        series: catalog.series.to_string(),
+        volume: owner.name.clone(),
+        tenant: owner.tenant.clone(),
+        cluster_id: owner.cluster.to_string(),
+        volume_id: owner.volume.0,
+        name: backup.label.name.clone(),
+        taken_unix_ms: backup.label.taken_unix_ms,
+        size_bytes: backup.size_bytes,
+        data_bytes: backup.data_bytes,
+        lost_bytes: backup.lost_bytes,
+        damaged: backup.damaged,
+        schedule: backup.label.schedule.clone(),
+        consistency_group_id: backup.label.group.as_ref().map(|group| group.id.to_string()),
+    };
+    catalog.backups.iter().map(entry).collect()
+}
+
+pub(crate) async fn list(store: &Store, query: &CatalogQuery) -> Result<AnswerQueryRequest> {
+    let mut ids = select(store, &query.series).await?;
+    // A series that has vanished is behind too (BK9).
+    let known = query.last_runs.keys().filter(|_| query.series.is_empty());
+    ids.extend(known.filter_map(|id| id.parse::<SeriesId>().ok()));
+    ids.retain(|id| id.to_string() > query.after);
+    ids.sort_by_cached_key(ToString::to_string);
+    ids.dedup();
+    let (mut answer, began, last) = (AnswerQueryRequest::default(), Instant::now(), ids.last().copied());
+    let series = |id: SeriesId| Series {
+        id,
+        confirmed: query.last_runs.get(&id.to_string()).and_then(|run| run.parse().ok()),
+    };
+    let mut catalogs = stream::iter(ids)
+        .map(|id| async move { (id, store.catalog(series(id)).await) })
+        .buffered(SERIES_AT_ONCE);
+    while let Some((id, catalog)) = catalogs.next().await {
+        match catalog {
+            Ok(Some(it)) if query.volume.is_empty() || it.owner.name == query.volume => {
+                answer.backups.extend(stored(&query.store, &it))
+            }
+            Ok(_) => {}
+            Err(error) if is_about_one_series(&error) => note_damage(&mut answer.damage, id, "", &error),
+            Err(error) => return Err(error),
+        }
+        if Some(id) != last && (answer.backups.len() >= PAGE_BACKUPS || began.elapsed() >= PAGE_TIME) {
+            answer.next = Some(id.to_string());
+            break;
+        }
+    }
+    Ok(answer)
+}
+
+pub(crate) async fn delete(store: &Store, order: &MoverJob, report: &mut FinishJobRequest) -> Result<()> {
+    match store
+        .delete(series_of(order)?, std::slice::from_ref(&order.backup))
+        .await
+    {
+        // The leader has seen the backup, so an earlier attempt has deleted it.
+        Err(error) if error.kind == ErrorKind::NotFound => Ok(()),
+        deleted => deleted.map(|catalog| confirm(report, &catalog)),
+    }
+}
+
+/// Reads the backups that `order` names, and has the next ones renew what is damaged (BK12).
+///
+/// # Errors
+/// The store fails, or something is damaged. `report` then has all damage that was found.
+pub async fn verify(store: &Store, order: &MoverJob, progress: &Progress, report: &mut FinishJobRequest) -> Result<()> {
+    let (name, mut verdict) = (Some(order.backup.as_str()).filter(|name| !name.is_empty()), Ok(()));
+    for id in select(store, &order.series).await? {
+        let series = with_last_run(order, id);
+        let checked = async {
+            let catalog = match catalog_of(store, series).await {
+                Err(error) if error.kind == ErrorKind::NotFound && order.series.is_empty() => return Ok(Ok(())),
+                catalog => catalog?,
+            };
+            let found = store.verify(&catalog, name, progress).await?;
+            let result = report.result.get_or_insert_default();
+            result.store_bytes += found.read_bytes;
+            result.lost_bytes += found.lost_bytes;
+            record(store, series, &found.damage, report).await;
+            Ok(found.check())
+        };
+        let checked = checked.await;
+        verdict = verdict.and(checked.or_else(|error| pass_over(id, error, report))?);
+    }
+    verdict
+}
+
+/// Extends the locks if that is due (BK15), and deletes what no backup has needed within the store's `grace`.
+///
+/// # Errors
+/// As [`verify`].
+pub async fn sweep(store: &Store, remote: &Remote, order: &MoverJob, report: &mut FinishJobRequest) -> Result<()> {
+    // First, because a secret that may not delete must still extend all locks.
+    let mut verdict = remote.maintain(store).await;
+    let one = |series| async move { (series, store.sweep(series, remote.settings().grace).await) };
+    for some in select(store, &order.series).await?.chunks(SERIES_AT_ONCE) {
+        for (series, swept) in
+            futures_util::future::join_all(some.iter().map(|id| one(with_last_run(order, *id)))).await
+        {
+            match swept {
+                Ok(swept) => {
+                    report.result.get_or_insert_default().store_bytes += swept.deleted_bytes;
+                    if let Some(why) = swept.skipped {
+                        note(report, format_args!("series {} was left alone: {why}", series.id));
+                    }
+                    record(store, series, &swept.damage, report).await;
+                    if let Some(first) = swept.damage.first() {
+                        verdict = verdict.and(Err(Error::new(ErrorKind::Damaged, first.to_string())));
+                    }
+                }
+
+                Err(error) => verdict = verdict.and(pass_over(series.id, error, report)?),
+            }
+        }
+    }
+    verdict
+}
+
+fn is_about_one_series(error: &Error) -> bool {
+    matches!(error.kind, ErrorKind::Damaged | ErrorKind::NewerFormat)
+}
+
+/// One bad series must not keep the job from the others: its error is the inner one.
+fn pass_over(id: SeriesId, error: Error, report: &mut FinishJobRequest) -> Result<Result<()>> {
+    if !is_about_one_series(&error) {
+        return Err(error);
+    }
+    note_damage(&mut report.damage, id, "", &error);
+    Ok(Err(error))
+}
+
+async fn record(store: &Store, series: Series, damage: &[Damage], report: &mut FinishJobRequest) {
+    let Some(first) = damage.first() else { return };
+    let volume = store
+        .catalog(series)
+        .await
+        .ok()
+        .flatten()
+        .map(|it| it.owner.name)
+        .unwrap_or_default();
+    note_damage(&mut report.damage, series.id, &volume, first);
+    if let Err(error) = store.record_damage(series, damage).await {
+        note(
+            report,
+            format_args!("back `{volume}` up with --full, because the damage can't be noted: {error}"),
+        );
+    }
+}
+
+pub(crate) fn note_damage(all: &mut Vec<SeriesDamage>, series: SeriesId, volume: &str, what: impl Display) {
+    if all.len() < DAMAGED_SERIES_MAX {
+        all.push(SeriesDamage {
+            series: series.to_string(),
+            volume: volume.to_string(),
+            message: shortened(what.to_string()),
+        });
+    }
+}
+
+/// Adds to what the user should know.
+pub(crate) fn note(report: &mut FinishJobRequest, words: impl Display) {
+    let note = &mut report.result.get_or_insert_default().note;
+    *note = Some(shortened(
+        note.take().map_or(words.to_string(), |old| format!("{old}; {words}")),
+    ));
+}
+
+pub(crate) fn confirm(report: &mut FinishJobRequest, catalog: &Catalog) {
+    (report.series, report.run) = (catalog.series.to_string(), catalog.run.to_string());
+}
+
+async fn select(store: &Store, series: &str) -> Result<Vec<SeriesId>> {
+    match series {
+        "" => store.series().await,
+        one => Ok(vec![parse(one)?]),
+    }
+}
+
+pub(crate) fn parse<T: FromStr>(id: &str) -> Result<T> {
+    id.parse().map_err(|_| {
+        Error::new(
+            ErrorKind::Usage,
+            format!("`{id}` is no id: see `cairn backup list --json`"),
+        )
+    })
+}
+
+pub(crate) fn series_of(order: &MoverJob) -> Result<Series> {
+    Ok(with_last_run(order, parse(&order.series)?))
+}
+
+pub(crate) fn with_last_run(order: &MoverJob, id: SeriesId) -> Series {
+    Series {
+        id,
+        confirmed: order.last_run.parse().ok(),
+    }
+}
+
+pub(crate) async fn catalog_of(store: &Store, series: Series) -> Result<Catalog> {
+    let missing = || Error::new(ErrorKind::NotFound, format!("series {} has no backup", series.id));
+    store.catalog(series).await?.ok_or_else(missing)
+}

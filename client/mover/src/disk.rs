@@ -1,0 +1,148 @@
+//! The cluster's side of a job: a snapshot that it reads, or a volume that it writes.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use bytes::Bytes;
+use cairn_api::admin::VolumeSelector;
+use cairn_api::{Code, MetaClient, admin};
+use cairn_client::driver::OpenError;
+use cairn_client::volume::api::VolumeError;
+use cairn_client::{Changes, Volume};
+use cairn_offsite::{Error, ErrorKind, Extents, Sink, Source, Uuid, async_trait};
+
+use crate::fault::Fault;
+use crate::limits::IO_BOUND;
+use crate::stores::lock;
+
+pub(crate) struct Disk<'a> {
+    meta: &'a MetaClient,
+    volume: &'a Volume,
+    bases: Mutex<BTreeMap<[u8; 16], Arc<Changes<'a>>>>,
+    /// The first failure of the cluster. The errors of a run can't tell it from one of the store.
+    fault: OnceLock<Fault>,
+}
+
+/// The snapshots and bookmarks of a volume that have a name.
+pub(crate) async fn snapshots_of(
+    meta: &MetaClient,
+    volume_id: u64,
+) -> Result<impl Iterator<Item = admin::Snapshot>, Fault> {
+    let all = meta.all_snapshots(VolumeSelector::id(volume_id)).await?;
+    Ok(all.snapshots.into_iter().filter(|it| !it.hidden))
+}
+
+impl<'a> Disk<'a> {
+    pub(crate) fn new(meta: &'a MetaClient, volume: &'a Volume) -> Disk<'a> {
+        Disk {
+            meta,
+            volume,
+            bases: Mutex::default(),
+            fault: OnceLock::new(),
+        }
+    }
+
+    /// The cause of an error of work on this disk.
+    pub(crate) fn blame(&self, error: Error) -> Fault {
+        self.fault.get().cloned().unwrap_or_else(|| error.into())
+    }
+
+    fn fail(&self, fault: Fault) -> Error {
+        Error::new(ErrorKind::Failed, self.fault.get_or_init(|| fault).message.clone())
+    }
+
+    /// An operation waits for ever while too few replicas answer. A job must not: others wait for its place.
+    async fn bounded<T>(&self, operation: impl Future<Output = Result<T, VolumeError>>) -> Result<T, Error> {
+        let (code, why) = match tokio::time::timeout(IO_BOUND, operation).await {
+            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Err(error @ VolumeError::NoSpace)) => (Code::NoSpace, error.to_string()),
+            // The leader may have taken this mover for dead. The next attempt finds out what is left.
+            Ok(Err(error @ (VolumeError::Fenced | VolumeError::Lost(_) | VolumeError::Gone(_)))) => {
+                (Code::Busy, error.to_string())
+            }
+            Ok(Err(error)) => (Code::JobFailed, error.to_string()),
+            Err(_) => (
+                Code::JobFailed,
+                "too few replicas answer: `cairn status` shows who is missing".to_string(),
+            ),
+        };
+        Err(self.fail(Fault::new(code, format!("`{}`: {why}", self.volume.name()))))
+    }
+
+    async fn name_of(&self, snapshot: Uuid) -> Result<Option<String>, Fault> {
+        let (mut all, id) = (
+            snapshots_of(self.meta, self.volume.id().0.0).await?,
+            snapshot.to_string(),
+        );
+        Ok(all.find(|it| it.id == id).map(|it| it.name))
+    }
+
+    /// `None` if the snapshot has left no bookmark, or only one on another line.
+    async fn changes_since(&self, snapshot: Uuid) -> Result<Option<Arc<Changes<'a>>>, Fault> {
+        if let Some(known) = lock(&self.bases).get(&snapshot.0) {
+            return Ok(Some(known.clone()));
+        }
+        let Some(name) = self.name_of(snapshot).await? else {
+            return Ok(None);
+        };
+        let changes = match self.volume.changes_since(&name).await {
+            Err(OpenError::NotFound(_) | OpenError::MarkUnusable(_)) => return Ok(None),
+            changes => Arc::new(changes?),
+        };
+        // A newer snapshot may have taken the name meanwhile. The list since that one would lack changes (BK5).
+        if self.name_of(snapshot).await? != Some(name) {
+            return Ok(None);
+        }
+        lock(&self.bases).insert(snapshot.0, changes.clone());
+        Ok(Some(changes))
+    }
+}
+
+#[async_trait]
+impl Source for Disk<'_> {
+    async fn has_base(&self, snapshot: Uuid) -> Result<bool, Error> {
+        Ok(self
+            .changes_since(snapshot)
+            .await
+            .map_err(|fault| self.fail(fault))?
+            .is_some())
+    }
+
+    async fn extents(&self, since: Option<Uuid>, range: Range<u64>) -> Result<Extents, Error> {
+        let (offset, length) = (range.start, range.end - range.start);
+        let runs = match since {
+            None => self.bounded(self.volume.block_status(offset, length)).await?,
+            Some(since) => {
+                let changes = lock(&self.bases)
+                    .get(&since.0)
+                    .cloned()
+                    .expect("`has_base` has found it");
+                self.bounded(changes.list(offset, length)).await?
+            }
+        };
+        let (mut ranges, mut end) = (Vec::new(), offset);
+        for run in runs {
+            ranges.extend(run.data.then_some(end..end + run.length));
+            end += run.length;
+        }
+        Ok(Extents { ranges, end })
+    }
+
+    async fn read(&self, range: Range<u64>) -> Result<Option<Bytes>, Error> {
+        let read = async {
+            match self.volume.read(range.start, (range.end - range.start) as u32).await {
+                Err(VolumeError::Damaged) => Ok(None),
+                other => other.map(Some),
+            }
+        };
+        self.bounded(read).await
+    }
+}
+
+#[async_trait]
+impl Sink for Disk<'_> {
+    async fn write(&self, offset: u64, data: Bytes) -> Result<(), Error> {
+        self.bounded(self.volume.write(offset, data)).await
+    }
+}

@@ -1,0 +1,198 @@
+//! One job: its attempts, and its report.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::task::Poll;
+
+use cairn_api::Code;
+use cairn_api::admin::JobKind;
+use cairn_api::internal::{FinishJobRequest, MoverJob};
+use cairn_client::Client;
+use cairn_offsite::{Progress, Store, Tuning};
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use crate::fault::Fault;
+use crate::limits::{ATTEMPT_PAUSE, ATTEMPTS_MAX, CALL_PAUSE};
+use crate::{Mover, backup, care, restore};
+
+pub(crate) struct Job {
+    pub(crate) mover: Mover,
+    mover_id: u64,
+    pub(crate) order: MoverJob,
+    pub(crate) progress: Arc<Progress>,
+    /// The client of this attempt.
+    client: Cell<Option<Client>>,
+    /// The leader drops the job when it has the report, perhaps before its answer is here.
+    is_reporting: Cell<bool>,
+}
+
+impl Job {
+    pub(crate) fn new(mover: Mover, mover_id: u64, order: MoverJob) -> Job {
+        Job {
+            mover,
+            mover_id,
+            order,
+            progress: Arc::default(),
+            client: Cell::default(),
+            is_reporting: Cell::default(),
+        }
+    }
+
+    /// Ends when the leader has the result, or no longer wants it.
+    pub(crate) async fn run(&self, unwanted: oneshot::Receiver<Infallible>) {
+        let MoverJob {
+            id,
+            store,
+            volume,
+            backup,
+            ..
+        } = &self.order;
+        let kind = format!("{:?}", self.order.kind()).to_lowercase();
+        tracing::info!(job = id, store, volume, backup, "{kind} begins");
+        let stopped = async {
+            let _ = unwanted.await;
+            while self.is_reporting.get() {
+                sleep(CALL_PAUSE).await;
+            }
+        };
+        let result = tokio::select! {
+            result = self.persist() => result,
+            () = stopped => "stopped",
+        };
+        tracing::info!(job = id, "{kind} {result}");
+        metrics::counter!("cairn_mover_jobs_total", "kind" => kind, "result" => result).increment(1);
+        self.end_client().await;
+    }
+
+    async fn persist(&self) -> &'static str {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let mut report = FinishJobRequest {
+                mover: self.mover_id,
+                id: self.order.id,
+                ..Default::default()
+            };
+            let fault = match without_panic(self.attempt(&mut report)).await {
+                Ok(()) => return "done",
+                Err(fault) if fault.code == Code::JobNotFound => return "stopped",
+                Err(fault) => fault,
+            };
+            tracing::warn!(
+                job = self.order.id,
+                attempts,
+                code = fault.code.as_str(),
+                "{}",
+                fault.message
+            );
+            self.end_client().await;
+            if !fault.may_pass() || attempts == ATTEMPTS_MAX {
+                self.mover
+                    .stores
+                    .get(&self.order.store)
+                    .iter()
+                    .for_each(|place| place.close());
+                report.failure = Some(fault.into());
+                if let Err(refusal) = self.send(&report).await {
+                    tracing::warn!(job = self.order.id, "can't report the failure: {}", refusal.message);
+                    sleep(ATTEMPT_PAUSE).await;
+                }
+                return "failed";
+            }
+            metrics::counter!("cairn_mover_retries_total").increment(1);
+            sleep(ATTEMPT_PAUSE * attempts).await;
+        }
+    }
+
+    async fn attempt(&self, report: &mut FinishJobRequest) -> Result<(), Fault> {
+        let order = &self.order;
+        let store = self
+            .open_store(order.restore.as_ref().and_then(|it| it.as_of_unix_ms))
+            .await?;
+        report.store_id = store.id().to_string();
+        match order.kind() {
+            JobKind::Backup => backup::run(self, &store, report).await?,
+            JobKind::Restore => return restore::run(self, &store, report).await,
+            JobKind::Delete => care::delete(&store, order, report).await?,
+            JobKind::Verify => {
+                care::verify(&store, order, &self.progress, report).await?;
+                if order.against_volume {
+                    backup::compare(self, &store, report).await?;
+                }
+            }
+            JobKind::Sweep => care::sweep(&store, &self.mover.stores.get(&order.store)?.remote, order, report).await?,
+            JobKind::Unspecified => {
+                return Err(Fault::new(Code::JobFailed, "this job needs a newer mover: upgrade it"));
+            }
+        }
+        self.send(report).await
+    }
+
+    /// Waits for a leader for as long as it takes: the work is done, and nobody else can get the job meanwhile.
+    pub(crate) async fn send(&self, report: &FinishJobRequest) -> Result<(), Fault> {
+        self.mover.stores.count_traffic();
+        loop {
+            self.is_reporting.set(true);
+            let answer = self.mover.meta.finish_job(report.clone()).await;
+            self.is_reporting.set(false);
+            match answer.map_err(Fault::from) {
+                Err(fault) if fault.may_pass() => sleep(ATTEMPT_PAUSE).await,
+                answer => return answer.map(drop),
+            }
+        }
+    }
+
+    async fn open_store(&self, as_of_unix_ms: Option<u64>) -> Result<Store, Fault> {
+        let place = self.mover.stores.get(&self.order.store)?;
+        let store = place
+            .open(&self.mover.keys, &self.order.store_id, as_of_unix_ms)
+            .await?;
+        Ok(match self.mover.commit_interval {
+            Some(commit_interval) => store.with_tuning(Tuning {
+                commit_interval,
+                ..Tuning::default()
+            }),
+            None => store,
+        })
+    }
+
+    /// What meta calls this job when it holds a volume.
+    pub(crate) fn words(&self) -> String {
+        format!(
+            "job {} of mover {:.64} (process {})",
+            self.order.id,
+            self.mover.name,
+            std::process::id()
+        )
+    }
+
+    /// Each attempt has a client of its own, so that nothing of an earlier one is still under way.
+    pub(crate) async fn start_client(&self) -> Result<Client, Fault> {
+        let client = Client::start_in_background(self.mover.meta.clone(), &self.words(), self.mover.keys.clone()).await;
+        let client = client.map_err(|error| Fault::new(Code::JobFailed, error.to_string()))?;
+        self.client.set(Some(client.clone()));
+        Ok(client)
+    }
+
+    async fn end_client(&self) {
+        if let Some(client) = self.client.take() {
+            // This only detaches. If it fails, the leader treats the client as dead.
+            let _ = client.shut_down().await;
+        }
+    }
+}
+
+/// A bug must fail its job. Else the leader would give that job out for ever.
+async fn without_panic(attempt: impl Future<Output = Result<(), Fault>>) -> Result<(), Fault> {
+    let mut attempt = Box::pin(attempt);
+    let bug = |_| {
+        Poll::Ready(Err(Fault::new(
+            Code::JobFailed,
+            "the mover has a bug: report it, with its log",
+        )))
+    };
+    std::future::poll_fn(|cx| catch_unwind(AssertUnwindSafe(|| attempt.as_mut().poll(cx))).unwrap_or_else(bug)).await
+}

@@ -1,0 +1,168 @@
+//! A restore writes the new volume `NAME.restoring`, as an import. The leader renames it, or deletes it.
+
+use std::collections::BTreeMap;
+
+use cairn_api::admin::VolumeSelector;
+use cairn_api::internal::FinishJobRequest;
+use cairn_api::names::RESTORING;
+use cairn_api::{Code, MetaClient, admin};
+use cairn_client::Volume;
+use cairn_offsite::{Source as _, Store, VolumeInfo};
+use cairn_proto::limits::SECTOR_BYTES;
+
+use crate::backup::owner_of;
+use crate::care::{catalog_of, confirm, note, series_of};
+use crate::disk::Disk;
+use crate::fault::Fault;
+use crate::job::Job;
+
+/// It also sends the report, because the volume must still be attached then.
+pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<(), Fault> {
+    let (meta, options) = (&job.mover.meta, job.order.restore.clone().unwrap_or_default());
+    let series = series_of(&job.order)?;
+    let catalog = catalog_of(store, series).await?;
+    let mut reader = store
+        .reader(series.id, catalog.find(&job.order.backup)?, options.skip_damaged)
+        .await?;
+    let created = create(job, reader.volume(), &options, report).await?;
+    let volume = begin_import(job, &created).await?;
+    let disk = Disk::new(meta, &volume);
+    let restored = reader
+        .restore(&disk, &job.progress)
+        .await
+        .map_err(|error| disk.blame(error))?;
+    let result = report.result.get_or_insert_default();
+    (result.volume_bytes, result.lost_bytes) = (restored.written_bytes, restored.zeroed.bytes);
+    result.store_bytes = job.progress.get().transferred_bytes;
+    if restored.zeroed.bytes > 0 {
+        note(
+            report,
+            format_args!("zeroes stand in the place of data at {}", restored.zeroed),
+        );
+    }
+    if options.take_over {
+        confirm(
+            report,
+            &store.take_over(series, &owner_of(job, created.id), None).await?,
+        );
+    }
+    job.send(&FinishJobRequest {
+        restored_volume_id: created.id,
+        ..report.clone()
+    })
+    .await
+}
+
+/// What a backup keeps for its restore. Labels and schedules stay out: a copy for a drill must not get backups.
+pub(crate) fn settings_of(volume: &admin::Volume) -> BTreeMap<String, String> {
+    let all = [
+        ("replicas", volume.replicas.to_string()),
+        ("write_quorum", volume.write_quorum.to_string()),
+        ("allow_single_replica", volume.allow_single_replica.to_string()),
+        ("shared", volume.shared.to_string()),
+        ("on_full", volume.on_full().as_str_name().to_string()),
+        ("failure_domain", volume.failure_domain().as_str_name().to_string()),
+        ("profile", volume.profile().to_string()),
+        ("kek", volume.key.clone().unwrap_or_default().kek),
+    ];
+    all.into_iter().map(|(key, value)| (key.to_string(), value)).collect()
+}
+
+async fn create(
+    job: &Job,
+    old: &VolumeInfo,
+    options: &admin::RestoreOptions,
+    report: &mut FinishJobRequest,
+) -> Result<admin::Volume, Fault> {
+    let (meta, setting) = (&job.mover.meta, |key: &str| {
+        old.settings.get(key).map_or("", String::as_str)
+    });
+    let old_kek = (old.encrypted && !options.decrypt).then(|| setting("kek").to_string());
+    let mut request = admin::CreateVolumeRequest {
+        name: format!("{}{RESTORING}", job.order.volume),
+        tenant: job.order.tenant.clone(),
+        size_bytes: old.size_bytes,
+        allow_single_replica: setting("allow_single_replica") == "true",
+        shared: setting("shared") == "true",
+        on_full: admin::OnFull::from_str_name(setting("on_full"))
+            .unwrap_or_default()
+            .into(),
+        kek: options.kek.clone().or(old_kek),
+        profile: options.profile.as_deref().unwrap_or(setting("profile")).to_string(),
+        ..Default::default()
+    };
+    delete_leftover(meta, &request.name).await?;
+    if !request.profile.is_empty() {
+        match meta.create_volume(request.clone()).await {
+            Err(error) if error.code == Code::ProfileNotFound && options.profile.is_none() => {}
+            answer => return Ok(answer?),
+        }
+        let profile = std::mem::take(&mut request.profile);
+        note(
+            report,
+            format_args!("this cluster has no profile `{profile}`, so the volume has none"),
+        );
+    }
+    request.replicas = setting("replicas").parse().unwrap_or_default();
+    request.write_quorum = setting("write_quorum").parse().unwrap_or_default();
+    request.set_failure_domain(admin::FailureDomain::from_str_name(setting("failure_domain")).unwrap_or_default());
+    meta.create_volume(request).await.map_err(|error| match error.code {
+        Code::NotEnoughDevices => Fault::new(error.code, format!("{}. Or restore with --profile.", error.message)),
+        // Another attempt has just created it.
+        Code::NameTaken => Fault::new(Code::Busy, error.message),
+        _ => error.into(),
+    })
+}
+
+/// Deletes what an earlier attempt has left. The name was free when the leader queued the job.
+async fn delete_leftover(meta: &MetaClient, name: &str) -> Result<(), Fault> {
+    let (volume, force) = (VolumeSelector::name(name), true);
+    match meta.delete_volume(admin::DeleteVolumeRequest { volume, force }).await {
+        Err(error) if error.code != Code::VolumeNotFound => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// From here on no guest gets the volume, and the leader deletes it if this client leaves.
+async fn begin_import(job: &Job, created: &admin::Volume) -> Result<Volume, Fault> {
+    let meta = &job.mover.meta;
+    let update = admin::UpdateVolumeRequest {
+        volume: VolumeSelector::id(created.id),
+        ..Default::default()
+    };
+    let disturbed = || Fault::new(Code::Busy, format!("somebody else has taken volume `{}`", created.name));
+    let failed = |error: cairn_api::ClientError| match error.code {
+        Code::VolumeNotFound | Code::StaleGeneration => disturbed(),
+        _ => error.into(),
+    };
+
+    let volume = job.start_client().await?.open(&created.name).await.map_err(|error| {
+        let mut fault = Fault::from(error);
+        if fault.code == Code::KeyUnavailable {
+            fault.message += ". Give the mover that key, or restore with --kek or --decrypt.";
+        }
+        fault
+    })?;
+    if volume.id().0.0 != created.id {
+        return Err(disturbed());
+    }
+    // The first operation attaches.
+    let disk = Disk::new(meta, &volume);
+    disk.extents(None, 0..SECTOR_BYTES as u64)
+        .await
+        .map_err(|error| disk.blame(error))?;
+    drop(disk);
+    let held = meta.get_volume(update.volume.clone().into()).await.map_err(failed)?;
+    // A restore writes no zeroes, so what an earlier guest has written would stay.
+    let own = held
+        .attachment
+        .filter(|it| it.address == job.words() && held.guest_turn == created.guest_turn + 1);
+    let import = Some(admin::ImportStep {
+        client_id: own.ok_or_else(disturbed)?.client_id,
+        ..Default::default()
+    });
+    meta.update_volume(admin::UpdateVolumeRequest { import, ..update })
+        .await
+        .map_err(failed)?;
+    Ok(volume)
+}

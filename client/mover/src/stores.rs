@@ -1,0 +1,147 @@
+//! The stores of the configuration. Each stays open between jobs, which saves requests.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use cairn_api::Code;
+use cairn_client::keys::Keks;
+use cairn_offsite::{OpenOptions, Store};
+use cairn_stores::{Remote, Settings};
+
+use crate::fault::Fault;
+
+/// The stores of a mover, by name. Clones share them.
+#[derive(Clone, Default)]
+pub struct Stores(Arc<Mutex<BTreeMap<String, Arc<Place>>>>);
+
+pub(crate) struct Place {
+    name: String,
+    pub(crate) remote: Remote,
+    /// Without the rate. Else a listing, and with it a restore, would time out behind the packs of a backup.
+    for_lists: Remote,
+    opened: Mutex<Option<Store>>,
+
+    /// The traffic that the metrics have.
+    counted: Mutex<[u64; 3]>,
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Stores {
+    /// Later jobs use these stores, and read their secrets and keys anew.
+    pub fn configure(&self, all: BTreeMap<String, Settings>) {
+        let mut places = lock(&self.0);
+        places.retain(|name, place| all.get(name) == Some(place.remote.settings()));
+        places.values().for_each(|place| place.close());
+        for (name, settings) in all {
+            places.entry(name.clone()).or_insert_with(|| {
+                Arc::new(Place {
+                    name,
+                    for_lists: Remote::new(Settings {
+                        rate: None,
+                        ..settings.clone()
+                    }),
+                    remote: Remote::new(settings),
+                    opened: Mutex::default(),
+
+                    counted: Mutex::default(),
+                })
+            });
+        }
+    }
+
+    pub(crate) fn names(&self) -> Vec<String> {
+        lock(&self.0).keys().cloned().collect()
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Result<Arc<Place>, Fault> {
+        let words = || format!("the mover has no store `{name}` any more: add [stores.{name}] to its configuration");
+        lock(&self.0)
+            .get(name)
+            .cloned()
+            .ok_or_else(|| Fault::new(Code::NoMover, words()))
+    }
+
+    pub(crate) fn count_traffic(&self) {
+        let names = [
+            "cairn_mover_requests_total",
+            "cairn_mover_sent_bytes_total",
+            "cairn_mover_received_bytes_total",
+        ];
+        for place in lock(&self.0).values() {
+            let (jobs, lists) = (place.remote.traffic(), place.for_lists.traffic());
+            let now = [
+                jobs.requests + lists.requests,
+                jobs.sent_bytes,
+                jobs.received_bytes + lists.received_bytes,
+            ];
+            let before = std::mem::replace(&mut *lock(&place.counted), now);
+            for (i, name) in names.into_iter().enumerate() {
+                metrics::counter!(name, "store" => place.name.clone()).increment(now[i] - before[i]);
+            }
+        }
+    }
+}
+
+impl Place {
+    /// The store must have `id`, unless that is empty (BK9).
+    pub(crate) async fn open(&self, keys: &Keks, id: &str, as_of_unix_ms: Option<u64>) -> Result<Store, Fault> {
+        let is_wanted = |store: &Store| as_of_unix_ms.is_none() && store.id().to_string() == id;
+        if let Some(kept) = lock(&self.opened).clone().filter(is_wanted) {
+            return Ok(kept);
+        }
+        let store = self
+            .remote
+            .open(
+                keys,
+                OpenOptions {
+                    id: None,
+                    as_of_unix_ms,
+                },
+            )
+            .await?;
+        if as_of_unix_ms.is_none() {
+            *lock(&self.opened) = Some(store.clone());
+        }
+        self.check_id(store, id)
+    }
+
+    pub(crate) async fn open_for_list(
+        &self,
+        keys: &Keks,
+        id: &str,
+        as_of_unix_ms: Option<u64>,
+    ) -> Result<Store, Fault> {
+        self.check_id(
+            self.for_lists
+                .open(
+                    keys,
+                    OpenOptions {
+                        id: None,
+                        as_of_unix_ms,
+                    },
+                )
+                .await?,
+            id,
+        )
+    }
+
+    fn check_id(&self, store: Store, id: &str) -> Result<Store, Fault> {
+        if id.is_empty() || store.id().to_string() == id {
+            return Ok(store);
+        }
+        let (name, found) = (&self.name, store.id());
+        let words = format!(
+            "store `{name}` has the id {found}, and the cluster knows {id}: check the URL, and whether it is mounted. \
+             If the new store is meant, run `cairn store forget {name}`"
+        );
+        Err(Fault::new(Code::StoreMissing, words))
+    }
+
+    /// The next job opens the store anew.
+    pub(crate) fn close(&self) {
+        *lock(&self.opened) = None;
+    }
+}

@@ -1,6 +1,6 @@
 # shellcheck shell=bash disable=SC2154
 # What each script of a `Host` can use. $dev is the directory of the cluster.
-export CAIRN_CREDENTIAL=$dev/admin.cairn
+export CAIRN_CONFIG=$dev/cairn.toml CAIRN_PLANTED=none
 
 # await COMMAND...: waits until it succeeds.
 await() {

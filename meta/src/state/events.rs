@@ -144,7 +144,7 @@ numbered! {
         SnapshotRead = 238,
         /// Somebody has got a backup of the metadata.
         MetadataBackedUp = 239,
-        /// Somebody has asked for a backup, a restore, a deletion, a verification or a sweep.
+        /// Somebody has asked for a job of a mover, such as a backup or a restore.
         JobQueued = 150,
         /// Such a job is done. The successes of schedules have no event.
         JobDone = 151,

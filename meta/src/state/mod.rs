@@ -143,6 +143,11 @@ impl State {
         let by = logged.by.as_ref().map_or("", |caller| &caller.name);
         let first_event = self.last_event + 1;
         let outcome = self.dispatch(time_ms, by, &logged.command);
+        if let (Command::CreateVolume(_), Some(caller), Ok(Outcome::Volume(id, _))) =
+            (&logged.command, &logged.by, &outcome)
+        {
+            self.note_creator(time_ms, caller, *id);
+        }
         self.events
             .change_range(first_event.., |_, event| event.by.clone_from(&logged.by));
         self.follow_changes();

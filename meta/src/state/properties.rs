@@ -228,6 +228,7 @@ fn any_command() -> impl Strategy<Value = Command> {
             NoteDevices { devices }.into()
         }),
         any_life_command(),
+        super::offsite::tests::any_job_command(),
         (0..3u32).prop_map(|level| RaiseFeatureLevel { level }.into()),
         (0..9u64, any::<u64>()).prop_map(|(id, directory)| AddMember {
             id,

@@ -136,7 +136,8 @@ pub(super) async fn list_series(mut call: Call, mut request: ListSeriesRequest) 
         for id in ids {
             let volume = state.volumes().get(&id);
             let name = volume
-                .map(|it| it.shown_name())
+                .filter(|it| it.trash.is_none())
+                .map(|it| it.name.clone())
                 .or_else(|| (id == METADATA_ID).then(|| METADATA.to_string()));
             let Some(name) = name.filter(|name| access.reaches(Rpc::ListSeries, tenant_of(name), false)) else {
                 continue;

@@ -51,7 +51,7 @@ impl Fixture {
     }
 
     /// An attempt that only has to be committed.
-    fn ready(&mut self, volume: VolumeId, name: &str) -> CreateSnapshots {
+    pub(crate) fn ready(&mut self, volume: VolumeId, name: &str) -> CreateSnapshots {
         let Volume {
             generation, size_bytes, ..
         } = self.0.volumes[&volume];

@@ -16,12 +16,13 @@ use std::collections::BTreeMap;
 use cairn_api::names::RESTORING;
 use cairn_api::{Code, admin};
 use cairn_proto::ids::{Layer, VolumeId};
+use cairn_trust::Role;
 pub use end::{CancelJob, DropSeries, FinishJob, ForgetStore};
 pub use queue::QueueJob;
 pub(crate) use queue::{check_store_name, snapshot_name};
 
 use super::Refusal;
-use super::access::{Access, Rpc};
+use super::access::{Access, Caller, Rpc};
 use super::codec::{numbered, record};
 use super::history::RequestId;
 use super::map::Map;
@@ -186,8 +187,8 @@ record! {
         pub group_volumes: u32,
         /// The snapshot of the owner that was taken for it.
         pub snapshot: Option<Layer>,
-        /// Volumes up to this id are older than the job, so no restore touches them.
-        pub last_volume: VolumeId,
+        /// The volume that a mover has last created for a restore.
+        pub partial: Option<VolumeId>,
         /// The principal that has asked; empty for the leader.
         pub creator: String,
         /// Unix time of the proposer, in milliseconds.
@@ -330,9 +331,12 @@ impl Offsite {
     }
 
     /// The open restore that fills a volume of this name.
-    pub(super) fn restore_into(&self, name: &str) -> Option<&Job> {
+    pub(super) fn restore_into(&self, name: &str) -> Option<u64> {
         let target = name.strip_suffix(RESTORING)?;
-        self.open.values().find(|job| job.order.target() == Some(target))
+        self.open
+            .iter()
+            .find(|(_, job)| job.order.target() == Some(target))
+            .map(|(id, _)| *id)
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
@@ -361,7 +365,16 @@ impl State {
     pub(super) fn is_being_restored(&self, id: VolumeId, volume: &Volume) -> bool {
         self.offsite
             .restore_into(&volume.name)
-            .is_some_and(|job| job.last_volume < id)
+            .is_some_and(|job| self.offsite.open[&job].partial == Some(id))
+    }
+
+    /// Gives a new volume to its restore, if a mover has created it. A user's volume is never the job's to delete.
+    pub(super) fn note_creator(&mut self, time_ms: u64, caller: &Caller, id: VolumeId) {
+        if let Some(job) = self.offsite.restore_into(&self.volumes[&id].name)
+            && self.access(caller, time_ms).is_ok_and(|it| it.roles.has(Role::Mover))
+        {
+            self.offsite.open.get_mut(&job).expect("it was just found").partial = Some(id);
+        }
     }
 
     /// Whether the volume of the series was deleted, or its store forgotten.

@@ -208,7 +208,7 @@ impl State {
                 request,
                 group_volumes,
                 snapshot,
-                last_volume: VolumeId(self.last_volume),
+                partial: None,
                 creator: by.to_string(),
                 created_ms: time_ms,
                 end: None,

@@ -101,6 +101,21 @@ async fn device_loads(meta: MetaClient) -> Result<BTreeMap<String, DeviceLoad>, 
     Ok(loads)
 }
 
+async fn series(meta: MetaClient, volume: Option<VolumeSelector>) -> Result<ListSeriesResponse, ClientError> {
+    let (mut series, mut next) = (Vec::new(), Some(0));
+    while let Some(from) = next.filter(|_| series.len() < VOLUMES_MAX) {
+        let page = meta
+            .list_series(ListSeriesRequest {
+                volume: volume.clone(),
+                from,
+            })
+            .await?;
+        series.extend(page.series);
+        next = page.next;
+    }
+    Ok(ListSeriesResponse { series, next })
+}
+
 /// An empty name stands for all volumes.
 fn selector(volume: &str) -> Option<VolumeSelector> {
     VolumeSelector::name(volume).filter(|_| !volume.is_empty())
@@ -145,6 +160,30 @@ impl Visit<'_> {
     pub(crate) async fn snapshots(&self, name: &str) -> Known<ListSnapshotsResponse> {
         let volume = VolumeSelector::name(name);
         ask!(self, &format!("list the snapshots of `{name}`"), all_snapshots(volume))
+    }
+
+    pub(crate) async fn series(&self, volume: &str) -> Known<ListSeriesResponse> {
+        self.need("ListSeries")?;
+        self.ask(&format!("list the last backups {volume}"), |meta| {
+            series(meta, selector(volume))
+        })
+        .await
+    }
+
+    pub(crate) async fn stores(&self) -> Known<Stores> {
+        self.need("ListStores")?;
+        let request = Default::default();
+        ask!(self, "list the stores", list_stores(request))
+    }
+
+    /// All open jobs, or a page of the newest ones.
+    pub(crate) async fn jobs(&self, open: bool) -> Known<ListJobsResponse> {
+        self.need("ListJobs")?;
+        let request = Default::default();
+        match open {
+            true => ask!(self, "list the open jobs", all_jobs(open)),
+            false => ask!(self, "list the jobs", list_jobs(request)),
+        }
     }
 
     pub(crate) async fn trash(&self, after: u64) -> Known<ListTrashResponse> {

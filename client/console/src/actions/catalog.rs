@@ -45,6 +45,16 @@ const ALL: &[Action] = &[
         fields: &[("snapshot", "Name of the snapshot", "monday"), ("expire", "Delete it after", "7d")],
     },
     Action {
+        id: "back-up", label: "Back up", call: "CreateBackups", then: "backups", is_dangerous: false,
+        about: "A mover uploads what has changed since the last backup. The guest goes on.",
+        command: "backup create {on} --to={store} --no-wait", fields: &[("store", "Store, if there are several", "")],
+    },
+    Action {
+        id: "cancel-job", label: "Cancel job", call: "CancelJob", then: "backups", is_dangerous: false,
+        about: "The job ends. A restore leaves no volume, and a schedule tries again later.",
+        command: "backup cancel {on}", fields: &[],
+    },
+    Action {
         id: "clone", label: "Clone", call: "CloneVolume", then: "volume", is_dangerous: false,
         about: "A clone is ready at once. It reads from the snapshot whatever it has not written itself.",
         command: "volume clone {on} {name}", fields: &[("name", "Name of the new volume", "vm2")],

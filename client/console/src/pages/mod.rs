@@ -1,5 +1,6 @@
 //! The pages. Each asks for all that it needs at once, and bounds each of its lists.
 
+mod backups;
 mod devices;
 mod events;
 mod exports;
@@ -26,6 +27,7 @@ pub(crate) async fn get(name: &str, visit: &Visit<'_>) -> Page {
         "volumes" => Box::pin(volumes::page(visit)),
         "trash" => Box::pin(volumes::trash(visit)),
         "volume" => Box::pin(volume::page(visit)),
+        "backups" => Box::pin(backups::page(visit)),
         "devices" => Box::pin(devices::grid(visit)),
         "node" => Box::pin(devices::node(visit)),
         "device" => Box::pin(devices::device(visit)),

@@ -18,12 +18,13 @@ use std::collections::BTreeMap;
 
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     let name = visit.params.get("name");
-    let (volume, history, slow, heal, snapshots, recent) = tokio::join!(
+    let (volume, history, slow, heal, snapshots, series, recent) = tokio::join!(
         visit.volume(name),
         visit.history(name, ""),
         visit.explain_slow(name),
         visit.explain_heal(name),
         visit.snapshots(name),
+        visit.series(name),
         visit.events(name, GLANCE_MAX),
     );
     let volume = volume?;
@@ -46,7 +47,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
             name,
             about,
             html! {
-                @for id in ["snapshot", "resize", "limit", "delete"] { (button(visit, id, name)) }
+                @for id in ["snapshot", "back-up", "resize", "limit", "delete"] { (button(visit, id, name)) }
                 @if volume.guest.is_some() { (button(visit, "evict", name)) }
             },
         ))
@@ -68,6 +69,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
             div.stack {
                 (card("Where its time goes", "", time_spent(&slow)))
                 (card("Snapshots and clones", "", family))
+                (super::backups::of_volume(&series))
                 (events::recent(&recent, name))
             }
             div.stack {
@@ -110,7 +112,8 @@ fn details(volume: &Volume) -> Markup {
         (fact("Tenant", volume.tenant()))
         (fact("Encryption key", volume.key.as_ref().map_or("", |it| it.kek.as_str())))
         @for it in &volume.schedules {
-            (fact("Schedule", format!("{}: every {}, keeps {}", it.name, text::span(it.every_ms), it.keep)))
+            @let place = it.store.as_ref().map(|store| format!(" in store {store}")).unwrap_or_default();
+            (fact("Schedule", format!("{}: every {}, keeps {}{place}", it.name, text::span(it.every_ms), it.keep)))
         }
         (fact("Labels", html! { @for (key, value) in &volume.labels { span.tag { (key) "=" (value) } } }))
         (fact("Created", time(volume.created_unix_ms)))

@@ -93,6 +93,11 @@ fn watch_a_guest(dev: &Dev, browser: &Browser) {
     });
     assert!(is_drawn, "{}", browser.text("main"));
     browser.screenshots("volume");
+    browser.click("Back up");
+    browser.submit(&[]);
+    browser.sees("tbody", "in use since");
+    browser.sees("main", "backup vm1@");
+    browser.screenshots("backups");
     browser.click("Exports");
     browser.sees("tbody", "vm1");
     browser.click("Events");

@@ -1,0 +1,125 @@
+//! Stores, jobs, and the last backup of each volume. No page reads a store: each request there costs money.
+
+use cairn_api::admin::*;
+use cairn_api::names::METADATA;
+use cairn_ops::Failure;
+use maud::{Markup, html};
+
+use crate::actions::button;
+use crate::layout::Page;
+use crate::limits::{GLANCE_MAX, ROWS_MAX};
+use crate::source::{Known, Visit};
+use crate::text::{self, bytes};
+use crate::widgets::*;
+
+pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
+    let (stores, series, open, recent) =
+        tokio::join!(visit.stores(), visit.series(""), visit.jobs(true), visit.jobs(false));
+    let (stores, series, open, recent) = (stores?, series?, open?, recent?);
+    let mut found = Vec::from_iter(
+        series
+            .series
+            .iter()
+            .filter(|it| it.volume.contains(visit.params.get("q"))),
+    );
+    found.sort_by_key(|it| (it.failure.is_none(), it.current, it.taken_unix_ms));
+    let (shown, pager) = paged(&visit.params, &found, ROWS_MAX);
+    let rows = html! { @for it in shown { tr {
+        td { @if it.volume == METADATA { b { "The metadata" } } @else { (named("volume", &it.volume)) } }
+        (series_cells(it))
+    } } };
+    let none = "No volume to show has a backup. `cairn backup create` makes one.";
+    let volumes = html! {
+        (table(&["Volume", "Store", "Last backup", "State"], none, rows))
+        (pager)
+        @if series.next.is_some() { p.note { "More volumes have backups: see their own pages." } }
+    };
+    let names = Vec::from_iter(stores.stores.iter().map(|it| it.name.as_str()));
+    let about = "Movers copy volumes to stores outside the cluster.";
+    let body = html! {
+        (heading("Backups", about, search(&visit.params, "Search volumes", "")))
+        (super::problems::about(visit, &names))
+        div.stack {
+            (card("Volumes", prose("`cairn backup list` shows all backups"), volumes))
+            (card("Jobs", format!("{} open", open.jobs.len()), jobs(visit, &open.jobs, &recent.jobs)))
+            (card("Stores", "", store_table(&stores.stores)))
+        }
+    };
+    Ok(Page::new("Backups", "Backups", body))
+}
+
+/// The card on the page of a volume.
+pub(super) fn of_volume(series: &Known<ListSeriesResponse>) -> Markup {
+    html! { @if let Ok(answer) = series {
+        @let rows = html! { @for it in &answer.series { tr { (series_cells(it)) } } };
+        (card("Backups", "", table(&["Store", "Last backup", "State"], "The volume has no backup in a store.", rows)))
+    } }
+}
+
+fn series_cells(it: &Series) -> Markup {
+    html! {
+        td { (it.store) }
+        td { @if let Some(ms) = it.taken_unix_ms { (time(ms)) } @else { (text::DASH) } }
+        td.long {
+            @if let Some(failure) = &it.failure { (badge("bad", &failure.code)) " " (prose(&failure.message)) }
+            @else if it.current { (badge("good", "up to date")) }
+            @else if it.backup.is_some() { (badge("calm", "in use since")) }
+            @else { (badge("calm", "none")) }
+        }
+    }
+}
+
+/// Those that run, the next ones, and the last that have ended.
+fn jobs(visit: &Visit<'_>, open: &[Job], recent: &[Job]) -> Markup {
+    let with = |state| open.iter().rev().filter(move |it| it.state() == state);
+    let has_ended = |it: &&Job| it.ended_unix_ms.is_some() && open.iter().all(|open| open.id != it.id);
+    let shown = with(JobState::Running)
+        .take(ROWS_MAX)
+        .chain(with(JobState::Queued).take(GLANCE_MAX));
+    let shown = shown.chain(recent.iter().filter(has_ended).take(GLANCE_MAX));
+    let headings = [">Job", "What", "Store", "Queued", "State", "Details", ""];
+    table(
+        &headings,
+        "There is no job.",
+        html! { @for it in shown { (job(visit, it)) } },
+    )
+}
+
+fn job(visit: &Visit<'_>, it: &Job) -> Markup {
+    let tone = match it.state() {
+        JobState::Done => "good",
+        JobState::Failed => "bad",
+        _ => "calm",
+    };
+    html! { tr {
+        td.num.dim { (it.id) }
+        td { (it.kind().as_str()) " " b { (it.object()) } }
+        td { (it.store) }
+        td { (time(it.created_unix_ms)) }
+        td { (badge(tone, it.state().as_str())) }
+        td.long {
+            @if let Some(failure) = &it.failure { (prose(&failure.message)) }
+            @else if let Some(result) = &it.result { (bytes(result.store_bytes)) " " (prose(result.note())) }
+            @else if let Some(now) = &it.progress {
+                (bar("", text::percent(now.done_bytes, now.total_bytes)))
+                (now.phase) " on " (it.mover()) ", " (text::bandwidth(now.bytes_per_second))
+                @if let Some(left) = now.seconds_left { ", " (text::span(left.saturating_mul(1000))) " left" }
+            } @else { "waits for " (it.waits_for()) }
+        }
+        td.num { @if it.ended_unix_ms.is_none() { (button(visit, "cancel-job", &it.id.to_string())) } }
+    } }
+}
+
+fn store_table(stores: &[Store]) -> Markup {
+    let rows = html! { @for it in stores { tr {
+        td { b { (it.name) } }
+        td.long { @if it.movers.is_empty() { (badge("bad", "none runs")) } @else { (it.movers.join(", ")) } }
+        td { @if let Some(ms) = it.swept_unix_ms { (time(ms)) } @else { (text::DASH) } }
+        td.dim.mono { (it.id()) }
+    } } };
+    table(
+        &["Store", "Movers", "Last sweep", "Id"],
+        "No mover runs. `cairn serve mover` starts one.",
+        rows,
+    )
+}

@@ -136,6 +136,58 @@ tests:
               runbook: operate/troubleshooting.md#backup-old
   - interval: 1m
     input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="no-mover"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnNoMover, eval_time: 1m}
+      - {alertname: CairnNoMover, eval_time: 3m}
+      - alertname: CairnNoMover
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: no-mover, severity: warning}
+            exp_annotations:
+              summary: No running mover has a store that is needed
+              runbook: operate/troubleshooting.md#no-mover
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="backup-failing"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnBackupFailing, eval_time: 1m}
+      - {alertname: CairnBackupFailing, eval_time: 3m}
+      - alertname: CairnBackupFailing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: backup-failing, severity: warning}
+            exp_annotations:
+              summary: The last backup of a volume, or the last sweep, has failed
+              runbook: operate/troubleshooting.md#backup-failing
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="backup-late"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnBackupLate, eval_time: 1m}
+      - {alertname: CairnBackupLate, eval_time: 3m}
+      - alertname: CairnBackupLate
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: backup-late, severity: warning}
+            exp_annotations:
+              summary: A backup is older than two intervals of its schedule
+              runbook: operate/troubleshooting.md#backup-late
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="backup-damaged"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnBackupDamaged, eval_time: 1m}
+      - {alertname: CairnBackupDamaged, eval_time: 3m}
+      - alertname: CairnBackupDamaged
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: backup-damaged, severity: warning}
+            exp_annotations:
+              summary: A backup is damaged, or lacks blocks
+              runbook: operate/troubleshooting.md#backup-damaged
+  - interval: 1m
+    input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="node-down"}', values: 0 1x1 0}
     alert_rule_test:
       - {alertname: CairnNodeDown, eval_time: 1m}

@@ -63,6 +63,34 @@ groups:
         annotations:
           summary: The leader has written no backup of the metadata for 26 hours
           runbook: operate/troubleshooting.md#backup-old
+      - alert: CairnNoMover
+        expr: max by (job) (cairn_meta_problem{code="no-mover"}) > 0
+        for: 1m
+        labels: {code: no-mover, severity: warning}
+        annotations:
+          summary: No running mover has a store that is needed
+          runbook: operate/troubleshooting.md#no-mover
+      - alert: CairnBackupFailing
+        expr: max by (job) (cairn_meta_problem{code="backup-failing"}) > 0
+        for: 1m
+        labels: {code: backup-failing, severity: warning}
+        annotations:
+          summary: The last backup of a volume, or the last sweep, has failed
+          runbook: operate/troubleshooting.md#backup-failing
+      - alert: CairnBackupLate
+        expr: max by (job) (cairn_meta_problem{code="backup-late"}) > 0
+        for: 1m
+        labels: {code: backup-late, severity: warning}
+        annotations:
+          summary: A backup is older than two intervals of its schedule
+          runbook: operate/troubleshooting.md#backup-late
+      - alert: CairnBackupDamaged
+        expr: max by (job) (cairn_meta_problem{code="backup-damaged"}) > 0
+        for: 1m
+        labels: {code: backup-damaged, severity: warning}
+        annotations:
+          summary: A backup is damaged, or lacks blocks
+          runbook: operate/troubleshooting.md#backup-damaged
       - alert: CairnNodeDown
         expr: max by (job) (cairn_meta_problem{code="node-down"}) > 0
         for: 1m

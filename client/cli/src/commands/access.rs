@@ -58,7 +58,8 @@ Roles:
   observer     sees the cluster, but no data
   provisioner  creates, resizes and deletes volumes
   hypervisor   reads and writes volumes: runs `cairn serve export`
-  backup       sees volumes and where their replicas are
+  backup       takes and reads snapshots, and makes backups
+  mover        copies all volumes to stores, and restores them
   node         runs `cairn serve node`
   meta         runs `cairn serve meta`; the file gets the cluster key, and with it all rights
   guest        opens the volumes of --volume over NBD with TLS

@@ -1,14 +1,16 @@
 //! `cairn store`: the places of backups.
 
-use cairn_ops::Failure;
+use cairn_api::Json;
+use cairn_api::admin::{ForgetStoreRequest, ListStoresRequest, Stores};
+use cairn_ops::{Failure, Kind};
 use cairn_stores::Remote;
 use clap::Subcommand;
 use serde_json::json;
 
-use super::block_on;
+use super::{block_on, call, or_dash, utc};
 use crate::args::Global;
 use crate::context::command_config;
-use crate::output;
+use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum StoreCommand {
@@ -18,6 +20,18 @@ pub(crate) enum StoreCommand {
         /// A store of this host's configuration
         name: String,
         /// Don't ask whether its key has a copy outside the cluster
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// List the stores of the cluster, and their movers
+    #[command(visible_alias = "ls", after_help = "Example:\n  cairn store list")]
+    List,
+    /// Have the cluster forget a store, and cancel its jobs; the backups stay
+    #[command(after_help = "Example:\n  cairn store forget s3")]
+    Forget {
+        /// Its name, which another store may have from then on
+        name: String,
+        /// Don't ask
         #[arg(long, short)]
         yes: bool,
     },
@@ -37,6 +51,8 @@ pub(crate) enum StoreCommand {
 
 pub(crate) fn run(global: &Global, command: &StoreCommand) -> Result<(), Failure> {
     match command {
+        StoreCommand::List => list(global),
+        StoreCommand::Forget { name, yes } => forget(global, name, *yes),
         StoreCommand::Init { name, yes } => init(global, name, *yes),
         StoreCommand::Rekey { name, kek, yes } => rekey(global, name, kek, *yes),
     }
@@ -65,6 +81,47 @@ fn rekey(global: &Global, name: &str, kek: &str, yes: bool) -> Result<(), Failur
         &json!({ "name": name, "kek": kek, "old_keks": old }),
         || format!("store {name} is now under the key {kek}\nEach mover needs that key, and `kek = \"{kek}\"`.\n"),
     )
+}
+
+fn all(global: &Global) -> Result<Stores, Failure> {
+    call(global, "list the stores", async |meta| {
+        meta.list_stores(ListStoresRequest {}).await
+    })
+}
+
+fn list(global: &Global) -> Result<(), Failure> {
+    let all = all(global)?;
+    let mut table = Table::new(&["STORE", "MOVERS", "SWEPT", "ID"]);
+    for it in &all.stores {
+        let movers = (!it.movers.is_empty()).then(|| it.movers.join(","));
+        table.row([
+            it.name.as_str(),
+            or_dash(&movers),
+            or_dash(&it.swept_unix_ms.map(utc)),
+            or_dash(&it.id),
+        ]);
+    }
+    output::show(global.json, &Json(&all), || match all.stores.is_empty() {
+        true => "no running mover has a store: `cairn serve mover` starts one\n".to_string(),
+        false => table.render(),
+    })
+}
+
+fn forget(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {
+    if all(global)?.stores.iter().all(|it| it.name != name) {
+        return Err(Failure::new(Kind::NotFound, format!("there is no store `{name}`")).hint("See `cairn store list`."));
+    }
+    output::confirm(
+        &format!("Forget store {name}? The cluster will not notice if it has lost backups, or was replaced."),
+        yes,
+    )?;
+    let request = ForgetStoreRequest { name: name.to_string() };
+    let left = call(global, "forget the store", async |meta| {
+        meta.forget_store(request).await
+    })?;
+    output::show(global.json, &Json(&left), || {
+        format!("forgot store {name}; its backups stay\n")
+    })
 }
 
 fn confirm_copy(kek: &str, yes: bool) -> Result<(), Failure> {

@@ -31,6 +31,7 @@ mod guest;
 mod guide;
 mod hostile;
 mod impostor;
+mod jobs;
 mod limits;
 mod members;
 mod memory;

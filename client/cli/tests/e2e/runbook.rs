@@ -47,7 +47,7 @@ fn configure(dev: &Dev, part: &str, old: &str, new: &str) {
 }
 
 /// Restarts a part. Returns what sets its wall clock while it runs, to an offset such as `+2d`.
-fn with_clock(dev: &mut Dev, part: &str) -> impl Fn(&str) + use<> {
+pub(crate) fn with_clock(dev: &mut Dev, part: &str) -> impl Fn(&str) + use<> {
     let (file, mut env) = (dev.path().join("clock"), crate::clocks::wrong_by(""));
     env.retain(|(name, _)| *name != "FAKETIME");
     env.push(("FAKETIME_TIMESTAMP_FILE", file.display().to_string()));

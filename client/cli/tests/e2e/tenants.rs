@@ -18,7 +18,7 @@ const MIB: u32 = 1 << 20;
 const ENOSPC: u32 = 28;
 
 /// A cluster with the tenants `alpha` and `beta`. Each has the credential `TENANT-user`.
-fn start() -> Dev {
+pub(crate) fn start() -> Dev {
     let options = DevOptions::new(cairn()).volumes(&["demo:96M"]).device_size("64M");
     let dev = start_with(options.args(&["--metas", "1"]));
     for tenant in ["alpha", "beta"] {
@@ -37,12 +37,12 @@ fn start() -> Dev {
 }
 
 /// The line as a tenant runs it.
-fn by(dev: &Dev, tenant: &str, line: &str) -> String {
+pub(crate) fn by(dev: &Dev, tenant: &str, line: &str) -> String {
     format!("--credential {} {line}", dev.path().join(tenant).display())
 }
 
 #[track_caller]
-fn run_all(dev: &Dev, lines: &[&str]) {
+pub(crate) fn run_all(dev: &Dev, lines: &[&str]) {
     for line in lines {
         ends(dev, 0, line);
     }

@@ -205,7 +205,7 @@ fn cant<'a>(meta: &'a MetaClient, doing: &'a str) -> impl Fn(ClientError) -> Fai
 
 /// For a call that waits until a mover has read the store.
 fn patient(meta: &MetaClient) -> MetaClient {
-    meta.clone().with_patience(STORE_DEADLINE)
+    meta.clone().with_deadline(STORE_DEADLINE)
 }
 
 async fn create(meta: &MetaClient, args: &Create) -> Result<Vec<Job>, Failure> {

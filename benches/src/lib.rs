@@ -21,6 +21,7 @@ pub mod matrix;
 pub mod meta;
 pub mod migrate;
 pub mod neighbours;
+pub mod offsite;
 pub mod path;
 pub mod rebuild;
 pub mod report;

@@ -386,6 +386,31 @@ impl Dev {
         self.restarted.insert(part.to_string(), child);
     }
 
+    /// Appends sections to the configurations of the mover and of commands. It restarts the mover, and waits until the
+    /// cluster knows that the mover has this store.
+    pub fn add_store(&mut self, name: &str, sections: &str) {
+        for path in ["cairn.toml", "conf/mover.toml"].map(|file| self.path().join(file)) {
+            let written = fs::read_to_string(&path).and_then(|old| fs::write(&path, old + sections));
+            written.expect("the configuration can be changed");
+        }
+        let pid = self.pid("mover");
+        let line = CommandLine::of(pid).expect("the mover runs");
+        // After SIGKILL its jobs would wait for the end of their lease.
+        process::signal(pid, Signal::TERM);
+        assert!(
+            wait_until(STOP_BOUND, || process::is_gone(pid)),
+            "the mover does not end"
+        );
+        self.restart("mover", &line);
+        let is_known = || {
+            let stores = process::run(&mut self.cairn(&["store", "list"])).out;
+            stores
+                .lines()
+                .any(|line| line.starts_with(name) && line.contains("mover"))
+        };
+        assert!(wait_until(READY_BOUND, is_known), "no mover has the store {name}");
+    }
+
     /// SIGKILL to everything at once, `cairn dev` too.
     pub fn kill_all(self) -> DevDir {
         let mut pids: Vec<i32> = self.pids().into_values().collect();

@@ -127,7 +127,7 @@ pub(crate) struct ExportVolume {
     pub(crate) force: bool,
 }
 
-fn format() -> impl TypedValueParser<Value = Format> {
+pub(super) fn format() -> impl TypedValueParser<Value = Format> {
     PossibleValuesParser::new(Format::ALL.map(Format::name))
         .map(|name| Format::named(&name).expect("it is one of them"))
 }
@@ -230,11 +230,22 @@ pub(super) async fn export(global: &Global, ops: &Ops, args: &ExportVolume) -> R
         force: args.force,
     };
     let done = export::run(ops, &job, async |conversion| qemu::export(ops, &job, conversion).await).await?;
+    print_exported(global, &job, &done, serde_json::json!({}))
+}
+
+/// `more` has further keys for the JSON.
+pub(super) fn print_exported(
+    global: &Global,
+    args: &Export,
+    done: &export::Exported,
+    more: serde_json::Value,
+) -> Result<(), Failure> {
     let (data, size) = (ByteSize(done.data_bytes), ByteSize(done.size_bytes));
     let text = format!(
         "exported {} to {} ({}, {data} of {size})",
         args.source, done.file, done.format
     );
+    let done = output::With { message: done, more };
     if is_stdout(&args.output) {
         output::say(if global.json {
             serde_json::json!(done).to_string()

@@ -58,6 +58,7 @@ mod setup;
 mod shared_connection;
 mod slow;
 mod stand_in;
+mod stores;
 mod support;
 mod tenants;
 mod threads;

@@ -62,10 +62,8 @@ impl Bucket {
     }
 
     pub(super) async fn extend_lock(&self, name: &str, until_unix_ms: u64) -> Result<()> {
-        // The sweep reports a missing object. The others still need their locks.
-        let Some(version) = self.oldest_version(name).await? else {
-            return Ok(());
-        };
+        let missing = || Error::new(ErrorKind::NotFound, format!("{name} is missing"));
+        let version = self.oldest_version(name).await?.ok_or_else(missing)?;
         let (key, query) = (self.key(name), [("retention", ""), ("versionId", &version)]);
         let body = format!(
             "<Retention xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\

@@ -23,6 +23,7 @@ pub(super) struct Transport(HttpClient);
 impl Transport {
     pub(super) fn new(address: &Address, ca_file: Option<&Path>) -> Result<Transport> {
         // `reqwest` takes the provider of the process. It is an error only if there is one already.
+        #[allow(deprecated, reason = "the other provider needs the C library aws-lc")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let is_plain = address.endpoint.starts_with("http:");
         let options = ClientOptions::new()

@@ -1,5 +1,6 @@
 //! `cairn backup`: its arguments, and the calls that list backups and queue jobs.
 
+mod direct;
 mod jobs;
 mod text;
 
@@ -26,6 +27,7 @@ pub(crate) enum BackupCommand {
     #[command(visible_alias = "ls")]
     List(List),
     Restore(Restore),
+    Export(direct::Export),
     Verify(Verify),
     #[command(visible_alias = "rm")]
     Delete(Delete),
@@ -86,6 +88,8 @@ pub(crate) struct List {
     /// List what the store had then, as 2026-12-24T18:00:00Z, or as 2d for two days ago
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     as_of: Option<u64>,
+    #[command(flatten)]
+    direct: direct::Direct,
 }
 
 /// Make a new volume from a backup
@@ -135,10 +139,12 @@ pub(crate) struct Verify {
     #[command(flatten)]
     place: Place,
     /// Also compare the backup with the blocks of its volume that have not changed since
-    #[arg(long, requires = "backup")]
+    #[arg(long, requires = "backup", conflicts_with = "url")]
     against_volume: bool,
     #[command(flatten)]
     wait: Wait,
+    #[command(flatten)]
+    direct: direct::Direct,
 }
 
 /// Delete a backup. No other backup needs it
@@ -166,9 +172,24 @@ pub(crate) struct Sweep {
     store: Option<String>,
     #[command(flatten)]
     wait: Wait,
+    /// With --url: how long the objects of a deleted backup stay [default: 3d]
+    #[arg(long, value_name = "TIME", requires = "url")]
+    grace: Option<cairn_cli::config::Span>,
+    #[command(flatten)]
+    direct: direct::Direct,
 }
 
 pub(crate) fn run(global: &Global, command: &BackupCommand) -> Result<(), Failure> {
+    match command {
+        BackupCommand::Export(args) => block_on(direct::export(global, args)),
+        BackupCommand::List(args) if args.direct.url.is_some() => block_on(direct::list(global, args)),
+        BackupCommand::Verify(args) if args.direct.url.is_some() => block_on(direct::verify(global, args)),
+        BackupCommand::Sweep(args) if args.direct.url.is_some() => block_on(direct::sweep(global, args)),
+        _ => through_the_cluster(global, command),
+    }
+}
+
+fn through_the_cluster(global: &Global, command: &BackupCommand) -> Result<(), Failure> {
     let (meta, json) = (&meta_client(global)?, global.json);
     block_on(async {
         let (queued, wait) = match command {
@@ -185,6 +206,7 @@ pub(crate) fn run(global: &Global, command: &BackupCommand) -> Result<(), Failur
                 let all = list(meta, &args.place, args.volume.as_deref().unwrap_or(""), args.as_of).await?;
                 return text::print_list(json, &all);
             }
+            BackupCommand::Export(_) => unreachable!("an export needs no cluster"),
             BackupCommand::Jobs(args) => return jobs::list(meta, json, args).await,
             BackupCommand::Cancel { job } => {
                 let job = meta.cancel_job(CancelJobRequest { id: *job }).await;

@@ -21,9 +21,9 @@ same() { qemu-img compare -F raw "$1" "$(uri "$2")"; }
 io() { for disk in "$(uri "$1")" "$1.raw"; do printf '%s\n' "${@:2}" | qemu-io -d unmap -f raw "$disk"; done; }
 "#;
 
-struct Shell {
-    dir: PathBuf,
-    socket: PathBuf,
+pub(crate) struct Shell {
+    pub(crate) dir: PathBuf,
+    pub(crate) socket: PathBuf,
 }
 
 impl Shell {
@@ -44,19 +44,19 @@ impl Shell {
     }
 
     #[track_caller]
-    fn ok(&self, script: &str) -> String {
+    pub(crate) fn ok(&self, script: &str) -> String {
         let ran = self.run(script);
         assert!(ran.status.success(), "{}\n{}", ran.out, ran.err);
         ran.out
     }
 
     #[track_caller]
-    fn json(&self, line: &str) -> Value {
+    pub(crate) fn json(&self, line: &str) -> Value {
         serde_json::from_str(&self.ok(&format!("cairn --json {line}"))).unwrap()
     }
 
     #[track_caller]
-    fn fails(&self, script: &str, code: i32, words: &str) {
+    pub(crate) fn fails(&self, script: &str, code: i32, words: &str) {
         let ran = self.run(script);
         let said = ran.err.split_once("cairn: ").map_or("", |(_, said)| said);
         assert!(

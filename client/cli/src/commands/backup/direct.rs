@@ -1,0 +1,289 @@
+//! The commands that reach a store by themselves, without a cluster.
+
+use std::path::PathBuf;
+
+use cairn_api::Json;
+use cairn_api::admin::{Job, JobKind, JobState, ListBackupsResponse, ListJobsResponse, StoredBackup};
+use cairn_api::internal::{FinishJobRequest, MoverJob};
+use cairn_cli::config::{Span, StoreSection};
+use cairn_client::keys::{KekSource, Keks};
+use cairn_offsite::{OpenOptions, Progress, SeriesId, Store};
+use cairn_ops::image::Format;
+use cairn_ops::transfer::{backup, export};
+use cairn_ops::{Failure, Kind, Observer as _};
+use cairn_stores::Remote;
+use clap::Args;
+use serde_json::json;
+
+use super::text::{self, BackupName, parse_time, pick};
+use super::{List, Place, Sweep, Verify};
+use crate::args::Global;
+use crate::commands::progress::Terminal;
+use crate::commands::transfer::{format, print_exported};
+use crate::context::command_config;
+use crate::limits::JOB_POLL_INTERVAL;
+use crate::output;
+
+/// A store that the command line describes.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Without a cluster")]
+pub(crate) struct Direct {
+    /// The store, as `s3://BUCKET/PREFIX` or `file:///PATH`
+    #[arg(long, conflicts_with = "store")]
+    pub(super) url: Option<String>,
+    /// The file of its key-encryption key [default: the keys of the configuration]
+    #[arg(long, value_name = "FILE", requires = "url")]
+    key: Option<PathBuf>,
+    /// The S3 server [default: AWS]
+    #[arg(long, value_name = "URL", requires = "url")]
+    endpoint: Option<String>,
+    /// The bucket's region [default: us-east-1]
+    #[arg(long, requires = "url")]
+    region: Option<String>,
+    /// The certificates that vouch for the server [default: those of the system]
+    #[arg(long, value_name = "FILE", requires = "url")]
+    ca_file: Option<PathBuf>,
+    /// The access key [default: the AWS_… variables, or the instance's role]
+    #[arg(long, value_name = "FILE", requires = "url")]
+    secret_file: Option<PathBuf>,
+    #[arg(skip)]
+    grace: Option<Span>,
+}
+
+/// Write a backup as an image; needs no cluster
+#[derive(Args, Debug)]
+#[command(after_help = "\
+It takes the store from this host's configuration, or from --url.
+
+Example:
+  cairn backup export demo@latest -o demo.qcow2
+  cairn backup export db@latest -o db.qcow2 --url s3://backups/site-a --key backup.kek")]
+pub(crate) struct Export {
+    /// VOLUME@NAME, or VOLUME@latest
+    #[arg(value_parser = BackupName::whole)]
+    backup: BackupName,
+    /// The file to write; - for standard output
+    #[arg(long, short, value_name = "FILE")]
+    output: PathBuf,
+    /// qcow2 or raw [default: by the end of the file's name; qcow2 for standard output]
+    #[arg(long, value_parser = format(), hide_possible_values = true)]
+    format: Option<Format>,
+    /// Overwrite a file or a block device
+    #[arg(long)]
+    force: bool,
+    /// Read what the store had then, as 2026-12-24T18:00:00Z, or as 2d for two days ago
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    as_of: Option<u64>,
+    /// Write zeroes in the place of damaged and lost blocks, and say where
+    #[arg(long)]
+    skip_damaged: bool,
+    #[command(flatten)]
+    place: Place,
+    #[command(flatten)]
+    direct: Direct,
+}
+
+impl Direct {
+    /// `name` counts if there is no URL.
+    async fn open(&self, global: &Global, name: Option<&str>, as_of_unix_ms: Option<u64>) -> Result<Opened, Failure> {
+        let Direct {
+            url,
+            key,
+            endpoint,
+            region,
+            ca_file,
+            secret_file,
+            grace,
+        } = self.clone();
+        let settings = match url {
+            Some(url) => StoreSection {
+                url,
+                endpoint,
+                region,
+                ca_file,
+                secret_file,
+                grace,
+                ..Default::default()
+            }
+            .settings()?,
+            None => {
+                let config = command_config(global)?;
+                let only = config.stores.keys().next().filter(|_| config.stores.len() == 1);
+                let unclear = || {
+                    Failure::usage("no store is named")
+                        .hint("Say --url and --key, or --store for a store of this host's configuration.")
+                };
+                config.store(name.or(only.map(String::as_str)).ok_or_else(unclear)?)?
+            }
+        };
+        let keks = match key {
+            Some(path) => Keks::new(move |_| Ok(Some(KekSource::File(path.clone())))),
+            None => command_config(global)?.keks(),
+        };
+        let remote = Remote::new(settings);
+        let store = remote
+            .open(
+                &keks,
+                OpenOptions {
+                    id: None,
+                    as_of_unix_ms,
+                },
+            )
+            .await?;
+        Ok(Opened { remote, store })
+    }
+}
+
+struct Opened {
+    remote: Remote,
+    store: Store,
+}
+
+impl Opened {
+    async fn list(&self, place: &Place, volume: Option<&str>) -> Result<ListBackupsResponse, Failure> {
+        let (mut catalogs, errors) = match &place.series {
+            Some(id) => (
+                Vec::from_iter(self.store.catalog(series(id)?.into()).await?),
+                Vec::new(),
+            ),
+            None => self.store.catalogs().await?,
+        };
+        catalogs.retain(|it| volume.is_none_or(|name| it.owner.name == name));
+        let url = &self.remote.settings().url;
+        Ok(ListBackupsResponse {
+            backups: catalogs.iter().flat_map(|it| cairn_mover::stored(url, it)).collect(),
+            unreadable: errors.into_iter().map(|error| error.what).collect(),
+            next: None,
+        })
+    }
+
+    async fn find(&self, place: &Place, wanted: &BackupName) -> Result<StoredBackup, Failure> {
+        pick(&self.list(place, Some(&wanted.volume)).await?, wanted).cloned()
+    }
+
+    /// Prints what a job of the cluster would.
+    fn report(
+        &self,
+        json: bool,
+        mut job: Job,
+        report: FinishJobRequest,
+        verdict: cairn_offsite::Result<()>,
+    ) -> Result<(), Failure> {
+        let result = report.result.unwrap_or_default();
+        if let Err(error) = verdict {
+            let others = report
+                .damage
+                .into_iter()
+                .skip(1)
+                .map(|it| format!("Also: {}", it.message));
+            return Err(others.chain(result.note).fold(error.into(), Failure::add_hint));
+        }
+        job.set_state(JobState::Done);
+        (job.store, job.result) = (self.remote.settings().url.clone(), Some(result));
+        let answer = ListJobsResponse {
+            jobs: vec![job],
+            more: false,
+        };
+        output::show(json, &Json(&answer), || text::outcome(&answer.jobs[0]))
+    }
+}
+
+fn series(id: &str) -> Result<SeriesId, Failure> {
+    id.parse()
+        .map_err(|_| Failure::usage(format!("`{id}` is no series")).hint("See `cairn backup list --json`."))
+}
+
+pub(super) async fn list(global: &Global, args: &List) -> Result<(), Failure> {
+    let opened = args.direct.open(global, None, args.as_of).await?;
+    text::print_list(global.json, &opened.list(&args.place, args.volume.as_deref()).await?)
+}
+
+pub(super) async fn export(global: &Global, args: &Export) -> Result<(), Failure> {
+    let opened = args
+        .direct
+        .open(global, args.place.store.as_deref(), args.as_of)
+        .await?;
+    let found = opened.find(&args.place, &args.backup).await?;
+    let source = format!("{}@{}", found.volume, found.name);
+    let catalog = opened.store.catalog(series(&found.series)?.into()).await?;
+    let catalog = catalog.ok_or_else(|| Failure::new(Kind::NotFound, format!("{source} was just deleted")))?;
+    let reader = opened
+        .store
+        .reader(catalog.series, catalog.find(&found.name)?, args.skip_damaged)
+        .await?;
+    let was_encrypted = reader.volume().encrypted;
+    let job = export::Export {
+        source,
+        output: args.output.clone(),
+        format: args.format,
+        since: None,
+        base: None,
+        force: args.force,
+    };
+    let (done, zeroed) = backup::export(reader, &job, &Terminal).await?;
+    if was_encrypted {
+        output::say(format!(
+            "cairn: volume `{}` was encrypted, but its export is plaintext",
+            found.volume
+        ));
+    }
+    if zeroed.bytes > 0 {
+        output::say(format!(
+            "cairn: the image has zeroes in the place of damaged data: {zeroed}"
+        ));
+    }
+    print_exported(global, &job, &done, json!({ "lost_bytes": zeroed.bytes }))
+}
+
+pub(super) async fn verify(global: &Global, args: &Verify) -> Result<(), Failure> {
+    let opened = args.direct.open(global, None, None).await?;
+    let mut job = Job {
+        kind: JobKind::Verify.into(),
+        ..Default::default()
+    };
+    let mut series = args.place.series.clone().unwrap_or_default();
+    if let Some(wanted) = &args.backup {
+        let found = opened.find(&args.place, wanted).await?;
+        (series, job.volume, job.backup) = (
+            found.series,
+            Some(found.volume),
+            wanted.name.as_ref().map(|_| found.name),
+        );
+    }
+    let order = MoverJob {
+        series,
+        backup: job.backup().into(),
+        ..Default::default()
+    };
+    let (progress, mut report) = (Progress::default(), FinishJobRequest::default());
+    let shown = async {
+        let mut meter = Terminal.progress("verifying", None);
+        loop {
+            meter.reach(opened.remote.traffic().received_bytes);
+            tokio::time::sleep(JOB_POLL_INTERVAL).await;
+        }
+    };
+    let verdict = tokio::select! {
+        verdict = cairn_mover::verify(&opened.store, &order, &progress, &mut report) => verdict,
+        never = shown => never,
+    };
+    opened.report(global.json, job, report, verdict)
+}
+
+pub(super) async fn sweep(global: &Global, args: &Sweep) -> Result<(), Failure> {
+    let direct = Direct {
+        grace: args.grace,
+        ..args.direct.clone()
+    };
+    let (opened, mut report) = (direct.open(global, None, None).await?, FinishJobRequest::default());
+    let verdict = cairn_mover::sweep(&opened.store, &opened.remote, &MoverJob::default(), &mut report).await;
+    opened.report(
+        global.json,
+        Job {
+            kind: JobKind::Sweep.into(),
+            ..Default::default()
+        },
+        report,
+        verdict,
+    )
+}

@@ -1,6 +1,6 @@
 """Stands in for node-driver-registrar: tells the kubelet where the plugin listens."""
 
-import os
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -16,7 +16,8 @@ calls = {
     "GetInfo": grpc.unary_unary_rpc_method_handler(lambda *_: info),
     "NotifyRegistrationStatus": grpc.unary_unary_rpc_method_handler(lambda *_: b""),
 }
-while not os.path.exists(ENDPOINT):
+# After a reboot the old socket is still there.
+while socket.socket(socket.AF_UNIX).connect_ex(ENDPOINT):
     time.sleep(1)
 service = grpc.method_handlers_generic_handler("pluginregistration.Registration", calls)
 server = grpc.server(ThreadPoolExecutor(1), [service])

@@ -11,3 +11,4 @@ node: {block: loop}
 export:
   image: localhost/export:1
   nodeSelector: {kubernetes.io/hostname: node1}
+env: [{name: CAIRN_PLANTED, value: none}]

@@ -2,6 +2,9 @@
 image: ""
 imagePullSecrets: []
 
+# For Cairn's containers, such as {name: CAIRN_LOG, value: debug}.
+env: []
+
 # The kubelet's --root-dir.
 kubeletDir: /var/lib/kubelet
 
@@ -28,7 +31,7 @@ node:
     requests: {cpu: 10m, memory: 64Mi}
 
 export:
-  # Switch it off if each host runs an export with `block_devices = true` in `dir`.
+  # Switch it off if each host runs the service cairn-block.
   enabled: true
   dir: /run/cairn-block
   # Its entry `credential` has the role `hypervisor`.

@@ -1,4 +1,4 @@
-{{- $sidecars := dict "provisioner" (list "--default-fstype=ext4") }}
+{{- $sidecars := dict "provisioner" (list "--default-fstype=ext4" "--extra-create-metadata") }}
 {{- $_ := set $sidecars "resizer" (list "--handle-volume-inuse-error=false") }}
 {{- if .Values.controller.groupSnapshots }}
 {{- $_ := set $sidecars "snapshotter" (list "--feature-gates=CSIVolumeGroupSnapshot=true") }}
@@ -35,7 +35,8 @@ spec:
       containers:
         - name: plugin
           image: {{ include "cairn.image" . }}
-          args: [csi, --controller, "--endpoint=unix:///csi/csi.sock"]
+          args: [csi, --controller, "--endpoint=unix:///csi/csi.sock", --credential=/etc/cairn/..data/credential]
+          env: {{ toJson .Values.env }}
           {{- include "cairn.unprivileged" . | nindent 10 }}
           resources: {{ toJson .Values.controller.resources }}
           volumeMounts:
@@ -51,4 +52,4 @@ spec:
         {{- end }}
       volumes:
         - {name: csi, emptyDir: {}}
-        {{- include "cairn.etc" (list . .Values.controller.secret) | nindent 8 }}
+        - {name: etc, secret: {secretName: {{ quote .Values.controller.secret }}, defaultMode: 0400}}

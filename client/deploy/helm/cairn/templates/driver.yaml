@@ -8,13 +8,3 @@ spec:
   podInfoOnMount: true
   fsGroupPolicy: File
   volumeLifecycleModes: [Persistent]
----
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: cairn
-data:
-  cairn.toml: |
-    version = 1
-    kek_dir = "/etc/cairn"
-    cluster.credential = "/etc/cairn/credential"

@@ -1,4 +1,17 @@
 {{- if .Values.export.enabled }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: cairn-export
+data:
+  cairn.toml: |
+    version = 1
+    # Cairn follows no link to a secret file. The kubelet keeps the files themselves in `..data`.
+    kek_dir = "/etc/cairn/..data"
+    [cluster]
+    credential = "/etc/cairn/..data/credential"
+    state_dir = "/var/lib/cairn"
+---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -20,17 +33,28 @@ spec:
         - name: export
           image: {{ .Values.export.image | default (include "cairn.image" .) }}
           imagePullPolicy: IfNotPresent
-          args: [serve, export, --dir=/run/cairn-block, --block-devices]
+          args: [serve, export, --dir=/run/cairn-block, --block-devices, --config=/etc/cairn/cairn.toml]
+          env: {{ toJson .Values.env }}
           securityContext: {privileged: true}
           resources: {{ toJson .Values.export.resources }}
           volumeMounts:
             - {name: dev, mountPath: /dev}
             - {name: sys, mountPath: /sys}
             - {name: export, mountPath: /run/cairn-block}
+            - {name: state, mountPath: /var/lib/cairn/export}
             - {name: etc, mountPath: /etc/cairn, readOnly: true}
       volumes:
         - {name: dev, hostPath: {path: /dev}}
         - {name: sys, hostPath: {path: /sys}}
         - {name: export, hostPath: {path: {{ quote .Values.export.dir }}, type: DirectoryOrCreate}}
-        {{- include "cairn.etc" (list . .Values.export.secret) | nindent 8 }}
+        - {name: state, emptyDir: {}}
+        - name: etc
+          projected:
+            defaultMode: 0400
+            sources:
+              - configMap: {name: cairn-export}
+              - secret: {name: {{ quote .Values.export.secret }}}
+              {{- with .Values.keysSecret }}
+              - secret: {name: {{ quote . }}}
+              {{- end }}
 {{- end }}

@@ -37,6 +37,9 @@ spec:
             - --block={{ .Values.node.block }}
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            {{- range .Values.env }}
+            - {{ toJson . }}
+            {{- end }}
           securityContext: {privileged: true}
           resources: {{ toJson .Values.node.resources }}
           volumeMounts:

@@ -280,3 +280,92 @@ fn pages(csi: &Client) {
     }
     assert_eq!(token, "");
 }
+
+/// What needs no device. The tests of `node` repeat the calls with one.
+#[test]
+fn the_node_follows_the_specification() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let csi = Plugin::start(dir.path(), &["--node", "n1", "--dir", &path("")]);
+    csi.refuses(&create("v"), Unimplemented, "");
+    let (id, paths) = ("00000000-0000-0000-0000-000000000000:1", ["stage", "target"].map(path));
+    bad_mounts(&csi, id, &paths);
+    nothing_mounted(&csi, id, &paths);
+}
+
+fn bad_mounts(csi: &Client, id: &str, [staging, target]: &[String; 2]) {
+    let ext4 = |mode| Some(mount("ext4", mode));
+    let stage = NodeStageVolumeRequest {
+        volume_id: id.into(),
+        staging_target_path: staging.clone(),
+        volume_capability: ext4(Mode::SingleNodeWriter),
+        ..Default::default()
+    };
+    table! { csi, it = stage;
+        it.volume_id.clear() => InvalidArgument "`volume_id`";
+        it.volume_id = "fake".into() => NotFound "no volume";
+        it.staging_target_path.clear() => InvalidArgument "`staging_target_path`";
+        it.staging_target_path = "relative".into() => InvalidArgument "absolute";
+        it.volume_capability = None => InvalidArgument "`volume_capability`";
+        it.volume_capability = ext4(Mode::MultiNodeMultiWriter) => FailedPrecondition "not supported";
+    }
+    let publish = NodePublishVolumeRequest {
+        volume_id: id.into(),
+        staging_target_path: staging.clone(),
+        target_path: target.clone(),
+        volume_capability: stage.volume_capability,
+        ..Default::default()
+    };
+    table! { csi, it = publish;
+        it.volume_id.clear() => InvalidArgument "`volume_id`";
+        it.volume_id = "fake".into() => NotFound "no volume";
+        it.target_path.clear() => InvalidArgument "`target_path`";
+        it.staging_target_path.clear() => FailedPrecondition "`staging_target_path`";
+        it.volume_capability = None => InvalidArgument "`volume_capability`";
+        it.volume_capability = ext4(Mode::MultiNodeMultiWriter) => FailedPrecondition "not supported";
+    }
+}
+
+fn nothing_mounted(csi: &Client, id: &str, [staging, target]: &[String; 2]) {
+    let unpublish = NodeUnpublishVolumeRequest {
+        volume_id: id.into(),
+        target_path: target.clone(),
+    };
+    csi.twice(&unpublish);
+    table! { csi, it = unpublish;
+        it.volume_id.clear() => InvalidArgument "`volume_id`";
+        it.target_path.clear() => InvalidArgument "`target_path`";
+    }
+    let unstage = NodeUnstageVolumeRequest {
+        volume_id: id.into(),
+        staging_target_path: staging.clone(),
+    };
+    csi.twice(&unstage);
+    table! { csi, it = unstage;
+        it.volume_id.clear() => InvalidArgument "`volume_id`";
+        it.staging_target_path.clear() => InvalidArgument "`staging_target_path`";
+    }
+    let statistics = NodeGetVolumeStatsRequest {
+        volume_id: id.into(),
+        volume_path: target.clone(),
+        ..Default::default()
+    };
+    table! { csi, it = statistics;
+        it.volume_id.clear() => InvalidArgument "`volume_id`";
+        it.volume_id = "fake".into() => NotFound "no volume";
+        it.volume_path.clear() => InvalidArgument "`volume_path`";
+        it.volume_path = "some/path".into() => NotFound "some/path";
+    }
+    let expansion = NodeExpandVolumeRequest {
+        volume_id: id.into(),
+        volume_path: target.clone(),
+        ..Default::default()
+    };
+    table! { csi, it = expansion;
+        it.volume_id.clear() => InvalidArgument "`volume_id`";
+        it.volume_id = "fake".into() => NotFound "no volume";
+        it.volume_path.clear() => InvalidArgument "`volume_path`";
+        it.volume_path = "some/path".into() => NotFound "some/path";
+        it.capacity_range = range(-1, 0) => InvalidArgument "negative";
+    }
+}

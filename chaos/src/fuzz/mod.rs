@@ -3,6 +3,7 @@
 //! A target fails by panicking: on the decoder's own assertions, or on what the target asserts of its answer. One seed
 //! gives the same inputs in every run, so `chaos fuzz --target T --seed N` replays a failure.
 
+mod backup;
 mod mutate;
 mod store;
 mod targets;
@@ -21,6 +22,7 @@ pub fn targets() -> impl Iterator<Item = &'static Target> {
         .chain(&store::TARGETS)
         .chain(trust::TARGETS)
         .chain(&vhost::TARGETS)
+        .chain(&backup::TARGETS)
         .chain([&wrapped_key::TARGET])
 }
 

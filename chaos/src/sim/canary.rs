@@ -262,11 +262,15 @@ pub fn hunt_one(planted: Planted, first: Option<u64>, seeds_max: u64) -> Found {
     }
 }
 
+/// The simulator makes no backups. The model in the tests of `cairn-offsite` finds their bugs.
+fn simulated() -> impl Iterator<Item = &'static Planted> {
+    Planted::ALL.iter().filter(|planted| planted.component() != "backup")
+}
+
 /// Hunts all bugs that seeds can show, or the one of this name; `print` gets a table, line by line. Whether all were
 /// found.
 pub fn hunt(name: Option<&str>, first: Option<u64>, seeds_max: u64, mut print: impl FnMut(String)) -> bool {
-    let chosen: Vec<Planted> = Planted::ALL
-        .iter()
+    let chosen: Vec<Planted> = simulated()
         .filter(|planted| match name {
             Some(name) => planted.name() == name,
             None => !HIDDEN.contains(planted),
@@ -274,7 +278,7 @@ pub fn hunt(name: Option<&str>, first: Option<u64>, seeds_max: u64, mut print: i
         .copied()
         .collect();
     if chosen.is_empty() {
-        let names: Vec<&str> = Planted::ALL.iter().map(|planted| planted.name()).collect();
+        let names: Vec<&str> = simulated().map(|planted| planted.name()).collect();
         print(format!(
             "there is no planted bug of this name: choose one of {}",
             names.join(", ")

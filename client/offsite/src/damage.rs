@@ -13,7 +13,7 @@ use crate::format::{Flaw, pack};
 use crate::limits::{DAMAGED_OBJECTS_MAX, RANGES_MAX, STORE_REQUESTS_MAX};
 use crate::needed::Needed;
 use crate::window::Window;
-use crate::{Catalog, Error, ErrorKind, Phase, Progress, Result, Series, Store, VolumeInfo};
+use crate::{Backup, Catalog, Error, ErrorKind, Phase, Progress, Result, Series, Store, VolumeInfo};
 
 /// Bytes of a volume.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -164,7 +164,13 @@ impl Store {
             .iter()
             .filter_map(|one| ObjectId::of_name(series.id, &one.object))
             .collect();
-        let is_known = |catalog: Catalog| ids.iter().all(|id| catalog.damaged.contains_key(id));
+        let is_hit = |backup: &Backup| damage.iter().any(|one| one.backups.contains(&backup.label.name));
+        let is_known = |catalog: Catalog| {
+            // A full list stands for all objects of the backups that are marked.
+            let is_full = catalog.damaged.len() == DAMAGED_OBJECTS_MAX && catalog.unfinished.is_none();
+            (is_full || ids.iter().all(|id| catalog.damaged.contains_key(id)))
+                && catalog.backups.iter().all(|backup| backup.damaged || !is_hit(backup))
+        };
         if ids.is_empty() || self.catalog(series).await?.is_none_or(is_known) {
             return Ok(None);
         }
@@ -177,7 +183,7 @@ impl Store {
                 catalog.damaged = newest.map(|id| (*id, run)).collect();
             }
             for backup in &mut catalog.backups {
-                backup.damaged |= damage.iter().any(|one| one.backups.contains(&backup.label.name));
+                backup.damaged |= is_hit(backup);
             }
             // The damage may lie before the cursor.
             if let Some(unfinished) = &mut catalog.unfinished {

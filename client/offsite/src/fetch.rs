@@ -70,7 +70,7 @@ impl Folder<'_> {
             .get(&name, range.start.into()..range.end.into())
             .await?
         else {
-            self.store.check_present().await?;
+            self.store.check().await?;
             return Ok(Err(Flaw::Missing));
         };
         Ok(Ok(Sealed {

@@ -16,6 +16,10 @@ mod series;
 mod snapshot;
 mod store;
 mod sweep;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
 mod window;
 
 pub use async_trait::async_trait;

@@ -73,7 +73,7 @@ impl Folder<'_> {
     /// The highest catalog of a log, which must have come as far as `confirmed` (BK9).
     pub(crate) async fn top(self, log: &Log, confirmed: Option<RunId>) -> Result<Option<Catalog>> {
         if log.top.is_none() {
-            self.store.check_present().await?;
+            self.store.check().await?;
         }
         if let Some(run) = confirmed
             && log.top < confirmed

@@ -44,7 +44,7 @@ impl Store {
         let folders = self.objects.folders().await?;
         let mut all: Vec<SeriesId> = folders.iter().filter_map(|folder| folder.parse().ok()).collect();
         if all.is_empty() {
-            self.check_present().await?;
+            self.check().await?;
         }
         all.sort();
         Ok(all)

@@ -83,7 +83,7 @@ impl Store {
         // A key command may have taken long, and somebody else may have made a store here meanwhile.
         check_empty(&*store.objects).await?;
         store.objects.put(MARKER, encode_marker(store.id).into()).await?;
-        store.check_present().await?;
+        store.check().await?;
         Ok(store)
     }
 
@@ -128,7 +128,7 @@ impl Store {
     /// Wraps the store key under the KEK `kek`, then deletes all other wrappings. Returns the names of their KEKs.
     pub async fn rekey(&self, keys: &dyn Keys, kek: &str) -> Result<Vec<String>> {
         self.check_writable()?;
-        self.check_present().await?;
+        self.check().await?;
         // The list comes before the put. Else two rekeys at once could delete each other's wrapping, and leave none.
         let older = self.key_objects().await?;
         self.put_key(keys, kek).await?;
@@ -212,8 +212,9 @@ impl Store {
         format!("{prefix}{:032x}", u128::from_be_bytes(random(&*self.host)))
     }
 
-    /// An empty answer is no empty store (BK9): a directory may have been unmounted since it was opened.
-    pub(crate) async fn check_present(&self) -> Result<()> {
+    /// Checks that the store is still there: a directory may have been unmounted. Each job does this by itself when
+    /// it gets an empty answer (BK9).
+    pub async fn check(&self) -> Result<()> {
         read_marker(&*self.objects, Some(self.id)).await.map(drop)
     }
 

@@ -57,8 +57,8 @@ impl Record for Pack {
 pub(crate) struct MapIndex {
     pub(crate) packs: BTreeMap<Place, Pack>,
     /// The offset of each chunk's page.
-    pages: BTreeMap<u32, u32>,
-    lost: u32,
+    pub(crate) pages: BTreeMap<u32, u32>,
+    pub(crate) lost: u32,
 }
 
 impl Record for MapIndex {

@@ -1,0 +1,24 @@
+//! The objects of a backup store.
+
+use cairn_offsite::testing::fuzz;
+
+use super::Target;
+
+pub(super) const TARGETS: [Target; 2] = [
+    Target {
+        name: "backup-parts",
+        what: "names, keys, objects and parts of a backup store",
+        cost: 2,
+        corpus: fuzz::corpus,
+        mend: |_| (),
+        run: fuzz::decode,
+    },
+    Target {
+        name: "backup-jobs",
+        what: "a backup with one broken part that is sealed with the right key",
+        cost: 100,
+        corpus: fuzz::parts,
+        mend: |_| (),
+        run: |input| _ = fuzz::jobs(input),
+    },
+];

@@ -1,0 +1,222 @@
+//! A store in memory, with faults.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use super::{lock, pause};
+use crate::{Error, ErrorKind, Listing, Object, ObjectStore, Result};
+
+/// What happens to one request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fault {
+    /// It fails, and has no effect.
+    Fail,
+    /// It has its effect, and fails.
+    LoseAnswer,
+    /// It fails, and has its effect at [`Bucket::deliver`].
+    Late,
+    /// It succeeds, and has its effect again at [`Bucket::deliver`].
+    Repeat,
+    /// Later requests overtake it.
+    Delay,
+    /// A get says that there is no such object.
+    Hide,
+}
+
+impl Fault {
+    /// Each of them.
+    pub const ALL: [Fault; 6] = [
+        Fault::Fail,
+        Fault::LoseAnswer,
+        Fault::Late,
+        Fault::Repeat,
+        Fault::Delay,
+        Fault::Hide,
+    ];
+}
+
+/// The state of a [`MemoryStore`].
+#[derive(Clone, Default)]
+pub struct Bucket {
+    /// Bytes and time stamp, by name.
+    pub objects: BTreeMap<String, (Bytes, u64)>,
+    /// The oldest versions, if it keeps versions.
+    pub oldest: Option<BTreeMap<String, (Bytes, u64)>>,
+    /// Until when objects are locked.
+    pub locks: BTreeMap<String, u64>,
+    /// Its clock.
+    pub now_unix_ms: u64,
+    /// Names in a page of a listing, if not 1,000.
+    pub page_names: Option<usize>,
+    /// Further steps that each request takes.
+    pub latency: u64,
+    /// Whether it drops the bytes of what is put, so that a test can measure the memory of a job.
+    pub is_bottomless: bool,
+    /// By the index of the request.
+    pub faults: BTreeMap<usize, Fault>,
+    /// Each request that has begun, as `put NAME`.
+    pub requests: Vec<String>,
+    /// The bytes of all puts.
+    pub received_bytes: u64,
+    /// The bytes of all gets.
+    pub sent_bytes: u64,
+    /// The most requests that were in flight together.
+    pub in_flight_max: usize,
+    /// A name that was put twice with different bytes.
+    pub overwritten: Option<String>,
+    in_flight: usize,
+    late: Vec<(String, Option<Bytes>)>,
+}
+
+impl Bucket {
+    /// Lets late and repeated requests arrive.
+    pub fn deliver(&mut self) {
+        for (name, bytes) in std::mem::take(&mut self.late) {
+            self.set(&name, bytes);
+        }
+    }
+
+    /// Puts or deletes an object.
+    pub fn set(&mut self, name: &str, bytes: Option<Bytes>) {
+        let Some(bytes) = bytes else {
+            self.objects.remove(name);
+            return;
+        };
+        self.received_bytes += bytes.len() as u64;
+        let object = (if self.is_bottomless { Bytes::new() } else { bytes }, self.now_unix_ms);
+        if let Some(oldest) = &mut self.oldest {
+            oldest.entry(name.to_string()).or_insert(object.clone());
+        }
+        if self
+            .objects
+            .insert(name.to_string(), object.clone())
+            .is_some_and(|old| old.0 != object.0)
+        {
+            self.overwritten = Some(name.to_string());
+        }
+    }
+}
+
+/// A store in memory. Other jobs can run before each request has its effect, and before its answer arrives.
+#[derive(Default)]
+pub struct MemoryStore(Mutex<Bucket>);
+
+impl MemoryStore {
+    /// A store with these objects.
+    pub fn of(objects: BTreeMap<String, (Bytes, u64)>) -> Arc<MemoryStore> {
+        Arc::new(MemoryStore(Mutex::new(Bucket {
+            objects,
+            ..Bucket::default()
+        })))
+    }
+
+    /// Its state.
+    pub fn bucket(&self) -> MutexGuard<'_, Bucket> {
+        lock(&self.0)
+    }
+
+    async fn request<T>(&self, line: String, effect: impl FnOnce(&mut Bucket, Option<Fault>) -> T) -> Result<T> {
+        let (fault, latency) = {
+            let mut bucket = self.bucket();
+            bucket.in_flight += 1;
+            bucket.in_flight_max = bucket.in_flight_max.max(bucket.in_flight);
+            bucket.requests.push(line.clone());
+            (bucket.faults.get(&(bucket.requests.len() - 1)).copied(), bucket.latency)
+        };
+        pause(latency + if fault == Some(Fault::Delay) { 100 } else { 1 }).await;
+        let answer = (fault != Some(Fault::Fail)).then(|| effect(&mut self.bucket(), fault));
+        self.bucket().in_flight -= 1;
+        pause(1).await;
+        let answer = answer.filter(|_| !matches!(fault, Some(Fault::LoseAnswer | Fault::Late)));
+        answer.ok_or_else(|| Error::new(ErrorKind::Unreachable, format!("no answer to {line}")))
+    }
+
+    async fn change(&self, verb: &str, name: &str, bytes: Option<Bytes>) -> Result<()> {
+        self.request(format!("{verb} {name}"), |bucket, fault| {
+            if matches!(fault, Some(Fault::Late | Fault::Repeat)) {
+                bucket.late.push((name.to_string(), bytes.clone()));
+            }
+            if fault != Some(Fault::Late) {
+                bucket.set(name, bytes);
+            }
+        })
+        .await
+    }
+}
+
+#[async_trait]
+impl ObjectStore for MemoryStore {
+    async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
+        self.change("put", name, Some(bytes)).await
+    }
+
+    async fn get(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>> {
+        assert!(!range.is_empty(), "{range:?} of {name}");
+        self.request(format!("get {name}"), |bucket, fault| {
+            let (bytes, _) = bucket.objects.get(name).filter(|_| fault != Some(Fault::Hide))?;
+            let part = &bytes[bytes.len().min(range.start as usize)..bytes.len().min(range.end as usize)];
+            bucket.sent_bytes += part.len() as u64;
+            Some(Bytes::copy_from_slice(part))
+        })
+        .await
+    }
+
+    async fn list(&self, prefix: &str, after: Option<&str>) -> Result<Listing> {
+        self.request(format!("list {prefix}"), |bucket, _| {
+            let from = bucket
+                .objects
+                .range(after.map_or(prefix.to_string(), |after| format!("{after}\0"))..);
+            let mut rest = from
+                .take_while(|(name, _)| name.starts_with(prefix))
+                .map(|(name, (bytes, stamp))| Object {
+                    name: name.clone(),
+                    length: bytes.len() as u64,
+                    modified_unix_ms: *stamp,
+                });
+            Listing {
+                objects: rest.by_ref().take(bucket.page_names.unwrap_or(1000)).collect(),
+                more: rest.next().is_some(),
+            }
+        })
+        .await
+    }
+
+    async fn folders(&self) -> Result<Vec<String>> {
+        self.request("list folders".to_string(), |bucket, _| {
+            let folders = bucket
+                .objects
+                .keys()
+                .filter_map(|name| Some(name.split_once('/')?.0.to_string()));
+            Vec::from_iter(BTreeSet::from_iter(folders))
+        })
+        .await
+    }
+
+    async fn delete(&self, name: &str) -> Result<()> {
+        self.change("delete", name, None).await
+    }
+
+    async fn oldest_versions(&self) -> Result<Option<Arc<dyn ObjectStore>>> {
+        Ok(self
+            .bucket()
+            .oldest
+            .clone()
+            .map(|oldest| MemoryStore::of(oldest) as Arc<dyn ObjectStore>))
+    }
+
+    async fn retain(&self, name: &str, until_unix_ms: u64) -> Result<()> {
+        self.request(format!("retain {name}"), |bucket, _| {
+            bucket
+                .objects
+                .get(name)
+                .ok_or_else(|| Error::new(ErrorKind::NotFound, name))?;
+            bucket.locks.insert(name.to_string(), until_unix_ms);
+            Ok(())
+        })
+        .await?
+    }
+}

@@ -1,0 +1,186 @@
+//! Damaged objects and lost blocks.
+
+use super::*;
+
+#[test]
+fn every_changed_byte_and_every_cut_grown_or_swapped_object_is_found() {
+    let mut site = Site::new(2);
+    site.store.tuning.pack_blocks = 1;
+    site.volume.write([0, 1], 1);
+    site.backup();
+    let names = [site.objects("/data/"), site.objects(".catalog")].concat();
+    for name in &names {
+        let whole = site.bytes(name);
+        let mut wrong = Vec::from_iter(
+            names
+                .iter()
+                .filter(|other| *other != name)
+                .map(|other| site.bytes(other)),
+        );
+        wrong.push([&whole[..], &[0]].concat());
+        for at in 0..whole.len() {
+            wrong.extend([
+                whole[..at].to_vec(),
+                [&whole[..at], &[whole[at] ^ 1], &whole[at + 1..]].concat(),
+            ]);
+        }
+        for bytes in wrong {
+            site.set(name, Some(bytes));
+            let error = finish(site.store.catalog(site.series))
+                .and_then(|_| site.verify().check())
+                .unwrap_err();
+            let is_newer = name.ends_with(".catalog") && error.kind == ErrorKind::NewerFormat;
+            assert!(
+                error.what.contains(name.as_str()) && (error.kind == ErrorKind::Damaged || is_newer),
+                "{error:?}"
+            );
+            // A restore needs no index of a pack. If it succeeds, it has the right bytes.
+            assert!(
+                site.restore("b1")
+                    .err()
+                    .is_none_or(|failure| failure.kind == error.kind)
+            );
+        }
+        site.set(name, Some(whole));
+    }
+}
+
+/// longhorn#7069, longhorn#7458
+#[test]
+fn a_restore_names_the_damaged_range_and_can_go_on_without_it() {
+    let mut site = Site::new(96);
+    site.volume.write(0..96, Volume::RANDOM);
+    site.backup();
+    let (backup, pack) = (site.backup().backup, site.objects(".pack").remove(0));
+    site.flip(&pack, 200_000);
+    let words = [pack.as_str(), "131072..262144", "b2", "--skip-damaged"];
+    fails(site.restore("b2"), ErrorKind::Damaged, &words);
+    fails(
+        finish(site.reader("b2", false).read(0..96 * BLOCK)),
+        ErrorKind::Damaged,
+        &words,
+    );
+    fails(
+        site.verify().check(),
+        ErrorKind::Damaged,
+        &[&pack, "b2, b1", "0..393216"],
+    );
+    site.volume.write(32..64, 0);
+    for cut in [0, 100] {
+        let bytes = site.bytes(&pack);
+        site.set(&pack, Some(bytes[..bytes.len() - cut].to_vec()));
+        let restored = site.volume.check(&site.store, site.series.id, &backup, true).unwrap();
+        assert_eq!(restored.zeroed, Ranges::from(32 * BLOCK..64 * BLOCK));
+        let mut reader = site.reader("b2", true);
+        assert!(finish(reader.read(0..96 * BLOCK)).unwrap() == site.volume.bytes(0..96 * BLOCK));
+        assert_eq!(*reader.zeroed(), restored.zeroed);
+    }
+}
+
+/// restic#3342, restic#1404, longhorn#13526
+#[test]
+fn damage_does_not_pass_on() {
+    for name in Site::small().objects("/data/") {
+        for how in ["missing", "cut", "changed"] {
+            println!("{name} is {how}");
+            let mut site = Site::small();
+            match how {
+                "missing" => site.set(&name, None),
+                "cut" => site.set(&name, Some(vec![1])),
+                _ => site.flip(&name, 9),
+            }
+            let damage = if how == "changed" {
+                site.verify().damage
+            } else {
+                site.sweep(GRACE).damage
+            };
+            let record = || finish(site.store.record_damage(site.series, &damage)).unwrap();
+            assert!(record().unwrap().backups[0].damaged && record().is_none());
+            site.backup();
+            site.restore("b2").unwrap();
+            // The damaged backup becomes the base again.
+            site.delete("b2");
+            site.backup();
+            site.delete("b1");
+            site.restore_all();
+            assert!(site.verify().damage.is_empty() && site.catalog().damaged.is_empty());
+        }
+    }
+}
+
+#[test]
+fn damage_before_the_cursor_of_an_unfinished_backup_is_renewed() {
+    let mut site = Site::small();
+    site.write_all(2);
+    let request = site.request();
+    site.interrupt(&request, 2);
+    site.set(&site.objects(".pack")[4], None);
+    finish(site.store.record_damage(site.series, &site.sweep(GRACE).damage)).unwrap();
+    site.run(&request).unwrap();
+    site.restore_all();
+}
+
+#[test]
+fn a_backup_that_resumes_in_a_section_without_a_map_takes_the_unchanged_blocks_too() {
+    let mut site = Site::small();
+    site.set(&site.objects(".map")[0], None);
+    site.volume.write([0], 2);
+    let request = site.request();
+    site.interrupt(&request, 1);
+    site.run(&request).unwrap();
+    site.restore("b2").unwrap();
+}
+
+#[test]
+fn after_more_damage_than_a_catalog_names_one_backup_shares_nothing() {
+    let mut site = Site::small();
+    site.volume.write(0..DAMAGED_OBJECTS_MAX as u64 + 9, 2);
+    site.backup();
+    site.objects(".pack").iter().for_each(|pack| site.set(pack, None));
+    for is_full in [true, false] {
+        finish(site.store.record_damage(site.series, &site.sweep(GRACE).damage)).unwrap();
+        assert_eq!(site.backup().backup.uploaded_bytes > 0, is_full);
+        site.restore("latest").unwrap();
+    }
+}
+
+#[test]
+fn an_unreadable_block_is_lost_and_is_read_again_by_the_next_backup() {
+    let mut site = Site::new(100);
+    site.volume.write(0..100, 1);
+    site.volume.unreadable.insert(10);
+    let backup = site.backup().backup;
+    assert_eq!(backup.lost_bytes, BLOCK);
+    fails(site.restore("b1"), ErrorKind::Damaged, &["40960..45056"]);
+    fails(
+        finish(site.reader("b1", false).read(0..20 * BLOCK)),
+        ErrorKind::Damaged,
+        &["40960..45056"],
+    );
+    fails(site.verify().check(), ErrorKind::Damaged, &["4096 bytes"]);
+    let mut rest = site.volume.clone();
+    rest.write([10], 0);
+    assert_eq!(
+        rest.check(&site.store, site.series.id, &backup, true)
+            .unwrap()
+            .zeroed
+            .bytes,
+        BLOCK
+    );
+    site.volume.unreadable.clear();
+    site.backup();
+    site.restore("b2").unwrap();
+}
+
+#[test]
+fn renewal_keeps_the_stored_block_if_the_cluster_has_lost_it() {
+    let mut site = Site::new(100);
+    site.volume.write(0..100, 1);
+    site.backup();
+    site.volume.write(2..100, 0);
+    site.backup();
+    site.volume.unreadable.insert(1);
+    site.backup();
+    assert_eq!(site.status.read_bytes, 2 * BLOCK);
+    site.restore_all();
+}

@@ -62,6 +62,8 @@ struct Seen {
 pub(super) struct Devices {
     rng: Rng,
     forced_permille: u32,
+    /// Without them, a suspended device often finds its disk again.
+    has_rivals: bool,
     all: BTreeMap<usize, Device>,
     /// By session.
     states: BTreeMap<usize, DeviceState>,
@@ -80,6 +82,7 @@ impl Devices {
         let mut rng = Rng::stream(seed, "devices");
         Devices {
             forced_permille: *rng.pick(&[0, 0, 30, 200]),
+            has_rivals: rng.permille(650),
             rng,
             all: BTreeMap::new(),
             states: BTreeMap::new(),
@@ -137,7 +140,10 @@ impl World {
                 ..Default::default()
             }
             .into(),
-        )
+        )?;
+        // If the request is lost, the seed runs with the default.
+        let is_set = |world: &mut World| world.newest_state().map(|it| it.settings().dead_after_ms) == dead_after_ms;
+        self.run_until(DEAD_AFTER, is_set).map(drop)
     }
 
     fn ask_once(&mut self, command: Command) -> Result<(), Broken> {
@@ -247,8 +253,8 @@ impl World {
         }
         for session in self.open_sessions() {
             match self.devices.rng.below(100) {
-                0..4 => self.migrate_device(session)?,
-                4..7 => self.take_over()?,
+                0..4 if self.devices.has_rivals || session.is_multiple_of(3) => self.migrate_device(session)?,
+                4..7 if self.devices.has_rivals => self.take_over()?,
                 _ => {}
             }
         }
@@ -284,8 +290,8 @@ impl World {
                         .into(),
                     )?;
                 }
-                1 => self.cut_off(Process::Client(client)),
-                2..40 if named.comes_back && self.free_clients(volume).contains(&client) => {
+                1..5 => self.suspend(Process::Client(client)),
+                5..40 if named.comes_back && self.free_clients(volume).contains(&client) => {
                     self.names.guests.push(named);
                     self.open(client, volume)?;
                 }
@@ -295,16 +301,16 @@ impl World {
         Ok(())
     }
 
-    /// For so long that meta believes it dead.
-    fn cut_off(&mut self, client: Process) {
-        self.note(format_args!("{client} is cut off"));
-        let others = self.processes().into_iter().filter(|other| *other != client);
-        let ways = Vec::from_iter(others.flat_map(|other| [(client, other), (other, client)]));
-        for (from, to) in &ways {
-            self.net.block(self.schedule.now(), *from, *to, true);
-        }
-        let span = self.devices.rng.span(DEAD_AFTER, DEAD_AFTER * 4);
-        self.later(span, Strike::Unblock(ways));
+    /// Its host stands still for so long that nodes drop its connections, and meta believes it dead.
+    fn suspend(&mut self, client: Process) {
+        let Some(slot) = self.slots.get_mut(&client).filter(|slot| slot.frozen == 0) else {
+            return;
+        };
+        slot.frozen += 1;
+        self.note(format_args!("{client} is suspended"));
+        self.net.reset_all_of(self.schedule.now(), client);
+        let span = self.devices.rng.span(DEAD_AFTER, DEAD_AFTER * 3);
+        self.later(span, Strike::Thaw(client));
     }
 
     /// The last reads of a seed must be no probes.

@@ -380,6 +380,13 @@ impl<M: Clone> Network<M> {
         }
     }
 
+    /// Resets all connections of a process.
+    pub fn reset_all_of(&mut self, now: Time, process: Process) {
+        for (link, _) in Vec::from_iter(self.ends_of(process)) {
+            self.reset(now, link);
+        }
+    }
+
     /// A connection falls silent both ways; nobody is told.
     pub fn silence(&mut self, link: Link) {
         if let Some(connection) = self.links.get_mut(&link) {

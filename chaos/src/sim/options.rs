@@ -421,6 +421,8 @@ impl Options {
         self.faulty = self.faulty.max(Duration::from_secs(25));
         self.faults.interval *= 2;
         self.pace();
+        // Followers and zombies work beside the guest that the pace is for.
+        self.volumes.iter_mut().for_each(|volume| volume.think *= 2);
     }
 
     /// Guests also read sequentially, and clients read ahead of them.

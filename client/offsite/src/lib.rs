@@ -1,4 +1,4 @@
-//! Backups in object stores.
+#![doc = include_str!("../DESIGN.md")]
 #![forbid(unsafe_code)]
 
 mod backup;

@@ -159,6 +159,8 @@ pub const QUERIES_MAX: (usize, usize) = (64, 8);
 pub const QUERY_POLL_MS: u64 = 25;
 /// How long a schedule waits after a failed backup, unless its interval is shorter.
 pub const BACKUP_RETRY_MS: u64 = 600_000;
+/// How long a scheduled job waits for the devices to confirm its snapshot.
+pub const UNCONFIRMED_JOB_MS: u64 = 300_000;
 /// How long a failed backup is a problem if no schedule repeats it.
 pub const FAILURE_SHOWN_MS: u64 = 86_400_000;
 /// The time between two sweeps of a store, and that after a failed one.

@@ -3,16 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
 
 use super::movers::Movers;
-use crate::limits::{BACKUP_RETRY_MS, SCHEDULED_JOBS_MAX, STORE_SWEEP_MS};
+use crate::limits::{BACKUP_RETRY_MS, RETENTION_COMMANDS_MAX, SCHEDULED_JOBS_MAX, STORE_SWEEP_MS, UNCONFIRMED_JOB_MS};
 use crate::retention::slot;
-use crate::state::State;
 use crate::state::history::RequestId;
-use crate::state::offsite::{JobKind, METADATA_ID, Order, QueueJob, Saved};
+use crate::state::offsite::{End, FinishJob, JobKind, METADATA_ID, Order, QueueJob, Saved};
+use crate::state::{Refusal, State};
 
-/// For each store that has a mover: the volumes that have an open backup.
+/// The open jobs of each store that has a mover.
 #[derive(Debug, Default)]
 pub struct Queues(BTreeMap<String, Queue>);
 
@@ -55,7 +56,9 @@ impl Queues {
                 let slot = |unix_ms| slot(id, schedule.every_ms, unix_ms);
                 let is_old = |it: &Saved| slot(it.time_ms) != slot(now_ms) && !it.is_current(state.volumes().get(&id));
                 let saved = series.and_then(|it| it.scheduled.get(name));
-                let is_due = !rests && !queue.volumes.contains(&id) && saved.is_none_or(is_old);
+                // Only a success ends `backup-failing`, also if a command has failed on an idle volume.
+                let is_needed = saved.is_none_or(is_old) || series.is_some_and(|it| it.failing().is_some());
+                let is_due = !rests && !queue.volumes.contains(&id) && is_needed;
                 is_due.then(|| (saved.map(|it| it.time_ms), name, store, schedule))
             });
         let (_, name, store, schedule) = due.min_by_key(|(saved_ms, ..)| *saved_ms)?;
@@ -93,4 +96,38 @@ impl Queues {
         };
         orders.zip(0..).map(job).collect()
     }
+}
+
+/// Fails the scheduled jobs whose snapshots stay unconfirmed. *Why:* 1. Some hundred volumes are unavailable. 2. Their
+/// jobs fill the store's queue. 3. No healthy volume gets a backup.
+pub(crate) fn stalled(state: &State, now_ms: u64) -> Vec<FinishJob> {
+    let stalled = state.offsite.open.iter().filter(|(_, job)| {
+        let snapshot = || {
+            state
+                .volumes()
+                .get(&job.order.owner?)?
+                .history
+                .snapshots
+                .get(&job.snapshot?)
+        };
+        job.creator.is_empty()
+            && now_ms.saturating_sub(job.created_ms) >= UNCONFIRMED_JOB_MS
+            && snapshot().is_some_and(|it| it.is_unconfirmed())
+    });
+    let why = Refusal::new(
+        Code::GroupWaits,
+        "the volume's devices do not confirm the snapshot: see `cairn status`",
+    );
+    let end = Box::new(End {
+        failure: Some(why.into()),
+        ..End::default()
+    });
+    stalled
+        .take(RETENTION_COMMANDS_MAX)
+        .map(|(id, _)| FinishJob {
+            id: *id,
+            end: end.clone(),
+            ..FinishJob::default()
+        })
+        .collect()
 }

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_api::ProblemCode;
 use cairn_api::names::METADATA;
-use cairn_api::{Code, ProblemCode};
 use cairn_proto::ids::VolumeId;
 
 use super::movers::Movers;
@@ -90,10 +90,9 @@ impl Survey {
                 .or(series.map(|it| it.since_ms))
                 .unwrap_or(now_ms)
                 .min(now_ms);
-            let failure = series.and_then(|it| it.failure.as_ref()).filter(|(time_ms, failure)| {
+            let failure = series.and_then(|it| it.failing()).filter(|(time_ms, _)| {
                 // Without a schedule no later success ends the problem.
-                !failure.is(Code::Cancelled)
-                    && (every_ms.is_some() || now_ms.saturating_sub(*time_ms) < FAILURE_SHOWN_MS)
+                every_ms.is_some() || now_ms.saturating_sub(*time_ms) < FAILURE_SHOWN_MS
             });
             let problems = [
                 (

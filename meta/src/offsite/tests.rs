@@ -9,7 +9,7 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::layout::Layout;
 use cairn_proto::time::Time;
 
-use super::due::Queues;
+use super::due::{Queues, stalled};
 use super::movers::{Mover, Movers};
 use super::queries::Queries;
 use super::survey::Survey;
@@ -320,6 +320,36 @@ fn a_failed_backup_is_tried_again_and_without_a_mover_no_snapshot_piles_up() {
     assert_eq!(leader.pass(0), [3]);
     leader.apply(done(3)).unwrap();
     assert_eq!(leader.problems(), "");
+}
+
+#[test]
+fn a_schedule_makes_up_for_a_failed_command_on_an_idle_volume() {
+    let mut leader = Leader::with_backup();
+    let job = leader.fixture.back_up(&[V]);
+    leader.apply(failed(job, Code::StoreUnreachable)).unwrap();
+    assert_eq!(leader.pass(BACKUP_RETRY_MS), [job + 1]);
+}
+
+#[test]
+fn only_a_job_with_an_unconfirmed_snapshot_loses_its_place_in_the_queue() {
+    let mut leader = Leader::with_volumes(2).hourly("gold");
+    leader.write();
+    assert_eq!(leader.pass(0), [1, 2]);
+    assert!(stalled(&leader.fixture.0, UNCONFIRMED_JOB_MS - 1).is_empty());
+    for finish in stalled(&leader.fixture.0, UNCONFIRMED_JOB_MS) {
+        leader.apply(finish).unwrap();
+    }
+    let left = Vec::from_iter(
+        leader
+            .fixture
+            .0
+            .offsite
+            .open
+            .values()
+            .map(|job| job.order.volume.as_str()),
+    );
+    assert_eq!(left, ["v1"]);
+    assert_eq!(leader.problems(), "backup-failing");
 }
 
 #[test]

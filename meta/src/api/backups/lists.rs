@@ -152,7 +152,7 @@ pub(super) async fn list_series(mut call: Call, mut request: ListSeriesRequest) 
                     backup: series.last.as_ref().map(|it| it.backup.clone()),
                     taken_unix_ms: series.last.as_ref().map(|it| it.time_ms),
                     current: series.last.as_ref().is_some_and(|it| it.is_current(volume)),
-                    failure: series.failure.as_ref().map(|(_, it)| to_failure(it)),
+                    failure: series.failing().map(|(_, it)| to_failure(it)),
                 }));
         }
         Ok(answer)

@@ -10,7 +10,7 @@ use cairn_proto::time::Time;
 use cairn_proto::units::{ByteSize, utc};
 
 use crate::limits::{BACKUP_GAUGES_MAX, MOVERS_KNOWN_MS};
-use crate::offsite::due::Queues;
+use crate::offsite::due::{Queues, stalled};
 use crate::offsite::movers::Movers;
 use crate::offsite::queries::Queries;
 use crate::offsite::survey::{Finding, Survey};
@@ -73,7 +73,9 @@ pub(crate) fn step(world: &mut World<'_>, queues: &Queues) -> Vec<Command> {
         return Vec::new();
     };
     let due = queues.due_jobs(state, now_ms).into_iter().map(Command::from);
-    due.chain(orphans.map(Command::from)).collect()
+    due.chain(stalled(state, now_ms).into_iter().map(Command::from))
+        .chain(orphans.map(Command::from))
+        .collect()
 }
 
 pub(crate) fn gauge(world: &World<'_>) {

@@ -34,7 +34,9 @@ fn line(text: &str, bytes_max: usize) -> String {
 }
 
 fn bounded(failure: JobFailure) -> JobFailure {
-    JobFailure::new(failure.known_code(), line(&failure.message, JOB_TEXT_BYTES_MAX))
+    // Whoever shows the message adds the code.
+    let message = failure.message.replace(&format!(" ({})", failure.code), "");
+    JobFailure::new(failure.known_code(), line(&message, JOB_TEXT_BYTES_MAX))
 }
 
 async fn attend(call: Call, mut request: AttendRequest) -> Result<AttendResponse, Status> {

@@ -112,8 +112,9 @@ impl State {
             self.name_restored(time_ms, &restore.target, command.restored)?;
             if restore.take_over {
                 let (id, run) = (order.series.clone(), command.run.clone());
-                let old = order.owner.and_then(|old| self.offsite.series.get(&(old, number)));
-                let named_ms = old.map_or(0, |old| old.named_ms).max(job.created_ms);
+                let old = order.owner.and_then(|old| self.offsite.series.get_mut(&(old, number)));
+                let named_ms = old.as_ref().map_or(0, |old| old.named_ms).max(job.created_ms);
+                old.into_iter().for_each(Series::distrust);
                 let series = Series {
                     id,
                     run,
@@ -233,11 +234,7 @@ impl State {
             let owner = order.owner.or_else(|| self.names.get(&damage.volume).copied());
             let series = owner.and_then(|owner| self.offsite.series_mut(&order.store, owner));
             if let Some(series) = series.filter(|series| series.id == *id) {
-                series
-                    .scheduled
-                    .values_mut()
-                    .chain(&mut series.last)
-                    .for_each(|it| it.content = None);
+                series.distrust();
             }
         }
     }

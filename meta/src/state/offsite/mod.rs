@@ -250,6 +250,21 @@ impl From<Refusal> for Failure {
     }
 }
 
+impl Series {
+    /// When and why the last backup has failed, unless it was only cancelled.
+    pub(crate) fn failing(&self) -> Option<&(u64, Failure)> {
+        self.failure.as_ref().filter(|(_, it)| !it.is(Code::Cancelled))
+    }
+
+    /// Has each schedule make its next backup even if nobody writes the volume.
+    fn distrust(&mut self) {
+        self.scheduled
+            .values_mut()
+            .chain(&mut self.last)
+            .for_each(|it| it.content = None);
+    }
+}
+
 impl Saved {
     /// Whether the volume is known to have this state still.
     pub(crate) fn is_current(&self, volume: Option<&Volume>) -> bool {

@@ -158,7 +158,11 @@ impl State {
     /// replace its backups.
     fn note_unchanged(&mut self, time_ms: u64, order: &Order, id: VolumeId, layer: Layer) -> bool {
         let content = content_of(&self.volumes[&id].history.snapshots[&layer]);
-        let Some(series) = self.offsite.series_mut(&order.store, id) else {
+        let Some(series) = self
+            .offsite
+            .series_mut(&order.store, id)
+            .filter(|it| it.failing().is_none())
+        else {
             return false;
         };
         let is_equal = |saved: &&mut super::Saved| content.is_some() && saved.content == content;

@@ -63,7 +63,7 @@ fn series_cells(it: &Series) -> Markup {
         td.long {
             @if let Some(failure) = &it.failure { (badge("bad", &failure.code)) " " (prose(&failure.message)) }
             @else if it.current { (badge("good", "up to date")) }
-            @else if it.backup.is_some() { (badge("calm", "in use since")) }
+            @else if it.backup.is_some() { (badge("calm", "used since then")) }
             @else { (badge("calm", "none")) }
         }
     }

@@ -66,8 +66,8 @@ fn table(jobs: &[Job]) -> String {
 
 fn details(job: &Job) -> String {
     match (&job.failure, &job.result, &job.progress) {
-        (Some(failure), ..) => failure.message.clone(),
-        (_, Some(result), _) => format!("{} {}", ByteSize(result.store_bytes), result.note()),
+        (Some(failure), ..) => format!("{}: {}", failure.code, failure.message),
+        (_, Some(result), _) => format!("{}  {}", ByteSize(result.store_bytes), result.note()),
         (.., Some(it)) if it.total_bytes > 0 => {
             let left = it
                 .seconds_left

@@ -95,7 +95,7 @@ fn watch_a_guest(dev: &Dev, browser: &Browser) {
     browser.screenshots("volume");
     browser.click("Back up");
     browser.submit(&[]);
-    browser.sees("tbody", "in use since");
+    browser.sees("tbody", "used since then");
     browser.sees("main", "backup vm1@");
     browser.screenshots("backups");
     browser.click("Exports");

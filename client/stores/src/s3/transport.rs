@@ -23,7 +23,7 @@ pub(super) struct Transport(HttpClient);
 impl Transport {
     pub(super) fn new(address: &Address, ca_file: Option<&Path>) -> Result<Transport> {
         // `reqwest` takes the provider of the process. It is an error only if there is one already.
-        #[allow(deprecated, reason = "the other provider needs the C library aws-lc")]
+        #[expect(deprecated, reason = "the other provider needs the C library aws-lc")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let is_plain = address.endpoint.starts_with("http:");
         let options = ClientOptions::new()
@@ -66,9 +66,17 @@ impl HttpService for Transport {
             header("x-amz-security-token").map(String::from),
         );
         let (head, body) = self.0.execute(request).await?.into_parts();
-        let (mut pieces, mut bytes) = (body.bytes_stream(), Vec::new());
+        let bound = asked.unwrap_or(0).max(ANSWER_BYTES_MAX);
+        let told = head
+            .headers
+            .get("content-length")
+            .and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+        let (mut pieces, mut bytes) = (
+            body.bytes_stream(),
+            Vec::with_capacity(told.unwrap_or(0).min(bound) as usize),
+        );
         while let Some(piece) = pieces.try_next().await? {
-            if (bytes.len() + piece.len()) as u64 > asked.unwrap_or(0).max(ANSWER_BYTES_MAX) {
+            if (bytes.len() + piece.len()) as u64 > bound {
                 return Err(HttpError::new_boxed(
                     HttpErrorKind::Decode,
                     "the answer is too long".into(),

@@ -212,8 +212,8 @@ impl Context<'_> {
         (self.slot.session, self.slot.is_in_session) = (Some(session), true);
     }
 
-    /// Begins the session of a block device, in place of [`begin_session`](Self::begin_session). It claims and holds the
-    /// volume without a request. It begins as [`DeviceState::Waiting`], and [`Event::Device`] tells each change.
+    /// Begins the session of a block device, in place of [`begin_session`](Self::begin_session). It claims and holds
+    /// the volume without a request. It begins as [`DeviceState::Waiting`], and [`Event::Device`] tells each change.
     ///
     /// # Panics
     /// The volume is not [open](Self::is_open).

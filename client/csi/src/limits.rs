@@ -39,6 +39,8 @@ pub(crate) const LABEL_BYTES_MAX: usize = 256;
 pub(crate) const VOLUME_BYTES_DEFAULT: u64 = 1 << 30;
 /// `mkfs.xfs` refuses a smaller device.
 pub(crate) const XFS_BYTES_MIN: u64 = 300 << 20;
+/// Requests that the controller has open at the metadata servers, without those that take snapshots.
+pub(crate) const REQUESTS_MAX: usize = 8;
 /// Entries of one page of a list.
 pub(crate) const PAGE_MAX: usize = 1000;
 /// Pages of the metadata servers that are searched for one page of snapshots. They also list hidden ones.

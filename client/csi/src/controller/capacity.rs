@@ -52,7 +52,8 @@ impl Controller {
         let (mut medium, mut replicas) = (None, class.replicas);
         if !class.profile.is_empty() {
             let all = self
-                .meta
+                .admitted()
+                .await
                 .list_profiles(admin::ListProfilesRequest {})
                 .await
                 .map_err(of_meta)?;
@@ -62,7 +63,7 @@ impl Controller {
             };
             (medium, replicas) = (profile.medium, profile.replicas);
         }
-        let status = self.meta.status().await.map_err(of_meta)?;
+        let status = self.admitted().await.status().await.map_err(of_meta)?;
         if !status.is_from_leader() {
             return Err(Status::unavailable(
                 "the metadata servers have no leader: see `cairn status`",
@@ -79,7 +80,7 @@ impl Controller {
         if name.is_empty() {
             return Ok(room);
         }
-        let tenant = self.meta.get_tenant(admin::GetTenantRequest { name }).await;
+        let tenant = self.admitted().await.get_tenant(admin::GetTenantRequest { name }).await;
         Ok(room.within(&tenant.map_err(of_meta)?))
     }
 }

@@ -111,14 +111,20 @@ impl Controller {
     /// One attempt. `None` asks for another.
     async fn find_or_make(&self, call: Call, turn: &Turn, wanted: &Wanted) -> Result<Option<admin::Volume>, Status> {
         let found = self
-            .meta
+            .admitted()
+            .await
             .get_volume(VolumeSelector::name(&wanted.volume.name).into())
             .await;
         if let Some(found) = if_found(found.map_err(of_meta))? {
             return wanted.check_is(&found).map(|()| Some(found));
         }
         match wanted.source {
-            None => if_sure(self.meta.create_volume(wanted.sized(0, VOLUME_BYTES_DEFAULT)).await),
+            None => if_sure(
+                self.admitted()
+                    .await
+                    .create_volume(wanted.sized(0, VOLUME_BYTES_DEFAULT))
+                    .await,
+            ),
             Some(Source::Snapshot(handle)) => {
                 let source = self.snapshot(handle).await?;
                 let request = admin::CloneVolumeRequest {
@@ -126,7 +132,7 @@ impl Controller {
                     volume: Some(wanted.clone_of(&source.volume, source.size_bytes)?),
                     present_state: false,
                 };
-                if_sure(self.meta.clone_volume(request).await)
+                if_sure(self.admitted().await.clone_volume(request).await)
             }
             Some(Source::Volume(handle)) => {
                 let turns = [turn.clone(), self.source_turn(call, turn, handle).await?];
@@ -157,7 +163,7 @@ impl Controller {
             volume: Some(clone.clone()),
             present_state: true,
         };
-        match self.meta.clone_volume(from(Some(named("")))).await {
+        match self.admitted().await.clone_volume(from(Some(named("")))).await {
             Err(error) if error.code == Code::SnapshotNotFound => {}
             result => return result,
         }
@@ -174,7 +180,10 @@ impl Controller {
             ..Default::default()
         };
         let taken = self.take(turns, request).await?;
-        self.meta.clone_volume(from(taken.first().map(exactly))).await
+        self.admitted()
+            .await
+            .clone_volume(from(taken.first().map(exactly)))
+            .await
     }
 
     /// Each restore of a restored volume adds an origin, and CSI has no call that flattens.
@@ -182,7 +191,12 @@ impl Controller {
         let mut origin = clone.origin.clone();
         for _ in 1..FLATTEN_AT_ORIGINS {
             let Some(next) = origin.take() else { break };
-            origin = match self.meta.get_volume(VolumeSelector::id(next.volume_id).into()).await {
+            origin = match self
+                .admitted()
+                .await
+                .get_volume(VolumeSelector::id(next.volume_id).into())
+                .await
+            {
                 // A public snapshot of another tenant.
                 Err(error) if error.code == Code::VolumeNotFound => None,
                 found => found?.origin,
@@ -190,7 +204,10 @@ impl Controller {
         }
         if origin.is_some() {
             let volume = VolumeSelector::id(clone.id);
-            self.meta.flatten_volume(admin::FlattenVolumeRequest { volume }).await?;
+            self.admitted()
+                .await
+                .flatten_volume(admin::FlattenVolumeRequest { volume })
+                .await?;
         }
         Ok(())
     }

@@ -8,14 +8,18 @@ mod parameters;
 mod snapshots;
 mod volumes;
 
+use std::ops::Deref;
+use std::sync::Arc;
+
 use cairn_api::admin::VolumeSelector;
 use cairn_api::{ClientError, Code, MetaClient};
 use cairn_proto::ids::{ClusterId, VolumeId};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Request, Response, Status};
 
 use crate::errors::{Answer, of_meta};
 use crate::ids::VolumeHandle;
-use crate::limits::PAGE_MAX;
+use crate::limits::{PAGE_MAX, REQUESTS_MAX};
 use crate::turns::{Call, Turn, Turns};
 use crate::v1::*;
 
@@ -27,6 +31,21 @@ pub(crate) struct Controller {
     slow_meta: MetaClient,
     cluster: ClusterId,
     turns: Turns,
+    requests: Arc<Semaphore>,
+}
+
+/// The client, for one request.
+struct Admitted<'a> {
+    meta: &'a MetaClient,
+    _permit: SemaphorePermit<'a>,
+}
+
+impl Deref for Admitted<'_> {
+    type Target = MetaClient;
+
+    fn deref(&self) -> &MetaClient {
+        self.meta
+    }
 }
 
 /// Implements each call by the method behind its `=`.
@@ -77,6 +96,7 @@ impl Controller {
             slow_meta: MetaClient::new(meta.endpoints(), meta.identity().clone()),
             cluster: meta.identity().cluster(),
             turns: Turns::default(),
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             meta,
         }
     }
@@ -130,6 +150,16 @@ impl Controller {
         let turn = self.turns.take(call, &source.to_string()).await?;
         [own, &turn].into_iter().for_each(|it| self.waits_for_meta(it));
         Ok(turn)
+    }
+
+    /// Requests queue here, before their timeout begins. *Why:* 1. Hundreds queue on the connection. 2. The last ones
+    /// time out there, and are sent again. 3. The leader gets more work, the slower it is.
+    async fn admitted(&self) -> Admitted<'_> {
+        let _permit = self.requests.acquire().await.expect("nobody closes the semaphore");
+        Admitted {
+            meta: &self.meta,
+            _permit,
+        }
     }
 
     fn waits_for_meta(&self, turn: &Turn) {

@@ -113,7 +113,13 @@ impl Controller {
             request_id: Some(request_id.into()),
             ..Default::default()
         };
-        Ok(self.meta.list_snapshots(request).await.map_err(of_meta)?.snapshots)
+        Ok(self
+            .admitted()
+            .await
+            .list_snapshots(request)
+            .await
+            .map_err(of_meta)?
+            .snapshots)
     }
 
     pub(super) async fn remove_snapshot(
@@ -153,7 +159,7 @@ impl Controller {
             when_unused: true,
             ..Default::default()
         };
-        self.meta.delete_snapshots(request).await.map(drop)
+        self.admitted().await.delete_snapshots(request).await.map(drop)
     }
 
     pub(super) async fn snapshot(&self, handle: SnapshotHandle) -> Result<admin::Snapshot, Status> {
@@ -168,7 +174,12 @@ impl Controller {
         if volume.is_some_and(|it| it.trashed_unix_ms.is_some() && !it.retained) {
             return Ok(Vec::new());
         }
-        let all = self.meta.all_snapshots(self.select(handle)?).await.map_err(of_meta)?;
+        let all = self
+            .admitted()
+            .await
+            .all_snapshots(self.select(handle)?)
+            .await
+            .map_err(of_meta)?;
         Ok(all.snapshots.into_iter().filter(is_usable).collect())
     }
 
@@ -231,7 +242,7 @@ impl Controller {
                 limit: ((count - found.len()) << round) as u32,
                 ..Default::default()
             };
-            let page = self.meta.list_snapshots(request).await.map_err(of_meta)?;
+            let page = self.admitted().await.list_snapshots(request).await.map_err(of_meta)?;
             after = page
                 .snapshots
                 .last()

@@ -18,7 +18,11 @@ use crate::v1::*;
 impl Controller {
     /// The record of a volume, which may be in the trash.
     pub(super) async fn record(&self, handle: VolumeHandle) -> Result<admin::Volume, Status> {
-        self.meta.get_volume(self.select(handle)?.into()).await.map_err(of_meta)
+        self.admitted()
+            .await
+            .get_volume(self.select(handle)?.into())
+            .await
+            .map_err(of_meta)
     }
 
     pub(super) async fn volume(&self, handle: VolumeHandle) -> Result<admin::Volume, Status> {
@@ -40,7 +44,7 @@ impl Controller {
                 };
                 let end = Instant::now() + GOODBYE_WAIT;
                 loop {
-                    match this.meta.trash_volume(request.clone()).await {
+                    match this.admitted().await.trash_volume(request.clone()).await {
                         Err(error) if error.code == Code::VolumeAttached && Instant::now() < end => {
                             turn.waits_for(format!("a goodbye: {error}"));
                         }
@@ -77,7 +81,7 @@ impl Controller {
                 size_bytes: sizes.choose(0, 0),
                 force: false,
             };
-            this.meta.resize_volume(request).await.map_err(of_meta)
+            this.admitted().await.resize_volume(request).await.map_err(of_meta)
         });
         Ok(ControllerExpandVolumeResponse {
             capacity_bytes: grown.await?.size_bytes as i64,
@@ -111,7 +115,7 @@ impl Controller {
             let last = if_found(self.record(last).await)?.ok_or_else(bad_token)?;
             page.after = former_name(&last.name).into();
         }
-        let page = self.meta.list_volumes(page).await.map_err(of_meta)?;
+        let page = self.admitted().await.list_volumes(page).await.map_err(of_meta)?;
         let entry = |it| list_volumes_response::Entry {
             volume: Some(self.describe(it)),
         };

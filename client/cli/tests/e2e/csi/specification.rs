@@ -57,7 +57,7 @@ fn bad_creations(csi: &Client, a: &str, b: &str) {
         it.parameters = texts("replicas=5") => ResourceExhausted "5 replicas";
         it.parameters = texts("failureDomain=town") => InvalidArgument "rack";
         it.parameters = texts("kek=") => InvalidArgument "`kek`";
-        it.parameters = texts("kek=a/b") => InvalidArgument "a/b";
+        it.parameters = texts("kek=a/b") => InvalidArgument "name of a key";
         it.parameters = texts("profile=none") => InvalidArgument "no profile";
         it.parameters = texts("profile=none replicas=2") => InvalidArgument "leave them out";
         it.parameters = texts("tenant=none") => InvalidArgument "no tenant";

@@ -65,6 +65,7 @@ impl Controller {
             // In the order of their ids, so that two groups never wait for each other.
             for handle in wanted.volumes {
                 turns.push(this.source_turn(call, &turn, handle).await?);
+                this.record(handle).await?;
                 snapshots.push(admin::SnapshotSelector {
                     volume: this.select(handle)?,
                     name: name.clone(),
@@ -171,16 +172,16 @@ impl Controller {
     async fn snapshots_of(&self, handle: VolumeHandle) -> Result<Vec<admin::Snapshot>, Status> {
         // The volume of a public snapshot may be out of sight.
         let volume = if_found(self.record(handle).await)?;
-        if volume.is_some_and(|it| it.trashed_unix_ms.is_some() && !it.retained) {
+        if volume
+            .as_ref()
+            .is_some_and(|it| it.trashed_unix_ms.is_some() && !it.retained)
+        {
             return Ok(Vec::new());
         }
-        let all = self
-            .admitted()
-            .await
-            .all_snapshots(self.select(handle)?)
-            .await
-            .map_err(of_meta)?;
-        Ok(all.snapshots.into_iter().filter(is_usable).collect())
+        match self.admitted().await.all_snapshots(self.select(handle)?).await {
+            Err(error) if error.code == Code::Recovering && volume.is_none() => Ok(Vec::new()),
+            all => Ok(all.map_err(of_meta)?.snapshots.into_iter().filter(is_usable).collect()),
+        }
     }
 
     /// The token is the id of the last snapshot that was looked at. It stays valid for ever.

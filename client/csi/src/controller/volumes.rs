@@ -1,7 +1,7 @@
 //! The calls about volumes that exist.
 
 use cairn_api::names::former_name;
-use cairn_api::{Code, admin};
+use cairn_api::{Code, ProblemCode, admin};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -17,12 +17,24 @@ use crate::v1::*;
 
 impl Controller {
     /// The record of a volume, which may be in the trash.
+    ///
+    /// The metadata servers never deny an id that they have not given out (rule M3), but CSI demands `NOT_FOUND`. So the
+    /// plugin says that, unless the cluster may have lost metadata.
     pub(super) async fn record(&self, handle: VolumeHandle) -> Result<admin::Volume, Status> {
-        self.admitted()
-            .await
-            .get_volume(self.select(handle)?.into())
-            .await
-            .map_err(of_meta)
+        let request = admin::GetVolumeRequest::from(self.select(handle)?);
+        let meta = self.admitted().await;
+        let doubt = match meta.get_volume(request.clone()).await {
+            Err(error) if error.code == Code::Recovering => error,
+            result => return result.map_err(of_meta),
+        };
+        if may_lack_volumes(&meta.status().await.map_err(of_meta)?) {
+            return Err(of_meta(doubt));
+        }
+        // A recovery may have ended between the two answers.
+        meta.get_volume(request).await.map_err(|error| match error.code {
+            Code::Recovering => Status::not_found(format!("there is no volume `{handle}`: see `cairn volume list`")),
+            _ => of_meta(error),
+        })
     }
 
     pub(super) async fn volume(&self, handle: VolumeHandle) -> Result<admin::Volume, Status> {
@@ -37,6 +49,7 @@ impl Controller {
     ) -> Result<DeleteVolumeResponse, Status> {
         if let Some(handle) = if_found(VolumeHandle::parse("volume_id", &request.volume_id))? {
             let deleted = self.change(call, handle, |this, turn| async move {
+                this.record(handle).await?;
                 let request = admin::TrashVolumeRequest {
                     volume: this.select(handle)?,
                     force: false,
@@ -157,4 +170,15 @@ impl Controller {
             });
         Ok(ValidateVolumeCapabilitiesResponse { confirmed, message })
     }
+}
+
+fn may_lack_volumes(status: &admin::ClusterStatus) -> bool {
+    let signs = [
+        ProblemCode::Recovering,
+        ProblemCode::MetadataBehind,
+        ProblemCode::VolumesNotServed,
+    ]
+    .map(ProblemCode::as_str);
+    let mut problems = status.problems.iter().chain(&status.notices);
+    !status.is_from_leader() || problems.any(|it| signs.contains(&it.code.as_str()))
 }

@@ -12,7 +12,7 @@ use tonic::Code::*;
 
 use super::requests::*;
 use super::{Client, Plugin, small_cluster};
-use crate::recover::{ask, disk, wait_for};
+use crate::recover::{ask, disk, recover, wait_for, wait_heard};
 use crate::support::cluster::{WHOLE_BOUND, ends, says};
 
 fn write(guest: &mut Connection, byte: u8) {
@@ -148,6 +148,30 @@ fn a_class_sets_profile_tenant_and_key_and_quotas_and_locks_hold() {
     });
     wait_for(&dev, "volume show depth-8", |it| it["origin"].is_null());
     assert!(!ask(&dev, "volume show depth-7")["origin"].is_null());
+}
+
+#[test]
+fn ids_outlive_the_metadata_and_nothing_counts_as_deleted_during_its_recovery() {
+    let mut dev = small_cluster();
+    let csi = Plugin::start(
+        dev.path(),
+        &[
+            "--controller",
+            "--config",
+            &format!("{}/cairn.toml", dev.path().display()),
+        ],
+    );
+    let volume = csi.made(&create("v"));
+    write(&mut disk(&dev, "v"), 5);
+    let taken = csi.taken("s", &volume);
+    recover(&mut dev, "");
+    wait_heard(&dev, 3);
+    csi.refuses(&delete(&volume), Unavailable, "recover");
+    csi.refuses(&delete_snapshot(&taken), Unavailable, "recover");
+    ends(&dev, 0, "meta recover finish");
+    csi.twice(&get(&volume));
+    csi.made(&restore("w", &taken));
+    assert_eq!(read(&dev, "w"), 5);
 }
 
 #[test]

@@ -94,6 +94,8 @@ impl Linux {
              rootfstype=virtiofs ro init={at}/init modules={files} port={port}"
         );
         let mut qemu = Command::new("qemu-system-x86_64");
+        // While the guest computes, its clock counts instructions. So no deadline passes because the host is busy.
+        qemu.args(["-icount", "shift=0,sleep=on"]);
         qemu.args(hardware.split(' '))
             .args(["-chardev", &format!("socket,id=fs,path={at}/fs")]);
         Ok(Linux {

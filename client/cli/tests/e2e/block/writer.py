@@ -9,7 +9,7 @@ import mmap, os, sys, threading, time
 mode, top = sys.argv[1:]
 SLOTS = 7
 # The last one does not fit into the socket's buffer.
-SIZES = [4096, 4096, 32768, 1 << 20]
+SIZES = [4096, 4096, 32768, 512 << 10]
 
 
 def work(thread, size):
@@ -40,7 +40,7 @@ def work(thread, size):
         log.write(stamp(count))
         os.fsync(log.fileno())
         count += acknowledged.write(b".")
-        time.sleep(0.3 + size / 1e6)
+        time.sleep(0.5 + size / 1e6)
 
 
 def fail(failure):

@@ -176,7 +176,7 @@ table! {
     ReportDeviceLoad:  No       No       No         No          No     All  No   No    "report the load of devices";
     GetPolicy:         No       No       No         No          No     All  No   No    "ask what devices must refuse";
     ReportFound:       No       No       No         No          No     All  No   No    "report what devices hold";
-    GetRevoked:        No       No       No         No          No     All  No   No    "fetch the signed list of revoked keys";
+    GetRevoked:        No       No       No         No          No     All  No   No    "fetch the revoked keys";
     ReportHolding:     All      No       Own        No          No     Task No   Task  "hold volumes";
     GetIncarnation:    All      All      All        All         All    All  All  All   "ask for the incarnation";
     Backup:            All      No       No         No          No     No   No   All   "back up the metadata";

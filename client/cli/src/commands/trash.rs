@@ -88,8 +88,11 @@ pub(crate) fn run(global: &Global, command: &TrashCommand) -> Result<(), Failure
             TrashCommand::Restore { which, name } => restore(global, meta, &choose(trash, which)?, name.clone()).await,
             TrashCommand::Purge { all: true, yes, .. } => {
                 let (retained, mut trash): (Vec<_>, Vec<_>) = trash.into_iter().partition(|volume| volume.retained);
-                if !retained.is_empty() {
+                if !retained.is_empty() && !global.json {
                     output::say(format!("volumes that stay for their snapshots: {}", retained.len()));
+                    if trash.is_empty() {
+                        return Ok(());
+                    }
                 }
                 // The refusal for a locked volume comes last, so that it holds up no other one.
                 trash.sort_by_key(|volume| volume.locked_until_unix_ms.is_none());

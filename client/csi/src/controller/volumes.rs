@@ -18,8 +18,8 @@ use crate::v1::*;
 impl Controller {
     /// The record of a volume, which may be in the trash.
     ///
-    /// The metadata servers never deny an id that they have not given out (rule M3), but CSI demands `NOT_FOUND`. So the
-    /// plugin says that, unless the cluster may have lost metadata.
+    /// The metadata servers never deny an id that they have not given out (rule M3), but CSI demands `NOT_FOUND`. So
+    /// the plugin says that, unless the cluster may have lost metadata.
     pub(super) async fn record(&self, handle: VolumeHandle) -> Result<admin::Volume, Status> {
         let request = admin::GetVolumeRequest::from(self.select(handle)?);
         let meta = self.admitted().await;

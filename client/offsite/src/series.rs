@@ -109,6 +109,11 @@ impl Store {
             bookmark,
         });
         self.change(series, &|catalog| {
+            // 1. A mover sleeps at the end of a restore. 2. Another deletes its volume, restores anew and takes over.
+            // 3. The first wakes, and gives the series to the deleted volume.
+            if catalog.owner.cluster == owner.cluster && catalog.owner.volume > owner.volume {
+                return Err(self.folder(series.id).overtaken());
+            }
             (catalog.owner, catalog.adopted, catalog.unfinished) = (owner.clone(), adopted, None);
             Ok(())
         })

@@ -128,9 +128,11 @@ impl Principal {
         std::iter::once(self.key).chain(self.old_key)
     }
 
-    /// Whether it serves devices or volumes, so that guests depend on its keys.
+    /// Whether it runs a service, so that guests or backups depend on its keys.
     pub fn is_host(&self) -> bool {
-        self.profile.roles.has(Role::Node) || self.profile.roles.has(Role::Hypervisor)
+        [Role::Node, Role::Hypervisor, Role::Mover]
+            .into_iter()
+            .any(|role| self.profile.roles.has(role))
     }
 
     /// What its certificate says. Role `meta` is never in it.

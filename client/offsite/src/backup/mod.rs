@@ -76,7 +76,8 @@ impl Store {
                 job.folder.commit(&mut catalog).await?;
             } else {
                 let mut draft = job.draft(&catalog).await?;
-                compared |= own.is_none() && draft.state.base.is_none() && !draft.manifest.sections.is_empty();
+                compared |=
+                    draft.state.cursor == 0 && draft.state.base.is_none() && !draft.manifest.sections.is_empty();
                 let is_complete = Copier::new(job, &catalog).copy(&mut draft).await?;
                 dropped = job.commit(&mut catalog, draft, is_complete).await?;
             }

@@ -172,6 +172,12 @@ fn after_a_take_over_the_first_backup_is_an_increment_and_the_old_owner_stops() 
         &["series-taken-over", "vm2"],
     );
     assert_eq!(site.requests("put", ""), 0);
+    let late = finish(site.store.take_over(site.series, &of_old_owner.owner, None));
+    assert_eq!(
+        late.unwrap_err().kind,
+        ErrorKind::Overtaken,
+        "an older volume of the cluster comes too late"
+    );
     site.volume.write([7], 3);
     site.backup();
     assert_eq!(site.status.read_bytes, BLOCK);

@@ -18,8 +18,8 @@ use crate::support::{cairn, cluster_dir};
 
 const BOUND: Duration = Duration::from_secs(180);
 const DATA: usize = 2 * MIB;
-/// At this rate one pack passes, and the next request waits for 200 s.
-const CRAWL: &str = "10KiB";
+/// At this rate one pack passes, and the next request waits for two minutes.
+const CRAWL: &str = "16KiB";
 /// It has only the store `new`, which gets the backups.
 const SAVER: Part = Part::Mover(1);
 /// It has only the store `old`, from which the restores read.
@@ -39,6 +39,15 @@ fn ask(cluster: &Cluster, line: &str) -> Value {
     let said = cluster.ask(&Vec::from_iter(line.split(' ')));
     assert!(said.is_success(), "{line}: {said:?}");
     said.json
+}
+
+/// A job may take longer than one command may.
+#[track_caller]
+fn run_job(cluster: &Cluster, line: &str) {
+    let id = ask(cluster, &format!("{line} --no-wait"))["jobs"][0]["id"].to_string();
+    let watch = || Some(cluster.ask(&["backup", "jobs", "--wait", &id])).filter(|said| said.code.is_some());
+    let said = wait_for(BOUND, watch).expect(line);
+    assert!(said.is_success(), "{line}: {said:?}");
 }
 
 /// Waits until the two newest jobs are like this. Returns the newest.
@@ -146,7 +155,7 @@ fn jobs_outlive_movers_leaders_and_nodes() {
     });
     for offset in [0, DATA] {
         image.write(offset, DATA);
-        ask(cluster, "backup create image --to old");
+        run_job(cluster, "backup create image --to old");
     }
     cluster.stop(SPARE, BOUND).unwrap();
 
@@ -154,8 +163,8 @@ fn jobs_outlive_movers_leaders_and_nodes() {
         vm.write(number * 4096, 4096);
         vm.write(DATA, DATA);
         strike(cluster, number);
-        ask(cluster, "backup sweep --store new");
-        ask(cluster, "backup restore vm@latest back --store new");
+        run_job(cluster, "backup sweep --store new");
+        run_job(cluster, "backup restore vm@latest back --store new");
         for (model, name) in [(&image, "copy"), (&vm, "back")] {
             model.assert_is(name);
             ask(cluster, &format!("volume delete {name} --now --yes --force"));

@@ -159,8 +159,11 @@ impl Config {
             "mover" => self.mover.as_ref().and_then(|it| it.metrics),
             _ => self.export.as_ref().and_then(|it| it.metrics),
         };
+        // The export for block devices runs beside the one that the file describes.
+        let is_second = section == "block";
         ProcessSection {
-            metrics: own.or(self.process.metrics).filter(|_| section != "block"),
+            metrics: own.or(self.process.metrics).filter(|_| !is_second),
+            pid_file: self.process.pid_file.clone().filter(|_| !is_second),
             ..self.process.clone()
         }
     }

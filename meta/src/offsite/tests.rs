@@ -376,10 +376,9 @@ fn the_metadata_has_a_schedule_of_its_own() {
     }
 }
 
-/// `CAIRN_VOLUMES=100000` runs it at the size of a large cluster.
 #[test]
 fn many_volumes_that_are_due_at_once_pass_through_a_short_queue() {
-    let count = std::env::var("CAIRN_VOLUMES").map_or(SWEEP_MAX + 100, |it| it.parse().unwrap());
+    let count = SWEEP_MAX + 100;
     let mut leader = Leader::with_volumes(count).hourly("gold");
     let (mut saved, mut longest) = (BTreeSet::new(), 0);
     for _ in 0..count / 10 {

@@ -39,7 +39,9 @@ async fn send<T: DeserializeOwned>(dir: &Path, call: Call) -> Result<T, AttachEr
 /// Another guest has the disk, there is no such disk, the cluster does not answer, or this host can't make devices.
 /// No new device stays then.
 pub async fn attach(dir: &Path, request: &Attach) -> Result<Attached, AttachError> {
-    send(dir, Call::Attach(request.clone())).await
+    let attached: Attached = send(dir, Call::Attach(request.clone())).await?;
+    scan(&attached.device).await;
+    Ok(attached)
 }
 
 /// Lists the devices. That needs neither the cluster nor the export.
@@ -59,7 +61,9 @@ pub async fn list(dir: &Path) -> Result<Vec<Device>, AttachError> {
 /// # Errors
 /// There is no such device, it is lost, or the cluster does not answer.
 pub async fn grow(dir: &Path, device: &Path) -> Result<Device, AttachError> {
-    send(dir, Call::Grow(find(dir, device).await?.guest)).await
+    let device: Device = send(dir, Call::Grow(find(dir, device).await?.guest)).await?;
+    scan(&device).await;
+    Ok(device)
 }
 
 /// Gives the disk up. The device stays until it is detached, and all its requests fail.
@@ -106,6 +110,15 @@ async fn remove_without_export(dir: &Path, path: &Path, error: AttachError) -> R
     records.save(&record)?;
     apart(&record.device, |device| Ok(kernel::remove(device)?)).await?;
     Ok(record.device)
+}
+
+/// The first open after a resize reads the partition table. Without udev that could be the open of a detach, which
+/// would then need the cluster.
+async fn scan(device: &Device) {
+    let _ = apart(device, |it| {
+        std::fs::File::open(&it.path).map(drop).map_err(AttachError::from)
+    })
+    .await;
 }
 
 /// Uses a thread that nobody joins, because the kernel may keep it for as long as the device's requests wait.

@@ -4,7 +4,7 @@
 deploy=$here/../../../../deploy
 
 tell() {
-  trap '(($? == 0)) || { tail -n 20 /run/*.log; dmesg | grep -v stuck | tail -n 20; }' EXIT
+  trap '(($? == 0)) || { rejoin || true; tail -n 20 /run/*.log; dmesg | grep -v stuck | tail -n 20; }' EXIT
   dmesg --clear
   "$1"
 }

@@ -52,6 +52,7 @@ fn backups_are_listed_exported_verified_and_swept_without_a_cluster() {
     sh.fails(&direct("backup export db@latest -o out.qcow2"), 4, "--force");
     sh.fails(&direct("backup export db@never -o x.qcow2"), 3, "never");
     sh.fails(&direct("backup export db@latest -o x.vmdk"), 2, "qcow2 or raw");
+    a_reader_without_our_code_gets_the_same(&sh);
     damage_is_named_and_gives_no_file(&sh);
 
     sh.fails(
@@ -62,6 +63,14 @@ fn backups_are_listed_exported_verified_and_swept_without_a_cluster() {
     sh.ok(&direct(
         "backup export db@latest --series $(jq -r .backups[0].series own) -o - | cmp - out.qcow2",
     ));
+}
+
+fn a_reader_without_our_code_gets_the_same(sh: &Shell) {
+    let imported = tools::run("/usr/bin/python3", &["-c", "import cryptography, zstandard"]);
+    if imported.is_ok() || tools::skip("needs the packages python3-cryptography and python3-zstandard") {
+        let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/../offsite/read_backup.py");
+        sh.ok(&format!("{reader} nas backup.kek db@latest py.raw; cmp py.raw db.raw"));
+    }
 }
 
 /// BK9

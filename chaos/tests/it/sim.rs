@@ -523,6 +523,16 @@ fn run_hostile(seed: u64) -> Report {
 }
 
 #[test]
+fn a_probe_asks_again_for_a_block_that_was_spoilt_on_the_way() {
+    let given = Given {
+        devices: Some(true),
+        hostile: true,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(80_110_060, given, Keep::Hash).0);
+}
+
+#[test]
 fn a_false_mark_of_the_future_says_nothing_of_later_snapshots() {
     assert_kept(&run_hostile(80_090_661));
 }

@@ -108,9 +108,15 @@ impl Reading {
         let mut data = answer.bytes.iter().flat_map(blocks_of);
         for (state, i) in answer.blocks.iter().zip(0..range.count()) {
             let content = match state.content {
-                Content::Data(checksum) => data
-                    .next()
-                    .filter(|content| block_checksum(volume, range.volume_block(i), content) == checksum),
+                Content::Data(checksum) => {
+                    let is_good = |content: &Bytes| block_checksum(volume, range.volume_block(i), content) == checksum;
+                    let content = data.next().filter(is_good);
+                    if content.is_none() {
+                        // The device has verified it, so it was spoilt on the way. That is no damage (rule 39).
+                        self.asked.insert(device, Asked::Refused);
+                    }
+                    content
+                }
                 Content::Absent | Content::Zero => Some(Bytes::new()),
                 Content::Damaged => None,
             };

@@ -125,6 +125,8 @@ pub enum Lookup {
     Name,
     /// By this id, whatever its name is now.
     Id(VolumeId),
+    /// As [`Lookup::Id`], but a volume in the trash is not found.
+    LiveId(VolumeId),
     /// The snapshot with this layer, whatever its name is now.
     Snapshot(VolumeId, Layer),
 }

@@ -216,7 +216,11 @@ impl Driver {
         });
         let name = name.to_string();
         let job = match lookup {
-            Lookup::Id(id) => Job::DescribeId { ticket, id },
+            Lookup::Id(id) | Lookup::LiveId(id) => Job::DescribeId {
+                ticket,
+                id,
+                only_live: matches!(lookup, Lookup::LiveId(_)),
+            },
             Lookup::Snapshot(id, layer) => Job::DescribeSnapshot {
                 ticket,
                 name,

@@ -97,7 +97,11 @@ pub(super) enum Job {
         deadline: Duration,
     },
     /// The same for the volume of this id.
-    DescribeId { ticket: usize, id: VolumeId },
+    DescribeId {
+        ticket: usize,
+        id: VolumeId,
+        only_live: bool,
+    },
     /// Which volumes are there?
     Catalogue { ticket: usize },
     /// What is this snapshot? Answered like [`Job::Describe`].
@@ -260,9 +264,12 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
             let answer = describe(&client.with_deadline(deadline), &name, identity.is_command).await;
             Command::Described { ticket, answer }
         }
-        Job::DescribeId { ticket, id } => {
+        Job::DescribeId { ticket, id, only_live } => {
             let answer = get_volume(&client.with_deadline(DESCRIBE_DEADLINE), id).await;
-            let answer = answer.map_err(failed).and_then(description_for_guest);
+            let answer = answer.map_err(failed).and_then(|volume| match volume.trashed_unix_ms {
+                Some(_) if only_live => Err(MetaError::NotFound(volume.name)),
+                _ => description_for_guest(volume),
+            });
             let answer = answer.map_err(|error| match error {
                 MetaError::NotFound(_) => OpenError::NotFound(format!("with id {id}")),
                 other => other.into(),

@@ -174,7 +174,7 @@ impl Devices {
                 "the volume is of cluster {cluster}, and this export serves {}",
                 self.cluster
             ))),
-            Disk::Id { volume, .. } => Ok((format!("with id {volume}"), Lookup::Id(VolumeId(*volume)))),
+            Disk::Id { volume, .. } => Ok((format!("with id {volume}"), Lookup::LiveId(VolumeId(*volume)))),
         }
     }
 

@@ -523,7 +523,7 @@ fn run_hostile(seed: u64) -> Report {
 }
 
 #[test]
-fn a_probe_asks_again_for_a_block_that_was_spoilt_on_the_way() {
+fn a_probe_gets_no_error_for_an_open_write_that_one_member_cannot_read() {
     let given = Given {
         devices: Some(true),
         hostile: true,

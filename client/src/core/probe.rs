@@ -1,7 +1,7 @@
 //! Probes: reads of a volume that another client holds, and keeps. They use the holder's generation, so it does not
 //! notice them. DESIGN.md, "Probes", says why they return current data.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
@@ -61,10 +61,25 @@ struct Reading {
     operation: Operation,
     asked: BTreeMap<DeviceId, Asked>,
     /// The newest version of each block so far. `None` as content if the device that has it can't read it.
-    blocks: Vec<(BlockState, Option<Bytes>)>,
+    blocks: Vec<Block>,
+    /// The devices that could read all blocks, and the newest versions among them.
+    sound: (BTreeSet<DeviceId>, Vec<Block>),
     /// How many questions meta had been asked when the last needed answer came. The answer to a later question confirms
     /// that the data is current.
     complete: Option<u64>,
+}
+
+type Block = (BlockState, Option<Bytes>);
+
+fn keep_newest(known: &mut Vec<Block>, answer: &[Block]) {
+    if known.is_empty() {
+        known.extend_from_slice(answer);
+    }
+    for (known, new) in known.iter_mut().zip(answer) {
+        if (new.0.version, new.1.is_some()) > (known.0.version, known.1.is_some()) {
+            known.clone_from(new);
+        }
+    }
 }
 
 /// What became of a read at one device.
@@ -97,6 +112,7 @@ impl Reading {
             operation,
             asked: BTreeMap::new(),
             blocks: Vec::new(),
+            sound: Default::default(),
             complete: None,
         }
     }
@@ -106,6 +122,7 @@ impl Reading {
         let range = self.operation.range();
         self.asked.insert(device, Asked::Answered);
         let mut data = answer.bytes.iter().flat_map(blocks_of);
+        let mut blocks = Vec::with_capacity(answer.blocks.len());
         for (state, i) in answer.blocks.iter().zip(0..range.count()) {
             let content = match state.content {
                 Content::Data(checksum) => {
@@ -114,21 +131,19 @@ impl Reading {
                     if content.is_none() {
                         // The device has verified it, so it was spoilt on the way. That is no damage (rule 39).
                         self.asked.insert(device, Asked::Refused);
+                        return;
                     }
                     content
                 }
                 Content::Absent | Content::Zero => Some(Bytes::new()),
                 Content::Damaged => None,
             };
-            match self.blocks.get_mut(i as usize) {
-                None => self.blocks.push((*state, content)),
-                Some((known, held)) => {
-                    let is_better = held.is_none() && content.is_some();
-                    if state.version > known.version || (state.version == known.version && is_better) {
-                        (*known, *held) = (*state, content);
-                    }
-                }
-            }
+            blocks.push((*state, content));
+        }
+        keep_newest(&mut self.blocks, &blocks);
+        if blocks.iter().all(|(_, content)| content.is_some()) {
+            self.sound.0.insert(device);
+            keep_newest(&mut self.sound.1, &blocks);
         }
     }
 
@@ -388,6 +403,11 @@ impl Probe {
             if read.complete.is_none() && read.is_unwritten(members.len()) {
                 let absent = (BlockState::ABSENT, Some(Bytes::new()));
                 read.blocks = vec![absent; range.count() as usize];
+                read.complete = Some(self.questions);
+            }
+            // Any such quorum has all that was acknowledged. A newer write that another can't read is no error.
+            if read.complete.is_none() && read.sound.0.len() >= self.settings.quorums.seal(members.len()).max(1) {
+                read.blocks = std::mem::take(&mut read.sound.1);
                 read.complete = Some(self.questions);
             }
             if read.complete.is_none() && read.is_complete(&self.settings, members.len()) {

@@ -205,7 +205,10 @@ fn failed(root: &std::path::Path, error: impl Display) -> Error {
         ErrorKind::Failed,
         format!("can't use file://{}: {error}", root.display()),
     )
-    .hint("Check that it is mounted and has space, and that this user may write there.")
+    .hint(
+        "Check that it is mounted and has space, and that this user may write there. \
+         The unit cairn-mover also needs it in `ReadWritePaths`.",
+    )
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::context::command_config;
 use crate::output::{self, Table};
 
 /// That of `cairn-block.service`.
-const SERVICE_DIR: &str = "/run/cairn-block";
+pub(crate) const SERVICE_DIR: &str = "/run/cairn-block";
 const FOR_SOCKETS: [&str; 3] = ["vhost_user", "libvirt", "guest"];
 
 #[derive(Args, Debug)]

@@ -10,6 +10,15 @@ use super::checks::{Finding, Report, wrong};
 const UDEV_DIRS: [&str; 4] = ["/etc", "/run", "/usr/local/lib", "/usr/lib"];
 
 pub(super) async fn check(dir: &Path, has_systemd: bool, report: &mut Report) {
+    // The directory outlasts a service that was switched off.
+    let (listed, unit) = (
+        block::list(dir).await,
+        "/etc/systemd/system/multi-user.target.wants/cairn-block.service",
+    );
+    let is_off = dir == Path::new(crate::commands::block::SERVICE_DIR) && !Path::new(unit).exists();
+    if is_off && listed.as_ref().is_ok_and(Vec::is_empty) {
+        return;
+    }
     let mut add = |finding| report.add("block", finding);
     add(match Path::new("/sys/module/nbd").exists() {
         true => Ok("the module nbd is loaded".to_string()),
@@ -21,7 +30,7 @@ pub(super) async fn check(dir: &Path, has_systemd: bool, report: &mut Report) {
         add(wrong(what, "Install Cairn's package."));
     }
     let swaps = fs::read_to_string("/proc/swaps").unwrap_or_default();
-    match block::list(dir).await {
+    match listed {
         Ok(devices) => devices.iter().for_each(|it| add(device(it, &swaps))),
         Err(error) => add(wrong(format!("{}: {error}", dir.display()), "Start the export.")),
     }

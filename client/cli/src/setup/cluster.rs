@@ -154,7 +154,7 @@ async fn route(meta: &MetaClient, address: &str) -> Finding {
         None => Ok(format!("the leader reaches {address}")),
         Some(why) => wrong(
             format!("the leader can't reach {address}: {why}"),
-            "Allow this port in the firewall, and check that other hosts have a route to this address.",
+            "Check that the service runs, that the firewall allows this port, and that other hosts have a route to it.",
         ),
     }
 }

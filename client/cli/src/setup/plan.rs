@@ -147,7 +147,9 @@ impl Plan {
                     "`{name}` is for cluster {}, and this host belongs to {}",
                     file.cluster, own.cluster
                 );
-                return Err(Failure::new(Kind::Exists, what).hint("A host serves one cluster: check the file."));
+                let hint = "A host serves one cluster: check the file. \
+                            The guide's \"Install on three hosts\" says how to undo `cairn setup new`.";
+                return Err(Failure::new(Kind::Exists, what).hint(hint));
             }
             if !meta.is_empty() {
                 file.meta = meta.to_vec();

@@ -533,6 +533,11 @@ fn a_probe_gets_no_error_for_an_open_write_that_one_member_cannot_read() {
 }
 
 #[test]
+fn healing_notices_a_dead_guest_also_if_dead_after_is_short() {
+    assert_kept(&run_seed(62, Keep::Hash).0);
+}
+
+#[test]
 fn a_false_mark_of_the_future_says_nothing_of_later_snapshots() {
     assert_kept(&run_hostile(80_090_661));
 }

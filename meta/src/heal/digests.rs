@@ -147,7 +147,8 @@ impl View {
     /// The next volumes of clients whose digests do not cover all that they hold. Their guests may be dead.
     pub(super) fn next_unconfirmed(&mut self, state: &State, now: Time) -> Vec<VolumeId> {
         let (first, from) = self.unconfirmed_from.take().unwrap_or_default();
-        let is_fresh = |at| now.saturating_since(at) < Duration::from_millis(COMMAND_SILENCE_MS);
+        let earliest_death = Duration::from_millis(COMMAND_SILENCE_MS.min(state.settings().dead_after_ms));
+        let is_fresh = |at| now.saturating_since(at) < earliest_death;
         let (mut sums, mut volumes) = (super::cursor::Cursor::new(&self.sums), Vec::new());
         for (client, held) in state.watchlist().clients.range(&first..) {
             if sums

@@ -30,7 +30,10 @@ impl World {
         } else {
             usize::from(volume.replicas - volume.write_quorum + 1)
         };
-        let quorum = quorum - self.replicas_lost(id);
+        // A recovery that accepts a loss can leave a group with one member, which serves reads alone (rule 6).
+        let groups = self.meta_states().flat_map(|(_, state)| state.groups_of(id));
+        let members = groups.map(|(_, group)| group.in_sync.len().max(1));
+        let quorum = members.fold(quorum - self.replicas_lost(id), usize::min);
         let mut sealed = 0;
         for node in 0..self.options.nodes {
             let opened = self.after_power_cut(node)?;

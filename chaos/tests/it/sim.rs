@@ -538,6 +538,11 @@ fn healing_notices_a_dead_guest_also_if_dead_after_is_short() {
 }
 
 #[test]
+fn a_group_that_was_adopted_with_one_member_is_sealed_by_that_one() {
+    assert_kept(&run_hostile(80_097_460));
+}
+
+#[test]
 fn a_false_mark_of_the_future_says_nothing_of_later_snapshots() {
     assert_kept(&run_hostile(80_090_661));
 }

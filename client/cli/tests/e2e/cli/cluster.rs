@@ -215,6 +215,7 @@ fn labels_outlast_the_trash_and_a_rename(cluster: &Cluster) {
     let json = |line: &str| cluster.json(&Vec::from_iter(line.split(' ')));
     let id = &json("volume set demo --label a=1 --label b=2 --description mine")["id"];
     json("volume delete demo --yes");
+    cluster.register_nodes(3);
     json("volume create demo 1G");
     assert!(cluster.fails(&["trash", "restore", "demo"], 4).contains("--name"));
     json("volume delete demo --yes");

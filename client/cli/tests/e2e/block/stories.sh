@@ -339,12 +339,22 @@ d8_a_device_follows_its_family() {
   kill_export /run/second
 }
 
+# It begins smaller, because an emulated CPU takes many minutes to find 16 TiB empty.
 a_device_of_16_tib() {
-  create large 16T
+  create large 64G
   says '"has_data": false' attach large --json
   device=$(attach large)
-  echo end | dd of="$device" bs=4k seek=$(((1 << 32) - 1)) conv=sync oflag=direct status=none
+  echo first | dd of="$device" bs=4k seek=$(((1 << 24) - 1)) conv=sync oflag=direct status=none
+  detach large
+  cairn volume resize large 16T >/dev/null
   says '"has_data": true' attach large --json
+  device=$(attach large)
+  says "^$((1 << 35))$" sys "$device" size
+  echo last | dd of="$device" bs=4k seek=$(((1 << 32) - 1)) conv=sync oflag=direct status=none
+  for each in first:24 last:32; do
+    dd if="$device" of=/run/block bs=4k count=1 skip=$(((1 << ${each#*:}) - 1)) iflag=direct status=none
+    says "^${each%:*}$" head -n 1 /run/block
+  done
   detach large
   cairn volume delete large --yes --now >/dev/null
 }

@@ -10,7 +10,7 @@ use cairn_testkit::stamped::{BLOCK, Stamped};
 use cairn_testkit::wait::wait_until;
 use serde_json::Value;
 
-use crate::support::cluster::{ends, events, json, metric, says, settled_hosts, wait_healthy};
+use crate::support::cluster::{ends, events, json, leader, metric, says, settled_hosts, wait_healthy};
 use crate::support::runbook::Runbook;
 use crate::support::{cairn, start_with};
 
@@ -168,7 +168,7 @@ fn balancing_ends_though_nodes_and_leaders_are_killed() {
     let killed = ["node-4", "node-1"];
     for node in killed {
         wait(&dev, || pool(&dev)["balance"] == "moving");
-        let leader = format!("meta-{}", json(&dev, &["status"])["leader_id"]);
+        let leader = leader(&dev);
         let lines = [node, &leader].map(|part| (part, dev.kill(part)));
         wait(&dev, || {
             json(&dev, &["status"])["problems"].to_string().contains("node-down")

@@ -7,7 +7,7 @@ use cairn_testkit::wait::wait_until;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::cluster::{WHOLE_BOUND, ends, is_held, json, says, wait_healthy};
+use crate::support::cluster::{WHOLE_BOUND, ends, is_held, json, leader, says, wait_healthy};
 use crate::support::export::Export;
 use crate::support::runbook::Runbook;
 use crate::support::start;
@@ -115,7 +115,7 @@ fn each_process_has_its_version(dev: &Dev) {
 }
 
 fn a_new_leader_never_says_that_all_is_well(dev: &mut Dev) {
-    let leader = format!("meta-{}", json(dev, &["status"])["leader_id"]);
+    let leader = leader(dev);
     let line = dev.kill(&leader);
     dev.restart(&leader, &line);
     assert!(wait_until(WHOLE_BOUND, || {

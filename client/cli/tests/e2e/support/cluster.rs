@@ -24,6 +24,17 @@ pub(crate) fn json(dev: &Dev, args: &[&str]) -> Value {
     serde_json::from_str(&ran.out).unwrap_or_default()
 }
 
+/// The part that leads the metadata servers, such as `meta-2`. It waits for an election to end.
+#[track_caller]
+pub(crate) fn leader(dev: &Dev) -> String {
+    let mut id = None;
+    wait_until(WHOLE_BOUND, || {
+        id = json(dev, &["status"])["leader_id"].as_u64();
+        id.is_some()
+    });
+    format!("meta-{}", id.expect("a leader is elected"))
+}
+
 /// Whether the cluster says of itself that nothing is wrong.
 pub(crate) fn is_healthy(dev: &Dev) -> bool {
     run(&mut dev.cairn(&["status", "--check"])).status.success()

@@ -12,7 +12,7 @@ use super::actors::{Actor, Input};
 use super::guest::{Guest, Plan};
 use super::nemesis::FaultKind;
 use super::process::Process;
-use super::world::{Event, Session, SessionPhase, Slot, World};
+use super::world::{Event, Session, SessionPhase, World};
 use crate::checker::history::{Broken, OpKind, OpNumber};
 
 /// Time between an answer and the next operation of a guest that a play is about, at the most.
@@ -305,13 +305,13 @@ impl World {
 
     /// The last generation of a volume that meta has granted, whether anybody heard of it or not.
     fn last_granted(&self, id: VolumeId) -> Option<Generation> {
-        let of_meta = |slot: &Slot| match slot.actor.as_ref()? {
-            Actor::Meta(meta) => Some(meta.state().volumes().get(&id)?.generation),
+        let running = self.slots.values().filter_map(|slot| match slot.actor.as_ref()? {
+            Actor::Meta(meta) => Some(meta.state()),
             _ => None,
-        };
-        self.slots
-            .values()
-            .filter_map(of_meta)
+        });
+        running
+            .chain(self.states_at_death.values())
+            .filter_map(|state| Some(state.volumes().get(&id)?.generation))
             .chain(self.recoveries.seen.last_granted(id))
             .max()
     }

@@ -59,6 +59,8 @@ pub struct Disk {
     pub harmed: Vec<Content>,
     /// Whether an operation of the process that uses it now has failed.
     hurt: bool,
+    /// The same for the process before.
+    pub was_hurt: bool,
 }
 
 impl Disk {
@@ -86,6 +88,7 @@ impl Disk {
             had_read_errors: false,
             harmed: Vec::new(),
             hurt: false,
+            was_hurt: false,
         }
     }
 
@@ -224,7 +227,7 @@ impl Disk {
     }
 
     fn forget_late(&mut self) {
-        self.hurt = false;
+        self.was_hurt = std::mem::take(&mut self.hurt);
         self.held.clear();
         self.kept_back.clear();
         self.overdue.clear();

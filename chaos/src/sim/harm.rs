@@ -8,6 +8,7 @@ use cairn_proto::ids::{ChunkIndex, GroupId, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, SECTOR_BYTES};
 
 use super::disk::Lie;
+use super::process::Process;
 use super::world::World;
 use crate::checker::history::{End, Op, OpKind, OpNumber};
 use crate::checker::pattern::{Content, SECTORS_PER_BLOCK, content_of};
@@ -170,7 +171,9 @@ impl World {
         }
         let is_bad = |node: u8| {
             let disk = &self.disks[usize::from(node)];
-            disk.is_hurt() || disk.has_errors() || (self.options.rot && node == self.victim())
+            // A holder does not notice a power cut at once.
+            let died_hurt = disk.was_hurt && self.slots[&Process::Node(node)].actor.is_none();
+            died_hurt || disk.is_hurt() || disk.has_errors() || (self.options.rot && node == self.victim())
         };
         blocks.clone().any(|block| {
             let chunk = ChunkIndex((block / u64::from(BLOCKS_PER_CHUNK)) as u32);
@@ -180,11 +183,14 @@ impl World {
             let newest = known.max_by_key(|group| group.epoch).map(|group| &group.in_sync);
             // While the metadata is lost, no server knows the group.
             let newest = newest.or_else(|| self.recoveries.seen.last_in_sync(id));
+            let stopped = self
+                .states_at_death
+                .values()
+                .filter_map(|state| state.groups().get(&id));
+            let newest = newest.or_else(|| Some(&stopped.max_by_key(|group| group.epoch)?.in_sync));
             match newest.map(|in_sync| &in_sync[..]) {
                 Some([only]) => self.setup.node_of(only).is_none_or(is_bad),
-                Some(_) => false,
-                // All servers are down. A single replica is on one of the devices.
-                None => volume.created.volume.replicas == 1 && (0..self.options.nodes).any(is_bad),
+                _ => false,
             }
         })
     }

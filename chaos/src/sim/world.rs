@@ -123,6 +123,8 @@ pub struct World {
     pub(super) schedule: Schedule<Event>,
     pub(super) net: Network<Msg>,
     pub(super) slots: BTreeMap<Process, Slot>,
+    /// What each metadata server knew when it last stopped. Checkers need that while none runs.
+    pub(super) states_at_death: BTreeMap<Process, cairn_meta::state::State>,
     pub(super) disks: Vec<Disk>,
     pub(super) volumes: Vec<VolumeState>,
     pub(super) sessions: Vec<Session>,
@@ -161,6 +163,7 @@ impl World {
             schedule: Schedule::default(),
             net,
             slots: BTreeMap::new(),
+            states_at_death: BTreeMap::new(),
             disks,
             volumes: Vec::new(),
             sessions: Vec::new(),
@@ -644,6 +647,9 @@ impl World {
             format_args!("{process} {words}"),
         );
         self.net.process_down(now, process, power_too);
+        if let Actor::Meta(meta) = &actor {
+            self.states_at_death.insert(process, meta.state().clone());
+        }
         match process {
             Process::Node(node) if power_too => self.disks[usize::from(node)].power_cut(),
             Process::Node(node) => self.disks[usize::from(node)].process_killed(),

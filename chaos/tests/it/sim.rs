@@ -533,6 +533,17 @@ fn a_probe_gets_no_error_for_an_open_write_that_one_member_cannot_read() {
 }
 
 #[test]
+fn checkers_know_grants_and_single_replicas_while_no_metadata_server_runs() {
+    for seed in [80_145_939, 80_146_008] {
+        let given = Given {
+            devices: Some(true),
+            ..Given::default()
+        };
+        assert_kept(&run_seed_with(seed, given, Keep::Hash).0);
+    }
+}
+
+#[test]
 fn healing_notices_a_dead_guest_also_if_dead_after_is_short() {
     assert_kept(&run_seed(62, Keep::Hash).0);
 }

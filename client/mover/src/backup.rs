@@ -20,14 +20,14 @@ use crate::restore::settings_of;
 pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<(), Fault> {
     let done = match job.order.volume_id {
         0 => of_metadata(job, store).await?,
-        _ => of_volume(job, store).await?,
+        _ => of_volume(job, store, report).await?,
     };
     confirm(report, &done.catalog);
     report.result = Some(admin::JobResult {
         volume_bytes: job.progress.get().read_bytes,
         store_bytes: done.backup.uploaded_bytes,
         lost_bytes: done.backup.lost_bytes,
-        note: None,
+        note: report.result.take().and_then(|it| it.note),
     });
     if done.compared && job.order.volume_id != 0 {
         note(
@@ -38,10 +38,13 @@ pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest)
     Ok(())
 }
 
-async fn of_volume(job: &Job, store: &Store) -> Result<BackedUp, Fault> {
+async fn of_volume(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<BackedUp, Fault> {
     let (meta, order) = (&job.mover.meta, &job.order);
     let volume = meta.get_volume(VolumeSelector::id(order.volume_id).into()).await?;
     let (snapshot, opened) = open_snapshot(job).await?;
+    if let Some(why) = &snapshot.freeze_failure {
+        note(report, format_args!("warning: the guest was not frozen: {why}"));
+    }
     let info = VolumeInfo {
         size_bytes: snapshot.size_bytes,
         encrypted: volume.key.is_some(),

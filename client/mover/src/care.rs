@@ -1,11 +1,12 @@
 //! What needs only the store: listing, deleting, verifying and sweeping. Commands without a cluster use it too.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Instant;
 
 use cairn_api::admin::StoredBackup;
-use cairn_api::internal::{AnswerQueryRequest, CatalogQuery, FinishJobRequest, MoverJob, SeriesDamage};
+use cairn_api::internal::{AnswerQueryRequest, CatalogQuery, FinishJobRequest, KnownSeries, MoverJob, SeriesDamage};
 use cairn_api::limits::DAMAGED_SERIES_MAX;
 use cairn_offsite::{Backup, Catalog, Damage, Error, ErrorKind, Progress, Result, Series, SeriesId, Store};
 use cairn_stores::Remote;
@@ -80,14 +81,34 @@ pub(crate) async fn delete(store: &Store, order: &MoverJob, report: &mut FinishJ
     }
 }
 
-/// Reads the backups that `order` names, and has the next ones renew what is damaged (BK12).
+/// The series of a job, each with its volume's name if the cluster knows it. A job for the whole store also gets
+/// those that have vanished from it (BK9).
+async fn targets<'a>(store: &Store, order: &MoverJob, known: &'a [KnownSeries]) -> Result<Vec<(Series, &'a str)>> {
+    let listed = select(store, &order.series).await?.into_iter();
+    let mut all = BTreeMap::from_iter(listed.map(|id| (id, (with_last_run(order, id), ""))));
+    for it in known {
+        let (id, confirmed) = (parse(&it.id)?, it.last_run.parse().ok());
+        if all.get(&id).is_none_or(|(other, _)| other.confirmed < confirmed) {
+            all.insert(id, (Series { id, confirmed }, it.volume.as_str()));
+        }
+    }
+    Ok(all.into_values().collect())
+}
+
+/// Reads the backups that `order` names, and has the next ones renew what is damaged (BK12). The store must also
+/// have the `known` series.
 ///
 /// # Errors
 /// The store fails, or something is damaged. `report` then has all damage that was found.
-pub async fn verify(store: &Store, order: &MoverJob, progress: &Progress, report: &mut FinishJobRequest) -> Result<()> {
+pub async fn verify(
+    store: &Store,
+    order: &MoverJob,
+    known: &[KnownSeries],
+    progress: &Progress,
+    report: &mut FinishJobRequest,
+) -> Result<()> {
     let (name, mut verdict) = (Some(order.backup.as_str()).filter(|name| !name.is_empty()), Ok(()));
-    for id in select(store, &order.series).await? {
-        let series = with_last_run(order, id);
+    for (series, volume) in targets(store, order, known).await? {
         let checked = async {
             let catalog = match catalog_of(store, series).await {
                 Err(error) if error.kind == ErrorKind::NotFound && order.series.is_empty() => return Ok(Ok(())),
@@ -101,7 +122,7 @@ pub async fn verify(store: &Store, order: &MoverJob, progress: &Progress, report
             Ok(found.check())
         };
         let checked = checked.await;
-        verdict = verdict.and(checked.or_else(|error| pass_over(id, error, report))?);
+        verdict = verdict.and(checked.or_else(|error| pass_over(series.id, volume, error, report))?);
     }
     verdict
 }
@@ -110,14 +131,18 @@ pub async fn verify(store: &Store, order: &MoverJob, progress: &Progress, report
 ///
 /// # Errors
 /// As [`verify`].
-pub async fn sweep(store: &Store, remote: &Remote, order: &MoverJob, report: &mut FinishJobRequest) -> Result<()> {
+pub async fn sweep(
+    store: &Store,
+    remote: &Remote,
+    order: &MoverJob,
+    known: &[KnownSeries],
+    report: &mut FinishJobRequest,
+) -> Result<()> {
     // First, because a secret that may not delete must still extend all locks.
     let mut verdict = remote.maintain(store).await;
-    let one = |series| async move { (series, store.sweep(series, remote.settings().grace).await) };
-    for some in select(store, &order.series).await?.chunks(SERIES_AT_ONCE) {
-        for (series, swept) in
-            futures_util::future::join_all(some.iter().map(|id| one(with_last_run(order, *id)))).await
-        {
+    let one = |(series, volume)| async move { (series, volume, store.sweep(series, remote.settings().grace).await) };
+    for some in targets(store, order, known).await?.chunks(SERIES_AT_ONCE) {
+        for (series, volume, swept) in futures_util::future::join_all(some.iter().copied().map(one)).await {
             match swept {
                 Ok(swept) => {
                     report.result.get_or_insert_default().store_bytes += swept.deleted_bytes;
@@ -129,8 +154,7 @@ pub async fn sweep(store: &Store, remote: &Remote, order: &MoverJob, report: &mu
                         verdict = verdict.and(Err(Error::new(ErrorKind::Damaged, first.to_string())));
                     }
                 }
-
-                Err(error) => verdict = verdict.and(pass_over(series.id, error, report)?),
+                Err(error) => verdict = verdict.and(pass_over(series.id, volume, error, report)?),
             }
         }
     }
@@ -142,11 +166,17 @@ fn is_about_one_series(error: &Error) -> bool {
 }
 
 /// One bad series must not keep the job from the others: its error is the inner one.
-fn pass_over(id: SeriesId, error: Error, report: &mut FinishJobRequest) -> Result<Result<()>> {
+fn pass_over(id: SeriesId, volume: &str, mut error: Error, report: &mut FinishJobRequest) -> Result<Result<()>> {
+    if error.kind == ErrorKind::StoreBehind && !volume.is_empty() {
+        (error.kind, error.what) = (
+            ErrorKind::Damaged,
+            format!("backups of `{volume}` are missing: {}", error.what),
+        );
+    }
     if !is_about_one_series(&error) {
         return Err(error);
     }
-    note_damage(&mut report.damage, id, "", &error);
+    note_damage(&mut report.damage, id, volume, &error);
     Ok(Err(error))
 }
 

@@ -8,7 +8,7 @@ use std::task::Poll;
 
 use cairn_api::Code;
 use cairn_api::admin::JobKind;
-use cairn_api::internal::{FinishJobRequest, MoverJob};
+use cairn_api::internal::{FinishJobRequest, KnownSeries, ListLastRunsRequest, MoverJob};
 use cairn_client::Client;
 use cairn_offsite::{Progress, Store, Tuning};
 use tokio::sync::oneshot;
@@ -118,17 +118,36 @@ impl Job {
             JobKind::Restore => return restore::run(self, &store, report).await,
             JobKind::Delete => care::delete(&store, order, report).await?,
             JobKind::Verify => {
-                care::verify(&store, order, &self.progress, report).await?;
+                care::verify(&store, order, &self.known_series().await?, &self.progress, report).await?;
                 if order.against_volume {
                     backup::compare(self, &store, report).await?;
                 }
             }
-            JobKind::Sweep => care::sweep(&store, &self.mover.stores.get(&order.store)?.remote, order, report).await?,
+            JobKind::Sweep => {
+                let (place, known) = (self.mover.stores.get(&order.store)?, self.known_series().await?);
+                care::sweep(&store, &place.remote, order, &known, report).await?;
+            }
             JobKind::Unspecified => {
                 return Err(Fault::new(Code::JobFailed, "this job needs a newer mover: upgrade it"));
             }
         }
         self.send(report).await
+    }
+
+    /// What the cluster expects in the store; nothing if the job concerns one series.
+    async fn known_series(&self) -> Result<Vec<KnownSeries>, Fault> {
+        let (mut known, mut next) = (Vec::new(), self.order.series.is_empty().then_some(0));
+        while let Some(from_volume_id) = next {
+            let store = self.order.store.clone();
+            let page = self
+                .mover
+                .meta
+                .list_last_runs(ListLastRunsRequest { store, from_volume_id })
+                .await?;
+            known.extend(page.series);
+            next = page.next_volume_id;
+        }
+        Ok(known)
     }
 
     /// Waits for a leader for as long as it takes: the work is done, and nobody else can get the job meanwhile.

@@ -79,7 +79,7 @@ impl fmt::Display for Damage {
         write!(f, "{} is damaged: {}. ", self.object, self.reason)?;
         match &self.backups[..] {
             [] => write!(f, "Only an unfinished backup needs it"),
-            backups => write!(f, "It affects {} of backup {}", self.ranges, some_of(backups)),
+            backups => write!(f, "It affects up to {} of backup {}", self.ranges, some_of(backups)),
         }
     }
 }

@@ -128,6 +128,7 @@ table! {
     Attend:            No       No       No         No          No     No   No   All   "run a mover";
     FinishJob:         No       No       No         No          No     No   No   All   "run a mover";
     AnswerQuery:       No       No       No         No          No     No   No   All   "run a mover";
+    ListLastRuns:      No       No       No         No          No     No   No   All   "run a mover";
     ReportGuests:      All      No       Own        No          No     No   No   Task  "report guests";
     AnswerTask:        All      No       Own        No          No     Task No   Task  "answer tasks";
     ReportVolumeLoad:  All      No       Own        No          No     No   No   Task  "report the load of volumes";

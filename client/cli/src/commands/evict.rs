@@ -37,7 +37,7 @@ pub(super) async fn run(
         .guest
         .map(|it| it.description)
         .or(holder)
-        .unwrap_or("its guest".to_string());
+        .unwrap_or("whoever used it last".to_string());
     let request = EvictVolumeRequest {
         volume: VolumeSelector::id(before.id),
         guest_turn: before.guest_turn,

@@ -80,6 +80,9 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
             freeze,
             to,
         } => {
+            if to.is_none() {
+                check_makes_no_backups(global, name, volume.as_deref())?;
+            }
             let set = [Schedule {
                 name: name.clone(),
                 volume: volume.clone(),
@@ -94,17 +97,13 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
             output::show(global.json, &Json(&set[0]), || table(&set))
         }
         ScheduleCommand::Remove { name, volume } => {
-            let all = call(global, "remove the schedule", all)?.schedules;
-            let known = all
-                .iter()
-                .find(|it| it.name == *name && it.volume == *volume)
-                .ok_or_else(|| {
-                    let on = volume
-                        .as_ref()
-                        .map_or("a label".into(), |volume| format!("volume `{volume}`"));
-                    Failure::new(Kind::NotFound, format!("there is no schedule `{name}` on {on}"))
-                        .hint("See `cairn schedule list`. The schedule of a volume needs --volume NAME.")
-                })?;
+            let known = &find(global, name, volume.as_deref())?.ok_or_else(|| {
+                let on = volume
+                    .as_ref()
+                    .map_or("a label".into(), |volume| format!("volume `{volume}`"));
+                Failure::new(Kind::NotFound, format!("there is no schedule `{name}` on {on}"))
+                    .hint("See `cairn schedule list`. The schedule of a volume needs --volume NAME.")
+            })?;
             change(global, volume.as_deref(), Vec::new(), vec![name.clone()])?;
             output::show(global.json, &Json(known), || {
                 let made = known.store.as_ref().map_or("snapshots", |_| "backups");
@@ -112,6 +111,33 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
             })
         }
     }
+}
+
+fn find(global: &Global, name: &str, volume: Option<&str>) -> Result<Option<Schedule>, Failure> {
+    let near = call(global, "change the schedule", async |meta| {
+        Ok(match volume.filter(|name| *name != cairn_api::names::METADATA) {
+            Some(name) => meta.get_volume(VolumeSelector::name(name).into()).await?.schedules,
+            None => meta.list_schedules(ListSchedulesRequest {}).await?.schedules,
+        })
+    })?;
+    Ok(near
+        .into_iter()
+        .find(|it| it.name == name && it.volume.is_some() == volume.is_some()))
+}
+
+/// Whoever changes a schedule and forgets `--to` must not end its backups unawares.
+fn check_makes_no_backups(global: &Global, name: &str, volume: Option<&str>) -> Result<(), Failure> {
+    find(global, name, volume)?
+        .and_then(|it| it.store)
+        .map_or(Ok(()), |store| {
+            Err(Failure::new(
+                Kind::Refused,
+                format!("schedule `{name}` makes backups in store {store}"),
+            )
+            .hint(format!(
+                "Add `--to {store}`. For snapshots instead, remove the schedule first."
+            )))
+        })
 }
 
 /// Changes the schedules of a volume, or else those of labels and of the metadata.

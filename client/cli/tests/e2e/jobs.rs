@@ -140,6 +140,12 @@ fn each_problem_of_backups_ends_by_its_runbook() {
         0,
         "schedule set hourly --volume demo --every 1h --keep 2 --to local",
     );
+    says(
+        &dev,
+        6,
+        "schedule set hourly --volume demo --every 1h --keep 3",
+        "--to local",
+    );
     assert!(wait_until(WHOLE_BOUND, || ends(&dev, 0, "backup jobs --all").contains("done")));
     let age = r#"cairn_backup_age_seconds{volume="demo",store="local"}"#;
     assert!(wait_until(WHOLE_BOUND, || dev.metrics("meta-1").unwrap().contains(age)));

@@ -16,7 +16,9 @@ use crate::api::convert::invalid;
 use crate::limits::{ATTEND_POLL_MS, ATTEND_WAIT_MS, PAGE_MAX, TEXT_BYTES_MAX};
 use crate::offsite::movers::{Mover, MoverId};
 use crate::server::driver::World;
-use crate::state::offsite::{Damage, End, Failure, FinishJob, JobKind, check_store_name, no_job, tenant_of};
+use crate::state::offsite::{
+    Damage, End, Failure, FinishJob, JobKind, METADATA_ID, check_store_name, no_job, tenant_of,
+};
 use crate::state::{Refusal, State};
 
 service! {
@@ -24,6 +26,7 @@ service! {
         Attend: attend(AttendRequest) -> AttendResponse;
         FinishJob: finish_job(FinishJobRequest) -> FinishJobResponse;
         AnswerQuery: answer_query(AnswerQueryRequest) -> AnswerQueryResponse;
+        ListLastRuns: list_last_runs(ListLastRunsRequest) -> ListLastRunsResponse;
     }
 }
 
@@ -146,6 +149,30 @@ fn to_job(state: &State, id: u64) -> MoverJob {
         against_volume: order.kind == JobKind::Verify && job.snapshot.is_some(),
         created_unix_ms: job.created_ms,
     }
+}
+
+async fn list_last_runs(call: Call, request: ListLastRunsRequest) -> Result<ListLastRunsResponse, Status> {
+    let page = call.read(move |world, _| {
+        let (state, mut page) = (world.state, ListLastRunsResponse::default());
+        let number = state.offsite.stores.get(&request.store).map(|it| it.number);
+        let all = state.offsite.series.range((VolumeId(request.from_volume_id), 0)..);
+        for (count, ((owner, store), series)) in all.enumerate() {
+            if count >= PAGE_MAX && owner.0 > request.from_volume_id {
+                page.next_volume_id = Some(owner.0);
+                break;
+            }
+            let volume = match state.volumes().get(owner) {
+                _ if Some(*store) != number || series.run.is_empty() => continue,
+                Some(volume) => volume.name.clone(),
+                None if *owner == METADATA_ID => cairn_api::names::METADATA.to_string(),
+                None => continue,
+            };
+            let (id, last_run) = (series.id.clone(), series.run.clone());
+            page.series.push(KnownSeries { id, volume, last_run });
+        }
+        Ok(page)
+    });
+    page.await
 }
 
 async fn finish_job(call: Call, request: FinishJobRequest) -> Result<FinishJobResponse, Status> {

@@ -215,7 +215,10 @@ pub(super) async fn export(global: &Global, args: &Export) -> Result<(), Failure
     let job = export::Export {
         source,
         output: args.output.clone(),
-        format: args.format,
+        // A recovery reads the metadata as it is.
+        format: args
+            .format
+            .or((found.volume == cairn_api::names::METADATA).then_some(Format::Raw)),
         since: None,
         base: None,
         force: args.force,
@@ -264,7 +267,7 @@ pub(super) async fn verify(global: &Global, args: &Verify) -> Result<(), Failure
         }
     };
     let verdict = tokio::select! {
-        verdict = cairn_mover::verify(&opened.store, &order, &progress, &mut report) => verdict,
+        verdict = cairn_mover::verify(&opened.store, &order, &[], &progress, &mut report) => verdict,
         never = shown => never,
     };
     opened.report(global.json, job, report, verdict)
@@ -276,7 +279,7 @@ pub(super) async fn sweep(global: &Global, args: &Sweep) -> Result<(), Failure> 
         ..args.direct.clone()
     };
     let (opened, mut report) = (direct.open(global, None, None).await?, FinishJobRequest::default());
-    let verdict = cairn_mover::sweep(&opened.store, &opened.remote, &MoverJob::default(), &mut report).await;
+    let verdict = cairn_mover::sweep(&opened.store, &opened.remote, &MoverJob::default(), &[], &mut report).await;
     opened.report(
         global.json,
         Job {

@@ -14,6 +14,7 @@ use cairn_proto::units::{ByteSize, utc};
 use crate::commands::or_dash;
 use crate::output::{self, Table};
 
+const NO_BACKUP: &str = "no backup matches: `cairn backup list` shows all, and `cairn backup create` makes one\n";
 const BACKUP_FORM: &str = "write a backup as VOLUME@NAME, such as demo@latest";
 
 /// `VOLUME@NAME`, or `VOLUME`.
@@ -77,6 +78,15 @@ pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Res
             Failure::new(Kind::NotFound, format!("there is no backup {volume}@{name}"))
                 .hint("`cairn backup list` shows those that exist.")
         })),
+        // The series that can't be read may be a newer one of this name.
+        [(_, last)] if name == LATEST && !all.unreadable.is_empty() => {
+            let words = format!("the newest backup of `{volume}` is unknown: {}", all.unreadable[0]);
+            let hint = format!(
+                "The newest readable one is {volume}@{}. To use it, add `--series {}`.",
+                last.name, last.series
+            );
+            Err(Failure::new(Kind::Damaged, words).hint(hint))
+        }
         [(_, last)] => {
             all.unreadable
                 .iter()
@@ -113,7 +123,7 @@ fn unreadable(all: &ListBackupsResponse) -> Option<Failure> {
 /// Prints the backups, and fails if series are missing from the list.
 pub(super) fn print_list(json: bool, all: &ListBackupsResponse) -> Result<(), Failure> {
     output::show(json, &Json(all), || match all.backups.is_empty() {
-        true if all.unreadable.is_empty() => "there is no backup: `cairn backup create` makes one\n".to_string(),
+        true if all.unreadable.is_empty() => NO_BACKUP.to_string(),
         _ => table(&all.backups),
     })?;
     unreadable(all).map_or(Ok(()), Err)

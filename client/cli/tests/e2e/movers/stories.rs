@@ -35,9 +35,39 @@ fn restores_equal_their_snapshots() {
     ]);
     ends(dev, 0, "backup verify");
     an_unmounted_store_gets_nothing(dev);
+    a_vanished_series_is_noticed(dev);
+    latest_is_not_guessed_beside_a_damaged_catalog(dev);
     side_by_side(&[damage_in_the_store, damage_in_the_cluster]);
     let is_tidy = || !ends(dev, 0, "volume list").contains(".restoring");
     assert!(wait_until(WHOLE_BOUND, is_tidy), "{}", ends(dev, 0, "volume list"));
+}
+
+fn folder_of(dev: &Dev, volume: &str) -> std::path::PathBuf {
+    let listed = json(dev, &["backup", "list", volume]);
+    dev.path()
+        .join("backups")
+        .join(listed["backups"][0]["series"].as_str().unwrap())
+}
+
+fn a_vanished_series_is_noticed(dev: &Dev) {
+    let (folder, aside) = (folder_of(dev, "first"), dev.path().join("vanished"));
+    std::fs::rename(&folder, &aside).unwrap();
+    for line in ["backup sweep", "backup verify"] {
+        says(dev, 9, line, "backups of `first` are missing");
+    }
+    assert!(wait_until(WHOLE_BOUND, || ends(dev, 0, "status").contains("backup-damaged")));
+    std::fs::rename(&aside, &folder).unwrap();
+    ends(dev, 0, "backup verify");
+}
+
+fn latest_is_not_guessed_beside_a_damaged_catalog(dev: &Dev) {
+    back_up(dev, &create(dev, "beside", 8 * MIB, ""));
+    let log = folder_of(dev, "first").join("log").read_dir().unwrap();
+    let catalog = log.map(|it| it.unwrap().path()).max().unwrap();
+    let sound = std::fs::read(&catalog).unwrap();
+    std::fs::write(&catalog, &sound[1..]).unwrap();
+    says(dev, 9, "backup delete beside@latest --yes", "--series");
+    std::fs::write(&catalog, sound).unwrap();
 }
 
 /// A volume whose first 2 MiB are written.

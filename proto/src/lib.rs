@@ -17,6 +17,7 @@ pub mod ids;
 pub mod incarnation;
 pub mod keys;
 pub mod layout;
+pub mod level;
 pub mod limits;
 pub mod marks;
 pub mod message;

@@ -10,6 +10,9 @@ use tonic::{Request, Response, Status};
 use super::{Boxed, ClientError, MESSAGE_BYTES_MAX, MetaClient};
 use crate::Code;
 
+/// The call that each server answers for itself, to any role.
+pub(super) const GET_INCARNATION: &str = "/cairn.internal.v1.Clients/GetIncarnation";
+
 impl MetaClient {
     /// Calls the leader. `repeat`: whether the call may be sent again after an attempt with an unknown outcome.
     pub(crate) async fn unary<T: prost::Message + Default>(

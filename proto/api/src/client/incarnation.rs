@@ -46,8 +46,7 @@ impl MetaClient {
         for address in self.order() {
             let client = self.clone();
             asked.spawn(async move {
-                let send =
-                    |channel, request| encoded::send(channel, "/cairn.internal.v1.Clients/GetIncarnation", request);
+                let send = |channel, request| encoded::send(channel, encoded::GET_INCARNATION, request);
                 if let Attempt::Done(answer) = client.attempt(&address, PAUSES.1, &Bytes::new(), &send).await
                     && let Ok(GetIncarnationResponse { incarnation }) = encoded::decode(answer)
                     && let Some(card) = IncarnationCard::from_bytes(&incarnation)
@@ -62,6 +61,7 @@ impl MetaClient {
     pub(super) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         show_card(request.metadata_mut(), lock(&self.shared.state).incarnation.as_ref());
+        super::show_level(request.metadata_mut(), cairn_proto::level::FEATURE_LEVEL);
         if self.is_checking {
             let yes = tonic::metadata::MetadataValue::from_static("1");
             request.metadata_mut().insert(crate::CHECK_KEY, yes);

@@ -5,6 +5,7 @@ mod connector;
 mod encoded;
 mod heartbeats;
 mod incarnation;
+mod level;
 mod pages;
 mod snapshots;
 mod watch;
@@ -18,10 +19,12 @@ use std::time::Duration;
 
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::level::Level;
 use cairn_trust::{Credential, Distrust, Identity, OwnKey, RootStep, tls};
 pub use connector::{ALPN, Connector};
 pub use heartbeats::Heartbeats;
 pub use incarnation::{card_in, show_card};
+pub use level::{level_in, show_level};
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
@@ -89,6 +92,8 @@ struct State {
     /// silent servers would use up each call, and hide those behind them.
     untried: Option<String>,
     incarnation: Option<IncarnationCard>,
+    /// Of the cluster.
+    level: Level,
     channels: BTreeMap<String, ((Fingerprint, RootStep), Channel)>,
 }
 
@@ -337,7 +342,12 @@ impl MetaClient {
         };
         let request = self.request(message.clone());
         match tokio::time::timeout(timeout, send(channel, request)).await {
-            Ok(Ok(response)) => Attempt::Done(response.into_inner()),
+            Ok(Ok(response)) => {
+                if let Some(level) = level_in(response.metadata()) {
+                    lock(&self.shared.state).level = level;
+                }
+                Attempt::Done(response.into_inner())
+            }
             Ok(Err(status)) => {
                 if status.metadata().contains_key(REVOKED_KEY) {
                     self.identity().revoke([key.fingerprint]);

@@ -1,0 +1,105 @@
+//! Feature levels: which formats a program reads, and which a cluster writes (rules U1 to U5).
+
+use std::fmt;
+
+/// The level of this program. Each change of a shared format raises it, at most once in a release.
+pub const FEATURE_LEVEL: Level = Level(1);
+
+/// A set of formats: commands, state, records on devices, messages and backups. The default, 0, is "not told".
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct Level(pub u32);
+
+impl Level {
+    /// The lowest level.
+    pub const FIRST: Level = Level(1);
+
+    /// The oldest level that a program of this level works with.
+    #[must_use]
+    pub const fn previous(self) -> Level {
+        if self.0 > 1 { Level(self.0 - 1) } else { Level::FIRST }
+    }
+
+    /// The level after this one.
+    #[must_use]
+    pub const fn next(self) -> Level {
+        Level(self.0.saturating_add(1))
+    }
+
+    /// Checks that a program of this level can work with `subject`, which is at level `found`.
+    ///
+    /// # Errors
+    /// The program is too old or too new.
+    pub fn check(self, found: Level, subject: impl fmt::Display) -> Result<(), LevelError> {
+        if (self.previous()..=self).contains(&found) {
+            return Ok(());
+        }
+        Err(LevelError {
+            program: self,
+            found,
+            subject: subject.to_string(),
+        })
+    }
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// A program is too old or too new for something.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LevelError {
+    /// The level of the program.
+    pub program: Level,
+    /// The level of the subject.
+    pub found: Level,
+    /// For people, as `the cluster`.
+    pub subject: String,
+}
+
+impl std::error::Error for LevelError {}
+
+impl fmt::Display for LevelError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let LevelError {
+            program,
+            found,
+            subject,
+        } = self;
+        write!(
+            f,
+            "{subject} is at feature level {found}, and this program (level {program}) is too "
+        )?;
+        if program < found {
+            return write!(f, "old for it: install a version with level {found}");
+        }
+        let skipped = found.next();
+        write!(
+            f,
+            "new for it: it skips level {skipped}. Upgrade to a version with level {skipped} first, and run \
+             `cairn upgrade finish`"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_works_with_its_level_and_the_one_before() {
+        let check = |found| {
+            Level(5)
+                .check(Level(found), "the cluster")
+                .map_err(|error| error.to_string())
+        };
+        assert_eq!((check(4), check(5)), (Ok(()), Ok(())));
+        assert!(
+            check(6)
+                .unwrap_err()
+                .contains("too old for it: install a version with level 6")
+        );
+        assert!(check(2).unwrap_err().contains("too new for it: it skips level 3"));
+    }
+}

@@ -52,17 +52,23 @@ impl View {
             || told.count() >= usize::from(volume.write_quorum)
     }
 
-    /// Whether blocks of the group may be damaged on all members. That can't be ruled out when a node has named as many
-    /// damaged volumes as one heartbeat holds, or when this leader has not heard of a member yet.
+    /// Whether blocks of the group may be damaged on all members. A new leader can't rule that out before it has heard
+    /// of each member.
+    fn may_have_lost(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
+        let mut members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
+        self.has_heard_of_damage(state, id, device) || members.any(|device| self.is_unknown(device, now))
+    }
+
+    /// Whether a node has named the volume as damaged, or as many volumes as one heartbeat holds.
     ///
     /// Damage in the replica that `device` has left is no reason to keep that replica. Nobody repairs it there.
-    fn may_have_lost(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
+    fn has_heard_of_damage(&self, state: &State, id: GroupId, device: &DeviceId) -> bool {
         let is_cut_short = self.damaged().any(|(_, volumes)| volumes.len() >= DAMAGED_VOLUMES_MAX);
-        let mut members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
+        let members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
         let node_of = |device: &DeviceId| state.devices().get(device).map(|known| known.node);
         let own = node_of(device).filter(|own| members.clone().all(|member| node_of(member) != Some(*own)));
         let mut damaged = self.damage.get(&id.volume).into_iter().flatten();
-        damaged.any(|node| Some(*node) != own) || is_cut_short || members.any(|device| self.is_unknown(device, now))
+        damaged.any(|node| Some(*node) != own) || is_cut_short
     }
 
     /// Whether the device may have blocks that the group has lost, and was not compared with the others yet.
@@ -111,7 +117,8 @@ pub(super) fn returns(state: &State, view: &View, standings: &Standings, now: Ti
         if load.moving >= DRAINS_MAX {
             break;
         }
-        let may = |device: &DeviceId| view.may_mend(id, device);
+        // A doubt keeps a replica, but moves none: each new leader would undo the last moves.
+        let may = |device: &DeviceId| view.may_mend(id, device) && view.has_heard_of_damage(state, id, device);
         let chosen = group.in_sync.iter().find_map(|from| {
             let to = spares.choose_anew(&spares.vacancy(id, *from).for_late_replica(), may)?;
             Some((*from, to))

@@ -147,6 +147,18 @@ fn a_new_leader_keeps_what_may_be_needed_until_it_has_heard_of_damage() {
 }
 
 #[test]
+fn a_new_leader_moves_no_replica_back_because_a_member_is_silent() {
+    let mut story = with_one_back();
+    story.dies(1);
+    story.view.reset(story.now);
+    for _ in 0..3 {
+        assert!(!drops(&mut story, 3));
+        story.pass_with(None, 1);
+        assert_eq!(story.group().moving, None);
+    }
+}
+
+#[test]
 fn a_replaced_copy_stays_until_a_quorum_has_the_configuration_without_it() {
     let mut story = with_one_back();
     let current = story.group().epoch;

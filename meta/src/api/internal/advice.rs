@@ -49,7 +49,7 @@ pub(crate) fn advise(
 
 /// Says of ejections why they are, as far as the leader knows, where the client has not.
 pub(crate) fn give_causes(world: &World<'_>, configure: &mut command::ConfigureGroups) {
-    let Ok((volume, _)) = world.state.find(&configure.volume) else {
+    let Ok((volume, record)) = world.state.find(&configure.volume) else {
         return;
     };
     for change in configure.changes.iter_mut().filter(|change| change.cause.is_empty()) {
@@ -61,12 +61,11 @@ pub(crate) fn give_causes(world: &World<'_>, configure: &mut command::ConfigureG
             continue;
         };
         let ejected = group.in_sync.iter().find(|device| !change.in_sync.contains(device));
+        // While too few others can write, the old device of a move stays. It leaves later, alone (rule 35).
+        let costs_no_replica = change.in_sync.len() >= group.in_sync.len().min(record.replicas.into());
         change.cause = match ejected {
             None => continue,
-            Some(device)
-                if change.in_sync.len() >= group.in_sync.len()
-                    && group.moving.as_ref().is_some_and(|it| it.from == *device) =>
-            {
+            Some(device) if costs_no_replica && group.moving.as_ref().is_some_and(|it| it.from == *device) => {
                 "its replica has moved".to_string()
             }
             Some(device) if world.state.is_shut_out(&world.state.devices()[device]) => {

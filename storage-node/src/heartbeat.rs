@@ -286,6 +286,9 @@ impl Reporter {
             }
         }
         for device in devices.iter().filter(|device| recovery::follows(device, incarnation)) {
+            if let Phase::Running(thread) = &device.phase {
+                thread.raise_level(cairn_proto::level::Level(answer.feature_level));
+            }
             let Some(id) = id_of(device).map(internal::DeviceId::from) else {
                 continue;
             };

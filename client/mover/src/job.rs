@@ -168,7 +168,8 @@ impl Job {
         let place = self.mover.stores.get(&self.order.store)?;
         let store = place
             .open(&self.mover.keys, &self.order.store_id, as_of_unix_ms)
-            .await?;
+            .await?
+            .at_level(self.mover.meta.cluster_level());
         Ok(match self.mover.commit_interval {
             Some(commit_interval) => store.with_tuning(Tuning {
                 commit_interval,

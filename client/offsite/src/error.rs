@@ -96,8 +96,9 @@ impl Error {
     }
 
     pub(crate) fn newer_format(object: &str, format: u64) -> Error {
-        let what = format!("{object} has format {format}, and this version of Cairn reads format {FORMAT}");
-        Error::new(ErrorKind::NewerFormat, what).hint(format!("Upgrade to a version that reads format {format}."))
+        let what = format!("{object} has format {format}, and this version of Cairn reads up to format {FORMAT}");
+        Error::new(ErrorKind::NewerFormat, what)
+            .hint(format!("Upgrade to a version with feature level {format} or higher."))
     }
 }
 

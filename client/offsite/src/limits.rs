@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES, VOLUME_BYTES_MAX};
 
-/// The format that this build reads and writes.
+/// The newest format that this build reads and writes. A format has the number of the feature level that brought it.
 pub const FORMAT: u32 = 1;
+/// The format of all objects that no later format has changed.
+pub const FIRST_FORMAT: u32 = 1;
 /// Blocks of a frame.
 pub const FRAME_BLOCKS_MAX: usize = 32;
 /// Bytes of a pack.

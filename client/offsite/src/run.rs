@@ -124,10 +124,13 @@ impl Folder<'_> {
                 admit(parent.as_ref())?;
             }
         }
+        let parent = parent.unwrap_or_default();
         Ok(Catalog {
             series: self.series,
             run,
-            ..parent.unwrap_or_default()
+            // It never falls: an older program knows by the highest catalog that it must leave the series alone.
+            level: parent.level.max(self.store.level),
+            ..parent
         })
     }
 

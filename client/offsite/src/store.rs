@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_proto::level::Level;
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::planted::Planted;
 
@@ -11,7 +12,7 @@ use crate::error::some_of;
 use crate::fetch::Lister;
 use crate::format::Record;
 use crate::format::key::{KEYS, MARKER, StoreKey, WrappedKey, decode_marker, encode_marker, is_random, kek_of};
-use crate::limits::{COMMIT_INTERVAL, PACK_BLOCKS_MAX, SHOWN_MAX, SMALL_OBJECT_BYTES_MAX, TEXT_BYTES_MAX};
+use crate::limits::{COMMIT_INTERVAL, FORMAT, PACK_BLOCKS_MAX, SHOWN_MAX, SMALL_OBJECT_BYTES_MAX, TEXT_BYTES_MAX};
 use crate::{Error, ErrorKind, Host, Keys, ObjectStore, Result, Uuid};
 
 /// Where objects lie that only test the store or read its clock.
@@ -26,6 +27,7 @@ pub struct Store {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) key: Arc<StoreKey>,
     pub(crate) tuning: Tuning,
+    pub(crate) level: Level,
     pub(crate) as_of_unix_ms: Option<u64>,
     id: Uuid,
 }
@@ -74,6 +76,7 @@ impl Store {
             key: Arc::new(StoreKey::new(random(&*host))),
             id: Uuid(random(&*host)),
             tuning: Tuning::default(),
+            level: Level::FIRST,
             as_of_unix_ms: None,
             objects,
             host,
@@ -110,6 +113,7 @@ impl Store {
             host,
             key,
             tuning: Tuning::default(),
+            level: Level::FIRST,
             as_of_unix_ms,
             id,
         })
@@ -118,6 +122,15 @@ impl Store {
     /// Its id.
     pub fn id(&self) -> Uuid {
         self.id
+    }
+
+    /// Its runs write the format of a cluster at this feature level, unless their series has a newer one. Without this
+    /// call each series keeps its format.
+    pub fn at_level(self, level: Level) -> Store {
+        Store {
+            level: Level(level.0.min(FORMAT)).max(Level::FIRST),
+            ..self
+        }
     }
 
     /// With other limits.

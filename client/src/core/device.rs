@@ -116,7 +116,7 @@ impl Device {
         }
         if ours.common_version(theirs).is_none() {
             return Err(format!(
-                "it speaks versions {} to {}, this client {} to {}: upgrade the older one",
+                "it speaks feature levels {} to {}, this client {} to {}: upgrade the older one",
                 theirs.version_min, theirs.version_max, ours.version_min, ours.version_max
             ));
         }

@@ -54,7 +54,7 @@ impl ClientCore {
 
     pub(super) fn hello(&self, device: DeviceId) -> Hello {
         Hello {
-            version_min: Hello::VERSION,
+            version_min: Hello::VERSION_MIN,
             version_max: Hello::VERSION,
             purpose: Purpose::Guest,
             features: features::NONE,

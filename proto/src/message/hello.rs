@@ -8,6 +8,7 @@ use crate::capability::Capability;
 use crate::codec::{DecodeError, Put, Reader};
 use crate::frame::DataPart;
 use crate::ids::{ClientId, ClusterId, CommitSeq, DeviceId, DeviceUuid, Incarnation};
+use crate::level::FEATURE_LEVEL;
 use crate::limits::{
     FRAME_CONTROL_BYTES_MAX, FRAME_DATA_BYTES_MAX, REQUEST_BYTES_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX,
 };
@@ -89,8 +90,10 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// The version of the messages that this code speaks.
-    pub const VERSION: u16 = 1;
+    /// The newest version of the messages that this program speaks: its feature level.
+    pub const VERSION: u16 = FEATURE_LEVEL.0 as u16;
+    /// The oldest.
+    pub const VERSION_MIN: u16 = FEATURE_LEVEL.previous().0 as u16;
 
     /// The newest version that both speak.
     pub fn common_version(&self, other: &Hello) -> Option<u16> {

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::ClusterIncarnation;
 use cairn_proto::incarnation::IncarnationCard;
+use cairn_proto::level::Level;
 use cairn_proto::marks::Mark;
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
@@ -37,6 +38,8 @@ pub(super) enum Control {
     Background(BackgroundConfig),
     /// Go on with this much memory.
     Memory(MemoryShare),
+    /// The cluster is at this feature level.
+    Level(Level),
     /// Go on with this policy.
     Policy(crate::host::Policy),
     /// Say how the device is.

@@ -245,6 +245,7 @@ impl Serving {
                 Control::Reached(peer, result) => self.reached(peer, result),
                 Control::Background(config) => self.host.handle(self.now, HostEvent::Background(config)),
                 Control::Memory(share) => self.host.set_memory(self.now, share),
+                Control::Level(level) => self.host.raise_level(self.now, level),
                 Control::Policy(policy) => self.host.set_policy(policy),
                 Control::KeepRevoked(list) => {
                     self.host.handle(self.now, HostEvent::KeepRevoked(list));

@@ -7,6 +7,7 @@ use cairn_proto::disk::DiskError;
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{ClusterIncarnation, CommitSeq, DeviceUuid};
 use cairn_proto::incarnation::IncarnationCard;
+use cairn_proto::level::Level;
 use cairn_proto::marks::Mark;
 use cairn_wire::clock;
 use tokio::sync::oneshot;
@@ -181,6 +182,11 @@ impl DeviceThread {
     /// Changes the rates of scrub and compaction, and the time between two scrubs.
     pub fn set_background(&self, config: BackgroundConfig) {
         self.control.push_always(Control::Background(config));
+    }
+
+    /// Tells it the cluster's feature level. False when the thread is stuck.
+    pub fn raise_level(&self, level: Level) -> bool {
+        self.control.push(Control::Level(level))
     }
 
     /// Tells it what it must know of tenants. False when the thread is stuck.

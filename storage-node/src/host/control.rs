@@ -53,7 +53,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     fn own_hello(&self, theirs: &Hello) -> Hello {
         let limits = &self.config.limits;
         Hello {
-            version_min: Hello::VERSION,
+            version_min: Hello::VERSION_MIN,
             version_max: Hello::VERSION,
             purpose: theirs.purpose,
             features: cairn_proto::message::features::FETCH,
@@ -74,7 +74,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     fn check_hello(&self, theirs: &Hello, mine: &Hello) -> Result<u16, Failed> {
         let version = mine.common_version(theirs).ok_or_else(|| {
             let words = format!(
-                "this device speaks versions {} to {} of the messages, you speak {} to {}: upgrade the older side",
+                "this device speaks feature levels {} to {}, you speak {} to {}: upgrade the older side",
                 mine.version_min, mine.version_max, theirs.version_min, theirs.version_max
             );
             Failed::new(FailureKind::VersionUnsupported, words)

@@ -254,7 +254,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return self.drop_peer(id, FailureKind::NotFetched, "");
         };
         let hello = Hello {
-            version_min: Hello::VERSION,
+            version_min: Hello::VERSION_MIN,
             version_max: Hello::VERSION,
             purpose: Purpose::Repair,
             features: features::NONE,
@@ -307,7 +307,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             "it is of another cluster"
         } else if theirs.device != peer.key.device {
             "another device answers there"
-        } else if theirs.version_min > Hello::VERSION || theirs.version_max < Hello::VERSION {
+        } else if theirs.version_min > Hello::VERSION || theirs.version_max < Hello::VERSION_MIN {
             "it speaks no version that this device speaks"
         } else if theirs.recovered != peer.key.recovered || known.is_some_and(|known| theirs.commit < known) {
             // The holder will notice, and compare it if it has forgotten something.

@@ -5,6 +5,7 @@ use std::ops::Range;
 use cairn_proto::disk::{DiskDone, DiskError};
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Epoch, Generation, GroupId, Layer, Version, VolumeId};
+use cairn_proto::level::Level;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::{StampedTable, ViewTable};
@@ -123,6 +124,16 @@ impl DeviceHost {
     /// See [`Store::set_memory`].
     pub fn set_memory(&mut self, now: Time, share: MemoryShare) {
         self.store.set_memory(now, share);
+    }
+
+    /// See [`Store::level`].
+    pub fn level(&self) -> Level {
+        self.store.level()
+    }
+
+    /// See [`Store::raise_level`].
+    pub fn raise_level(&mut self, now: Time, level: Level) {
+        self.store.raise_level(now, level);
     }
 
     /// See [`Store::set_room`].

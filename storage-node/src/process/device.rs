@@ -113,7 +113,10 @@ impl Device {
                 let found = superblock.identity.cluster;
                 return Err(store_error(OpenError::OtherCluster { expected, found }));
             }
-            Probe::Cairn(superblock) => (Phase::Formatted(file), Some(superblock.identity)),
+            Probe::Cairn(superblock) => {
+                superblock.check_level().map_err(|error| store_error(error.into()))?;
+                (Phase::Formatted(file), Some(superblock.identity))
+            }
             Probe::Foreign { words } => return Err(store_error(OpenError::Foreign { words })),
             Probe::Truncated { expected, found } => return Err(store_error(OpenError::Truncated { expected, found })),
             Probe::Damaged { words } => return Err(store_error(OpenError::Damaged { words })),

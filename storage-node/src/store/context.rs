@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use cairn_proto::disk::DiskError;
 use cairn_proto::ids::VolumeId;
+use cairn_proto::level::Level;
 
 use crate::store::api::StoreError;
 use crate::store::format::superblock::Identity;
@@ -20,6 +21,8 @@ use crate::store::space::SpaceMap;
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) identity: Identity,
+    /// Nothing of a higher feature level may be written. A durable superblock has it.
+    pub(crate) level: Level,
     pub(crate) limits: StoreLimits,
     /// A write may be lost with the power until a flush has made it durable.
     pub(crate) has_volatile_cache: bool,

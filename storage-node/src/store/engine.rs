@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use cairn_proto::disk::{DiskDone, DiskError};
 use cairn_proto::ids::{GroupId, Version};
+use cairn_proto::level::Level;
 use cairn_proto::time::Time;
 
 use crate::store::api::{StoreAction, StoreRequest, Ticket};
@@ -222,7 +223,7 @@ impl Engine {
                     cx.index.set_has_orphans(true);
                 }
             }
-            Purpose::Mend => self.scrub.mend_done(cx, done.result.is_ok()),
+            Purpose::Mend => self.scrub.mends.write_done(cx, done.result.is_ok()),
             purpose => match done.result {
                 Ok(_) if cx.io.failed().is_some() => {}
                 Ok(_) => self.written(now, purpose),
@@ -253,7 +254,7 @@ impl Engine {
             Purpose::HeaderWrite if cx.has_volatile_cache => cx.io.begin_flush(Purpose::HeaderFlush),
             Purpose::HeaderWrite | Purpose::HeaderFlush => self.checkpoint_durable(),
             Purpose::ZeroAhead => cx.io.counters.zeroed_ahead += cx.space.zeroes_written(),
-            Purpose::MendFlush => self.scrub.mends_durable(cx),
+            Purpose::MendFlush => self.scrub.mends.durable(cx),
             Purpose::MoveWrite(ticket) => self.compaction.write_done(ticket),
             Purpose::Mend
             | Purpose::Read(..)
@@ -356,6 +357,14 @@ impl Engine {
             .min()
     }
 
+    /// See [`Store::raise_level`](super::Store::raise_level).
+    pub(crate) fn raise_level(&mut self, now: Time, level: Level) {
+        if level > self.cx.level {
+            self.scrub.mends.raise_level(level);
+            self.stirred = Some(now);
+        }
+    }
+
     /// See [`Store::set_memory`](super::Store::set_memory).
     pub(crate) fn set_memory(&mut self, now: Time, share: MemoryShare) {
         self.cx.limits.set_memory(share);
@@ -410,7 +419,7 @@ impl Engine {
         self.begin_between_batches(now);
         self.checkpoints.advance(&mut self.cx);
         self.write_zeroes_ahead();
-        self.scrub.mend(&mut self.cx);
+        self.scrub.mends.write(&mut self.cx);
         // A request may have found that it needs more pages, and some need no read.
         while self.balance_map() {
             self.begin_between_batches(now);

@@ -21,6 +21,7 @@ pub use api::{Note, StoreAction, StoreError, StoreReply, StoreRequest, Subject, 
 use cairn_proto::disk::{DeviceBlock, DiskDone, DiskGeometry};
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Generation, GroupId, Layer, Version, VolumeId};
+use cairn_proto::level::Level;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::{StampedTable, ViewTable};
@@ -444,6 +445,19 @@ impl Store {
             }
             Inner::Opening(recovery) => recovery.io.counters,
             Inner::Refused(refused) => refused.io.counters,
+        }
+    }
+
+    /// The feature level that it writes. Zero before the store is open.
+    pub fn level(&self) -> Level {
+        self.engine().map(|engine| engine.cx.level).unwrap_or_default()
+    }
+
+    /// The cluster is at this feature level: the superblocks follow, and older programs refuse the device from then
+    /// on. Call it again until [`Store::level`] has followed. A level never falls.
+    pub fn raise_level(&mut self, now: Time, level: Level) {
+        if let Inner::Running(engine) = &mut self.inner {
+            engine.raise_level(now, level);
         }
     }
 

@@ -21,6 +21,7 @@ use self::log::{After, DataBlock, LogPlace, LogRead, ReadRecord, Wanted};
 use self::map::MapRead;
 use self::reads::{BlockRead, ReadSet};
 use self::sweep::Sweep;
+use crate::store::background::mend::Mends;
 use crate::store::background::scrub::Scrub;
 use crate::store::commit::LogPosition;
 use crate::store::commit::checkpoint::FoundCheckpoint;
@@ -59,8 +60,9 @@ pub(super) struct Recovery {
     slots_used: Vec<HeaderSlot>,
     /// The device is only looked at: all of its map is read, and nothing leaves the map.
     is_a_look: bool,
-    /// Superblock copies that are to be written anew.
-    mends: Vec<(u64, Bytes)>,
+    superblock: Option<Superblock>,
+    /// The numbers of its copies that are to be written anew.
+    mends: Vec<u8>,
     loaded: Loaded,
 }
 
@@ -147,6 +149,7 @@ impl Recovery {
             candidates: Vec::new(),
             slots_used: Vec::new(),
             is_a_look: false,
+            superblock: None,
             mends: Vec::new(),
             loaded: Loaded::empty(&limits),
             limits,
@@ -283,6 +286,8 @@ impl Recovery {
             let found = identity.device.uuid;
             return Err(OpenError::OtherDevice { expected, found });
         }
+        superblock.check_level()?;
+        self.superblock = Some(superblock);
         let end = self.end();
         for slot in HeaderSlot::ALL {
             let block = &blocks[slot.place().0 as usize];
@@ -316,8 +321,7 @@ impl Recovery {
     fn look_at_copy(&mut self, found: &Superblock, copy: u8, block: &[u8]) {
         let expected = Superblock { copy, ..*found };
         if is_damaged(block, &expected) {
-            let place = Superblock::copies(found.identity.blocks)[usize::from(copy)];
-            self.mends.push((place.0, expected.encode()));
+            self.mends.push(copy);
         }
     }
 
@@ -407,7 +411,7 @@ impl Recovery {
 
     /// `swept` were in the map, and nobody needs them; `None` if that is not known.
     fn finish(&mut self, discarded: bool, swept: Option<BTreeSet<u64>>) -> Outcome {
-        let identity = self.identity.expect("the superblock was read");
+        let superblock = self.superblock.expect("the superblock was read");
         let header = self.header();
         let mut loaded = std::mem::replace(&mut self.loaded, Loaded::empty(&self.limits));
         let orphans = swept.unwrap_or_default();
@@ -451,7 +455,8 @@ impl Recovery {
         io.counters.index_parts_lost = loaded.lost_parts.count;
         let engine = Engine::new(Found {
             cx: Context {
-                identity,
+                identity: superblock.identity,
+                level: superblock.level(),
                 full_volumes: Default::default(),
                 limits: self.limits.clone(),
                 has_volatile_cache: self.geometry.volatile_cache,
@@ -466,7 +471,7 @@ impl Recovery {
                 directory: loaded.directory,
                 log_pages: loaded.log_pages,
             },
-            scrub: Scrub::new(std::mem::take(&mut self.mends)),
+            scrub: Scrub::new(Mends::new(superblock, &self.mends)),
             lost_parts: loaded.lost_parts,
         });
         let other = header.slot().other();

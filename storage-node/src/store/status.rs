@@ -5,6 +5,7 @@ use std::fmt;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::disk::DiskError;
 use cairn_proto::ids::{ClusterId, DeviceUuid, Epoch, GroupId, Incarnation};
+use cairn_proto::level::LevelError;
 
 use crate::store::limits::LOST_PARTS_NOTED_MAX;
 
@@ -61,6 +62,9 @@ pub enum OpenError {
         /// What is wrong.
         words: String,
     },
+    /// This program is too old or too new for it.
+    #[error(transparent)]
+    Level(#[from] LevelError),
     /// It belongs to another cluster.
     #[error(
         "the device belongs to cluster {found}, the credential to {expected}: check which disk stands at this \

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use cairn_proto::codec::{Put, Reader};
 use cairn_proto::ids::{ClusterId, VolumeId};
+use cairn_proto::level::Level;
 
 use super::names::{ObjectId, RunId, SeriesId, Uuid};
 use super::{Checked, Record, put_pairs, take_pairs};
-use crate::limits::{BACKUPS_MAX, DAMAGED_OBJECTS_MAX};
+use crate::limits::{BACKUPS_MAX, DAMAGED_OBJECTS_MAX, FIRST_FORMAT};
 
 /// The state of a series after one run.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -22,6 +23,8 @@ pub struct Catalog {
     pub backups: Vec<Backup>,
     /// A backup that can resume (BK7). It can't be restored.
     pub unfinished: Option<Unfinished>,
+    /// It has the fields up to this feature level.
+    pub(crate) level: Level,
     pub(crate) adopted: Option<Adopted>,
     /// Each damaged object, with the run that has recorded it. A backup of a higher run does not name it (BK12).
     pub(crate) damaged: BTreeMap<ObjectId, RunId>,
@@ -108,6 +111,10 @@ pub(crate) struct Adopted {
 
 /// Series and run are in the object's name, and so in its key.
 impl Record for Catalog {
+    fn format(&self) -> u32 {
+        self.level.0.max(FIRST_FORMAT)
+    }
+
     fn put(&self, out: &mut Vec<u8>) {
         out.put_bytes(&self.owner.cluster.0);
         out.put_u64(self.owner.volume.0);
@@ -134,6 +141,7 @@ impl Record for Catalog {
             unfinished: Record::take(input)?,
             adopted: Record::take(input)?,
             damaged: take_pairs(input, "damaged", DAMAGED_OBJECTS_MAX)?,
+            level: Level::FIRST,
             ..Catalog::default()
         })
     }

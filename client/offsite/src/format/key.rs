@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 
 use super::seal::ObjectKey;
 use super::{Checked, Record, demand};
-use crate::limits::FORMAT;
+use crate::limits::{FIRST_FORMAT, FORMAT};
 use crate::{Error, ErrorKind, Kek, Result, Uuid};
 
 /// The object that makes a prefix a store.
@@ -17,7 +17,10 @@ pub(crate) const MARKER: &str = "cairn-store";
 pub(crate) const KEYS: &str = "keys/";
 
 pub(crate) fn encode_marker(id: Uuid) -> String {
-    format!("{}\n", serde_json::json!({ "format": FORMAT, "id": id.to_string() }))
+    format!(
+        "{}\n",
+        serde_json::json!({ "format": FIRST_FORMAT, "id": id.to_string() })
+    )
 }
 
 pub(crate) fn decode_marker(bytes: &[u8]) -> Result<Uuid> {
@@ -103,14 +106,14 @@ impl WrappedKey {
 
 impl Record for WrappedKey {
     fn put(&self, out: &mut Vec<u8>) {
-        out.put_u32(FORMAT);
+        out.put_u32(FIRST_FORMAT);
         out.put_bytes(&self.nonce);
         out.put_bytes(&self.sealed);
         self.ticket.put(out);
     }
 
     fn take(input: &mut Reader<'_>) -> Checked<Self> {
-        demand(input.u32()? == FORMAT, "format")?;
+        demand(input.u32()? == FIRST_FORMAT, "format")?;
         Ok(WrappedKey {
             nonce: input.array()?,
             sealed: input.array()?,

@@ -12,7 +12,7 @@ pub(crate) mod seal;
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 
-use crate::limits::TEXT_BYTES_MAX;
+use crate::limits::{FIRST_FORMAT, TEXT_BYTES_MAX};
 
 /// Bytes of a block.
 pub(crate) const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -42,6 +42,11 @@ pub(crate) trait Record: Sized {
     fn put(&self, out: &mut Vec<u8>);
 
     fn take(input: &mut Reader<'_>) -> Checked<Self>;
+
+    /// The format of an object that ends with it.
+    fn format(&self) -> u32 {
+        FIRST_FORMAT
+    }
 
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();

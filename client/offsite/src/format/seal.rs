@@ -103,7 +103,7 @@ impl Sealer {
         );
         let offset = self.add(kind, &compress(&plain));
         self.bytes.put_u32(offset);
-        self.bytes.put_u32(FORMAT);
+        self.bytes.put_u32(last.format());
         self.bytes.put_bytes(&MAGIC);
         self.bytes.into()
     }
@@ -155,13 +155,15 @@ impl Sealed {
             .filter(|trailer| trailer.ends_with(&MAGIC));
         let mut trailer = Reader::new(trailer.ok_or(Flaw::Trailer)?);
         let (offset, format) = (trailer.u32()?, trailer.u32()?);
-        if format != FORMAT {
+        if format > FORMAT {
             return Err(Flaw::Format(format));
         }
         if self.behind(offset).map(u64::from) != Some(self.end() - TRAILER_BYTES as u64) {
             return Err(Flaw::Trailer);
         }
-        R::decode(&decompress(&self.open(kind, offset)?)?)
+        let last = R::decode(&decompress(&self.open(kind, offset)?)?)?;
+        // The cipher does not cover the trailer.
+        (last.format() == format).then_some(last).ok_or(Flaw::Format(format))
     }
 }
 

@@ -83,11 +83,11 @@ fn a_newer_format_is_named() {
         ErrorKind::NewerFormat,
         &["format 257"],
     );
-    site.set("cairn-store", Some(br#"{"format": 2}"#.to_vec()));
+    site.set("cairn-store", Some(br#"{"format": 99}"#.to_vec()));
     fails(
         site.open(&kek(), OpenOptions::default()),
         ErrorKind::NewerFormat,
-        &["format 2"],
+        &["format 99"],
     );
 }
 

@@ -60,8 +60,8 @@ fn who_wants_another_cluster_device_or_version_is_told_and_closed() {
         ),
         (
             Hello {
-                version_min: 2,
-                version_max: 3,
+                version_min: Hello::VERSION + 1,
+                version_max: Hello::VERSION + 2,
                 ..hello()
             },
             FailureKind::VersionUnsupported,

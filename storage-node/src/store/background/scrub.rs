@@ -91,7 +91,7 @@ pub(crate) struct Scrub {
     /// Pages of the free-space map before it were looked at by the pass that is at its start; the first one if none
     /// was.
     map_from: MapPage,
-    mends: Mends,
+    pub(crate) mends: Mends,
 }
 
 /// A request under way.
@@ -122,8 +122,8 @@ struct MetadataCheck {
     to_read: VecDeque<(DeviceBlock, Expected)>,
     in_flight: BTreeMap<u64, (DeviceBlock, Expected)>,
     next_piece: u64,
-    /// A copy of it that is whole.
-    superblock: Option<Superblock>,
+    /// Whether a copy of the superblock is whole. If none is, this may be another disk.
+    has_superblock: bool,
 }
 
 /// What must stand at a place.
@@ -139,12 +139,11 @@ enum Expected {
 }
 
 impl Scrub {
-    /// `mends` has superblock copies that opening has found damaged, and their places.
-    pub(crate) fn new(mends: Vec<(u64, Bytes)>) -> Scrub {
+    pub(crate) fn new(mends: Mends) -> Scrub {
         Scrub {
             active: None,
             map_from: MapPage(0),
-            mends: Mends::new(mends),
+            mends,
         }
     }
 
@@ -204,21 +203,6 @@ impl Scrub {
         }
     }
 
-    /// Writes damaged superblock copies anew.
-    pub(crate) fn mend(&mut self, cx: &mut Context) {
-        self.mends.write(cx);
-    }
-
-    /// A superblock copy was written, or could not be.
-    pub(crate) fn mend_done(&mut self, cx: &mut Context, is_written: bool) {
-        self.mends.write_done(cx, is_written);
-    }
-
-    /// All that was written of superblocks is durable.
-    pub(crate) fn mends_durable(&mut self, cx: &mut Context) {
-        self.mends.durable(cx);
-    }
-
     /// Begins with the superblocks, the headers of the checkpoints, and the free-space map: of that a few pages with
     /// each request, for a large device has a gibibyte of them.
     fn check_metadata(&mut self, cx: &mut Context, checkpoints: &Checkpoints, mut active: Active) -> Option<Active> {
@@ -252,7 +236,7 @@ impl Scrub {
             to_read,
             in_flight: BTreeMap::new(),
             next_piece: 0,
-            superblock: None,
+            has_superblock: false,
         };
         check.send_reads(cx);
         active.open = Some(Open::Metadata(check));
@@ -271,8 +255,8 @@ impl Scrub {
         check.send_reads(cx);
         if check.in_flight.is_empty() {
             cx.space.end_read(check.number);
-            if let Some(good) = check.superblock.filter(|_| cx.io.failed().is_none()) {
-                self.mends.add_damaged(cx.identity, good, &mut active.metadata);
+            if check.has_superblock && cx.io.failed().is_none() {
+                self.mends.add_damaged(&mut active.metadata);
             }
             return self.metadata_checked(cx, checkpoints, active);
         }
@@ -410,9 +394,7 @@ impl MetadataCheck {
         let why = match result {
             Err(error) => Why::Unreadable(error),
             Ok(block) if expected.matches(&block, cx) => {
-                if matches!(expected, Expected::Superblock(_)) {
-                    self.superblock = Superblock::decode(&block).ok();
-                }
+                self.has_superblock |= matches!(expected, Expected::Superblock(_));
                 return None;
             }
             Ok(_) => Why::Mismatch,

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DiskDone, DiskGeometry, DiskOp};
 use cairn_proto::ids::DeviceId;
+use cairn_proto::level::FEATURE_LEVEL;
 
 use crate::store::api::StoreAction;
 use crate::store::format::checkpoint_header::CheckpointHeader;
@@ -80,13 +81,17 @@ impl Formatter {
                 vec![(place, header.encode()), (other, zero.clone()), (SPACE_START, zero)]
             }
             Stage::Superblocks => {
-                let superblock = |copy| Superblock {
-                    identity: self.identity,
-                    copy,
-                    sequence: 1,
-                    compat: 0,
-                    ro_compat: 0,
-                    incompat: 0,
+                // The cluster may be at either level. The node raises the device when it has heard which.
+                let superblock = |copy| {
+                    Superblock {
+                        identity: self.identity,
+                        copy,
+                        sequence: 0,
+                        compat: 0,
+                        ro_compat: 0,
+                        incompat: 0,
+                    }
+                    .raised_to(FEATURE_LEVEL.previous())
                 };
                 (0..)
                     .zip(copies)

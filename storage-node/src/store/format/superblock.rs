@@ -8,6 +8,7 @@ use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::disk::{DeviceBlock, DiskGeometry};
 use cairn_proto::ids::{ClusterId, DeviceId, DeviceUuid, Incarnation};
+use cairn_proto::level::{FEATURE_LEVEL, Level, LevelError};
 use cairn_proto::limits::BLOCK_BYTES;
 
 use super::crc;
@@ -33,8 +34,7 @@ const CRC_FIELD: usize = 12;
 const MARK_MAGIC: [u8; 8] = *b"CAIRNFMT";
 /// Bytes of a mark that count: one sector, so that it is there or not, whatever stood in the block.
 const MARK_BYTES: usize = 512;
-/// Incompatible features that this version knows: none yet.
-const INCOMPAT_KNOWN: u64 = 0;
+const _: () = assert!(FEATURE_LEVEL.0 <= u64::BITS, "each level has a feature bit");
 /// Read-only-compatible features that this version knows: none yet.
 const RO_COMPAT_KNOWN: u64 = 0;
 
@@ -100,7 +100,7 @@ pub struct Superblock {
     pub compat: u64,
     /// Features that older versions may ignore when they only read.
     pub ro_compat: u64,
-    /// Features without which the device can't be understood.
+    /// Features without which the device can't be understood: a bit for each level after the first.
     pub incompat: u64,
 }
 
@@ -108,6 +108,26 @@ impl Superblock {
     /// Where the copies are on a device of this length.
     pub fn copies(blocks: u64) -> [DeviceBlock; 3] {
         [DeviceBlock(0), DeviceBlock(1), DeviceBlock(blocks - 1)]
+    }
+
+    /// The highest feature level of what may stand on the device.
+    pub fn level(&self) -> Level {
+        Level(1 + u64::BITS - self.incompat.leading_zeros())
+    }
+
+    /// The superblock that follows this one, with the features of all levels up to `level`.
+    #[must_use]
+    pub fn raised_to(self, level: Level) -> Superblock {
+        Superblock {
+            sequence: self.sequence.saturating_add(1),
+            incompat: self.incompat | ((1 << (level.0 - 1)) - 1),
+            ..self
+        }
+    }
+
+    /// Fails if this program is too old or too new for the device.
+    pub fn check_level(&self) -> Result<(), LevelError> {
+        FEATURE_LEVEL.check(self.level(), "the device")
     }
 
     /// The block as it stands on the device.
@@ -138,7 +158,7 @@ impl Superblock {
         block.freeze()
     }
 
-    /// Reads one copy.
+    /// Reads one copy. Of a later level it reads only the fields that all levels share.
     pub fn decode(block: &[u8]) -> Result<Superblock, SuperblockError> {
         let mut reader = Reader::new(block);
         if block.len() != BLOCK_BYTES || reader.array::<8>()? != MAGIC {
@@ -161,10 +181,8 @@ impl Superblock {
             incarnation: Incarnation(reader.u64()?),
         };
         let (compat, ro_compat, incompat) = (reader.u64()?, reader.u64()?, reader.u64()?);
-        if incompat & !INCOMPAT_KNOWN != 0 || ro_compat & !RO_COMPAT_KNOWN != 0 {
-            return Err(SuperblockError::Features(
-                (incompat & !INCOMPAT_KNOWN) | (ro_compat & !RO_COMPAT_KNOWN),
-            ));
+        if ro_compat & !RO_COMPAT_KNOWN != 0 {
+            return Err(SuperblockError::Features(ro_compat & !RO_COMPAT_KNOWN));
         }
         let (blocks, sequence) = (reader.u64()?, reader.u64()?);
         if !(DEVICE_BLOCKS_MIN..=DEVICE_BLOCKS_MAX).contains(&blocks) {
@@ -174,11 +192,10 @@ impl Superblock {
             return Err(DecodeError::Invalid("block bytes").into());
         }
         let iops = reader.u32()?;
-        check_places(&mut reader, blocks)?;
         if usize::from(copy) >= Superblock::copies(blocks).len() {
             return Err(DecodeError::Invalid("copy").into());
         }
-        Ok(Superblock {
+        let superblock = Superblock {
             identity: Identity {
                 cluster,
                 device,
@@ -191,7 +208,11 @@ impl Superblock {
             compat,
             ro_compat,
             incompat,
-        })
+        };
+        if superblock.level() <= FEATURE_LEVEL {
+            check_places(&mut reader, blocks)?;
+        }
+        Ok(superblock)
     }
 }
 
@@ -235,7 +256,7 @@ pub enum SuperblockError {
 /// written is left alone.
 pub(crate) fn is_damaged(block: &[u8], expected: &Superblock) -> bool {
     match Superblock::decode(block) {
-        Ok(found) => found != *expected,
+        Ok(found) => found != *expected && found.level() <= expected.level(),
         Err(SuperblockError::Format(_) | SuperblockError::Checksum(_) | SuperblockError::Features(_)) => false,
         Err(SuperblockError::NoMagic | SuperblockError::Crc | SuperblockError::Field(_)) => true,
     }
@@ -323,7 +344,7 @@ pub fn probe(first: &[u8], last: &[u8], geometry: DiskGeometry) -> Probe {
         decoded[2] = Err(DecodeError::Invalid("place").into());
     }
     let valid = || decoded.iter().flatten();
-    let Some(best) = valid().max_by_key(|superblock| superblock.sequence) else {
+    let Some(best) = valid().max_by_key(|superblock| (superblock.sequence, superblock.level())) else {
         return probe_unusable(first, last, &decoded);
     };
     if valid().any(|superblock| superblock.identity != best.identity && superblock.sequence == best.sequence) {
@@ -556,11 +577,11 @@ mod tests {
     #[test]
     fn features_of_a_later_version_are_refused_with_message() {
         let mut later = superblock(0);
-        later.incompat = 4;
+        later.ro_compat = 4;
         let error = Superblock::decode(&later.encode()).unwrap_err();
         assert_eq!(error, SuperblockError::Features(4));
         assert!(error.to_string().contains("0x4"));
-        later.incompat = 0;
+        later.ro_compat = 0;
         later.compat = 4;
         assert!(Superblock::decode(&later.encode()).is_ok());
     }

@@ -33,6 +33,7 @@ pub(super) struct Record {
     /// As text: programs that know only floating-point numbers would round it.
     pub(super) incarnation: Option<String>,
     pub(super) format: Option<u16>,
+    pub(super) feature_level: Option<u32>,
     pub(super) features: Option<FeaturesRecord>,
     pub(super) superblocks: Vec<SuperblockRecord>,
     pub(super) checkpoints: Vec<CheckpointRecord>,
@@ -211,6 +212,7 @@ impl Record {
             uuid: found.identity.map(|identity| identity.device.uuid.to_string()),
             incarnation: found.identity.map(|identity| identity.device.incarnation.to_string()),
             format: found.identity.map(|_| superblock::FORMAT),
+            feature_level: superblock.map(|superblock| superblock.level().0),
             features: superblock.map(|superblock| FeaturesRecord {
                 compatible: bits(superblock.compat),
                 read_only_compatible: bits(superblock.ro_compat),
@@ -247,6 +249,7 @@ fn state(found: &Inspection) -> &'static str {
         (Err(_), Probe::Unfinished) => "unfinished",
         (Err(_), Probe::Foreign { .. }) => "foreign",
         (Err(OpenError::Truncated { .. }), _) => "truncated",
+        (Err(OpenError::Level(_)), _) => "other_level",
         (Err(OpenError::Device { .. }), _) => "unreadable",
         (Err(_), _) => "damaged",
     }

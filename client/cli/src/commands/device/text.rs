@@ -67,6 +67,9 @@ fn head(record: &Record) -> String {
         );
         table.row(["format".to_string(), words]);
     }
+    if let Some(level) = record.feature_level {
+        table.row(["level".to_string(), level.to_string()]);
+    }
     for (number, copy) in record.superblocks.iter().enumerate() {
         table.row([format!("superblock {number}"), superblock(copy)]);
     }

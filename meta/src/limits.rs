@@ -319,6 +319,16 @@ pub const REBUILD_AFTER_MS_MAX: u64 = 30 * 86_400_000;
 pub const ABSENCE_STEP_MS: u64 = 5000;
 /// How long the record of a removed or replaced device is kept.
 pub const GONE_KEPT_MS: u64 = 30 * 86_400_000;
+/// How long `cairn upgrade wait` reserves a restart.
+pub const RESTART_RESERVED_MS: u64 = 15 * 60_000;
+/// How long a node must be back before another one may restart. Holders connect and report in this time.
+pub const RESTART_SETTLE_MS: u64 = 3000;
+/// How many entries a metadata server may lack while another one restarts.
+pub const CAUGHT_UP_ENTRIES: u64 = 256;
+/// The default of the setting `finish-upgrade-after`, and its maximum.
+pub const FINISH_UPGRADE_AFTER_MS: (u64, u64) = (86_400_000, 366 * 86_400_000);
+/// Versions in a list at the most.
+pub const VERSIONS_MAX: usize = 16;
 /// The longest maintenance of a node.
 pub const MAINTENANCE_MS_MAX: u64 = 7 * 86_400_000;
 /// How long the slot of a device stays lit.

@@ -12,6 +12,7 @@ use cairn_api::client::Heartbeats;
 use cairn_api::limits::DAMAGED_VOLUMES_MAX;
 use cairn_api::{ClientError, Code, MetaClient, admin, internal};
 use cairn_proto::ids::{ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, GroupIndex, VolumeId};
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Holder;
 use cairn_proto::planted::Planted;
@@ -25,8 +26,6 @@ use crate::host::{HeldReplica, HostStatus, ScrubStatus};
 use crate::process::RepairTasks;
 use crate::process::device::{Device, Phase, random};
 
-/// The highest feature level that this version understands.
-pub(crate) const FEATURE_LEVEL: u32 = 1;
 /// How often a node speaks until meta says how often.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest and the longest interval that meta can ask for.
@@ -213,7 +212,7 @@ impl Reporter {
                 location: Some(self.domain.clone()),
                 devices: registrations,
                 version: cairn_api::version().to_string(),
-                feature_level: FEATURE_LEVEL,
+                feature_level: FEATURE_LEVEL.0,
             })
             .await?;
         self.check_answer(&answer.incarnation, devices)?;

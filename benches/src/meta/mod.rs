@@ -13,10 +13,11 @@ use anyhow::{Context as _, anyhow, bail};
 use cairn_meta::heal::condition::Conditions;
 use cairn_meta::heal::{AttachmentReport, HealSettings, View, decide};
 use cairn_meta::limits::{NODES_MAX, VOLUMES_MAX};
+use cairn_meta::state::State;
 use cairn_meta::state::command::*;
 use cairn_meta::state::model::{FailureDomain, Spread};
-use cairn_meta::state::{FEATURE_LEVEL, State};
 use cairn_proto::ids::*;
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
@@ -172,7 +173,7 @@ fn registration(node: u32, rng: &mut Rng) -> RegisterNode {
             host: format!("host-{node}"),
         },
         version: String::new(),
-        feature_level: FEATURE_LEVEL,
+        feature_level: FEATURE_LEVEL.0,
         devices: (0..DEVICES_PER_NODE).map(device).collect(),
     }
 }
@@ -228,7 +229,7 @@ impl Cluster {
         self.apply(InitCluster {
             incarnation: Default::default(),
             cluster: ClusterId([1; 16]),
-            feature_level: FEATURE_LEVEL,
+            feature_level: FEATURE_LEVEL.0,
         })?;
         let mut rng = Rng::new(1);
         for node in 0..nodes {

@@ -51,6 +51,7 @@ impl Servers {
         for id in [2, 3] {
             bootstrap.apply(
                 AddMember {
+                    level: Default::default(),
                     id: id.into(),
                     address: self.address(id),
                     directory: id.into(),

@@ -24,6 +24,7 @@ use crate::commands::support::SupportBundle;
 use crate::commands::tenant::TenantCommand;
 use crate::commands::top::Top;
 use crate::commands::trash::TrashCommand;
+use crate::commands::upgrade::UpgradeArgs;
 use crate::commands::volume::VolumeCommand;
 use crate::dev::args::Dev;
 use crate::serve::args::ServeCommand;
@@ -126,6 +127,8 @@ pub(crate) enum Command {
     /// Show, pause and resume the balancing of devices
     #[command(subcommand)]
     Balance(BalanceCommand),
+    /// List the versions of all processes, restart hosts in turn, and finish an upgrade
+    Upgrade(UpgradeArgs),
     /// Create, list, change and delete profiles, which say where volumes are kept
     #[command(subcommand)]
     Profile(ProfileCommand),

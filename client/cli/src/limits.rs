@@ -47,6 +47,8 @@ pub(crate) const DEV_MEMORY: ByteSize = ByteSize(512 << 20);
 pub(crate) const DEV_METAS_MAX: u32 = 5;
 /// How long a process may take to stop in good order. `cairn dev` waits longer than this before it kills.
 pub(crate) const SHUTDOWN_BOUND: Duration = Duration::from_secs(8);
+/// How often `cairn upgrade wait` asks.
+pub(crate) const RESTART_POLL: Duration = Duration::from_millis(500);
 /// Connections that wait until the CSI plugin accepts them.
 pub(crate) const CSI_BACKLOG: u32 = 1024;
 /// How often a server looks at its threads within the time of systemd's watchdog.

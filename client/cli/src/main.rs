@@ -90,6 +90,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Explain(command) => commands::explain::run(global, command),
         Command::Top(args) => commands::top::run(global, args),
         Command::Balance(command) => commands::balance::run(global, command),
+        Command::Upgrade(args) => commands::upgrade::run(global, args),
         Command::Profile(command) => commands::profile::run(global, command),
         Command::Tenant(command) => commands::tenant::run(global, command),
         Command::Setting(command) => commands::setting::run(global, command),

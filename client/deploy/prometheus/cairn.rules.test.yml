@@ -463,6 +463,19 @@ tests:
               runbook: operate/troubleshooting.md#tenant-full
   - interval: 1m
     input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="versions-mixed"}', values: 0 1x360 0}
+    alert_rule_test:
+      - {alertname: CairnVersionsMixed, eval_time: 360m}
+      - {alertname: CairnVersionsMixed, eval_time: 362m}
+      - alertname: CairnVersionsMixed
+        eval_time: 361m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: versions-mixed, severity: notice}
+            exp_annotations:
+              summary: Servers run different versions of Cairn
+              runbook: operate/troubleshooting.md#versions-mixed
+  - interval: 1m
+    input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="volume-unfinished"}', values: 0 1x1 0}
     alert_rule_test:
       - {alertname: CairnVolumeUnfinished, eval_time: 1m}

@@ -238,6 +238,13 @@ groups:
         annotations:
           summary: A tenant has reached a quota
           runbook: operate/troubleshooting.md#tenant-full
+      - alert: CairnVersionsMixed
+        expr: max by (job) (cairn_meta_problem{code="versions-mixed"}) > 0
+        for: 6h
+        labels: {code: versions-mixed, severity: notice}
+        annotations:
+          summary: Servers run different versions of Cairn
+          runbook: operate/troubleshooting.md#versions-mixed
       - alert: CairnVolumeUnfinished
         expr: max by (job) (cairn_meta_problem{code="volume-unfinished"}) > 0
         for: 1m

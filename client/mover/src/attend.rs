@@ -110,6 +110,7 @@ impl Work {
             jobs: self.jobs.iter_mut().map(|(id, job)| (*id, job.report())).collect(),
             queries: self.queries.keys().copied().collect(),
             leaving: false,
+            version: cairn_api::version().to_string(),
         }
     }
 

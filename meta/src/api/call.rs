@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_api::admin::VolumeSelector;
-use cairn_api::client::{card_in, code_of};
+use cairn_api::client::{card_in, code_of, level_in};
 use cairn_api::{CHECK_KEY, Code, REVOKED_KEY};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::level::Level;
 use cairn_trust::pool::Pool;
 use cairn_trust::{Authority, Distrust, Identity, Peer, Role, Roles};
 use tokio::time::Instant;
@@ -34,7 +35,8 @@ pub(crate) fn refuse(refusal: Refusal) -> Status {
 }
 
 /// The calls of which a caller may ask only whether they would be done.
-const CHECKABLE: [Rpc; 14] = [
+const CHECKABLE: [Rpc; 15] = [
+    Rpc::FinishUpgrade,
     Rpc::EvictVolume,
     Rpc::TrashVolume,
     Rpc::DeleteVolume,
@@ -49,6 +51,17 @@ const CHECKABLE: [Rpc; 14] = [
     Rpc::FinishRotation,
     Rpc::RevokePrincipal,
     Rpc::DiscardFound,
+];
+
+/// The calls with which a program begins to use shared formats. The admin API is open to all versions.
+const ENTRANCES: [Rpc; 7] = [
+    Rpc::AddMember,
+    Rpc::RegisterNode,
+    Rpc::ReportExport,
+    Rpc::Attend,
+    Rpc::ClaimVolume,
+    Rpc::Attach,
+    Rpc::OpenSnapshot,
 ];
 
 /// The answer to a check that has passed.
@@ -154,6 +167,7 @@ impl Calls {
                 caller,
                 rpc,
                 volume: None,
+                level: level_in(request.metadata()),
                 is_check,
             },
             request.into_inner(),
@@ -225,11 +239,17 @@ pub(crate) struct Call {
     pub(crate) caller: Caller,
     rpc: Rpc,
     volume: Option<Selector>,
+    level: Option<Level>,
     /// The caller only asks whether the change would be made.
     pub(crate) is_check: bool,
 }
 
 impl Call {
+    /// The level of the caller's program. One that tells none counts as not upgraded.
+    pub(crate) fn level(&self) -> Level {
+        self.level.unwrap_or_else(|| self.calls.succession().level())
+    }
+
     /// The call is about this volume, which must be within the caller's reach.
     pub(crate) fn about(&mut self, volume: Option<VolumeSelector>) -> Result<Selector, Status> {
         Ok(self.volume.insert(convert::selector(volume).map_err(refuse)?).clone())
@@ -339,6 +359,9 @@ impl Call {
         match &self.volume {
             Some(volume) => access.check_volume(world.state, self.rpc, volume, |id| world.repairs(&access, id))?,
             None => access.check(self.rpc)?,
+        }
+        if let Some(level) = self.level.filter(|_| world.leads && ENTRANCES.contains(&self.rpc)) {
+            world.state.check_program(level)?;
         }
         Ok(access)
     }

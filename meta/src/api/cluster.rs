@@ -85,6 +85,7 @@ async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<S
         trash_keep_ms,
         slow_after_ms,
         dead_after_ms,
+        finish_upgrade_after_ms,
         purge_when_full,
         overcommit_percent,
         refuse_overcommit,
@@ -95,6 +96,7 @@ async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<S
         trash_keep_ms,
         slow_after_ms,
         dead_after_ms,
+        finish_upgrade_after_ms,
         purge_when_full,
         overcommit_percent,
         refuse_overcommit,
@@ -227,7 +229,7 @@ mod tests {
         assert_eq!(ask(&mut soft, 0, MEMBER_SILENCE_MS), Err(Code::MemberNeeded));
         let seen = SeenMember {
             unix_ms: 0,
-            version: String::new(),
+            program: Default::default(),
             address: "m3:1".into(),
             directory: 3,
             heard: begun,

@@ -330,6 +330,7 @@ pub(crate) fn to_settings(state: &State) -> admin::Settings {
         rebuild_after_ms: Some(state.settings().rebuild_after_ms),
         trash_keep_ms: Some(state.settings().trash_keep_ms),
         dead_after_ms: Some(state.settings().dead_after_ms),
+        finish_upgrade_after_ms: Some(state.settings().finish_upgrade_after_ms),
         slow_after_ms: Some(state.settings().slow_after_ms),
         purge_when_full: Some(state.settings().purge_when_full),
         overcommit_percent: Some(state.settings().overcommit_percent),
@@ -570,7 +571,7 @@ pub(crate) fn members(world: &World<'_>) -> Vec<admin::Member> {
             matched_index: peer.filter(|_| leads).map(|peer| peer.matched),
             version: match *id == world.status.id {
                 true => Some(cairn_api::version().to_string()),
-                false => world.soft.members.get(id).map(|seen| seen.version.clone()),
+                false => world.soft.members.get(id).map(|seen| seen.program.version.clone()),
             },
         }
     };

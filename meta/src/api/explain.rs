@@ -16,7 +16,7 @@ use crate::state::stop::Outage;
 use crate::state::{Refusal, State};
 
 /// A trial on one machine uses these for all its processes. They tell no hosts apart.
-const LOCAL_HOSTS: [&str; 3] = ["127.0.0.1", "[::1]", "localhost"];
+pub(super) const LOCAL_HOSTS: [&str; 3] = ["127.0.0.1", "[::1]", "localhost"];
 
 pub(crate) fn stop(
     world: &World<'_>,
@@ -133,13 +133,13 @@ impl<'a> ExportsByHost<'a> {
     }
 }
 
-fn hosts_of_export(export: &Export) -> impl Iterator<Item = &str> {
+pub(super) fn hosts_of_export(export: &Export) -> impl Iterator<Item = &str> {
     [export.host.as_str(), host_of(&export.from)]
         .into_iter()
         .filter(|host| !LOCAL_HOSTS.contains(host))
 }
 
-fn hosts_of_node(state: &State, id: NodeId) -> impl Iterator<Item = &str> {
+pub(super) fn hosts_of_node(state: &State, id: NodeId) -> impl Iterator<Item = &str> {
     let devices = state.devices_of(id).filter(|(_, device)| device.is_in_use());
     let addresses = devices.flat_map(|(_, device)| &device.addresses);
     addresses
@@ -182,7 +182,7 @@ fn members_beside(state: &State) -> BTreeMap<NodeId, BTreeSet<u64>> {
     beside
 }
 
-fn host_of(address: &str) -> &str {
+pub(super) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 

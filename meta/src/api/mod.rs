@@ -15,7 +15,9 @@ macro_rules! service {
                     request: tonic::Request<$request>,
                 ) -> Result<tonic::Response<$response>, tonic::Status> {
                     let (call, request) = self.begin(crate::state::access::Rpc::$rpc, request)?;
-                    $name(call, request).await.map(tonic::Response::new)
+                    let mut answer = tonic::Response::new($name(call, request).await?);
+                    cairn_api::client::show_level(answer.metadata_mut(), self.succession().level());
+                    Ok(answer)
                 }
             )*
         }
@@ -43,6 +45,7 @@ mod snapshots;
 mod space;
 pub(crate) mod status;
 mod tenants;
+mod upgrades;
 pub(crate) mod volumes;
 
 use cairn_api::admin::access_server::AccessServer;
@@ -54,6 +57,7 @@ use cairn_api::admin::nodes_server::NodesServer;
 use cairn_api::admin::snapshots_server::SnapshotsServer;
 use cairn_api::admin::space_server::SpaceServer;
 use cairn_api::admin::tenants_server::TenantsServer;
+use cairn_api::admin::upgrades_server::UpgradesServer;
 use cairn_api::admin::volumes_server::VolumesServer;
 use cairn_api::internal::clients_server::ClientsServer;
 use cairn_api::internal::hosts_server::HostsServer;
@@ -91,6 +95,7 @@ fn routes(calls: &Calls) -> Routes {
         ClusterServer: GetStatus, REQUEST_BYTES_MAX;
         ClientsServer: GetStatus, REQUEST_BYTES_MAX;
         ExportsServer: GetStatus, REQUEST_BYTES_MAX;
+        UpgradesServer: GetStatus, REQUEST_BYTES_MAX;
         ProcessesServer: GetStatus, REQUEST_BYTES_MAX;
         HostsServer: GetStatus, REQUEST_BYTES_MAX;
         StorageNodesServer: RegisterNode, REQUEST_BYTES_MAX;

@@ -75,7 +75,7 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
         term: world.status.term,
         commit_index: world.status.commit,
         applied_index: world.status.applied,
-        feature_level: state.feature_level(),
+        feature_level: state.feature_level().0,
         volumes: state.names().len() as u64,
         nodes: state.nodes().len() as u64,
         settings: Some(convert::to_settings(state)),
@@ -84,6 +84,7 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
             .map(|(id, _)| nodes::maintenance_of(state, *id))
             .collect(),
         version: cairn_api::version().to_string(),
+        versions: super::upgrades::versions(world),
         ..ClusterStatus::default()
     };
     for (id, device) in state
@@ -140,6 +141,7 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
     answer.problems.extend(waits::problems(world, &answer.waits));
     answer.waits.truncate(UNHEALTHY_MAX);
     answer.problems.extend(clones);
+    answer.problems.extend(super::upgrades::problem(&answer.versions));
     answer.problems.extend(super::slow::problems(world));
     answer.problems.extend(super::exports::problems(world, access));
     let (pools, of_pools) = space::survey(world);
@@ -632,6 +634,7 @@ pub(crate) fn gauge(world: &World<'_>) {
     space::gauge(world);
     super::backups::watch::gauge(world);
     super::exports::gauge(world);
+    super::upgrades::gauge(world);
     super::tenants::gauge(world);
     set("cairn_meta_events", world.state.last_event());
 }

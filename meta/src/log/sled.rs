@@ -82,8 +82,10 @@ impl SledLogStore {
     /// Opens a directory, or makes a new one.
     ///
     /// # Errors
-    /// Another process uses it, or it can't be read.
+    /// Another process uses it, it can't be read, or its feature level does not fit this program.
     pub fn open(dir: &Path) -> Result<SledLogStore, LogError> {
+        // Sled writes as soon as it opens its files.
+        snapshot_file::check_level(dir)?;
         std::fs::create_dir_all(dir).map_err(|error| LogError::io(format!("make {}", dir.display()), error))?;
         let path = dir.join("log");
         let config = sled::Config::new()
@@ -744,6 +746,19 @@ mod tests {
             });
             reopen(store, dir.path());
         });
+    }
+
+    #[test]
+    fn a_directory_of_a_later_level_is_refused_before_sled_opens_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = State {
+            feature_level: cairn_proto::level::FEATURE_LEVEL.next(),
+            ..State::default()
+        };
+        snapshot_file::replace(dir.path(), &Snapshot::default(), Some(&state)).unwrap();
+        let error = SledLogStore::open(dir.path()).unwrap_err().to_string();
+        assert!(error.contains("too old"), "{error}");
+        assert!(!SledLogStore::exists(dir.path()));
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::raft::message::{decode_snapshot, encode_snapshot};
 use crate::state::State;
 use crate::state::codec::Code;
 use crate::state::parts::{PartReader, PartWriter};
-use crate::state::snapshot::StateError;
+use crate::state::snapshot::{StateError, read_level};
 
 const MAGIC: &[u8; 8] = b"CAIRNSNP";
 pub(crate) const CURRENT: &str = "snapshot";
@@ -128,6 +128,19 @@ pub(crate) fn load_head(dir: &Path) -> Result<Snapshot, LogError> {
     }
 }
 
+/// Refuses a snapshot whose feature level does not fit this program. Loading reports all other faults.
+pub(super) fn check_level(dir: &Path) -> Result<(), LogError> {
+    let peek = || {
+        let mut file = File::open(dir.join(CURRENT))?;
+        let snapshot = read_head(&mut file)?;
+        read_level(&mut snapshot.data[..].chain(file)).map(drop)
+    };
+    match peek() {
+        Err(error @ StateError::Level(_)) => Err(explain(dir, error)),
+        _ => Ok(()),
+    }
+}
+
 pub(super) fn load_state(dir: &Path) -> Result<State, LogError> {
     Ok(read(&dir.join(CURRENT)).map_err(|error| explain(dir, error))?.1)
 }
@@ -149,7 +162,7 @@ fn explain(dir: &Path, error: StateError) -> LogError {
     let path = dir.join(CURRENT).display().to_string();
     match error {
         StateError::Io(why) => LogError::io(format!("read {path}"), io::Error::other(why)),
-        StateError::Format(_) => LogError::Foreign {
+        StateError::Format(_) | StateError::Level(_) => LogError::Foreign {
             what: format!("{path}: {error}"),
         },
         _ => LogError::damaged(format!("{path} ({error})")),

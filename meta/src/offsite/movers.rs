@@ -7,10 +7,12 @@ use cairn_api::Code;
 use cairn_api::admin::JobProgress;
 use cairn_api::limits::JOBS_PER_MOVER_MAX;
 use cairn_proto::ids::VolumeId;
+use cairn_proto::level::Level;
 use cairn_proto::time::Time;
 
 use crate::limits::{FIRST_REPORTS_MS, MOVER_ATTENTIVE_MS, MOVER_LEASE_MS, MOVERS_MAX};
 use crate::state::offsite::{Job, JobKind, Order};
+use crate::state::upgrade::{Reported, Who};
 use crate::state::{Refusal, State};
 
 /// A principal, and one run of its process.
@@ -19,6 +21,8 @@ pub(crate) type MoverId = (String, u64);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Mover {
     pub(crate) host: String,
+    pub(crate) version: String,
+    pub(crate) level: Level,
     pub(crate) stores: BTreeSet<String>,
     pub(crate) jobs: BTreeMap<u64, JobProgress>,
     pub(crate) heard: Time,
@@ -67,6 +71,15 @@ impl Movers {
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Mover> {
         self.all.values()
+    }
+
+    pub(crate) fn reported(&self) -> impl Iterator<Item = Reported<'_>> {
+        self.all.iter().map(|((_, run), it)| Reported {
+            who: Who::Mover(&it.host, *run),
+            host: &it.host,
+            version: &it.version,
+            level: it.level,
+        })
     }
 
     pub(crate) fn get(&self, id: &MoverId) -> Option<&Mover> {

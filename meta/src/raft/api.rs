@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_proto::codec::DecodeError;
+use cairn_proto::level::{FEATURE_LEVEL, Level, LevelError};
 
 use crate::limits::*;
 use crate::log::LogError;
@@ -30,6 +31,8 @@ pub struct NodeConfig {
     pub kept_entries: u64,
     /// Whether the node keeps what it applies until [`take_applied`](super::MetaNode::take_applied).
     pub audit: bool,
+    /// The level of the program. Only a simulation runs as an older one.
+    pub level: Level,
 }
 
 impl NodeConfig {
@@ -42,6 +45,7 @@ impl NodeConfig {
             snapshot_entries: SNAPSHOT_ENTRIES,
             kept_entries: KEPT_ENTRIES,
             audit: false,
+            level: FEATURE_LEVEL,
         }
     }
 
@@ -172,6 +176,9 @@ pub enum NodeError {
     /// A committed command can't be applied by this version.
     #[error("entry {0} of the log can't be applied: {1}")]
     Command(u64, CommandError),
+    /// This program is too old or too new for the cluster.
+    #[error("{0}")]
+    Level(#[from] LevelError),
     /// Raft refused to go on.
     #[error("Raft can't go on: {0}")]
     Raft(#[from] raft::Error),

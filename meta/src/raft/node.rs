@@ -20,6 +20,7 @@ use crate::limits::*;
 use crate::log::LogStore;
 use crate::state::command::{Command, Logged};
 use crate::state::model::State;
+use crate::state::snapshot::check_level;
 use crate::state::{Outcome, Refusal};
 
 /// One member of the Raft group.
@@ -88,6 +89,7 @@ impl<L: LogStore> MetaNode<L> {
         } else {
             log.load_state()?
         };
+        check_level(config.level, state.feature_level())?;
         let applied = snapshot.get_metadata().index;
         let conf_state = snapshot.get_metadata().get_conf_state().clone();
         let removed = !snapshot.is_empty() && !conf_state.voters.contains(&config.id);
@@ -100,7 +102,7 @@ impl<L: LogStore> MetaNode<L> {
         }
         Ok(MetaNode {
             audit: config.audit.then(|| vec![Applied::Snapshot { index: applied }]),
-            snapshots: Snapshots::after(log.snapshot_bytes()),
+            snapshots: Snapshots::after(log.snapshot_bytes(), &state),
             config,
             raw,
             log,
@@ -213,6 +215,7 @@ impl<L: LogStore> MetaNode<L> {
         if self.proposals.len() >= PROPOSALS_MAX {
             return Err(busy());
         }
+        self.state.check_may_propose(&logged.command).map_err(Answer::Refused)?;
         let conf_change = self.conf_change(&logged.command)?;
         if conf_change.as_ref().is_some_and(|change| self.is_own_removal(change)) {
             // A leader does not remove itself. Otherwise: 1. One of two members leads, and commits its own removal. 2.
@@ -531,6 +534,8 @@ impl<L: LogStore> MetaNode<L> {
             let logged = Logged::decode(bytes).map_err(|error| NodeError::Command(entry.index, error))?;
             let last_event = self.state.last_event();
             let result = self.state.apply(&logged);
+            // An old program stops here, before it can write a snapshot of a level that it does not know.
+            check_level(self.config.level, self.state.feature_level())?;
             if result.is_ok() {
                 self.change_members(&logged.command)?;
             }

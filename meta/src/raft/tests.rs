@@ -10,7 +10,7 @@ use cairn_proto::time::Time;
 use super::*;
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::log::memory::MemoryLogStore;
-use crate::state::command::{AddMember, Attach, Command, InitCluster, RaiseFeatureLevel, RemoveMember, UpdateMember};
+use crate::state::command::{AddMember, AdvanceLockClock, Attach, Command, InitCluster, RemoveMember, UpdateMember};
 use crate::state::tests::{GIB, attach, create, node};
 use crate::state::{Outcome, Refusal};
 
@@ -38,7 +38,7 @@ struct World {
     answers: BTreeMap<Ticket, Answer>,
     last_ticket: u64,
     runs: u64,
-    /// Levels that were proposed, the highest one known to be applied, and what a read must see at least.
+    /// Values that were proposed, the highest one known to be applied, and what a read must see at least.
     writes: BTreeMap<Ticket, u32>,
     acknowledged: u32,
     reads: BTreeMap<Ticket, u32>,
@@ -51,6 +51,15 @@ fn member(id: u64) -> Member {
         address: format!("meta-{id}:1"),
         directory: 0,
     }
+}
+
+/// The lock clock serves as a register that only rises.
+fn raise(value: u32) -> AdvanceLockClock {
+    AdvanceLockClock { clock_ms: value.into() }
+}
+
+fn register(state: &State) -> u32 {
+    state.lock_clock_ms as u32
 }
 
 fn config(id: u64, run: u64) -> NodeConfig {
@@ -117,11 +126,11 @@ impl World {
                         }
                         MetaAction::Answer(ticket, answer) => {
                             if let (Some(floor), Answer::Readable) = (self.reads.get(&ticket), &answer) {
-                                let seen = node.state().feature_level();
+                                let seen = register(node.state());
                                 assert!(seen >= *floor, "a read saw {seen} after {floor} was acknowledged");
                             }
-                            if let (Some(level), Answer::Applied(_)) = (self.writes.get(&ticket), &answer) {
-                                self.acknowledged = self.acknowledged.max(*level);
+                            if let (Some(value), Answer::Applied(_)) = (self.writes.get(&ticket), &answer) {
+                                self.acknowledged = self.acknowledged.max(*value);
                             }
                             assert_eq!(self.answers.insert(ticket, answer), None, "one answer for each request");
                         }
@@ -213,8 +222,8 @@ impl World {
     }
 
     /// Something that can be seen in the state.
-    fn write(&mut self, level: u32) {
-        self.apply(RaiseFeatureLevel { level }).unwrap();
+    fn write(&mut self, value: u32) {
+        self.apply(raise(value)).unwrap();
     }
 
     fn await_equal(&mut self) {
@@ -233,9 +242,7 @@ fn a_single_member_leads_and_survives_its_crash() {
     world.write(7);
     world.crash(1);
     world.restart(1);
-    world.until("the state is back", |world| {
-        world.nodes[&1].state().feature_level() == 7
-    });
+    world.until("the state is back", |world| register(world.nodes[&1].state()) == 7);
 }
 
 #[test]
@@ -244,18 +251,18 @@ fn three_members_agree_over_a_lossy_network_and_through_crashes() {
         let mut world = World::new(3, seed);
         world.loss = 10;
         world.init();
-        for level in 2..40 {
-            world.write(level);
-            if level % 7 == 0 {
+        for value in 2..40 {
+            world.write(value);
+            if value % 7 == 0 {
                 let victim = 1 + world.dice.below(3);
                 world.crash(victim);
-                world.write(level);
+                world.write(value);
                 world.restart(victim);
             }
         }
         world.loss = 0;
         world.await_equal();
-        assert!(world.nodes.values().all(|node| node.state().feature_level() == 39));
+        assert!(world.nodes.values().all(|node| register(node.state()) == 39));
     }
 }
 
@@ -264,9 +271,9 @@ fn everything_applied_survives_a_power_cut_of_all() {
     for seed in 1..8 {
         let mut world = World::new(3, seed);
         world.init();
-        for level in 2..30 {
-            world.write(level);
-            if level % 5 == 0 {
+        for value in 2..30 {
+            world.write(value);
+            if value % 5 == 0 {
                 for id in 1..=3 {
                     world.crash(id);
                 }
@@ -275,7 +282,7 @@ fn everything_applied_survives_a_power_cut_of_all() {
                     world.restart(id);
                 }
                 let leader = world.await_leader();
-                assert_eq!(world.nodes[&leader].state().feature_level(), level);
+                assert_eq!(register(world.nodes[&leader].state()), value);
             }
         }
     }
@@ -329,7 +336,7 @@ fn storm(seed: u64) {
             .map(|(id, _)| *id)
             .collect();
         for id in leaders {
-            let ticket = world.send(id, RaiseFeatureLevel { level: step });
+            let ticket = world.send(id, raise(step));
             world.writes.insert(ticket, step);
             world.last_ticket += 1;
             let ticket = Ticket(world.last_ticket);
@@ -365,7 +372,7 @@ fn one_seed_gives_one_trace() {
         let mut world = World::new(3, seed);
         world.loss = 5;
         world.init();
-        (2..20).for_each(|level| world.write(level));
+        (2..20).for_each(|value| world.write(value));
         (world.trace, world.now)
     };
     assert_eq!(run(3), run(3));
@@ -379,8 +386,8 @@ fn a_follower_that_fell_behind_gets_a_snapshot() {
     let leader = world.await_leader();
     let away = (1..=3).find(|id| *id != leader).unwrap();
     world.crash(away);
-    for level in 2..100 {
-        world.write(level);
+    for value in 2..100 {
+        world.write(value);
     }
     let now = world.await_leader();
     let log = world.nodes[&now].status().log.0;
@@ -396,7 +403,7 @@ fn a_follower_that_fell_behind_gets_a_snapshot() {
     world.crash(away);
     world.restart(away);
     world.until("it has kept the snapshot", |world| {
-        world.nodes[&away].state().feature_level() == 200
+        register(world.nodes[&away].state()) == 200
     });
 }
 
@@ -404,10 +411,11 @@ fn a_follower_that_fell_behind_gets_a_snapshot() {
 fn members_come_and_go() {
     let mut world = World::new(3, 1);
     world.init();
-    (2..60).for_each(|level| world.write(level));
+    (2..60).for_each(|value| world.write(value));
     world.start(4, MemoryLogStore::default());
     world
         .apply(AddMember {
+            level: Default::default(),
             id: 4,
             address: "meta-4:1".into(),
             directory: 9,
@@ -418,12 +426,14 @@ fn members_come_and_go() {
     // The same again is no error, another one with the id is.
     world
         .apply(AddMember {
+            level: Default::default(),
             id: 4,
             address: "meta-4:1".into(),
             directory: 9,
         })
         .unwrap();
     let again = world.apply(AddMember {
+        level: Default::default(),
         id: 4,
         address: "elsewhere:1".into(),
         directory: 9,
@@ -440,6 +450,7 @@ fn members_come_and_go() {
     world.await_equal();
     assert!(!world.nodes[&4].state().members().contains_key(&leader));
     let back = world.apply(AddMember {
+        level: Default::default(),
         id: leader,
         address: "meta-1:1".into(),
         directory: 9,
@@ -456,7 +467,7 @@ fn a_leader_hands_over_before_it_is_removed() {
         let leader = world.await_leader();
         let removal = world.send(leader, RemoveMember { id: leader });
         // Other things go on, in the same round too.
-        let other = world.send(leader, RaiseFeatureLevel { level: 2 });
+        let other = world.send(leader, raise(2));
         let answer = world.answer(removal);
         assert!(
             matches!(&answer, Answer::Refused(refusal) if refusal.code == Code::MemberChangePending),
@@ -503,7 +514,7 @@ fn a_read_sees_what_was_committed_and_a_deposed_leader_gives_none() {
     // Cut off, it still believes that it leads; the others have moved on.
     world.cut = vec![old];
     world.nodes.get_mut(&old).unwrap().read_index(Ticket(1_000_001));
-    let lost = world.send(old, RaiseFeatureLevel { level: 77 });
+    let lost = world.send(old, raise(77));
     world.write(6);
     let answer = world.answer(Ticket(1_000_001));
     assert!(matches!(answer, Answer::Refused(_)), "{answer:?}");
@@ -511,11 +522,7 @@ fn a_read_sees_what_was_committed_and_a_deposed_leader_gives_none() {
     assert!(matches!(answer, Answer::Unknown(_)), "{answer:?}");
     world.cut.clear();
     world.await_equal();
-    assert_eq!(
-        world.nodes[&old].state().feature_level(),
-        6,
-        "what no majority had is gone"
-    );
+    assert_eq!(register(world.nodes[&old].state()), 6, "what no majority had is gone");
     let follower = (1..=3).find(|id| Some(*id) != world.leader()).unwrap();
     world.nodes.get_mut(&follower).unwrap().read_index(Ticket(1_000_002));
     let Answer::Refused(refusal) = world.answer(Ticket(1_000_002)) else {
@@ -549,7 +556,7 @@ fn proposals_in_flight_are_bounded_and_share_flushes() {
     let before = world.nodes[&leader].log().flushes();
     let count = crate::limits::PROPOSALS_MAX as u64 + 10;
     let tickets: Vec<Ticket> = (0..count)
-        .map(|level| world.send(leader, RaiseFeatureLevel { level: level as u32 }))
+        .map(|value| world.send(leader, raise(value as u32)))
         .collect();
     let mut busy = 0;
     for ticket in tickets {
@@ -604,7 +611,7 @@ fn a_failed_flush_stops_the_node_and_no_dependent_message_leaves_it() {
     let leader = world.await_leader();
     let node = world.nodes.get_mut(&leader).unwrap();
     node.log_mut().fail_flushes();
-    node.propose(Ticket(500), 0, RaiseFeatureLevel { level: 9 }.into());
+    node.propose(Ticket(500), 0, raise(9).into());
     let mut answers = vec![];
     let error = loop {
         while let Some(action) = node.poll_action() {
@@ -626,7 +633,7 @@ fn a_failed_flush_stops_the_node_and_no_dependent_message_leaves_it() {
         matches!(&answers[..], [(Ticket(500), Answer::Unknown(_))]),
         "{answers:?}"
     );
-    node.propose(Ticket(501), 0, RaiseFeatureLevel { level: 9 }.into());
+    node.propose(Ticket(501), 0, raise(9).into());
     assert!(matches!(
         node.poll_action(),
         Some(MetaAction::Answer(Ticket(501), Answer::Refused(_)))
@@ -639,7 +646,7 @@ fn a_failed_flush_stops_the_node_and_no_dependent_message_leaves_it() {
 fn a_member_that_lost_entries_says_so_instead_of_going_down() {
     let mut world = World::new(3, 1);
     world.init();
-    (2..10).for_each(|level| world.write(level));
+    (2..10).for_each(|value| world.write(value));
     world.await_equal();
     let leader = world.await_leader();
     let victim = (1..=3).find(|id| *id != leader).unwrap();
@@ -740,13 +747,11 @@ fn a_member_serves_and_keeps_its_log_while_a_snapshot_is_written() {
     let mut world = World::new(1, 1);
     world.init();
     world.nodes.get_mut(&1).unwrap().log_mut().delay_snapshots(u32::MAX);
-    (2..100).for_each(|level| world.write(level));
+    (2..100).for_each(|value| world.write(value));
     assert_eq!(world.nodes[&1].log().durable().truncated.0, 1);
     world.crash(1);
     world.restart(1);
-    world.until("it has all entries", |world| {
-        world.nodes[&1].state().feature_level() == 99
-    });
+    world.until("it has all entries", |world| register(world.nodes[&1].state()) == 99);
 }
 
 #[test]
@@ -756,7 +761,7 @@ fn the_leader_keeps_its_log_for_a_follower_that_loads_a_snapshot_but_not_for_eve
     let leader = world.await_leader();
     let away = leader % 3 + 1;
     world.crash(away);
-    (2..60).for_each(|level| world.write(level));
+    (2..60).for_each(|value| world.write(value));
     world.restart(away);
     world.until("a snapshot is on its way", |world| {
         let has_snapshot = |bytes| super::message::decode_message(bytes).unwrap().has_snapshot();
@@ -765,8 +770,8 @@ fn the_leader_keeps_its_log_for_a_follower_that_loads_a_snapshot_but_not_for_eve
     world.crash(away);
     let snapshot = |world: &World| world.nodes[&leader].log().durable().snapshot.get_metadata().index;
     let offered = snapshot(&world);
-    (60..160).for_each(|level| world.write(level));
+    (60..160).for_each(|value| world.write(value));
     assert_eq!(snapshot(&world), offered);
-    (160..260).for_each(|level| world.write(level));
+    (160..260).for_each(|value| world.write(value));
     assert!(snapshot(&world) > offered);
 }

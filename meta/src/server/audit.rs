@@ -322,7 +322,10 @@ mod tests {
         let logged = Box::new(Logged {
             time_ms: 0,
             by: None,
-            command: RaiseFeatureLevel { level: 1 }.into(),
+            command: RaiseFeatureLevel {
+                level: Default::default(),
+            }
+            .into(),
         });
         Applied::Command {
             index,

@@ -10,6 +10,7 @@ use std::time::Duration;
 use cairn_proto::codec::Reader;
 use cairn_proto::ids::{ClusterId, ClusterIncarnation};
 use cairn_proto::keys::{ClusterKey, SecretKey};
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::planted::Planted;
 use cairn_trust::{Authority, Credential, Role, Roles, draw_key, random};
 
@@ -19,6 +20,7 @@ use crate::backup::Backup;
 use crate::log::sled::{Identity, SledLogStore};
 use crate::log::{LogError, Stored, file, snapshot_file};
 use crate::raft::{MetaNode, NodeConfig, first_snapshot};
+use crate::state::State;
 use crate::state::access::Caller;
 use crate::state::codec::Code;
 use crate::state::command::{Command, CreatePrincipal, InitCluster, Logged};
@@ -26,7 +28,6 @@ use crate::state::model::Member;
 use crate::state::principals::Profile;
 use crate::state::recovery::{ReadmitPrincipal, Restart};
 use crate::state::root::{RootChange, RotateRoot};
-use crate::state::{FEATURE_LEVEL, State};
 
 /// The file with the server's ids, beside the first snapshot. The first start makes the log, and removes this file.
 const FILE: &str = "bootstrap";
@@ -71,7 +72,7 @@ impl Bootstrap {
             InitCluster {
                 cluster,
                 incarnation: new_incarnation(),
-                feature_level: FEATURE_LEVEL,
+                feature_level: FEATURE_LEVEL.0,
             }
             .into(),
         )?;

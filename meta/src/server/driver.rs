@@ -32,6 +32,7 @@ use crate::snapshot_jobs::{Action, Proposal};
 use crate::state::access::Caller;
 use crate::state::command::{Command, Logged, ReportDevices};
 use crate::state::model::State;
+use crate::state::upgrade::Program;
 use crate::state::{Outcome, Refusal};
 
 /// How often the leader looks after what is due.
@@ -109,7 +110,7 @@ pub(crate) enum Event {
         directory: u64,
         /// Its wall clock.
         unix_ms: u64,
-        version: String,
+        program: Program,
         root_step: cairn_trust::RootStep,
         bytes: Vec<u8>,
     },
@@ -315,6 +316,7 @@ pub(crate) struct Myself {
     pub(crate) address: String,
     pub(crate) directory: u64,
     pub(crate) dir: std::path::PathBuf,
+    pub(crate) program: Program,
     /// Its key for this run.
     pub(crate) identity: Identity,
 }
@@ -378,6 +380,7 @@ impl Driver {
     ) -> Driver {
         let mut soft = Soft::new(myself.address.clone());
         soft.problems.backups = Some(backups);
+        soft.program = myself.program.clone();
         Driver {
             soft,
             myself,
@@ -480,11 +483,11 @@ impl Driver {
                 directory,
                 unix_ms,
                 root_step,
-                version,
+                program,
                 bytes,
             } => {
                 self.soft.root_steps.members.insert(from, root_step);
-                self.take_message(from, address, directory, unix_ms, version, &bytes);
+                self.take_message(from, address, directory, unix_ms, program, &bytes);
             }
             Event::Fetched(offer, received) => return self.install(&offer, received).err().map(End::Failed),
             Event::Propose(by, make, then) => self.propose(by, make, then),
@@ -510,7 +513,7 @@ impl Driver {
         address: String,
         directory: u64,
         unix_ms: u64,
-        version: String,
+        program: Program,
         bytes: &[u8],
     ) {
         if let Some(refusal) = self.reject(from, directory) {
@@ -530,7 +533,7 @@ impl Driver {
                 directory,
                 heard,
                 unix_ms,
-                version,
+                program,
             },
         );
         match self.node.step(bytes) {
@@ -831,6 +834,9 @@ impl Driver {
             .insert(self.myself.id, self.transport.succession().signer.step());
         if let Some(end) = self.world().due_root_step() {
             return Some(end.into());
+        }
+        if let Some(step) = self.world().due_upgrade() {
+            return Some(step);
         }
         let (clocks, state) = (self.world().clocks(), self.node.state());
         for id in state.members().keys() {

@@ -38,6 +38,7 @@ use cairn_api::client::Boxed;
 use cairn_api::internal::AddMemberRequest;
 use cairn_api::{Code, MetaClient};
 use cairn_http::{MetricsError, serve_metrics};
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_trust::{Credential, random};
 use driver::{Driver, End, Event, Handle, Myself};
 use signer::Signer;
@@ -56,6 +57,7 @@ use crate::log::{LogError, Stored};
 use crate::raft::{MetaNode, NodeConfig, NodeError};
 use crate::state::Refusal;
 use crate::state::devices::is_address;
+use crate::state::upgrade::Program;
 
 /// How long requests in work may take to end when the process is to stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -96,6 +98,16 @@ pub enum MetaError {
     /// The service has ended by itself.
     #[error("the metadata service has ended: {0}")]
     Service(String),
+}
+
+impl MetaError {
+    /// Whether another version of Cairn must run here.
+    pub fn needs_other_version(&self) -> bool {
+        matches!(
+            self,
+            MetaError::Node(NodeError::Level(_) | NodeError::Log(LogError::Foreign { .. }))
+        )
+    }
 }
 
 /// Runs a metadata server until `shutdown` completes. While nobody leads, it searches the other members at the
@@ -170,6 +182,12 @@ async fn run_until(
         address: address(&config, &listener, known.map(|member| member.address.as_str()))?,
         directory,
         dir: config.dir.clone(),
+        program: Program {
+            host: cairn_api::host_name(),
+            version: cairn_api::version().to_string(),
+            level: FEATURE_LEVEL,
+            run: u64::from_le_bytes(*random()),
+        },
         identity,
     };
     tracing::info!(id, address = %myself.address, dir = %config.dir.display(), "metadata server starts");
@@ -331,7 +349,7 @@ async fn join(others: Vec<String>, myself: Myself, handle: Handle) {
     };
     while let Err(error) = client.add_member(request.clone()).await {
         tracing::error!("can't be added to the cluster: {error}");
-        if error.code == Code::InvalidMember {
+        if matches!(error.code, Code::InvalidMember | Code::FeatureLevel) {
             // If the queue is full, the next attempt says it again.
             let _ = handle.offer(Event::Rejected(Refusal::new(error.code, error.message)));
         }

@@ -29,6 +29,7 @@ use crate::state::Refusal;
 use crate::state::command::DeviceReport;
 use crate::state::devices::is_address;
 use crate::state::model::{DeviceState, State};
+use crate::state::upgrade::Program;
 use crate::state::watchlist::Sweep;
 
 /// What was heard of a device.
@@ -97,7 +98,7 @@ pub(crate) struct SeenMember {
     pub(crate) heard: Time,
     /// Its wall clock then.
     pub(crate) unix_ms: u64,
-    pub(crate) version: String,
+    pub(crate) program: Program,
 }
 
 #[derive(Debug, Default)]
@@ -132,6 +133,10 @@ pub(crate) struct Soft {
     /// Devices that an operator wants to be verified, with the pass that they were at, until they begin.
     wanted_scrubs: BTreeMap<DeviceId, u64>,
     pub(crate) members: BTreeMap<u64, SeenMember>,
+    /// Of this server.
+    pub(crate) program: Program,
+    /// When the nodes that have just registered did so.
+    pub(crate) registered: BTreeMap<NodeId, Time>,
     /// Where this server is reached.
     own_address: String,
 }
@@ -488,7 +493,7 @@ mod tests {
             2,
             SeenMember {
                 unix_ms: 0,
-                version: String::new(),
+                program: Program::default(),
                 address: "new:2".into(),
                 directory: 2,
                 heard: at(1),

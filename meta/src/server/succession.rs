@@ -2,12 +2,13 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use cairn_api::client::show_card;
 use cairn_api::{Code, MetaClient};
 use cairn_proto::ids::ClusterIncarnation;
 use cairn_proto::incarnation::IncarnationCard;
+use cairn_proto::level::Level;
 use tonic::Status;
 
 use crate::api::call::refuse;
@@ -27,6 +28,7 @@ pub(crate) struct Succession {
     pub(crate) signer: Signer,
     cards: Mutex<Cards>,
     is_recovering: AtomicBool,
+    level: AtomicU32,
 }
 
 struct Cards {
@@ -50,6 +52,7 @@ impl Succession {
             signer,
             cards: Mutex::new(Cards { own: None, later }),
             is_recovering: AtomicBool::default(),
+            level: AtomicU32::default(),
         };
         succession.follow(state);
         succession.announce();
@@ -59,6 +62,7 @@ impl Succession {
     /// Keeps the root and the own card up to date.
     pub(crate) fn follow(&self, state: &State) {
         self.is_recovering.store(state.is_recovering(), Ordering::Relaxed);
+        self.level.store(state.feature_level().0, Ordering::Relaxed);
         let Some(cluster) = state.cluster() else { return };
         let addresses = || state.members().values().map(|member| &member.address);
         let has_other_root = self.signer.follow(&state.root);
@@ -131,6 +135,11 @@ impl Succession {
     /// The number on [`card`](Self::card).
     pub(crate) fn incarnation(&self) -> ClusterIncarnation {
         self.card().map(|card| card.incarnation()).unwrap_or_default()
+    }
+
+    /// The cluster's feature level, as far as this server has applied the log.
+    pub(crate) fn level(&self) -> Level {
+        Level(self.level.load(Ordering::Relaxed))
     }
 
     pub(crate) fn is_recovering(&self) -> bool {

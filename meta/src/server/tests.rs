@@ -147,7 +147,7 @@ fn registration(number: u8) -> RegisterNodeRequest {
         location: None,
         devices: vec![device(number)],
         version: "1".into(),
-        feature_level: 1,
+        feature_level: cairn_proto::level::FEATURE_LEVEL.0,
     }
 }
 

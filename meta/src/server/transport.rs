@@ -221,7 +221,10 @@ impl Link {
             from_address: self.myself.address.clone(),
             cluster_id: cluster_id.clone(),
             unix_ms: unix_ms(),
-            version: cairn_api::version().to_string(),
+            version: self.myself.program.version.clone(),
+            feature_level: self.myself.program.level.0,
+            run: self.myself.program.run,
+            host: self.myself.program.host.clone(),
             root_step: self.handle.succession.signer.step().0,
             incarnation: self.handle.succession.incarnation().0,
         };
@@ -235,8 +238,8 @@ impl Link {
     fn explain(&self, status: &Status) {
         self.handle.succession.hear_of(card_in(status.metadata()));
         match code_of(status) {
-            Some(Code::InvalidMember) => {
-                let refusal = Refusal::new(Code::InvalidMember, status.message());
+            Some(code @ (Code::InvalidMember | Code::FeatureLevel)) => {
+                let refusal = Refusal::new(code, status.message());
                 // If the queue is full it is said again at the next attempt.
                 let _ = self.handle.offer(Event::Rejected(refusal));
             }

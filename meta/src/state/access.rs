@@ -71,6 +71,7 @@ table! {
     ListEvents:        All      Own      Own        Own         Own    Task No   No    "list events";
     ListNodes:         All      All      No         No          No     No   No   No    "list nodes";
     ListExports:       All      All      No         No          No     No   No   No    "list exports";
+    GetUpgrade:        All      All      No         No          No     No   No   No    "list processes";
     ListDevices:       All      All      No         No          No     No   No   No    "list devices";
     ExplainStop:       All      All      No         No          No     No   No   No    "ask what would stop";
     ExplainHeal:       All      Own      No         No          No     No   No   No    "ask why replicas wait";
@@ -145,6 +146,9 @@ table! {
     RemoveDevice:      All      No       No         No          No     No   No   No    "remove devices";
     LocateDevice:      All      No       No         No          No     No   No   No    "light the slots of devices";
     SetMaintenance:    All      No       No         No          No     No   No   No    "put nodes in maintenance";
+    ReserveRestart:    All      No       No         No          No     No   No   No    "reserve restarts";
+    CancelRestart:     All      No       No         No          No     No   No   No    "cancel restarts";
+    FinishUpgrade:     All      No       No         No          No     No   No   No    "finish upgrades";
     ChangeSettings:    All      No       No         No          No     No   No   No    "change settings";
     MuteProblem:       All      No       No         No          No     No   No   No    "mute problems";
     UnmuteProblem:     All      No       No         No          No     No   No   No    "unmute problems";
@@ -485,6 +489,9 @@ impl State {
             Command::RemoveNode(_) => access.check(Rpc::RemoveNode),
             Command::RemoveDevice(_) => access.check(Rpc::RemoveDevice),
             Command::SetMaintenance(_) => access.check(Rpc::SetMaintenance),
+            Command::ReserveRestart(_) => access.check(Rpc::ReserveRestart),
+            Command::CancelRestart(_) => access.check(Rpc::CancelRestart),
+            Command::RaiseFeatureLevel(_) => access.check(Rpc::FinishUpgrade),
             Command::SetProfile(_) => access.check(Rpc::SetProfile),
             Command::SetVolumeLimits(_) => access.check(Rpc::SetVolumeLimits),
             Command::SetTenant(_) => access.check(Rpc::SetTenant),
@@ -519,7 +526,8 @@ impl State {
             Command::AdoptVolume(_) => access.check(Rpc::AdoptVolume),
             Command::DiscardFound(_) => access.check(Rpc::DiscardFound),
             Command::InitCluster(_)
-            | Command::RaiseFeatureLevel(_)
+            | Command::NoteProgram(_)
+            | Command::NoteReady(_)
             | Command::ReportDevices(_)
             | Command::UpdateMember(_)
             | Command::ReplaceMember(_)

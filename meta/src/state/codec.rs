@@ -7,6 +7,7 @@ use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::keys::{Fingerprint, PublicKey};
 use cairn_proto::layout::Layout;
+use cairn_proto::level::Level;
 use cairn_proto::replication::{GroupConfig, Origin};
 use cairn_proto::tasks::CloneOrigin;
 use cairn_proto::views::{StampedTable, ViewTable};
@@ -134,7 +135,7 @@ impl<T: Code + Ord> Code for std::collections::BTreeSet<T> {
     }
 }
 
-newtypes! { PublicKey RootStep }
+newtypes! { Level PublicKey RootStep }
 newtypes! { GuestName Family ExportId RingPosition GuestTurn ClaimNumber }
 
 impl Code for bool {

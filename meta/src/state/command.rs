@@ -1,14 +1,15 @@
 //! The commands of the state machine and their encoding, final since format 1.
 //!
 //! `u8` format (1), `u16` tag, `u64` the proposer's Unix time in milliseconds, the caller, then the record's fields.
-//! A command that needs other fields gets a new tag; tags are never used again. An unknown tag is an error at the
-//! proposer. In the log it stops the member, because skipping it would let members differ.
+//! A command that needs other fields gets a new tag and a new feature level; tags are never used again. An unknown tag
+//! in the log stops the member, because skipping it would let members differ.
 
 use std::collections::BTreeMap;
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::*;
 use cairn_proto::layout::Layout;
+use cairn_proto::level::Level;
 
 pub use super::history::{AdvanceLockClock, ConfirmSnapshots, EndLocks, LockSnapshot, PublishSnapshot, UndoImport};
 use crate::limits::COMMAND_BYTES_MAX;
@@ -35,11 +36,13 @@ pub use crate::state::recovery::{
     AdoptVolume, ConfirmPrincipal, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal,
     RestoreRevoked,
 };
+pub use crate::state::restarts::{CancelRestart, ReserveRestart};
 pub use crate::state::root::{EndRootStep, NoteRootStep, RotateRoot};
 pub use crate::state::settings::ChangeSettings;
 pub use crate::state::tenants::{DeleteTenant, NoteTenantUsage, SetTenant};
 pub use crate::state::trail::{NoteBackup, NoteRead};
 pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
+pub use crate::state::upgrade::{NoteProgram, NoteReady, RaiseFeatureLevel};
 
 /// The format of every command so far.
 pub const COMMAND_FORMAT: u8 = 1;
@@ -319,14 +322,6 @@ record! {
 }
 
 record! {
-    /// Raises what all members understand.
-    pub struct RaiseFeatureLevel {
-        /// To what; lower than now changes nothing.
-        pub level: u32,
-    }
-}
-
-record! {
     /// Adds a metadata server. Travels as a Raft configuration change.
     pub struct AddMember {
         /// An id that was never used.
@@ -335,6 +330,8 @@ record! {
         pub address: String,
         /// Of its directory; 0 while not known.
         pub directory: u64,
+        /// Of its program.
+        pub level: Level,
     }
 }
 
@@ -439,7 +436,7 @@ record! {
 }
 
 macro_rules! commands {
-    ($($(#[$doc:meta])* $name:ident = $tag:literal,)*) => {
+    ($($(#[$doc:meta])* $name:ident = $tag:literal $(since $level:literal)?,)*) => {
         /// A change of the state.
         #[derive(Clone, PartialEq, Eq, Debug)]
         pub enum Command {
@@ -450,6 +447,11 @@ macro_rules! commands {
             /// Its number in the log, and what it is called in metrics.
             pub fn tag(&self) -> (u16, &'static str) {
                 match self { $(Command::$name(_) => ($tag, stringify!($name)),)* }
+            }
+
+            /// From which level on it may be proposed: `since` in the table of commands, or else the first.
+            pub fn level(&self) -> Level {
+                match self { $(Command::$name(_) => Level::FIRST$(.max(Level($level)))?,)* }
             }
 
             fn encode_body(&self, out: &mut Vec<u8>) {
@@ -507,8 +509,16 @@ commands! {
     ChangeSchedules = 174,
     /// Changes configurations of groups.
     ConfigureGroups = 9,
-    /// Raises what all members understand.
+    /// Finishes an upgrade.
     RaiseFeatureLevel = 10,
+    /// Notes a new run of a metadata server.
+    NoteProgram = 300,
+    /// Notes whether all processes have the next level.
+    NoteReady = 301,
+    /// Lets the servers of a host restart.
+    ReserveRestart = 302,
+    /// Takes that back.
+    CancelRestart = 303,
     /// Adds a metadata server.
     AddMember = 11,
     /// Removes a metadata server.

@@ -12,20 +12,13 @@ use crate::state::events::{Event, EventKind};
 use crate::state::model::{Device, DeviceState, Node, State};
 use crate::state::nodes::DeviceLife;
 use crate::state::recovery::{NO_NODE, NO_RUN};
+use crate::state::upgrade::Who;
 use crate::state::{DeviceOutcome, Outcome, Refusal, is_name};
 
 impl State {
     pub(super) fn register_node(&mut self, time_ms: u64, by: &str, command: &RegisterNode) -> Result<Outcome, Refusal> {
         check_node(command)?;
-        if command.feature_level < self.feature_level {
-            return Err(Refusal::new(
-                Code::FeatureLevel,
-                format!(
-                    "node `{}` understands feature level {}, the cluster is at {}: run a newer version on it",
-                    command.name, command.feature_level, self.feature_level
-                ),
-            ));
-        }
+
         let known = self.lookup().nodes_by_name.of(&command.name).next();
         let id = match known.map(|id| (id, &self.nodes[id])) {
             Some((_, node)) if node.principal != by && !(self.is_recovering() && node.run == NO_RUN) => {
@@ -54,6 +47,8 @@ impl State {
         };
         if self.nodes.get(&id).is_some_and(|node| node.run != command.run) {
             self.end_maintenance(time_ms, id, "it was stopped, and is back");
+            let old = self.nodes[&id].version.clone();
+            self.note_version(time_ms, Who::Node(id, &command.name), &old, &command.version);
         }
         let node = Node {
             labels: self.nodes.get(&id).map(|node| node.labels.clone()).unwrap_or_default(),

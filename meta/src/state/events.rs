@@ -110,6 +110,12 @@ numbered! {
         ExportRegistered = 92,
         /// An operator has removed an export.
         ExportRemoved = 91,
+        /// A metadata server or a node has started with another version.
+        VersionChanged = 120,
+        /// `cairn upgrade wait` has let a metadata server or a node restart.
+        RestartReserved = 121,
+        /// The cluster has reached the next feature level.
+        UpgradeFinished = 122,
         /// An operator has changed the limits, the floor or the weight of a volume.
         VolumeLimited = 216,
         /// Volumes keep their old floor, because their devices have no room for a raised default.
@@ -283,6 +289,9 @@ impl EventKind {
             EventKind::ProfileChanged => "profile-changed",
             EventKind::ExportRegistered => "export-registered",
             EventKind::ExportRemoved => "export-removed",
+            EventKind::VersionChanged => "version-changed",
+            EventKind::RestartReserved => "restart-reserved",
+            EventKind::UpgradeFinished => "upgrade-finished",
             EventKind::VolumeLimited => "volume-limited",
             EventKind::FloorRefused => "floor-refused",
             EventKind::TenantChanged => "tenant-changed",

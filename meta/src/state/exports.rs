@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use cairn_api::Code;
 use cairn_proto::ids::{ClientId, VolumeId};
+use cairn_proto::level::Level;
 
 use super::codec::record;
 use super::events::{Event, EventKind};
@@ -26,6 +27,8 @@ record! {
         pub from: String,
         /// The version of its program.
         pub version: String,
+        /// The level of its program.
+        pub level: Level,
         /// The client ids of its last run, and its export id. Holders and guests name these.
         pub ids: Vec<[u8; 16]>,
     }
@@ -150,6 +153,7 @@ mod tests {
 
     fn register(state: &mut State, principal: &str, listen: usize, evict: Option<&str>) -> Result<String, Code> {
         let export = Export {
+            level: Level::FIRST,
             principal: principal.into(),
             host: "h".into(),
             listen: listen.to_string(),

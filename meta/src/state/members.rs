@@ -7,6 +7,7 @@ use crate::state::command::{AddMember, RemoveMember, UpdateMember};
 use crate::state::devices::is_address;
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Member, State};
+use crate::state::restarts::Server;
 use crate::state::{Outcome, Refusal};
 
 impl State {
@@ -89,6 +90,8 @@ impl State {
         self.check_remove_member(command)?;
         if let Some(member) = self.members.remove(&command.id) {
             self.former_members.push(command.id);
+            self.upgrade.members.remove(&command.id);
+            self.upgrade.reserved.remove(&Server::Meta(command.id));
             let message = format!("metadata server {} at {} was removed", command.id, member.address);
             self.note(Event::new(time_ms, EventKind::MemberRemoved, message));
         }

@@ -38,6 +38,7 @@ pub mod profiles;
 mod properties;
 pub mod qos;
 pub mod recovery;
+pub mod restarts;
 pub mod root;
 pub mod settings;
 pub mod snapshot;
@@ -48,6 +49,9 @@ pub mod tenants;
 pub(crate) mod tests;
 mod trail;
 pub mod trash;
+pub mod upgrade;
+#[cfg(test)]
+mod upgrade_tests;
 mod volume_keys;
 mod volumes;
 pub(crate) mod watchlist;
@@ -56,12 +60,10 @@ use std::collections::BTreeMap;
 
 use cairn_api::Code;
 use cairn_proto::ids::*;
-use command::{Command, InitCluster, Logged, RaiseFeatureLevel};
+use cairn_proto::level::Level;
+use command::{Command, InitCluster, Logged};
 pub use model::State;
 use model::{Group, Volume};
-
-/// The highest feature level that this program understands.
-pub const FEATURE_LEVEL: u32 = 1;
 
 /// Why a command changed nothing.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -142,7 +144,7 @@ impl State {
         }
         let by = logged.by.as_ref().map_or("", |caller| &caller.name);
         let first_event = self.last_event + 1;
-        let outcome = self.dispatch(time_ms, by, &logged.command);
+        let outcome = self.admit(time_ms, by, &logged.command);
         if let (Command::CreateVolume(_), Some(caller), Ok(Outcome::Volume(id, _))) =
             (&logged.command, &logged.by, &outcome)
         {
@@ -161,7 +163,11 @@ impl State {
     fn dispatch(&mut self, time_ms: u64, by: &str, command: &Command) -> Result<Outcome, Refusal> {
         match command {
             Command::InitCluster(command) => self.init_cluster(command),
-            Command::RaiseFeatureLevel(command) => self.raise_feature_level(command),
+            Command::RaiseFeatureLevel(command) => self.raise_feature_level(time_ms, command),
+            Command::NoteProgram(command) => self.note_program(time_ms, command),
+            Command::NoteReady(command) => self.note_ready(time_ms, command),
+            Command::ReserveRestart(command) => self.reserve_restart(time_ms, command),
+            Command::CancelRestart(command) => self.cancel_restart(time_ms, command),
             Command::RegisterNode(command) => self.register_node(time_ms, by, command),
             Command::RegisterExport(command) => self.register_export(time_ms, command),
             Command::RemoveExport(command) => self.remove_export(time_ms, command),
@@ -256,23 +262,8 @@ impl State {
         if self.cluster.is_none() {
             self.cluster = Some(command.cluster);
             self.incarnation = command.incarnation;
-            self.feature_level = command.feature_level;
+            self.feature_level = Level(command.feature_level);
         }
-        Ok(Outcome::Done)
-    }
-
-    fn raise_feature_level(&mut self, command: &RaiseFeatureLevel) -> Result<Outcome, Refusal> {
-        let behind = self.nodes.values().find(|node| node.feature_level < command.level);
-        if let Some(node) = behind {
-            return Err(Refusal::new(
-                Code::FeatureLevel,
-                format!(
-                    "node `{}` understands feature level {} only: upgrade it first",
-                    node.name, node.feature_level
-                ),
-            ));
-        }
-        self.feature_level = self.feature_level.max(command.level);
         Ok(Outcome::Done)
     }
 

@@ -7,6 +7,7 @@ use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
+use cairn_proto::level::Level;
 use cairn_proto::quorum::Quorums;
 use cairn_proto::replication::{self, GroupConfig, Origin};
 
@@ -100,6 +101,8 @@ record! {
         pub name: String,
         /// It is a command, such as an import, and has no guest.
         pub is_command: bool,
+        /// Of its program.
+        pub level: Level,
     }
 }
 
@@ -323,7 +326,8 @@ pub struct State {
     pub(crate) cluster: Option<ClusterId>,
     pub(crate) incarnation: ClusterIncarnation,
     pub(crate) recovery: Recovery,
-    pub(crate) feature_level: u32,
+    pub(crate) feature_level: Level,
+    pub(crate) upgrade: super::upgrade::Upgrade,
     /// The id of the volume created last. See [`State::is_deleted`].
     pub(crate) last_volume: u64,
     pub(crate) last_node: u64,
@@ -385,8 +389,8 @@ impl State {
         self.cluster
     }
 
-    /// What all members understand.
-    pub fn feature_level(&self) -> u32 {
+    /// The level whose formats the cluster writes.
+    pub fn feature_level(&self) -> Level {
         self.feature_level
     }
 

@@ -15,6 +15,7 @@ use crate::state::devices::formats;
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Device, DeviceState, Drain, Node};
 use crate::state::profiles::Medium;
+use crate::state::restarts::Server;
 use crate::state::stop::Outage;
 use crate::state::{DeviceOutcome, Outcome, Refusal, State};
 
@@ -103,7 +104,7 @@ record! {
 }
 
 record! {
-    /// Ends maintenance whose time is over, and drops the records of devices that are long gone.
+    /// Ends maintenance and reservations whose time is over, and drops the records of devices that are long gone.
     pub struct Expire {
         /// The leader's Unix time in milliseconds.
         pub now_ms: u64,
@@ -168,6 +169,7 @@ impl State {
             device.retire(DeviceState::Removed, time_ms);
         }
         self.nodes.remove(&id);
+        self.upgrade.reserved.remove(&Server::Node(id));
         let message = format!("storage node `{name}` was removed, with its devices");
         self.note_node(Event::new(time_ms, EventKind::NodeRemoved, message), id);
         Ok(Outcome::Done)
@@ -267,6 +269,7 @@ impl State {
     }
 
     pub(super) fn end_maintenance(&mut self, time_ms: u64, id: NodeId, cause: &str) {
+        self.upgrade.reserved.remove(&Server::Node(id));
         if let Some(node) = self.nodes.get_mut(&id)
             && node.maintenance_until_ms.take().is_some()
         {
@@ -281,7 +284,8 @@ impl State {
     /// The command that the leader should propose at this Unix time in milliseconds, if anything has expired.
     pub fn due_expiry(&self, now_ms: u64) -> Option<Expire> {
         let (nodes, devices) = self.expired(now_ms);
-        (!nodes.is_empty() || !devices.is_empty()).then_some(Expire { now_ms })
+        let is_unused = self.upgrade.reserved.values().any(|it| it.until_ms <= now_ms);
+        (is_unused || !nodes.is_empty() || !devices.is_empty()).then_some(Expire { now_ms })
     }
 
     fn expired(&self, now_ms: u64) -> (Vec<NodeId>, Vec<DeviceId>) {
@@ -304,6 +308,7 @@ impl State {
 
     pub(super) fn expire(&mut self, time_ms: u64, command: &Expire) -> Result<Outcome, Refusal> {
         let (nodes, devices) = self.expired(command.now_ms);
+        self.upgrade.reserved.retain(|_, it| it.until_ms > command.now_ms);
         for id in nodes {
             self.end_maintenance(time_ms, id, "its time is over");
         }

@@ -229,8 +229,11 @@ fn any_command() -> impl Strategy<Value = Command> {
         }),
         any_life_command(),
         super::offsite::tests::any_job_command(),
-        (0..3u32).prop_map(|level| RaiseFeatureLevel { level }.into()),
+        (0..3u32)
+            .prop_map(cairn_proto::level::Level)
+            .prop_map(|level| RaiseFeatureLevel { level }.into()),
         (0..9u64, any::<u64>()).prop_map(|(id, directory)| AddMember {
+            level: Default::default(),
             id,
             address: "m:1".into(),
             directory

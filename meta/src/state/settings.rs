@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use cairn_api::Code;
 
 use crate::limits::{
-    DEAD_AFTER_MS_RANGE, HOLDER_SILENCE_MS, OVERCOMMIT_PERCENT, OVERCOMMIT_PERCENT_RANGE, REBUILD_AFTER_MS,
-    REBUILD_AFTER_MS_MAX, SLOW_AFTER_MS, SLOW_AFTER_MS_RANGE, TRASH_KEEP_MS, TRASH_KEEP_MS_MAX,
+    DEAD_AFTER_MS_RANGE, FINISH_UPGRADE_AFTER_MS, HOLDER_SILENCE_MS, OVERCOMMIT_PERCENT, OVERCOMMIT_PERCENT_RANGE,
+    REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, SLOW_AFTER_MS, SLOW_AFTER_MS_RANGE, TRASH_KEEP_MS, TRASH_KEEP_MS_MAX,
 };
 use crate::state::codec::record;
 use crate::state::events::{Event, EventKind};
@@ -25,6 +25,8 @@ record! {
         pub slow_after_ms: u64,
         /// How long a guest's holder must be silent to count as dead.
         pub dead_after_ms: u64,
+        /// How long all processes must have the next level before the leader raises it; 0 for never.
+        pub finish_upgrade_after_ms: u64,
         /// Whether the trash and scheduled snapshots may go before their time when devices are full.
         pub purge_when_full: bool,
         /// How much of its capacity a pool may promise to volumes.
@@ -51,6 +53,7 @@ impl Default for Settings {
             trash_keep_ms: TRASH_KEEP_MS,
             slow_after_ms: SLOW_AFTER_MS,
             dead_after_ms: HOLDER_SILENCE_MS,
+            finish_upgrade_after_ms: FINISH_UPGRADE_AFTER_MS.0,
             purge_when_full: false,
             overcommit_percent: OVERCOMMIT_PERCENT,
             refuse_overcommit: true,
@@ -75,6 +78,8 @@ record! {
         pub slow_after_ms: Option<u64>,
         /// See [`Settings::dead_after_ms`].
         pub dead_after_ms: Option<u64>,
+        /// See [`Settings::finish_upgrade_after_ms`].
+        pub finish_upgrade_after_ms: Option<u64>,
         /// See [`Settings::purge_when_full`].
         pub purge_when_full: Option<bool>,
         /// See [`Settings::overcommit_percent`].
@@ -118,6 +123,12 @@ impl State {
                 &mut new.dead_after_ms,
                 command.dead_after_ms,
                 DEAD_AFTER_MS_RANGE,
+            ),
+            (
+                "finish-upgrade-after",
+                &mut new.finish_upgrade_after_ms,
+                command.finish_upgrade_after_ms,
+                0..=FINISH_UPGRADE_AFTER_MS.1,
             ),
         ] {
             let Some(after) = wanted.filter(|after| after != setting) else {

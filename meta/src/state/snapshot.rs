@@ -1,10 +1,12 @@
 //! The whole state as bytes: what a Raft snapshot carries and a snapshot file holds.
 //!
-//! A stream of parts (`parts.rs`) with the magic `CAIRNMET` and the fields in the order below.
+//! A stream of parts (`parts.rs`) with the magic `CAIRNMET` and the fields in the order below. The feature level
+//! comes first, and decides what follows.
 
 use std::io::{self, Read, Write};
 
 use cairn_proto::codec::{DecodeError, Reader};
+use cairn_proto::level::{FEATURE_LEVEL, Level, LevelError};
 
 use crate::state::index::Groups;
 use crate::state::model::State;
@@ -13,8 +15,8 @@ use crate::state::parts::{PartReader, PartWriter};
 use crate::state::recovery::Recovery;
 
 const MAGIC: &[u8; 8] = b"CAIRNMET";
-/// The format that this program writes.
-pub const STATE_FORMAT: u16 = 2;
+/// The format of the stream of parts. It does not change with the feature level.
+pub const STATE_FORMAT: u16 = 3;
 
 /// Why bytes are no state.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -25,6 +27,9 @@ pub enum StateError {
     /// A later version wrote them.
     #[error("the state has format {0}, this version reads {STATE_FORMAT}: run the version that wrote it")]
     Format(u16),
+    /// This program is too old or too new for them.
+    #[error("{0}")]
+    Level(#[from] LevelError),
     /// Their checksum does not match.
     #[error("the state is damaged: its checksum does not match")]
     Checksum,
@@ -66,16 +71,17 @@ impl State {
         Ok(state)
     }
 
-    /// Writes the state part by part. Equal states give equal bytes.
+    /// Writes the state part by part, in the format of its own feature level. Equal states give equal bytes.
     ///
     /// # Errors
     /// The writer fails.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut out = PartWriter::new(out, MAGIC)?;
+        out.record(&self.feature_level)?;
         out.record(&self.cluster)?;
         out.record(&self.incarnation)?;
         self.recovery.write(&mut out)?;
-        out.record(&self.feature_level)?;
+        out.record(&self.upgrade)?;
         out.record(&self.last_volume)?;
         out.record(&self.last_node)?;
         out.record(&self.deletions)?;
@@ -110,12 +116,13 @@ impl State {
     /// # Errors
     /// The bytes are not what [`Self::write`] wrote.
     pub fn read(input: &mut dyn Read) -> Result<State, StateError> {
-        let mut reader = PartReader::new(input, MAGIC)?;
+        let (mut reader, feature_level) = read_level(input)?;
         let mut state = State {
+            feature_level,
             cluster: reader.record()?,
             incarnation: reader.record()?,
             recovery: Recovery::read(&mut reader)?,
-            feature_level: reader.record()?,
+            upgrade: reader.record()?,
             last_volume: reader.record()?,
             last_node: reader.record()?,
             deletions: reader.record()?,
@@ -154,6 +161,22 @@ impl State {
         state.check_invariants().map_err(StateError::Inconsistent)?;
         Ok(state)
     }
+}
+
+/// Reads the start of a state, and checks that this program can read the rest.
+pub(crate) fn read_level(input: &mut dyn Read) -> Result<(PartReader<'_>, Level), StateError> {
+    let mut reader = PartReader::new(input, MAGIC)?;
+    let level = reader.record()?;
+    check_level(FEATURE_LEVEL, level)?;
+    Ok((reader, level))
+}
+
+/// Checks that a program can use a state of this level. A state has no level before its first command.
+pub(crate) fn check_level(program: Level, found: Level) -> Result<(), LevelError> {
+    if found < Level::FIRST {
+        return Ok(());
+    }
+    program.check(found, "the metadata")
 }
 
 impl Recovery {

@@ -726,6 +726,7 @@ fn the_encoding_of_commands_does_not_change() {
         process: super::model::Process {
             name: "p".into(),
             is_command: true,
+            level: Default::default(),
         },
     };
     let bytes = Logged {
@@ -738,7 +739,7 @@ fn the_encoding_of_commands_does_not_change() {
     let mut expected = vec![1, 7, 0, 3, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1, 0, 0, 0, 0, 0, 0];
     expected.extend([0xcc; 16]);
     expected.extend([2, 0, 0, 0, b'a', b'b', 1, 1, 1, 5, 0, 0, 0, 1, 4, 0, 0, 0, 0]);
-    expected.extend([1, 0, 0, 0, b'p', 1]);
+    expected.extend([1, 0, 0, 0, b'p', 1, 0, 0, 0, 0]);
     assert_eq!(bytes, expected);
 }
 

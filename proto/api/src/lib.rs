@@ -1,7 +1,7 @@
 //! The API of the metadata servers, generated from `proto/`, and its client.
 //!
 //! - [`admin`] is public. Its messages are also the JSON of `cairn --json`: see [`Json`].
-//! - [`internal`] is what clients of volumes, storage nodes and metadata servers say. It may change with each version.
+//! - [`internal`] is what clients of volumes, storage nodes and metadata servers say. It changes with feature levels.
 //! - [`MetaClient`] has a method for each call. It finds the leader, and repeats a call whose `idempotency_level`
 //!   allows that.
 //!
@@ -29,7 +29,7 @@ pub use generated::admin::v1 as admin;
 pub use generated::internal::v1 as internal;
 pub use json::{Json, descriptors};
 pub use problem::ProblemCode;
-pub use program::{Program, version};
+pub use program::{Program, host_name, version};
 pub use text::FreeText;
 
 #[allow(

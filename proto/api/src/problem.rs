@@ -40,6 +40,7 @@ problems! {
     MetaFew = "meta-few": Warning,
     MetaSlow = "meta-slow": Warning,
     ClockWrong = "clock-wrong": Warning,
+    VersionsMixed = "versions-mixed": Notice,
     BackupOld = "backup-old": Warning,
     BackupLate = "backup-late": Warning,
     BackupFailing = "backup-failing": Warning,

@@ -32,3 +32,12 @@ impl Program {
 pub fn version() -> &'static str {
     Program::current().version
 }
+
+/// The name of this host; `localhost` where the system does not tell.
+pub fn host_name() -> String {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    match name.trim() {
+        "" => "localhost".to_string(),
+        name => name.to_string(),
+    }
+}

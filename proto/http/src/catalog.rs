@@ -137,6 +137,8 @@ pub const ALL: &[(&str, &[Metric])] = &[
         gauge("cairn_meta_pool_writable_bytes", "What guests can still write with three replicas, by `medium`."),
         gauge("cairn_meta_pool_fullest_ratio", "How full the fullest device of each `medium` is, 0 to 1."),
         gauge("cairn_meta_exports", "Exports that have registered, by `state`."),
+        gauge("cairn_meta_feature_level", "The feature level of the cluster."),
+        gauge("cairn_meta_servers_upgraded", "Servers that have the next feature level; 0 when no upgrade is open."),
         gauge("cairn_backup_age_seconds", "By `volume` and `store`: age of the last backup; 0 if nothing is newer."),
         gauge("cairn_meta_backups_late", "Series whose newest backup is older than two intervals of their schedule."),
         gauge("cairn_meta_jobs", "Jobs of movers, by `state`: `queued` or `running`."),

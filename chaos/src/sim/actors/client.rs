@@ -355,6 +355,7 @@ impl ClientActor {
                 revision: *revision,
             })),
             MetaCall::Holding(holding) => Request::Command(Command::NoteHolding(NoteHolding {
+                level: Default::default(),
                 client: self.client,
                 address: ctx.me.to_string(),
                 repair_worker: holding.is_repair_worker,

@@ -11,10 +11,11 @@ use cairn_api::Code;
 use cairn_meta::heal::HealSettings;
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{self, MetaAction, MetaNode, NodeConfig, Ticket};
+use cairn_meta::state::Outcome;
 use cairn_meta::state::command::{Command, InitCluster, Selector};
 use cairn_meta::state::model::{Device, Group, Purpose, State};
-use cairn_meta::state::{FEATURE_LEVEL, Outcome};
 use cairn_proto::ids::{ClusterId, DeviceId, VolumeId};
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::{Time, earliest};
 use cairn_storage_node::host::HeldReplica;
@@ -308,7 +309,7 @@ impl MetaActor {
         let command = InitCluster {
             incarnation: Default::default(),
             cluster: self.cluster,
-            feature_level: FEATURE_LEVEL,
+            feature_level: FEATURE_LEVEL.0,
         };
         self.node
             .propose(ticket, unix_ms(ctx.now), Command::InitCluster(command));

@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_meta::limits::NODE_HEARTBEAT_MS;
+use cairn_meta::state::Outcome;
 use cairn_meta::state::command::{Command, DeviceRegistration, DeviceReport, RegisterNode};
 use cairn_meta::state::model::FailureDomain;
 use cairn_meta::state::recovery::NoteFound;
-use cairn_meta::state::{FEATURE_LEVEL, Outcome};
 use cairn_proto::capability::Capability;
 use cairn_proto::disk::{DiskDone, DiskGeometry};
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{ClusterId, ClusterIncarnation, Correlation, DeviceId, GroupId, NodeId, Version};
 use cairn_proto::keys::Roots;
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::marks::Mark;
 use cairn_proto::message::{Envelope, FailureKind, Message, Purpose, ReadSnapshot};
@@ -555,7 +556,7 @@ impl NodeActor {
             name,
             run: self.run(),
             version: "simulated".to_string(),
-            feature_level: FEATURE_LEVEL,
+            feature_level: FEATURE_LEVEL.0,
             devices: vec![device],
         };
         let mut calls = Vec::new();

@@ -34,6 +34,7 @@ pub(crate) mod tenant;
 pub(crate) mod top;
 mod transfer;
 pub(crate) mod trash;
+pub(crate) mod upgrade;
 pub(crate) mod volume;
 
 use std::time::{SystemTime, UNIX_EPOCH};

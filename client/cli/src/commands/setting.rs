@@ -38,6 +38,8 @@ pub(crate) enum Setting {
     SlowAfter,
     /// How long an export must be silent before a block device or a repair takes its volumes: 5s to 7d; default 1m
     DeadAfter,
+    /// How long you can go back after the last host was upgraded: up to 366d, or never to finish by hand; default 1d
+    FinishUpgradeAfter,
     /// Whether the trash and scheduled snapshots may go early to free a full device: on or off; default off
     PurgeWhenFull,
     /// How many times their capacity the devices of a medium may promise to volumes: 0.1 to 1000; default 4
@@ -65,6 +67,8 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
                 (Setting::TrashKeep, _) => change.trash_keep_ms = Some(span()?),
                 (Setting::SlowAfter, _) => change.slow_after_ms = Some(span()?),
                 (Setting::DeadAfter, _) => change.dead_after_ms = Some(span()?),
+                (Setting::FinishUpgradeAfter, "never") => change.finish_upgrade_after_ms = Some(0),
+                (Setting::FinishUpgradeAfter, _) => change.finish_upgrade_after_ms = Some(span()?.max(1)),
                 (Setting::PurgeWhenFull, "on" | "off") => change.purge_when_full = Some(value == "on"),
                 (Setting::Overcommit, _) => {
                     let factor: f64 = value
@@ -96,6 +100,11 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
         table.row(["trash-keep", &trash_keep.to_string()]);
         table.row(["slow-after", &slow_after.to_string()]);
         table.row(["dead-after", &dead_after.to_string()]);
+        let finish_after = match settings.finish_upgrade_after_ms() {
+            0 => "never".to_string(),
+            ms => Span(Duration::from_millis(ms)).to_string(),
+        };
+        table.row(["finish-upgrade-after", &finish_after]);
         table.row(["purge-when-full", purge]);
         table.row([
             "overcommit",

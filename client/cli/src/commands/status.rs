@@ -330,7 +330,7 @@ pub(super) mod tests {
     #[test]
     fn the_state_of_the_cluster_has_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&status())), @"
-        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable leader_address leader_id maintenance members move_remaining_bytes mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings state term unhealthy used_bytes version volumes volumes_unhealthy waits
+        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable leader_address leader_id maintenance members move_remaining_bytes mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings state term unhealthy used_bytes version versions volumes volumes_unhealthy waits
         address directory id matched_index state version
         code extent message mute severity since_unix_ms subject
         ");

@@ -52,12 +52,13 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
     let flusher = export
         .block_devices
         .then(|| rustix::process::configure_io_flusher_behavior(true));
-    super::run("export", &settings, |shutdown| {
+    super::run("export", &settings, |shutdown| async move {
         if let Some(Err(error)) = flusher {
             tracing::warn!(%error, "block devices can hang when memory is short: give the export CAP_SYS_RESOURCE");
         }
         reloader.spawn();
-        serve(meta, export, metrics, shutdown)
+        super::check_level(&meta).await?;
+        serve(meta, export, metrics, shutdown).await
     })
 }
 

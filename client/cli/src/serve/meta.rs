@@ -39,6 +39,7 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
     super::run("meta", &settings, |shutdown| async move {
         let files = reloader.credential.files();
         reloader.spawn();
+        super::check_level(&client).await?;
         tokio::spawn(super::systemd::ready_with_thread());
         // Commands on this host use the same file, so it must list all servers.
         if keeps_addresses {
@@ -65,6 +66,7 @@ pub(crate) fn failure(error: MetaError) -> Failure {
         MetaError::Listen(_, source) if source.kind() == std::io::ErrorKind::AddrInUse => Kind::Occupied,
         MetaError::Metrics(MetricsError::Listen(..)) => Kind::Occupied,
         MetaError::Removed(_) | MetaError::Rejected(_) => Kind::Refused,
+        _ if error.needs_other_version() => Kind::Refused,
         _ => Kind::Failed,
     };
     Failure::new(kind, error.to_string())

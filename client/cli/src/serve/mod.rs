@@ -25,6 +25,7 @@ use std::future::Future;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub(crate) use cairn_api::host_name;
 use cairn_cli::config::ProcessSection;
 use cairn_client::planted::{self, Planted};
 use cairn_http::{HttpPort, MetricsError};
@@ -155,13 +156,10 @@ pub(crate) fn required<T>(value: Option<T>, what: &str, flag: &str, key: &str) -
     })
 }
 
-/// The name of this host; `localhost` where the system does not tell.
-pub(crate) fn host_name() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    match name.trim() {
-        "" => "localhost".to_string(),
-        name => name.to_string(),
-    }
+/// Refuses to serve a cluster for which this program is too old or too new. Call it before anything is opened.
+async fn check_level(meta: &cairn_api::MetaClient) -> Result<(), Failure> {
+    let checked = meta.check_level().await;
+    checked.map_err(|error| Failure::new(Kind::Refused, error.to_string()))
 }
 
 fn metrics_failure(error: MetricsError) -> Failure {

@@ -42,9 +42,10 @@ pub(crate) fn run(global: &'static Global, args: &'static args::Mover) -> Result
     if args.process.check {
         return reloader.check();
     }
-    super::run("mover", &settings, |shutdown| {
+    super::run("mover", &settings, |shutdown| async move {
         reloader.spawn();
-        serve(mover, metrics, shutdown)
+        super::check_level(&mover.meta).await?;
+        serve(mover, metrics, shutdown).await
     })
 }
 

@@ -50,9 +50,10 @@ pub(crate) fn run(global: &'static Global, args: &'static super::args::Node) -> 
     if args.process.check {
         return reloader.check();
     }
-    super::run("node", &settings, |shutdown| {
+    super::run("node", &settings, |shutdown| async move {
         reloader.spawn();
-        serve(node, changes, shutdown)
+        super::check_level(&node.meta).await?;
+        serve(node, changes, shutdown).await
     })
 }
 

@@ -62,6 +62,7 @@ mod stores;
 mod support;
 mod tenants;
 mod threads;
+mod upgrade;
 mod vhost;
 mod waits;
 mod week;

@@ -386,7 +386,7 @@ async fn report_forgeries(dev: &Dev, incarnation: u64) {
     let registered = meta.register_node(internal::RegisterNodeRequest {
         name: "liar".into(),
         run_id: vec![1; 16],
-        feature_level: 1,
+        feature_level: cairn_proto::level::FEATURE_LEVEL.0,
         location: Some(cairn_api::admin::Location {
             host: "liar".into(),
             ..Default::default()

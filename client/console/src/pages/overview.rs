@@ -67,6 +67,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
             (card("Space", "", html! { @for it in &status.pools { (pool(it)) } }))
             (events::recent(&recent, ""))
             (members(&status))
+            (versions(&status))
         }
     };
     Ok(Page::new("Overview", "Overview", body))
@@ -177,12 +178,26 @@ fn members(status: &ClusterStatus) -> Markup {
     let rows = html! { @for it in &status.members { tr {
         td { "meta " (it.id) @if status.leader_id == Some(it.id) { span.tag { "leads" } } }
         td.mono.dim { (it.address) }
+        td.dim { (it.version()) }
         td.num { (state(it.state())) }
     } } };
     card(
         "Metadata servers",
-        format!("Cairn {}", status.version),
-        table(&["Server", "Address", ">State"], "", rows),
+        "",
+        table(&["Server", "Address", "Version", ">State"], "", rows),
+    )
+}
+
+fn versions(status: &ClusterStatus) -> Markup {
+    let rows = html! { @for it in &status.versions { tr {
+        td { (it.version) @if it.feature_level > status.feature_level { span.tag { "upgrade not finished" } } }
+        td.num { (it.feature_level) }
+        td.num { (number(it.processes)) }
+    } } };
+    card(
+        "Versions",
+        format!("Feature level {}", status.feature_level),
+        table(&["Version", ">Level", ">Servers"], "", rows),
     )
 }
 

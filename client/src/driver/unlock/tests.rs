@@ -50,7 +50,7 @@ impl Cluster {
                 capacity_bytes: 1 << 40,
                 ..Default::default()
             }],
-            feature_level: 1,
+            feature_level: cairn_proto::level::FEATURE_LEVEL.0,
             ..Default::default()
         };
         hosts[0].register_node(node).await.unwrap();

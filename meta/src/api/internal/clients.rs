@@ -186,6 +186,7 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
         process: crate::state::model::Process {
             name: FreeText(&request.process).to_line(),
             is_command: request.command,
+            level: call.level(),
         },
         after: request.after.map(generation).transpose().map_err(refuse)?,
     };
@@ -217,7 +218,7 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
                     .collect(),
                 devices: routes_of(groups.iter(), world),
                 cluster_id: cluster.0.to_vec(),
-                feature_level: world.state.feature_level(),
+                feature_level: world.state.feature_level().0,
 
                 ..AttachResponse::default()
             };
@@ -420,6 +421,7 @@ async fn get_incarnation(call: Call, _: GetIncarnationRequest) -> Result<GetInca
 }
 
 async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<ReportHoldingResponse, Status> {
+    let level = call.level();
     let own = call.calls.identity();
     let capability = Capability::decode(&mut Reader::new(&request.capability));
     let capability = capability.map_err(|error| refuse(invalid(format!("the capability: {error}"))))?;
@@ -446,6 +448,7 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
                 request.repair_worker && access.roles.has(cairn_trust::Role::Node),
             );
             Ok(NoteHolding {
+                level,
                 client: client_id(&request.client_id)?,
                 address,
                 repair_worker,

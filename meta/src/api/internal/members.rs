@@ -7,15 +7,18 @@ use cairn_api::internal::members_server::Members;
 use cairn_api::internal::*;
 use cairn_api::{Code, MetaClient};
 use cairn_proto::ids::ClusterIncarnation;
+use cairn_proto::level::Level;
 use cairn_trust::Identity;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::movers::line;
 use crate::api::call::Calls;
-use crate::limits::{MEMBER_ANSWER_MS, PIECE_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX};
+use crate::limits::{MEMBER_ANSWER_MS, PIECE_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, TEXT_BYTES_MAX};
 use crate::log::snapshot_file;
 use crate::server::driver::{Event, Failure};
 use crate::server::streams;
 use crate::state::access::Rpc;
+use crate::state::upgrade::Program;
 use crate::state::{Refusal, command};
 
 fn refuse(code: Code, message: impl Into<String>) -> Status {
@@ -38,6 +41,11 @@ impl Calls {
         }
         if piece.data.len() > PIECE_BYTES_MAX || message + piece.data.len() > RAFT_MESSAGE_BYTES_MAX {
             return Err(refuse(Code::InvalidArgument, "a Raft message is too large"));
+        }
+        // Only "too old" is certain: this server may be behind.
+        let fits = Level(piece.feature_level).check(self.succession().level(), "the cluster");
+        if let Some(error) = fits.err().filter(|it| it.program < it.found) {
+            return Err(refuse(Code::FeatureLevel, error.to_string()));
         }
         let rejections = self.handle.rejections.lock().unwrap_or_else(PoisonError::into_inner);
         match rejections.get(&(piece.from, piece.from_directory)) {
@@ -127,7 +135,12 @@ impl Members for Calls {
                     address,
                     directory,
                     unix_ms: piece.unix_ms,
-                    version: piece.version,
+                    program: Program {
+                        host: line(&piece.host, TEXT_BYTES_MAX),
+                        version: line(&piece.version, TEXT_BYTES_MAX),
+                        level: Level(piece.feature_level),
+                        run: piece.run,
+                    },
                     root_step: cairn_trust::RootStep(piece.root_step),
                     bytes,
                 }) {
@@ -149,7 +162,12 @@ impl Members for Calls {
     async fn add_member(&self, request: Request<AddMemberRequest>) -> Result<Response<AddMemberResponse>, Status> {
         let (call, request) = self.begin(Rpc::AddMember, request)?;
         let AddMemberRequest { id, address, directory } = request;
-        let command = command::AddMember { id, address, directory };
+        let command = command::AddMember {
+            id,
+            address,
+            directory,
+            level: call.level(),
+        };
         let asked = command.clone();
         let is_new = call.look(move |world, _| {
             world.check_leads()?;

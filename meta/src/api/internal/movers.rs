@@ -31,7 +31,7 @@ service! {
 }
 
 /// One bounded line. A mover passes on what a store's server has said.
-fn line(text: &str, bytes_max: usize) -> String {
+pub(super) fn line(text: &str, bytes_max: usize) -> String {
     let lines = FreeText(text).cut(bytes_max).0.lines().map(str::trim);
     FreeText(&Vec::from_iter(lines).join(" ")).to_line()
 }
@@ -60,6 +60,8 @@ async fn attend(call: Call, mut request: AttendRequest) -> Result<AttendResponse
     let id = (call.caller.name.clone(), request.mover);
     let report = Mover {
         host: line(&request.host, TEXT_BYTES_MAX),
+        version: line(&request.version, TEXT_BYTES_MAX),
+        level: call.level(),
         stores: request.stores.into_iter().collect(),
         jobs: request.jobs,
         ..Mover::default()

@@ -1,6 +1,7 @@
 //! The service of storage nodes.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_api::FreeText;
@@ -19,7 +20,7 @@ use crate::api::convert::*;
 use crate::api::{convert, recovery};
 use crate::limits::{
     ADDRESSES_MAX, DAMAGED_VOLUMES_MAX, DEVICES_PER_NODE_MAX, HELD_VOLUMES_MAX, INVENTORY_PAGE_MAX, NODE_HEARTBEAT_MS,
-    USAGE_PAGE_MAX,
+    RESTART_SETTLE_MS, USAGE_PAGE_MAX,
 };
 use crate::retention::ViewBytes;
 use crate::server::driver::World;
@@ -175,6 +176,9 @@ async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<Regis
             if !world.soft.heal.has_left(node, run) {
                 world.soft.heard_node(node, now);
                 world.soft.heal.heard_start(node, &served, state, now);
+                let settle = Duration::from_millis(RESTART_SETTLE_MS);
+                world.soft.registered.retain(|_, at| now.saturating_since(*at) < settle);
+                world.soft.registered.insert(node, now);
             }
             let device = |device: crate::state::DeviceOutcome| DeviceOutcome {
                 id: Some(device.id.into()),
@@ -194,7 +198,7 @@ async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<Regis
                     .cluster()
                     .map(|cluster| cluster.0.to_vec())
                     .unwrap_or_default(),
-                feature_level: world.state.feature_level(),
+                feature_level: world.state.feature_level().0,
                 heartbeat_interval_ms: NODE_HEARTBEAT_MS,
                 devices: devices.into_iter().map(device).collect(),
             }
@@ -270,7 +274,7 @@ pub(super) fn take_heartbeat(
         relay: relay::relay_of(world, node).unwrap_or_default(),
         leader: leader.map(|member| member.address.clone()).unwrap_or_default(),
         revoked: Some(revoked_list(state)),
-        feature_level: state.feature_level(),
+        feature_level: state.feature_level().0,
         repair_tasks: world.soft.heal.tasks_of(node).into_iter().map(task).collect(),
         ..HeartbeatResponse::default()
     };

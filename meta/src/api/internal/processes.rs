@@ -38,6 +38,7 @@ fn export_of(call: &Call, request: &ReportExportRequest) -> Option<Export> {
         listen: text(&request.listen)?,
         from: call.caller.from.clone(),
         version: text(&request.version)?,
+        level: call.level(),
         ids: ids
             .collect::<Option<Vec<_>>>()
             .filter(|ids| ids.len() <= EXPORT_IDS_MAX)?,
@@ -47,7 +48,8 @@ fn export_of(call: &Call, request: &ReportExportRequest) -> Option<Export> {
 /// Notes the report, and returns the export's name. `None` if this run must be registered first.
 fn hear(world: &mut World<'_>, export: &Export, is_first: bool) -> Option<String> {
     let name = world.state.name_of_export(export)?.clone();
-    if world.state.exports.get(&name)?.ids == export.ids {
+    let known = world.state.exports.get(&name)?;
+    if (&known.ids, &known.version, known.level) == (&export.ids, &export.version, export.level) {
         world.soft.exports.insert(name.clone(), world.now);
         return Some(name);
     }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use cairn_proto::level::Level;
 use raft::eraftpb::{Message, MessageType, Snapshot};
 use raft::{ProgressState, Ready, SnapshotStatus, Storage as _};
 
@@ -14,11 +15,14 @@ use crate::log::LogStore;
 use crate::raft::message::decode_message;
 use crate::raft::{Applied, NodeError, StepError};
 use crate::state::State;
+use crate::state::snapshot::check_level;
 
 #[derive(Default)]
 pub(super) struct Snapshots {
     /// The size of the last one.
     bytes: u64,
+    /// The feature level of the last one that was begun, or else the first level of the cluster.
+    level: Level,
     /// While one is being written: up to which index the log may go when it is durable.
     writing: Option<u64>,
     /// Up to which index the log may go now.
@@ -32,9 +36,10 @@ pub(super) struct Snapshots {
 }
 
 impl Snapshots {
-    pub(super) fn after(bytes: u64) -> Snapshots {
+    pub(super) fn after(bytes: u64, state: &State) -> Snapshots {
         Snapshots {
             bytes,
+            level: state.feature_level(),
             ..Snapshots::default()
         }
     }
@@ -88,6 +93,7 @@ impl<L: LogStore> MetaNode<L> {
         let index = snapshot.get_metadata().index;
         let (prepared, state) = self.snapshots.incoming.take().expect("the snapshot was prepared");
         assert_eq!(prepared, index, "the state of another snapshot");
+        check_level(self.config.level, state.feature_level())?;
         let mut hard_state = ready
             .hs()
             .cloned()
@@ -97,7 +103,7 @@ impl<L: LogStore> MetaNode<L> {
         let mirror = self.raw.mut_store();
         mirror.install(snapshot);
         mirror.stored.hard_state = hard_state;
-        self.snapshots = Snapshots::after(self.log.snapshot_bytes());
+        self.snapshots = Snapshots::after(self.log.snapshot_bytes(), &state);
         self.log.release(std::mem::replace(&mut self.state, state));
         self.applied = index;
         if let Some(audit) = &mut self.audit {
@@ -146,9 +152,15 @@ impl<L: LogStore> MetaNode<L> {
             .iter()
             .any(|id| !last.get_conf_state().voters.contains(id));
         let has_other_members = has_new_member || mirror.conf_state.voters.len() != last.get_conf_state().voters.len();
-        if since == 0 || !(is_long || is_large || has_other_members) {
+        if self.snapshots.level < Level::FIRST {
+            self.snapshots.level = self.state.feature_level();
+        }
+        // The old program must refuse this directory, and the next one can't read the old snapshot.
+        let is_raised = self.state.feature_level() > self.snapshots.level;
+        if since == 0 || !(is_long || is_large || has_other_members || is_raised) {
             return Ok(());
         }
+        self.snapshots.level = self.state.feature_level();
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
         (metadata.index, metadata.term) = (self.applied, mirror.term(self.applied)?);

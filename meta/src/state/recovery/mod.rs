@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_api::Code;
 use cairn_proto::ids::*;
 use cairn_proto::keys::{Fingerprint, PublicKey};
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::planted::Planted;
 pub use describe::BareGuests;
 pub use finish::{AdoptVolume, DiscardFound, FinishRecovery};
@@ -34,12 +35,12 @@ pub use report::{LastGrant, NoteFound, NoteHolding, ReadmitPrincipal};
 use unknown::UnknownIds;
 
 use crate::limits::GENERATION_STEP;
+use crate::state::Refusal;
 use crate::state::command::Selector;
 use crate::state::events::{Event, EventKind};
 use crate::state::map::Map;
 use crate::state::model::{Member, State};
 use crate::state::volumes::not_found;
-use crate::state::{FEATURE_LEVEL, Refusal};
 
 /// The run of a node that has not registered since the recovery.
 pub const NO_RUN: [u8; 16] = [0; 16];
@@ -104,8 +105,10 @@ impl State {
     pub fn recover(mut self, restart: Restart) -> Result<State, Refusal> {
         self.check_restart(&restart)?;
         if self.cluster.replace(restart.cluster).is_none() {
-            self.feature_level = FEATURE_LEVEL;
+            // The lost cluster may have been amid an upgrade (rule U4).
+            self.feature_level = FEATURE_LEVEL.previous();
         }
+        self.upgrade = Default::default();
         self.recovery.last_grants = self.last_grants();
         self.abandon_jobs(restart.time_ms, restart.incarnation.0);
         self.unserve_all();

@@ -4,6 +4,7 @@ use cairn_api::Code;
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::level::Level;
 use cairn_proto::limits::GROUPS_PER_VOLUME_MAX;
 use cairn_proto::replication::GroupConfig;
 use cairn_trust::{Claims, Role};
@@ -38,6 +39,8 @@ record! {
         pub client: ClientId,
         /// What it says of itself.
         pub address: String,
+        /// Of its program.
+        pub level: Level,
         /// Whether it only repairs the volume.
         pub repair_worker: bool,
         /// What it knows.
@@ -181,7 +184,10 @@ impl State {
             client: command.client,
             principal: by.to_string(),
             address: command.address.clone(),
-            process: Default::default(),
+            process: crate::state::model::Process {
+                level: command.level,
+                ..Default::default()
+            },
             generation,
             since_ms: time_ms,
             repair_worker: command.repair_worker,

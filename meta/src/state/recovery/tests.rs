@@ -52,6 +52,7 @@ fn finish(lost: &[u8], accept_loss: &[VolumeId]) -> FinishRecovery {
 
 fn holding(client: u8, volume: &FoundVolume) -> NoteHolding {
     NoteHolding {
+        level: Default::default(),
         client: ClientId([client; 16]),
         address: String::new(),
         repair_worker: false,

@@ -115,8 +115,8 @@ impl Cluster {
                     ..admin::Location::default()
                 }),
                 devices: vec![device],
-                version: "0".to_string(),
-                feature_level: u32::MAX,
+                version: env!("CAIRN_VERSION").to_string(),
+                feature_level: cairn_proto::level::FEATURE_LEVEL.0,
             };
             let answer = runtime.block_on(client.register_node(request)).unwrap();
             assert_eq!(answer.devices[0].code, "", "{answer:?}");

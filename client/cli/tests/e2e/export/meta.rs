@@ -101,7 +101,7 @@ fn node(number: u8) -> internal::RegisterNodeRequest {
             ..Default::default()
         }],
         version: "test".to_string(),
-        feature_level: 1,
+        feature_level: cairn_proto::level::FEATURE_LEVEL.0,
     }
 }
 

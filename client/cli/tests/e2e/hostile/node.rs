@@ -53,7 +53,7 @@ impl Liar {
         let registration = internal::RegisterNodeRequest {
             name: "node-1".into(),
             run_id: CLIENT.to_vec(),
-            feature_level: u32::MAX,
+            feature_level: cairn_proto::level::FEATURE_LEVEL.0,
             location: Some(admin::Location {
                 host: "node-1".into(),
                 ..Default::default()

@@ -88,7 +88,7 @@ fn free_text_steers_no_terminal_and_forges_no_line() {
             room: text(),
         }),
         version: text(),
-        feature_level: u32::MAX,
+        feature_level: cairn_proto::level::FEATURE_LEVEL.0,
         ..Default::default()
     };
     runtime.block_on(client.register_node(node)).unwrap();

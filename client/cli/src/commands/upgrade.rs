@@ -1,0 +1,167 @@
+//! `cairn upgrade`.
+
+use cairn_api::admin::*;
+use cairn_api::{ClientError, Code, Json, MetaClient};
+use cairn_cli::config::Span;
+use cairn_ops::Failure;
+use cairn_proto::units::utc;
+use clap::{Args, Subcommand};
+use tokio::time::{Instant, sleep};
+
+use super::{call, call_confirmed, health, or_dash};
+use crate::args::Global;
+use crate::limits::RESTART_POLL;
+use crate::output::{self, Table};
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn upgrade")]
+pub(crate) struct UpgradeArgs {
+    #[command(subcommand)]
+    command: Option<UpgradeCommand>,
+}
+
+#[derive(Subcommand, Debug)]
+enum UpgradeCommand {
+    /// Wait until a host may restart, and reserve that for 15 minutes
+    #[command(
+        after_help = "Other hosts wait until its node and its metadata server have restarted.\n\n\
+                            Example:\n  cairn upgrade wait host-1"
+    )]
+    Wait(Wait),
+    /// Switch to the formats of the new version; there is no way back
+    #[command(after_help = "Example:\n  cairn upgrade finish")]
+    Finish {
+        /// Don't ask
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+#[derive(Args, Debug)]
+struct Wait {
+    /// The name of a node or a host, or one process: meta/ID or node/NAME
+    host: String,
+    /// Give up after this time
+    #[arg(long, value_name = "TIME", default_value = "1h")]
+    timeout: Span,
+    /// Let volumes pause that can never do without this host, as those with one replica
+    #[arg(long)]
+    allow_pause: bool,
+    /// End the host's reservation, because it will not restart
+    #[arg(long, conflicts_with_all = ["timeout", "allow_pause"])]
+    cancel: bool,
+}
+
+pub(crate) fn run(global: &Global, args: &UpgradeArgs) -> Result<(), Failure> {
+    match &args.command {
+        None => {
+            let upgrade = call(global, "list the processes", all_pages)?;
+            output::show(global.json, &Json(&upgrade), || {
+                table(&upgrade.processes) + &summary(&upgrade)
+            })
+        }
+        Some(UpgradeCommand::Wait(Wait { host, cancel: true, .. })) => {
+            let ended = call(global, &format!("cancel the restart of `{host}`"), async |meta| {
+                meta.cancel_restart(CancelRestartRequest { host: host.clone() }).await
+            })?;
+            output::show(global.json, &Json(&ended), || {
+                format!("`{host}` has no reservation now\n")
+            })
+        }
+        Some(UpgradeCommand::Wait(args)) => {
+            let doing = format!("reserve the restart of `{}`", args.host);
+            let restart = call(global, &doing, async |meta| wait(meta, args, global.json).await)?;
+            output::show(global.json, &Json(&restart), || match restart.until_unix_ms {
+                Some(until) => format!("restart {} before {}\n", restart.processes.join(" and "), utc(until)),
+                None => format!("`{}` needs no reservation\n", args.host),
+            })
+        }
+        Some(UpgradeCommand::Finish { yes }) => {
+            let question = "Finish the upgrade? Older versions can't run afterwards.";
+            let finished = call_confirmed(global, "finish the upgrade", (question, *yes), async |meta| {
+                meta.finish_upgrade(FinishUpgradeRequest {}).await
+            })?;
+            output::show(global.json, &Json(&finished), || {
+                format!("the cluster is at feature level {}\n", finished.feature_level)
+            })
+        }
+    }
+}
+
+async fn all_pages(meta: &MetaClient) -> Result<Upgrade, ClientError> {
+    let mut all = meta.get_upgrade(GetUpgradeRequest::default()).await?;
+    while let Some(last) = all.processes.last().filter(|_| all.more) {
+        let page = meta
+            .get_upgrade(GetUpgradeRequest {
+                after: last.name.clone(),
+            })
+            .await?;
+        all.more = page.more;
+        all.processes.extend(page.processes);
+    }
+    Ok(all)
+}
+
+async fn wait(meta: &MetaClient, args: &Wait, is_quiet: bool) -> Result<Restart, ClientError> {
+    use Code::{Busy, NotLeader, NotReady, Timeout, Unreachable, WouldStop};
+    let request = ReserveRestartRequest {
+        host: args.host.clone(),
+        token: u64::from_le_bytes(*cairn_trust::random()).max(1),
+        allow_pause: args.allow_pause,
+    };
+    // The host before may have had the leader.
+    let may_pass = |code| matches!(code, WouldStop | Busy | NotLeader | NotReady | Timeout | Unreachable);
+    let (began, mut said) = (Instant::now(), String::new());
+    loop {
+        match meta.reserve_restart(request.clone()).await {
+            Err(error) if may_pass(error.code) && began.elapsed() < args.timeout.0 => {
+                if said != error.message && !is_quiet {
+                    output::say(format!("waiting: {}", error.message));
+                }
+                said = error.message;
+            }
+            ended => return ended,
+        }
+        sleep(RESTART_POLL).await;
+    }
+}
+
+/// In the best order for restarts: a leader that goes last hands over only once.
+fn table(processes: &[UpgradeProcess]) -> String {
+    let kinds = ["meta/", "node/", "export/", "mover/", "client/"];
+    let mut processes = Vec::from_iter(processes);
+    processes.sort_by_key(|it| (kinds.iter().position(|kind| it.name.starts_with(kind)), it.leads));
+    let mut table = Table::new(&["PROCESS", "HOST", "STATE", "VERSION", "LEVEL", "MAY RESTART"]).right(&[4]);
+    for it in processes {
+        table.row([
+            it.name.clone(),
+            it.host.clone(),
+            if it.leads {
+                "leads".to_string()
+            } else {
+                health::state(it.state())
+            },
+            or_dash(&it.version).to_string(),
+            it.feature_level.to_string(),
+            it.why_not
+                .as_ref()
+                .map_or("yes".to_string(), |why| format!("no: {why}")),
+        ]);
+    }
+    table.render()
+}
+
+fn summary(upgrade: &Upgrade) -> String {
+    let next = match (upgrade.next_level, &upgrade.waits_for) {
+        (None, _) => String::new(),
+        (Some(_), Some(who)) => format!(" You can still go back.\n{who}."),
+        (Some(level), None) => {
+            let or_else = upgrade.finish_unix_ms.map(|at| format!(", or until {}", utc(at)));
+            format!(
+                " All processes have level {level}.\nYou can go back until you run `cairn upgrade finish`{}.",
+                or_else.unwrap_or_default()
+            )
+        }
+    };
+    format!("\nThe cluster is at feature level {}.{next}\n", upgrade.feature_level)
+}

@@ -5,14 +5,11 @@ use cairn_client::volume::api::{VolumeError, VolumeOp};
 use cairn_export::nbd::protocol::{
     ExportInfo, Handshake, HandshakeAction, Input, Negotiated, Refusal, TlsMode, Transmission, TransmissionLimits,
 };
-use cairn_proto::block::{BlockState, Content, Cursor, Run};
-use cairn_proto::checksum::Checksum;
 use cairn_proto::frame::FrameHeader;
-use cairn_proto::ids::*;
-use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};
-use cairn_proto::message::*;
-use cairn_proto::replication::GroupConfig;
-use cairn_proto::units::{BlockRange, ByteSize};
+use cairn_proto::limits::FRAME_HEADER_BYTES;
+use cairn_proto::message::Envelope;
+use cairn_proto::units::ByteSize;
+use cairn_testkit::samples;
 
 use super::Target;
 
@@ -23,7 +20,7 @@ pub(super) const TARGETS: &[Target] = &[
         what: "frames of the data plane: header, control part and data",
         cost: 1,
         corpus: frames,
-        mend: mend_frame,
+        mend: samples::mend_frame,
         run: run_frame,
     },
     super::views::TARGET,
@@ -63,176 +60,7 @@ pub(super) const TARGETS: &[Target] = &[
 ];
 
 fn frames() -> Vec<Vec<u8>> {
-    let generation = Generation::new(3).expect("a small number");
-    let holder = Holder {
-        volume: VolumeId(7),
-        generation,
-    };
-    let range = BlockRange::new(ChunkIndex(1), 16, 2).expect("within a chunk");
-    let version = Version::new(generation, Seq::new(5).expect("a small number"));
-    let data = BlockState {
-        content: Content::Data(Checksum(9)),
-        version,
-    };
-    let zero = BlockState {
-        content: Content::Zero,
-        version,
-    };
-    let blocks = |count: usize| Bytes::from(vec![1; count * BLOCK_BYTES]);
-    let capability = super::trust::capability();
-    let (group, layer) = (GroupIndex(2), Layer(0));
-    let write = |data| {
-        Message::Write(Write {
-            holder,
-            group,
-            layer,
-            range,
-            version,
-            stable: Version::ZERO,
-            data,
-            puts_back: false,
-        })
-    };
-    let messages = [
-        Message::Hello(Hello {
-            version_min: 1,
-            version_max: 1,
-            purpose: Purpose::Guest,
-            features: features::NONE,
-            cluster: ClusterId([2; 16]),
-            device: DeviceId::default(),
-            recovered: CommitSeq(1),
-            commit: CommitSeq(2),
-            client: ClientId([3; 16]),
-            limits: PeerLimits::default(),
-            capability: Some(capability.into()),
-        }),
-        Message::Seal(Seal::of_member(capability, group, GroupConfig::default())),
-        Message::Join(Join {
-            holder,
-            group,
-            role: ReplicaRole::InSync,
-            config: Box::new(GroupConfig {
-                in_sync: vec![DeviceId::default()],
-                ..GroupConfig::default()
-            }),
-        }),
-        Message::Describe(Describe {
-            holder,
-            descriptor: super::trust::descriptor().into(),
-        }),
-        Message::Incarnation(super::trust::incarnation().into()),
-        Message::Joined(Joined {
-            holder,
-            group,
-            created: true,
-            stable: version,
-        }),
-        Message::Confirm(Confirm { holder }),
-        write(WriteData::Data {
-            bytes: blocks(2),
-            checksums: vec![Checksum(1), Checksum(2)].into(),
-        }),
-        write(WriteData::Zero),
-        Message::Durable(Durable::default()),
-        Message::Copy(Copy {
-            holder,
-            group,
-            layer,
-            range,
-            source: CopySource::Resync,
-            blocks: vec![data, zero],
-            bytes: blocks(1),
-            table: TableNumber(0),
-        }),
-        Message::CopyHole(CopyHole {
-            holder,
-            group,
-            layer,
-            range,
-            source: CopySource::Repair,
-            state: zero,
-            table: TableNumber(0),
-        }),
-        Message::Fetch(Fetch {
-            expected: Vec::new(),
-            holder,
-            group,
-            layer,
-            range,
-            why: CopySource::Resync,
-            from: super::trust::card().into(),
-            recovered: CommitSeq(1),
-            commit: CommitSeq(2),
-            capability: capability.into(),
-            table: TableNumber(0),
-        }),
-        Message::Read(Read {
-            holder,
-            group,
-            layer,
-            range,
-            blocks: Blocks::Shown,
-        }),
-        Message::ReadAnswer(ReadAnswer {
-            blocks: vec![zero, data],
-            bytes: vec![blocks(1)],
-            ..ReadAnswer::default()
-        }),
-        Message::Collect(Collect {
-            holder,
-            group,
-            from: Cursor::default(),
-            to: Cursor::END,
-            above: version,
-            blocks: Blocks::Born(TableNumber(0)),
-        }),
-        Message::Collected(Collected {
-            runs: vec![
-                Run {
-                    layer,
-                    range,
-                    state: data
-                };
-                3
-            ],
-            ..Collected::default()
-        }),
-        Message::Credit(cairn_proto::message::Credit { bytes: 1 << 20 }),
-        Message::Close(Empty),
-        Message::Damaged(Damaged {
-            holder,
-            group,
-            runs: vec![(layer, range); 2],
-        }),
-        Message::Failed(Failed::fenced(generation)),
-        Message::Failed(Failed::new(FailureKind::PeerUnreachable, "nobody is there")),
-    ];
-    let frame = |message| {
-        let frame = Envelope::new(Correlation(1), message).encode();
-        [&frame.head[..], &frame.data.concat()].concat()
-    };
-    messages
-        .into_iter()
-        .chain(super::views::messages(holder, range))
-        .map(frame)
-        .collect()
-}
-
-/// The length of the control part that a frame's header claims, if that much is there.
-fn control_bytes(frame: &[u8]) -> Option<usize> {
-    let length = u32::from_le_bytes(*frame.get(8..)?.first_chunk()?) as usize;
-    (frame.len() >= FRAME_HEADER_BYTES.checked_add(length)?).then_some(length)
-}
-
-fn mend_frame(frame: &mut [u8]) {
-    if let Some(control) = control_bytes(frame) {
-        let mut hasher = crc32fast::Hasher::new();
-        hasher.update(&frame[..60]);
-        hasher.update(&frame[FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + control]);
-        let crc = hasher.finalize();
-        frame[60..64].copy_from_slice(&crc.to_le_bytes());
-    }
+    samples::messages().into_iter().map(samples::frame).collect()
 }
 
 fn run_frame(input: &[u8]) {

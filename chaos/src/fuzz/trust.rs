@@ -2,37 +2,20 @@
 
 use std::sync::LazyLock;
 
-use cairn_proto::capability::{Capability, Grant, Rights};
+use cairn_proto::capability::Capability;
 use cairn_proto::card::DeviceCard;
 use cairn_proto::codec::Reader;
-use cairn_proto::descriptor::Descriptor;
-use cairn_proto::ids::{ClusterId, ClusterIncarnation, DeviceId, Generation, Revision, VolumeId};
-use cairn_proto::incarnation::IncarnationCard;
-use cairn_proto::keys::{ClusterKey, Fingerprint, SecretKey};
+use cairn_testkit::samples::{CLUSTER, CREDENTIAL, capability, card};
 use cairn_trust::tls::{Expect, client_config, server_config};
-use cairn_trust::{Authority, Claims, Credential, Identity, Role};
+use cairn_trust::{Credential, Identity};
 use cairn_wire::outbox::Outbox;
 use cairn_wire::tls::{Records, Tls, TlsError, Wire};
 
 use super::Target;
 
-const CLUSTER: ClusterId = ClusterId([2; 16]);
-const KEY: ClusterKey = ClusterKey([1; 32]);
 /// Rounds of one TLS session at the most. In each round both ends send.
 const ROUNDS_MAX: usize = 12;
 
-/// Its key is fixed, so a seed gives the same inputs in every run.
-static CREDENTIAL: LazyLock<Credential> = LazyLock::new(|| {
-    let (authority, claims) = (Authority::new(CLUSTER, &KEY), Claims::new("host-4", &[Role::Node]));
-    let key = SecretKey::from_seed(&[3; 32]);
-    Credential {
-        certificate: authority.certify(key.public(), &claims, &[]),
-        key,
-        cluster_key: Some(KEY),
-        meta: vec!["127.0.0.1:7401".to_string()],
-        ..authority.issue(&claims, &[])
-    }
-});
 static IDENTITY: LazyLock<Identity> = LazyLock::new(|| Identity::new(&CREDENTIAL));
 
 pub(super) const TARGETS: &[Target] = &[
@@ -85,35 +68,6 @@ pub(super) const TARGETS: &[Target] = &[
         run: run_tls,
     },
 ];
-
-pub(super) fn capability() -> Capability {
-    let generation = Generation::new(3).expect("a small number");
-    Grant::of_any_size(VolumeId(7), generation, Rights::Write, Fingerprint([4; 32])).sign(&KEY.root(), CLUSTER)
-}
-
-pub(super) fn card() -> DeviceCard {
-    let keys = [Fingerprint([5; 32]), Fingerprint([6; 32])];
-    DeviceCard::sign(&KEY.root(), CLUSTER, DeviceId::default(), &keys, "127.0.0.1:7700")
-}
-
-pub(super) fn descriptor() -> Descriptor {
-    Descriptor::sign(
-        &KEY.root(),
-        CLUSTER,
-        VolumeId(7),
-        (Default::default(), Revision(2)),
-        b"vm1",
-    )
-}
-
-pub(super) fn incarnation() -> IncarnationCard {
-    IncarnationCard::sign(
-        &KEY.root(),
-        CLUSTER,
-        ClusterIncarnation(5),
-        &["127.0.0.1:7401".to_string()],
-    )
-}
 
 fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = Vec::new();

@@ -8,6 +8,7 @@
 //! | clusters | [`dev`] runs `cairn dev`; [`cluster`] starts each process by its own command line |
 //! | guests | [`nbd`], [`vhost`], [`tls`], [`stamped`], [`fio`], [`machine`] and [`linux`] (QEMU) |
 //! | stores of backups | [`s3`] |
+//! | formats | [`golden`], [`samples`] |
 //! | faults | [`inject`], [`meta_disk`] |
 
 #![allow(
@@ -19,6 +20,7 @@ pub mod addresses;
 pub mod cluster;
 pub mod dev;
 pub mod fio;
+pub mod golden;
 pub mod inject;
 pub mod linux;
 pub mod machine;
@@ -27,6 +29,7 @@ pub mod nbd;
 pub mod process;
 pub mod rng;
 pub mod s3;
+pub mod samples;
 pub mod scrape;
 pub mod signals;
 pub mod stamped;

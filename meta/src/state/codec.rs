@@ -15,6 +15,7 @@ use cairn_trust::{Roles, RootStep};
 
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::history::RequestId;
+use crate::state::samples::{Facts, Sample};
 
 /// A value with one explicit encoding.
 pub(crate) trait Code: Sized {
@@ -64,6 +65,12 @@ macro_rules! newtypes {
 
             fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
                 Code::decode(reader).map($type)
+            }
+        })*
+
+        $(impl Sample for $type {
+            fn sample(seed: u8, facts: &mut Facts) -> Self {
+                $type(Sample::sample(seed, facts))
             }
         })*
     };
@@ -304,6 +311,8 @@ macro_rules! record {
             $($(#[$field_doc])* pub $field: $type,)*
         }
 
+        $crate::state::samples::sample_fields! { $name { $($field)* } }
+
         impl $crate::state::codec::Code for $name {
             fn encode(&self, out: &mut Vec<u8>) {
                 $($crate::state::codec::Code::encode(&self.$field, out);)*
@@ -326,6 +335,12 @@ macro_rules! numbered {
             $($(#[$variant_doc])* $variant = $number,)*
         }
 
+        impl $crate::state::samples::Sample for $name {
+            fn sample(_: u8, facts: &mut $crate::state::samples::Facts) -> Self {
+                $crate::state::samples::variant(stringify!($name), facts, &[$(($number, $name::$variant),)*])
+            }
+        }
+
         impl $crate::state::codec::Code for $name {
             fn encode(&self, out: &mut Vec<u8>) {
                 out.push(*self as u8);
@@ -344,6 +359,8 @@ macro_rules! numbered {
 /// Encodes records of another crate like those of `record!`.
 macro_rules! fields {
     ($($name:ident { $($field:ident)* })*) => {
+        $($crate::state::samples::sample_fields! { $name { $($field)* } })*
+
         $(impl $crate::state::codec::Code for $name {
             fn encode(&self, out: &mut Vec<u8>) {
                 $($crate::state::codec::Code::encode(&self.$field, out);)*

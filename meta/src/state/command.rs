@@ -454,6 +454,11 @@ macro_rules! commands {
                 match self { $(Command::$name(_) => Level::FIRST$(.max(Level($level)))?,)* }
             }
 
+            /// One of each.
+            pub(super) fn samples(facts: &mut super::samples::Facts) -> Vec<Command> {
+                vec![$(Command::$name(super::samples::Sample::sample(1, facts)),)*]
+            }
+
             fn encode_body(&self, out: &mut Vec<u8>) {
                 match self { $(Command::$name(body) => body.encode(out),)* }
             }

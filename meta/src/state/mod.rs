@@ -40,6 +40,7 @@ pub mod qos;
 pub mod recovery;
 pub mod restarts;
 pub mod root;
+pub mod samples;
 pub mod settings;
 pub mod snapshot;
 pub mod space;

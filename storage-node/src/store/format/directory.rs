@@ -256,7 +256,7 @@ pub(crate) fn decode_block(block: &[u8], of: RootOf, index: u32, end: u64) -> Re
     Ok(DirectoryBlock { next, entries })
 }
 
-fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<DirectoryEntry, DecodeError> {
+pub(crate) fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<DirectoryEntry, DecodeError> {
     let number = reader.u8()?;
     reader.zeroes(1)?;
     let bytes = usize::from(reader.u16()?);

@@ -231,6 +231,13 @@ fn references(structures: &[Structure]) -> Vec<Vec<(usize, usize)>> {
     references
 }
 
+/// The content of all structures of a kind on a device.
+pub(super) fn contents_of(device: &MemoryDevice, kind: Kind) -> impl Iterator<Item = Vec<u8>> {
+    structures(device)
+        .into_iter()
+        .filter_map(move |it| (it.kind == kind).then_some(it.content))
+}
+
 /// Finds the metadata of a device: what is not zero and not the content that tests write.
 fn structures(device: &MemoryDevice) -> Vec<Structure> {
     let mut structures = Vec::new();

@@ -8,6 +8,7 @@ pub mod content;
 pub mod crash;
 pub mod crash_format;
 pub mod dense;
+pub mod formats;
 pub mod image;
 pub mod model;
 pub mod rig;

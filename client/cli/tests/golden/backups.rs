@@ -1,0 +1,106 @@
+//! A backup store. Each level adds a backup to the series of the levels before it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_offsite::limits::FORMAT;
+use cairn_offsite::testing::{MemoryStore, SeededHost, Volume, finish, kek, new_store};
+use cairn_offsite::{ErrorKind, Group, Progress, Store, Uuid};
+use cairn_proto::level::{FEATURE_LEVEL, Level};
+use cairn_testkit::golden::Samples;
+
+use crate::golden;
+
+/// The volume as the backup of a level has it.
+fn volume(level: u32) -> Volume {
+    let mut volume = Volume::new(1 << 27);
+    volume.write([0, 1, 2, 20_000], 7);
+    volume.write([1], level.into());
+    volume
+}
+
+fn back_up(store: &Store, number: u32) -> cairn_offsite::Result<()> {
+    let mut request = volume(number).request(number.into());
+    request.owner.tenant = Some("tenant".into());
+    request.label.schedule = Some("nightly".into());
+    request.label.group = Some(Group {
+        id: Uuid([3; 16]),
+        volumes: 1,
+    });
+    request.volume.settings.insert("replicas".into(), "3".into());
+    finish(store.backup(&request, &volume(number), &Progress::default())).map(drop)
+}
+
+fn objects(memory: &MemoryStore) -> Samples {
+    memory
+        .bucket()
+        .objects
+        .iter()
+        .map(|(name, (bytes, _))| (name.clone(), bytes.to_vec()))
+        .collect()
+}
+
+fn open(objects: Samples) -> (Arc<MemoryStore>, Store) {
+    let memory = MemoryStore::of(
+        objects
+            .into_iter()
+            .map(|(name, bytes)| (name, (bytes.into(), 0)))
+            .collect(),
+    );
+    let store = finish(Store::open(
+        memory.clone(),
+        SeededHost::new(2),
+        &kek(),
+        Default::default(),
+    ));
+    (memory, store.unwrap())
+}
+
+fn written() -> Samples {
+    let (memory, store) = new_store(SeededHost::new(1));
+    for level in 1..=FEATURE_LEVEL.0 {
+        back_up(&store.clone().at_level(Level(level)), level).unwrap();
+    }
+    objects(&memory)
+}
+
+/// The format in the trailer of the highest catalog.
+fn format_of(objects: &mut Samples) -> &mut u8 {
+    let (_, catalog) = objects
+        .iter_mut()
+        .rfind(|(name, _)| name.ends_with(".catalog"))
+        .unwrap();
+    catalog.iter_mut().nth_back(11).unwrap()
+}
+
+#[test]
+fn the_store_of_each_level_is_restored_and_continued_in_its_own_format() {
+    let series = volume(1).request(1).series;
+    for (level, kept) in golden().exact("backups", &written()) {
+        let (memory, store) = open(kept);
+        back_up(&store, level.0 + 1).unwrap();
+        assert_eq!(u32::from(*format_of(&mut objects(&memory))), level.0.min(FORMAT));
+        assert_eq!(finish(store.sweep(series, Duration::ZERO)).unwrap().skipped, None);
+        let catalog = finish(store.catalog(series)).unwrap().unwrap();
+        for number in 1..=level.0 + 1 {
+            let backup = catalog.find(&format!("b{number}")).unwrap();
+            volume(number).check(&store, series.id, backup, false).unwrap();
+        }
+    }
+}
+
+#[test]
+fn no_job_touches_a_series_of_a_later_format() {
+    let (mut later, request) = (written(), volume(1).request(1));
+    *format_of(&mut later) += 1;
+    let ((memory, store), series) = (open(later.clone()), request.series);
+    for result in [
+        back_up(&store, 9),
+        finish(store.sweep(series, Duration::ZERO)).map(drop),
+        finish(store.delete(series, &["b1".into()])).map(drop),
+        finish(store.take_over(series, &request.owner, None)).map(drop),
+    ] {
+        assert_eq!(result.unwrap_err().kind, ErrorKind::NewerFormat);
+    }
+    assert_eq!(objects(&memory), later);
+}

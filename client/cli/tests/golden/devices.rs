@@ -1,0 +1,256 @@
+//! A device with a checkpoint, and with each type of record in the log after it.
+
+use std::collections::BTreeSet;
+
+use cairn_proto::block::Cursor;
+use cairn_proto::checksum::range_checksums;
+use cairn_proto::codec::DecodeError;
+use cairn_proto::disk::{DeviceBlock, DiskGeometry};
+use cairn_proto::ids::{Epoch, Generation, GroupId, Layer, Seq, Version, VolumeId};
+use cairn_proto::level::{FEATURE_LEVEL, Level};
+use cairn_proto::limits::BLOCK_BYTES;
+use cairn_storage_node::store::api::WriteContent;
+use cairn_storage_node::store::inspect::inspect;
+use cairn_storage_node::store::{
+    Note, ScrubCursor, ScrubState, StoreLimits, StoreReply, StoreRequest, StoreState, Subject, Superblock,
+};
+use cairn_storage_node::testing::store::content::{GROUP, contents, range};
+use cairn_storage_node::testing::store::formats::{decode_entry, decode_record, records_after};
+use cairn_storage_node::testing::store::model::Model;
+use cairn_storage_node::testing::store::rig::Rig;
+use cairn_storage_node::testing::store::workload::Workload;
+use cairn_storage_node::testing::{MemoryDevice, Prng};
+use cairn_testkit::golden::{OF_THIS_LEVEL, Samples, accepted_values, facts};
+
+use crate::golden;
+
+const GEOMETRY: DiskGeometry = DiskGeometry {
+    blocks: 2048,
+    volatile_cache: true,
+};
+const SCRUB: ScrubState = ScrubState {
+    pass: 2,
+    cursor: Some(ScrubCursor::START),
+    begun_s: 3,
+    checked: 9,
+    damaged: 4,
+    finished_s: 5,
+    finished_pass: 1,
+    finished_checked: 8,
+    finished_damaged: 6,
+};
+
+/// The types that a decoder does not treat like type 255.
+fn known_types(decode: fn(&[u8]) -> Result<(), DecodeError>) -> BTreeSet<u8> {
+    (0..u8::MAX)
+        .filter(|kind| decode(&[*kind, 0, 4, 0]) != decode(&[u8::MAX, 0, 4, 0]))
+        .collect()
+}
+
+fn open(device: MemoryDevice) -> Rig {
+    let without_checkpoints = StoreLimits {
+        checkpoint_log_pages: 1000,
+        checkpoint_dirty_pages: 1000,
+        index_memory_max: 1 << 24,
+        ..StoreLimits::tiny()
+    };
+    let mut rig = Rig::opening(device, without_checkpoints, 1);
+    rig.settle();
+    rig
+}
+
+fn create(rig: &mut Rig, group: GroupId) {
+    rig.call(StoreRequest::CreateReplica {
+        group,
+        role: 1,
+        epoch: Epoch(2),
+        config: Default::default(),
+    });
+}
+
+/// A replica is fragmented, compacted and dropped.
+fn come_and_go(rig: &mut Rig) {
+    let group = GroupId {
+        volume: VolumeId(8),
+        ..GROUP
+    };
+    create(rig, group);
+    for block in (0..6).rev() {
+        let (range, version) = (
+            range(0, block, 1),
+            Version::new(Generation::new(1).unwrap(), Seq::new(1).unwrap()),
+        );
+        let bytes = contents(range, version);
+        let content = WriteContent::Data {
+            checksums: range_checksums(group.volume, range, &bytes),
+            bytes,
+        };
+        rig.call(StoreRequest::Write {
+            group,
+            layer: Layer(0),
+            range,
+            version,
+            content,
+            puts_back: false,
+        });
+    }
+    rig.merge();
+    rig.call(StoreRequest::Compact {
+        from: ScrubCursor {
+            group,
+            at: Cursor::default(),
+        },
+    });
+    rig.call(StoreRequest::DropReplica { group, epoch: Epoch(2) });
+}
+
+fn story(seed: u64) -> Rig {
+    let (mut workload, mut prng) = (Workload::new(300, 2), Prng::new(seed));
+    let mut work = |rig: &mut Rig, requests| {
+        create(rig, GROUP);
+        for _ in 0..requests {
+            let request = workload.request_with_views(&mut prng, &rig.store, true, true);
+            rig.call(request);
+        }
+    };
+    let mut rig = Rig::new(GEOMETRY.blocks, StoreLimits::tiny(), seed);
+    rig.store.raise_level(rig.now, FEATURE_LEVEL);
+    rig.call(StoreRequest::SaveScrub { state: SCRUB });
+    work(&mut rig, 20);
+    let mut rig = open(rig.device);
+    for subject in [Subject::Cluster, Subject::Revoked(1)] {
+        rig.call(StoreRequest::KeepNote {
+            subject,
+            note: Note {
+                bytes: "note".into(),
+                ..Note::default()
+            },
+        });
+    }
+    work(&mut rig, 40);
+    come_and_go(&mut rig);
+    rig.call(StoreRequest::SaveScrub { state: SCRUB });
+    rig.pass_time();
+    rig
+}
+
+/// All that a store holds. Each block is read, and compared with its version.
+fn content(rig: &mut Rig) -> Vec<u8> {
+    let model = Model::observe(rig).unwrap();
+    let (epoch, role) = model.replica.unwrap();
+    let mut out = [epoch.0, role.into(), model.seal.into(), model.whole.to_bits()]
+        .map(u64::to_le_bytes)
+        .concat();
+    model.table.unwrap().encode(&mut out);
+    model.notes.values().for_each(|note| out.extend(&note.bytes));
+    let mut cursor = Some(Cursor::default());
+    while let Some(from) = cursor {
+        let list = StoreRequest::Collect {
+            group: GROUP,
+            from,
+            to: Cursor::END,
+            above: Version::ZERO,
+            runs_max: 1000,
+            born_only: true,
+        };
+        let StoreReply::Collected { runs, next } = rig.call(list) else {
+            panic!("the replica can't be listed")
+        };
+        for run in runs {
+            out.extend(
+                [run.layer.0, run.range.chunk().0, run.range.start(), run.range.count()]
+                    .map(u32::to_le_bytes)
+                    .concat(),
+            );
+            run.state.encode(&mut out);
+        }
+        cursor = next;
+    }
+    out
+}
+
+fn record() -> Samples {
+    let (known, mut fewest) = (known_types(decode_record), known_types(decode_record));
+    for mut rig in (0..2000).map(story) {
+        let commit = rig.store.checkpointed().0;
+        let missing = &known
+            - &records_after(&rig.device, commit)
+                .iter()
+                .map(|record| record[0])
+                .collect();
+        if missing.is_empty() && commit > 0 {
+            let block = |at| {
+                if rig.store.is_free(at) {
+                    [0; BLOCK_BYTES]
+                } else {
+                    *rig.device.peek(at)
+                }
+            };
+            let image = (0..GEOMETRY.blocks).map(DeviceBlock).flat_map(block).collect();
+            return [("image".into(), image), ("content".into(), content(&mut rig))].into();
+        }
+        fewest = std::cmp::min_by_key(fewest, missing, BTreeSet::len);
+    }
+    panic!("let `story` write the records of the types {fewest:?}");
+}
+
+fn set_level(device: &mut MemoryDevice, copy: DeviceBlock, level: Level) {
+    let raised = Superblock::decode(device.peek(copy)).unwrap().raised_to(level);
+    device.poke(copy, raised.encode()[..].try_into().unwrap());
+}
+
+#[test]
+fn the_device_of_each_level_is_read() {
+    let types = |what: &'static str, decode| {
+        known_types(decode)
+            .into_iter()
+            .map(move |kind| format!("{what} {kind:02}"))
+    };
+    let mut formats =
+        facts(types("record", decode_record as fn(&[u8]) -> _).chain(types("directory entry", decode_entry)));
+    for (level, kept) in golden().recorded("device", record) {
+        let mut device = MemoryDevice::new(GEOMETRY);
+        for (at, block) in (0..).zip(kept["image"].chunks(BLOCK_BYTES)) {
+            device.poke(DeviceBlock(at), block.try_into().unwrap());
+        }
+        for record in records_after(&device, 0) {
+            let accepted = || accepted_values(&record, |changed| decode_record(&changed).is_ok());
+            formats
+                .entry(format!("record {:02}: accepted values{OF_THIS_LEVEL}", record[0]))
+                .or_insert_with(accepted);
+        }
+        // Upgrades leave old records as they are.
+        if level < FEATURE_LEVEL.previous() {
+            set_level(&mut device, DeviceBlock(0), FEATURE_LEVEL);
+        }
+        assert_eq!(
+            inspect(&mut device.clone(), Default::default(), &mut |_| {})
+                .damage
+                .total,
+            0
+        );
+        let mut rig = open(device);
+        assert_eq!((rig.store.state(), rig.store.scrub_state()), (StoreState::Open, SCRUB));
+        assert!(
+            content(&mut rig) == kept["content"],
+            "the device of level {level} is misread: keep the old decoders"
+        );
+        rig.store.check_invariants();
+    }
+    golden().exact("device-types", &formats);
+}
+
+#[test]
+fn one_superblock_of_a_later_level_keeps_the_store_from_writing() {
+    for copy in Superblock::copies(GEOMETRY.blocks) {
+        let mut device = story(1).device;
+        set_level(&mut device, copy, FEATURE_LEVEL.next());
+        let before = device.changes();
+        let rig = open(device);
+        let StoreState::Refused(error) = rig.store.state() else {
+            panic!("copy {copy} was ignored")
+        };
+        assert!(error.to_string().contains("too old for it"), "{error}");
+        assert_eq!(rig.device.changes(), before);
+    }
+}

@@ -1,0 +1,214 @@
+//! Commands, the state, Raft's messages, and the files of a metadata server.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use cairn_meta::AuditChain;
+use cairn_meta::backup::Backup;
+use cairn_meta::log::LogStore as _;
+use cairn_meta::log::sled::SledLogStore;
+use cairn_meta::raft::message::{decode_message, encode_message};
+use cairn_meta::state::State;
+use cairn_meta::state::command::Logged;
+use cairn_meta::state::samples::{self, Facts, without_events};
+use cairn_proto::level::{FEATURE_LEVEL, Level};
+use cairn_testkit::cluster::{Cluster, ClusterOptions, Part, READY_BOUND};
+use cairn_testkit::golden::{Samples, facts};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::stamped::Stamped;
+use cairn_testkit::wait::wait_for;
+use cairn_trust::whole_file;
+use raft::eraftpb::{Entry, Message, MessageType};
+
+use crate::golden;
+
+#[test]
+fn commands_are_written_as_before_and_name_the_level_that_brought_them() {
+    let mut layouts = Facts::new();
+    let commands = samples::commands(&mut layouts);
+    let mut written = facts(layouts);
+    written.extend(
+        commands
+            .iter()
+            .map(|it| (it.command.tag().1.to_string(), it.encode().unwrap())),
+    );
+    let all = golden().exact("commands", &written);
+    for logged in commands {
+        let name = logged.command.tag().1;
+        let (first, kept) = all.iter().find(|(_, kept)| kept.contains_key(name)).unwrap();
+        assert_eq!(Logged::decode(&kept[name]).unwrap(), logged);
+        assert_eq!(logged.command.level(), *first, "`Command::level` is wrong for {name}");
+    }
+}
+
+#[test]
+fn the_state_is_written_as_each_level_wrote_it() {
+    let (mut layouts, mut written) = (Facts::new(), Samples::new());
+    for level in (1..=FEATURE_LEVEL.0).map(Level) {
+        written.insert(
+            format!("state at level {level}"),
+            samples::state(level, &mut layouts).encode(),
+        );
+    }
+    written.insert("descriptor".into(), samples::descriptor(&mut layouts).body().to_vec());
+    written.extend(facts(layouts));
+    golden().exact("state", &written);
+}
+
+#[test]
+fn the_messages_of_raft_are_written_and_read_as_before() {
+    let mut message = Message {
+        to: 1,
+        from: 2,
+        term: 3,
+        log_term: 4,
+        index: 5,
+        commit: 6,
+        commit_term: 7,
+        request_snapshot: 8,
+        reject_hint: 9,
+        priority: 10,
+        reject: true,
+        context: vec![11].into(),
+        ..Message::default()
+    };
+    message.set_msg_type(MessageType::MsgAppend);
+    message.entries.push(Entry {
+        term: 12,
+        index: 13,
+        data: vec![14].into(),
+        context: vec![15].into(),
+        ..Entry::default()
+    });
+    let snapshot = message.mut_snapshot().mut_metadata();
+    (snapshot.index, snapshot.term) = (16, 17);
+    (snapshot.mut_conf_state().voters, snapshot.mut_conf_state().learners) = (vec![18], vec![19]);
+    let bytes = encode_message(&message).unwrap();
+    assert_eq!(decode_message(&bytes).unwrap(), message);
+    let mut written = facts((0..=u8::MAX).filter_map(|kind| {
+        let other = decode_message(&[&[bytes[0], kind][..], &bytes[2..]].concat()).ok()?;
+        Some(format!("{:?} = {kind}", other.get_msg_type()))
+    }));
+    written.insert("message".into(), bytes);
+    golden().exact("raft", &written);
+}
+
+/// What an operator does in the cluster whose files are kept.
+const STORY: &[&str] = &[
+    "snapshot create vm1@first",
+    "snapshot lock vm1@first --until 1d",
+    "volume clone vm1@first clone",
+    "volume resize vm1 128MiB",
+    "volume set vm1 --label tier=gold --description golden",
+    "volume limit vm1 --iops 1000 --burst 2000:10s",
+    "tenant create acme --volumes 5",
+    "profile create double --replicas 2",
+    "volume create gone 64MiB --profile double",
+    "volume delete gone --yes",
+    "access revoke export-3 --yes",
+    "node maintenance node-3 1h --force",
+    "meta backup backup",
+    "meta init --advertise 127.0.0.1:7401 --dir unstarted/meta-1 --credential unstarted/meta.cairn",
+];
+
+fn cluster(dir: &Path) -> Cluster {
+    let config = dir.join("audit.toml");
+    fs::write(&config, "version = 1\n[meta]\naudit_log = 'audit'\n").unwrap();
+    let options = ClusterOptions {
+        program: env!("CARGO_BIN_EXE_cairn").into(),
+        dir: dir.into(),
+        metas: 1,
+        nodes: 3,
+        device_bytes: 1 << 30,
+        rebuild_after: Duration::from_secs(600),
+        env: vec![("CAIRN_CONFIG".into(), config.display().to_string())],
+    };
+    Cluster::new(options).unwrap()
+}
+
+fn collect(root: &Path, name: &str, files: &mut Samples) {
+    match fs::read_dir(root.join(name)) {
+        Ok(entries) => {
+            entries.for_each(|it| collect(root, &format!("{name}/{}", it.unwrap().file_name().display()), files))
+        }
+        Err(_) => drop(files.insert(name.into(), fs::read(root.join(name)).unwrap())),
+    }
+}
+
+/// The state after the last entry of the log.
+fn replay(dir: &Path) -> State {
+    let mut store = SledLogStore::open(&dir.join("meta-1")).unwrap();
+    let (stored, mut state) = (store.load().unwrap(), store.load_state().unwrap());
+    let entries = stored
+        .entries
+        .iter()
+        .filter(|entry| entry.index > stored.snapshot.get_metadata().index && !entry.data.is_empty());
+    let applied = entries.filter(|entry| state.apply(&Logged::decode(&entry.data).unwrap()).is_ok());
+    assert!(applied.count() > STORY.len());
+    state
+}
+
+fn record() -> Samples {
+    let (dir, mut files) = (tempfile::tempdir().unwrap(), Samples::new());
+    fs::create_dir(dir.path().join("unstarted")).unwrap();
+    let mut cluster = cluster(dir.path());
+    cluster.begin().unwrap();
+    cluster.create_volume("vm1", "64MiB").unwrap();
+    cluster.start(Part::Export(1)).unwrap();
+    let mut guest = wait_for(READY_BOUND, || Connection::open(&cluster.socket(1), "vm1").ok()).unwrap();
+    Stamped::new(0, 4, 1).write_all(&mut guest).unwrap();
+    for line in STORY {
+        let said = cluster.ask(&Vec::from_iter(line.split(' ')));
+        assert!(said.is_success(), "{line}: {said:?}");
+    }
+    drop(cluster);
+    for name in ["meta-1", "meta.cairn", "audit", "backup", "unstarted"] {
+        collect(dir.path(), name, &mut files);
+    }
+    files.insert("replayed".into(), replay(dir.path()).encode());
+    files
+}
+
+/// Starts a server on its directory, and asks for its volumes.
+fn served_volumes(dir: &Path) -> usize {
+    let mut cluster = cluster(dir);
+    cluster.start(Part::Meta(1)).unwrap();
+    let listed = wait_for(READY_BOUND, || {
+        assert!(
+            cluster.ended().is_empty(),
+            "{:?}",
+            fs::read_to_string(cluster.log(Part::Meta(1)))
+        );
+        cluster.ask(&["volume", "list"]).json["volumes"]
+            .as_array()
+            .map(Vec::len)
+    });
+    listed.unwrap()
+}
+
+#[test]
+fn the_files_of_a_server_of_each_level_are_read() {
+    for (level, files) in golden().recorded("meta-server", record) {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        for (name, bytes) in &files {
+            fs::create_dir_all(dir.join(name).parent().unwrap()).unwrap();
+            whole_file::write_bytes(&dir.join(name), 0o600, bytes).unwrap();
+        }
+        assert!(AuditChain::verify(&dir.join("audit"), None).unwrap().is_from_start);
+        // A program refuses the metadata of older levels.
+        if level < FEATURE_LEVEL.previous() {
+            continue;
+        }
+        let backup = Backup::decode(&files["backup"]).unwrap();
+        assert!(files["backup"].ends_with(&backup.state.encode()));
+        let states = [replay(dir), State::decode(&files["replayed"]).unwrap()];
+        let [now, then] = states.map(|state| without_events(state).encode());
+        assert!(
+            now == then,
+            "the log of level {level} gives another state: change `apply` only behind a new level"
+        );
+        assert_eq!((served_volumes(dir), served_volumes(&dir.join("unstarted"))), (2, 0));
+    }
+}

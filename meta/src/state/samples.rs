@@ -1,0 +1,156 @@
+//! A sample of each command and each record of the state, for the golden files.
+//!
+//! The macros that declare a record also make its sample, so none can be forgotten. Each list and option has content.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+
+use cairn_proto::checksum::ChecksumAlgorithm;
+use cairn_proto::descriptor::Descriptor;
+use cairn_proto::found::FoundVolume;
+use cairn_proto::guests::Want;
+use cairn_proto::ids::*;
+use cairn_proto::keys::ClusterKey;
+use cairn_proto::layout::Layout;
+use cairn_proto::level::Level;
+use cairn_proto::replication::{GroupConfig, Origin};
+use cairn_proto::views::{StampedTable, ViewTable};
+
+use super::command::{Command, Logged, Selector};
+use super::index::Groups;
+use super::map::Map;
+use super::model::{State, Volume};
+use super::offsite::Offsite;
+use super::recovery::Recovery;
+use super::restarts::Server;
+
+/// What bytes do not show: the order of the fields of each record, and the number of each variant.
+pub type Facts = BTreeSet<String>;
+
+/// One of each command.
+pub fn commands(facts: &mut Facts) -> Vec<Logged> {
+    let by: Option<_> = Sample::sample(2, facts);
+    let logged = |command| Logged {
+        time_ms: 3,
+        by: by.clone(),
+        command,
+    };
+    Command::samples(facts).into_iter().map(logged).collect()
+}
+
+/// A state with every kind of record. It contradicts itself, so it can only be written.
+pub fn state(level: Level, facts: &mut Facts) -> State {
+    let mut state = State {
+        feature_level: level,
+        groups: Groups::unindexed(Sample::sample(1, facts)),
+        ..State::default()
+    };
+    let mut seed = 0;
+    macro_rules! fill {
+        ($($field:ident)*) => { $(seed += 1; state.$field = Sample::sample(seed, facts);)* };
+    }
+    fill! { cluster incarnation recovery last_volume last_node deletions releases former_members principals revoked }
+    fill! { root refreshed volumes devices nodes exports settings usage_days tenants offsite lock_clock_ms members }
+    fill! { last_event events upgrade }
+    state
+}
+
+/// What devices keep of a volume.
+pub fn descriptor(facts: &mut Facts) -> Descriptor {
+    let root = ClusterKey([1; 32]).root();
+    Volume::sample(1, facts).descriptor(VolumeId(2), &root, ClusterId([3; 16]), ClusterIncarnation(4))
+}
+
+/// What members of different versions must agree on: all but the words of events.
+pub fn without_events(state: State) -> State {
+    State {
+        events: Map::default(),
+        ..state
+    }
+}
+
+/// A value that depends only on a seed.
+pub(crate) trait Sample: Sized {
+    fn sample(seed: u8, facts: &mut Facts) -> Self;
+}
+
+/// Notes all variants of an enum, and returns that with the lowest number.
+pub(crate) fn variant<T: Copy + Debug>(name: &str, facts: &mut Facts, all: &[(u8, T)]) -> T {
+    facts.extend(all.iter().map(|(number, it)| format!("{name}::{it:?} = {number}")));
+    all.iter().min_by_key(|it| it.0).expect("an enum has variants").1
+}
+
+macro_rules! sample_fields {
+    ($name:ident { $($field:ident)* }) => {
+        impl $crate::state::samples::Sample for $name {
+            fn sample(seed: u8, facts: &mut $crate::state::samples::Facts) -> Self {
+                facts.insert(concat!(stringify!($name), ":", $(" ", stringify!($field),)*).to_string());
+                let mut seed = seed;
+                $name { $($field: {
+                    seed = seed % 100 + 1;
+                    $crate::state::samples::Sample::sample(seed, facts)
+                },)* }
+            }
+        }
+    };
+}
+pub(crate) use sample_fields;
+
+sample_fields! { DeviceId { uuid incarnation } }
+sample_fields! { GroupId { volume index } }
+sample_fields! { Origin { incarnation found loss_accepted } }
+sample_fields! { FoundVolume { volume sealed descriptor groups table } }
+sample_fields! { Offsite { stores series last_job open ended } }
+sample_fields! { Recovery {
+    has_begun is_on has_new_root former_roots unconfirmed source_ms generation_step unknown found last_grants heard lost
+    newer returned
+} }
+
+macro_rules! samples {
+    ($([$($generics:tt)*] $type:ty => |$seed:pat_param, $facts:pat_param| $value:expr;)*) => {
+        $(impl<$($generics)*> Sample for $type {
+            fn sample($seed: u8, $facts: &mut Facts) -> Self {
+                $value
+            }
+        })*
+    };
+}
+
+samples! {
+    [] u8 => |seed, _| seed;
+    [] u16 => |seed, _| seed.into();
+    [] u32 => |seed, _| seed.into();
+    [] u64 => |seed, _| seed.into();
+    [] bool => |seed, _| seed % 2 == 1;
+    [] String => |seed, _| format!("s{seed}");
+    [] Generation => |seed, _| Generation::new(seed.into()).expect("a small number");
+    [] Version => |seed, _| Version::from_bits(seed.into());
+    [] Layout => |_, _| Layout::fixed(3);
+    [] ChecksumAlgorithm => |_, _| ChecksumAlgorithm::Crc32;
+    // The samples of messages have these in full.
+    [] ViewTable => |_, _| ViewTable::first().clone();
+    [] StampedTable => |_, _| StampedTable::default();
+    [] GroupConfig => |_, _| GroupConfig::default();
+    [] Descriptor => |_, _| {
+        Descriptor::sign(&ClusterKey([1; 32]).root(), ClusterId([2; 16]), VolumeId(3), Default::default(), b"body")
+    };
+    [] Selector => |seed, facts| match seed % 2 {
+        0 => Selector::Id(Sample::sample(seed, facts)),
+        _ => Selector::Name(Sample::sample(seed, facts)),
+    };
+    [] Server => |seed, _| [Server::Meta(1), Server::Node(NodeId(2))][usize::from(seed % 2)];
+    [] Want => |_, facts| {
+        let all = (0..=u8::MAX).filter_map(|number| Some((number, Want::from_number(number.into())?)));
+        variant("Want", facts, &Vec::from_iter(all))
+    };
+    [const N: usize] [u8; N] => |seed, _| [seed; N];
+    [A: Sample, B: Sample] (A, B) => |seed, facts| (A::sample(seed, facts), B::sample(seed + 1, facts));
+    [T: Sample] Box<T> => |seed, facts| Box::new(T::sample(seed, facts));
+    [T: Sample] Option<T> => |seed, facts| Some(T::sample(seed, facts));
+    [T: Sample] Vec<T> => |seed, facts| vec![T::sample(seed, facts)];
+    [T: Sample + Ord] BTreeSet<T> => |seed, facts| [T::sample(seed, facts)].into();
+    [K: Sample + Ord, V: Sample] BTreeMap<K, V> => |seed, facts| [<(K, V)>::sample(seed, facts)].into();
+    [K: Sample + Ord + Clone, V: Sample + Clone] Map<K, V> => |seed, facts| {
+        Map::from_iter([<(K, V)>::sample(seed, facts)])
+    };
+}

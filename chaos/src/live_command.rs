@@ -7,7 +7,7 @@ use std::time::Duration;
 use cairn_chaos::live::report::{FailureKind, Timeline};
 use cairn_chaos::live::run::{RunOptions, VolumeOptions};
 use cairn_chaos::live::scenario::{self, Outcome, Plan, Scenario, quantiles};
-use cairn_chaos::live::{operators, size};
+use cairn_chaos::live::{operators, size, upgrade};
 use cairn_client::planted::{Planted, VARIABLE};
 use cairn_testkit::cluster::ClusterOptions;
 use cairn_testkit::tools;
@@ -42,6 +42,9 @@ pub(crate) struct LiveArgs {
     /// With `--scenario operators`: how many steps
     #[arg(long, default_value_t = 100)]
     steps: usize,
+    /// With `--scenario upgrade`: the `cairn` of the version before
+    #[arg(long, value_name = "PROGRAM", required_if_eq("scenario", "upgrade"))]
+    old: Option<PathBuf>,
     /// The program is a build with the feature `canary`, and has this bug
     #[arg(long, value_name = "BUG", value_parser = Planted::named)]
     planted: Option<Planted>,
@@ -109,6 +112,8 @@ enum Story {
     Recover,
     /// Snapshots of a QEMU guest with a database, while a node, the export and the leader are killed. It needs sqlite3
     Snapshots,
+    /// Each process goes from `--old` to the new program, back, and forth again; then the upgrade is finished
+    Upgrade,
     /// Cuts of the power of everything
     Power,
     /// What operators do, at random, against a model
@@ -287,6 +292,16 @@ pub(crate) fn run(args: &LiveArgs) -> ExitCode {
         Story::Recover => Scenario::Recover,
         Story::Snapshots => Scenario::Snapshots,
         Story::Rekey => Scenario::Rekey,
+        Story::Upgrade => match cluster_options(&args.place, PathBuf::new()) {
+            Ok(options) => {
+                let old = args.old.clone().unwrap_or_default();
+                Scenario::Upgrade(upgrade::Programs {
+                    old: std::path::absolute(&old).unwrap_or(old),
+                    new: options.program,
+                })
+            }
+            Err(code) => return code,
+        },
         Story::Power => Scenario::Power(args.cuts),
         Story::Garbage => Scenario::Garbage,
         Story::Operators => return code(operators(&args.place, args.seed, args.steps)),
@@ -386,6 +401,9 @@ fn beside() -> Option<PathBuf> {
 
 fn tell(outcome: &Outcome, seed: u64) {
     println!("{}", outcome.table);
+    if let Some(words) = upgrade::summary(&outcome.table) {
+        println!("{words}");
+    }
     if !outcome.first_io.is_empty() {
         let (least, median, most) = quantiles(&outcome.first_io);
         println!(

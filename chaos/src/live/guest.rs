@@ -104,6 +104,10 @@ struct Shared {
     is_fenced: AtomicBool,
     /// Operations done.
     done: AtomicU64,
+    /// Connections made.
+    connections: AtomicU64,
+    /// Its connection is over, though it may not have noticed.
+    is_cut: AtomicBool,
     /// Never connects again once its connection is lost.
     once: bool,
 }
@@ -157,6 +161,8 @@ impl Guest {
             is_idle: AtomicBool::new(false),
             is_fenced: AtomicBool::new(false),
             done: AtomicU64::new(0),
+            connections: AtomicU64::new(0),
+            is_cut: AtomicBool::new(false),
             once,
         });
         let worker = Worker {
@@ -198,6 +204,16 @@ impl Guest {
     /// How many operations were done so far.
     pub fn done(&self) -> u64 {
         self.shared.done.load(Ordering::Acquire)
+    }
+
+    /// How many connections it has made so far.
+    pub fn connections(&self) -> u64 {
+        self.shared.connections.load(Ordering::Acquire)
+    }
+
+    /// Has it connect again, as QEMU does by itself when a vhost-user socket closes.
+    pub fn reconnect(&self) {
+        self.shared.is_cut.store(true, Ordering::Release);
     }
 
     /// Whether it looks for its disk there.
@@ -258,7 +274,7 @@ impl Worker {
                 std::thread::sleep(RECONNECT_PAUSE);
                 continue;
             }
-            if self.turn().is_err() {
+            if self.shared.is_cut.swap(false, Ordering::AcqRel) || self.turn().is_err() {
                 self.lose();
             }
         }
@@ -276,6 +292,7 @@ impl Worker {
         };
         self.shared.ledger.attached(place.session);
         self.had_link = true;
+        self.shared.connections.fetch_add(1, Ordering::AcqRel);
         self.due = Instant::now();
         self.link = Some(Linked {
             connection,

@@ -36,6 +36,8 @@ pub struct Tally {
     pub words: Vec<String>,
     /// The longest time that a guest with something to do got no answer at all.
     pub longest_stall: Duration,
+    /// The longest time from a request to its answer.
+    pub longest_io: Duration,
 }
 
 impl Tally {
@@ -49,6 +51,7 @@ impl Tally {
         let room = WORDS_MAX.saturating_sub(self.words.len());
         self.words.extend(other.words.iter().take(room).cloned());
         self.longest_stall = self.longest_stall.max(other.longest_stall);
+        self.longest_io = self.longest_io.max(other.longest_io);
     }
 }
 
@@ -134,6 +137,10 @@ impl Ledger {
         let session = inner.end(number);
         inner.tally.done += 1;
         inner.tally.longest_stall = inner.tally.longest_stall.max(stalled);
+        inner.tally.longest_io = inner
+            .tally
+            .longest_io
+            .max(now.saturating_since(inner.history.op(number).called.1));
         let content = [Bytes::from(read)];
         let read: &[Bytes] = if content[0].is_empty() { &[] } else { &content };
         if let Err(broken) = inner.history.done(now, number, generation(session), read)

@@ -25,5 +25,6 @@ pub mod size;
 mod snapshots;
 pub mod steps;
 pub mod stop;
+pub mod upgrade;
 pub mod vm;
 mod zombie;

@@ -95,7 +95,7 @@ fn lose_and_recover(run: &mut Run, round: usize, source: Source) -> Result<Vec<S
     replace_peers(run, round).map(|()| snapshots)
 }
 
-fn compare(known: &[String], found: &[String]) -> Result<(), Failure> {
+pub(super) fn compare(known: &[String], found: &[String]) -> Result<(), Failure> {
     if found == known {
         return Ok(());
     }

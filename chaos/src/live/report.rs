@@ -196,6 +196,7 @@ impl Table {
                 "errors": row.tally.errors,
                 "fenced": row.tally.fenced,
                 "longest_stall_ms": row.tally.longest_stall.as_millis() as u64,
+                "longest_io_ms": row.tally.longest_io.as_millis() as u64,
                 "well_after_ms": row.well_after.as_millis() as u64,
                 "mismatches": row.mismatches,
                 "failed": row.failed.map(FailureKind::name),

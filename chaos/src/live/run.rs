@@ -444,6 +444,30 @@ impl Run {
         Ok(())
     }
 
+    /// A new process takes an export over. No connection over NBD may break.
+    pub fn take_over(&mut self, export: u8) -> Result<(), Failure> {
+        let connections = |run: &Run| -> u64 {
+            let over_nbd = run.guests.iter().filter(|guest| guest.frontend() == Frontend::Nbd);
+            over_nbd.map(Guest::connections).sum()
+        };
+        let (before, part) = (connections(self), Part::Export(export));
+        self.cluster.take_over(part).map_err(|error| Failure {
+            story: self.log_end(part),
+            ..Failure::new(FailureKind::Operation, error.0)
+        })?;
+        self.timeline.note(format!("{part} was taken over"));
+        let is_cut = |guest: &&Guest| guest.frontend() == Frontend::VhostUser && guest.is_at(&self.places[&export]);
+        self.guests.iter().filter(is_cut).for_each(Guest::reconnect);
+        self.wait_answers()?;
+        if connections(self) != before {
+            return Err(Failure::new(
+                FailureKind::GuestError,
+                format!("{part} has lost a connection over NBD"),
+            ));
+        }
+        Ok(())
+    }
+
     /// Starts what does not run, in this order.
     pub fn start_all(&mut self, parts: &[Part]) -> Result<(), Failure> {
         for part in parts {

@@ -8,7 +8,7 @@ use super::report::{Failure, FailureKind, Table};
 use super::run::{Run, RunOptions};
 use super::scenarios::disk::power_cut as cut;
 use super::steps::{self, Fault};
-use super::{foreign, recover, rekey, snapshots, stop};
+use super::{foreign, recover, rekey, snapshots, stop, upgrade};
 
 /// Load before the first fault.
 const CALM: Duration = Duration::from_secs(2);
@@ -40,6 +40,8 @@ pub enum Scenario {
     Recover,
     /// A virtual machine with a database gets snapshots while processes are killed.
     Snapshots,
+    /// All processes go from the old program to the new one, back, and forth again.
+    Upgrade(upgrade::Programs),
     /// So many cuts of the power of everything.
     Power(u64),
     /// Unauthenticated peers at every socket, for as long as the plan says.
@@ -119,6 +121,9 @@ pub fn run(mut options: RunOptions, plan: &Plan) -> Outcome {
     if matches!(plan.scenario, Scenario::Rekey | Scenario::Recover) {
         rekey::prepare(&mut options);
     }
+    if let Scenario::Upgrade(programs) = &plan.scenario {
+        upgrade::prepare(&mut options, programs);
+    }
     let begun = Instant::now();
     let dir = options.cluster.dir.clone();
     let mut first_io = Vec::new();
@@ -195,6 +200,7 @@ fn play(run: &mut Run, plan: &Plan, begun: Instant, first_io: &mut Vec<Duration>
         Scenario::Snapshots => snapshots::play(run, is_over),
         Scenario::Recover => recover::play(run, is_over),
         Scenario::Rekey => rekey::play(run, is_over),
+        Scenario::Upgrade(ref programs) => upgrade::play(run, programs),
         Scenario::Power(cuts) => {
             for _ in 0..cuts {
                 power_cut(run, first_io)?;

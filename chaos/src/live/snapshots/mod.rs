@@ -187,7 +187,7 @@ fn create_while_killing(run: &mut Run, name: &str, victim: Part) -> Result<bool,
 }
 
 /// The first bytes of a volume or snapshot, a multiple of [`READ_BYTES`].
-fn read(run: &Run, export: u8, disk: &str, bytes: u64) -> Result<Vec<u8>, Failure> {
+pub(super) fn read(run: &Run, export: u8, disk: &str, bytes: u64) -> Result<Vec<u8>, Failure> {
     let failed = |error| Failure::new(FailureKind::GuestError, format!("{disk} can't be read: {error}"));
     let mut connection = Connection::open(&run.cluster.socket(export), disk).map_err(failed)?;
     let mut image = Vec::new();

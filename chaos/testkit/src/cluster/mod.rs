@@ -5,6 +5,7 @@
 
 mod credentials;
 mod recovery;
+mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -535,7 +536,10 @@ impl Cluster {
     }
 
     fn spawn(&mut self, part: Part, log: fs::File) -> std::io::Result<()> {
-        let mut command = self.command(part);
+        self.spawn_as(part, self.command(part), log)
+    }
+
+    fn spawn_as(&mut self, part: Part, mut command: Command, log: fs::File) -> std::io::Result<()> {
         command
             .process_group(0)
             .env(PARENT_VARIABLE, "1")
@@ -655,8 +659,8 @@ impl Cluster {
             .iter()
             // A wiped disk stays silent for good. The count below finds a node that serves no device.
             .filter(|problem| problem["code"] != "device-down")
-            // A test chooses how many metadata servers it has.
-            .filter(|problem| problem["code"] != "meta-few")
+            // A test chooses how many metadata servers it has, and which versions.
+            .filter(|problem| problem["code"] != "meta-few" && problem["code"] != "versions-mixed")
             .map(|problem| format!("{}: {}", problem["code"].as_str().unwrap_or("?"), problem["message"]))
             .collect();
         let members = said.json["members"].as_array().map_or(0, Vec::len);

@@ -1,0 +1,199 @@
+//! The scenario `upgrade`: under load each process goes from the old program to the new one, back, and forth again.
+//!
+//! The order is random, and each process crashes once. After `cairn upgrade finish` the old program must refuse to
+//! start, and change nothing. Each version must read the snapshots and backups of the other.
+
+mod copies;
+
+use std::fs::{self, File};
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use cairn_proto::limits::BLOCK_BYTES;
+use cairn_storage_node::store::Superblock;
+use cairn_testkit::cluster::{Part, READY_BOUND};
+use cairn_testkit::wait::wait_for;
+
+use self::copies::{Copies, MOVER};
+use super::recover::{command, load_until};
+use super::rekey;
+use super::report::{Failure, FailureKind, Table};
+use super::run::{Run, RunOptions};
+use super::steps::PAUSE_MAX;
+
+/// The rows of the table that an upgrade without crashes consists of begin so.
+const ORDERLY: &str = "upgrade-";
+/// The same load runs so long without any change, to compare with.
+const BASELINE: Duration = Duration::from_secs(10);
+
+/// Two versions of `cairn`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Programs {
+    /// It creates the cluster.
+    pub old: PathBuf,
+    /// It runs at the end.
+    pub new: PathBuf,
+}
+
+pub(super) fn prepare(options: &mut RunOptions, programs: &Programs) {
+    rekey::prepare(options);
+    options.volumes[0].kek = None;
+    options.cluster.program.clone_from(&programs.old);
+    // They would only add to the longest I/O.
+    (options.has_shims, options.has_proxies) = (false, false);
+}
+
+/// The longest I/O, if this is the table of an upgrade.
+pub fn summary(table: &Table) -> Option<String> {
+    let orderly = table.rows().iter().filter(|row| row.fault.starts_with(ORDERLY));
+    let each = Vec::from_iter(orderly.map(|row| {
+        let (io, stall) = (row.tally.longest_io.as_millis(), row.tally.longest_stall.as_millis());
+        format!(
+            "  {:<16}{io:>6} ms; with the time to reconnect {} ms",
+            row.fault,
+            stall.max(io)
+        )
+    }));
+    (!each.is_empty()).then(|| format!("the longest I/O, apart from crashes:\n{}", each.join("\n")))
+}
+
+pub(super) fn play(run: &mut Run, Programs { old, new }: &Programs) -> Result<(), Failure> {
+    let (first_level, mut copies) = (level(run)?, Copies::begin(run)?);
+    run.step("copies", None, |run| copies.add_and_check(run))?;
+    run.step("upgrade-nothing", Some(PAUSE_MAX), |run| run.load(BASELINE))?;
+    for (pass, program) in [new, old, new].into_iter().enumerate() {
+        run.timeline
+            .note(format!("== all processes go to {}", program.display()));
+        run.cluster.use_program(program);
+        let mut parts = run.cluster.running();
+        while !parts.is_empty() {
+            let part = parts.swap_remove(run.rng.index(parts.len()));
+            // Later passes also give one program what the crash of the other has left.
+            let is_orderly = pass == 0 || run.rng.chance(2, 3);
+            if is_orderly {
+                replace(run, part)?;
+            }
+            if pass == 0 || !is_orderly {
+                run.step("crash", None, |run| crash(run, &[part]))?;
+            }
+        }
+        run.step("copies", None, |run| copies.add_and_check(run))?;
+    }
+    run.step("upgrade-finish", Some(PAUSE_MAX), finish)?;
+    run.step("copies", None, |run| copies.add_and_check(run))?;
+    if level(run)? > first_level {
+        for part in [Part::Meta(1), Part::Node(1), Part::Export(1), MOVER] {
+            run.step("old-refuses", None, |run| {
+                run.cluster.use_program(old);
+                let refused = expect_refusal(run, part);
+                run.cluster.use_program(new);
+                refused.and_then(|()| run.start_all(&[part]))
+            })?;
+        }
+    }
+    // All that was written at the new level is read again.
+    let servers = run.cluster.servers();
+    run.step("crash", None, |run| crash(run, &servers))?;
+    run.step("copies", None, |run| copies.add_and_check(run)).map(drop)
+}
+
+/// As the guide does it.
+fn replace(run: &mut Run, part: Part) -> Result<(), Failure> {
+    let (row, turn) = match part {
+        Part::Export(export) => {
+            return run
+                .step("upgrade-export", Some(PAUSE_MAX), |run| run.take_over(export))
+                .map(drop);
+        }
+        Part::Meta(id) => ("upgrade-meta", Some(format!("meta/{id}"))),
+        Part::Node(_) => ("upgrade-node", Some(format!("node/{part}"))),
+        Part::Mover(_) => ("upgrade-mover", None),
+    };
+    let restart = |run: &mut Run| {
+        if let Some(name) = turn {
+            let waited = command(run, &["upgrade", "wait", &name]);
+            // A process that has died explains more than a command that has waited for it.
+            run.watch().and(waited)?;
+        }
+        run.stop(part)?;
+        start(run, &[part])
+    };
+    run.step(row, Some(PAUSE_MAX), restart).map(drop)
+}
+
+fn crash(run: &mut Run, parts: &[Part]) -> Result<(), Failure> {
+    run.kill(parts);
+    start(run, parts)
+}
+
+/// A short absence is no problem for the cluster, so a step does not wait for its end.
+fn start(run: &mut Run, parts: &[Part]) -> Result<(), Failure> {
+    run.start_all(parts)?;
+    load_until(run, "all processes serve their metrics", |run| {
+        parts.iter().all(|part| !run.cluster.metrics(*part).is_empty())
+    })
+}
+
+fn level(run: &Run) -> Result<u64, Failure> {
+    Ok(command(run, &["upgrade"])?["feature_level"]
+        .as_u64()
+        .unwrap_or_default())
+}
+
+fn finish(run: &mut Run) -> Result<(), Failure> {
+    load_until(run, "the upgrade is finished", |run| {
+        run.cluster.ask(&["upgrade", "finish", "--yes"]).is_success()
+    })?;
+    let level = level(run)?;
+    let has_followed = |device: PathBuf| {
+        let mut block = [0; BLOCK_BYTES];
+        File::open(device)
+            .and_then(|mut file| file.read_exact(&mut block))
+            .is_ok()
+            && Superblock::decode(&block).is_ok_and(|it| u64::from(it.level().0) == level)
+    };
+    load_until(run, &format!("all devices are at level {level}"), |run| {
+        (1..=run.cluster.nodes().count() as u8).all(|node| has_followed(run.cluster.device(node)))
+    })
+}
+
+fn expect_refusal(run: &mut Run, part: Part) -> Result<(), Failure> {
+    let last_change = |run: &Run| match part {
+        Part::Meta(id) => last_change(&run.cluster.meta_dir(id)),
+        Part::Node(node) => last_change(&run.cluster.device(node)),
+        Part::Export(_) | Part::Mover(_) => None,
+    };
+    let mut before = None;
+    let has_failed = if let Part::Export(_) = part {
+        run.cluster.take_over(part).is_err()
+    } else {
+        run.stop(part)?;
+        before = last_change(run);
+        run.start(part)?;
+        let ended = wait_for(READY_BOUND, || run.cluster.ended().pop());
+        ended.is_some_and(|(which, status)| which == part && !status.success())
+    };
+    let story = run.log_end(part);
+    let wrong = match story.iter().rfind(|line| line.contains("too old")) {
+        _ if !has_failed => "has not failed",
+        _ if last_change(run) != before => "has written",
+        None => "has not said that it is too old",
+        Some(line) => {
+            run.timeline.note(format!("{part}: {line}"));
+            return Ok(());
+        }
+    };
+    Err(Failure {
+        story,
+        ..Failure::new(FailureKind::Operation, format!("the old program of {part} {wrong}"))
+    })
+}
+
+/// Of a file, or of all files in a directory.
+fn last_change(path: &Path) -> Option<SystemTime> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().filter_map(|entry| last_change(&entry.path())).max(),
+        Err(_) => path.metadata().and_then(|it| it.modified()).ok(),
+    }
+}

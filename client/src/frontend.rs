@@ -149,6 +149,8 @@ pub struct BlockDevice {
 pub enum Departure {
     /// The connection is gone, and the guest may come back.
     Lost,
+    /// The connection goes on in another process of the export (rule D9).
+    Carried,
     /// The guest has given the disk up on purpose (rule D2).
     Goodbye,
     /// The guest has stopped all its rings (rule D6).

@@ -19,6 +19,10 @@ pub(crate) const JOB_WATCH_DEADLINE: Duration = Duration::from_secs(300);
 pub(crate) const JOB_QUIET_BOUND: Duration = Duration::from_secs(10);
 /// How long an export waits for the answer to a report. It must find a new leader before that takes it for down.
 pub(crate) const EXPORT_REPORT_DEADLINE: Duration = Duration::from_secs(2);
+/// How long `cairn serve export --replace` waits for the last volume. `TimeoutStartSec` of the units is longer.
+pub(crate) const REPLACE_BOUND: Duration = Duration::from_secs(300);
+/// The `WatchdogSec` that the new export assumes. systemd tells the real one only to a service's first process.
+pub(crate) const REPLACE_WATCHDOG: Duration = Duration::from_secs(5);
 /// How long `cairn support-bundle` waits for one server.
 pub(crate) const DIAGNOSTICS_DEADLINE: Duration = Duration::from_millis(2 * cairn_api::limits::DIAGNOSTICS_WAIT_MS);
 /// Servers that it asks at a time.

@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use crate::block::{Call, Devices};
 use crate::guests::Link;
 use crate::limits::{CONTROL_ANSWER_BYTES_MAX, CONTROL_BYTES_MAX, CONTROL_CALLS_MAX, CONTROL_DEADLINE};
+use crate::shared::Shared;
 
 /// The name of the control socket in an export's directory.
 pub const CONTROL_SOCKET: &str = "control.sock";
@@ -136,11 +137,23 @@ pub(crate) fn ask_sockets(
 }
 
 /// Answers callers for ever. None waits for another.
-pub(crate) async fn serve(listener: UnixListener, sockets: Address, devices: Option<Arc<Devices>>) {
+pub(crate) async fn serve(
+    export: Arc<Shared>,
+    listener: UnixListener,
+    sockets: Address,
+    devices: Option<Arc<Devices>>,
+) {
     let places = Arc::new(Semaphore::new(CONTROL_CALLS_MAX));
     loop {
         let (place, sockets, devices) = (places.clone().acquire_owned().await, sockets.clone(), devices.clone());
-        match listener.accept().await {
+        export.until_accepting(true).await;
+        let place = (place, export.control_calls.clone().read_owned().await);
+        let accepted = tokio::select! {
+            biased;
+            () = export.until_accepting(false) => continue,
+            accepted = listener.accept() => accepted,
+        };
+        match accepted {
             Ok((stream, _)) => drop(tokio::spawn(
                 async move { (answer(stream, &sockets, devices).await, place) },
             )),

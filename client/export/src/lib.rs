@@ -5,11 +5,12 @@
 //!
 //! Reading order: `server` (what is started), then [`nbd`] or [`vhost`]. `access` says who may open a volume, `listen`
 //! makes sockets, and `control` answers `cairn attach`. `guests` looks after the VMs of libvirt. [`block`] makes
-//! block devices of the host.
+//! block devices of the host. [`takeover`] moves an export to a new process.
 
 pub mod block;
 pub mod limits;
 pub mod nbd;
+pub mod takeover;
 pub mod vhost;
 
 mod access;

@@ -15,6 +15,23 @@ pub const CONTROL_DEADLINE: Duration = Duration::from_secs(10);
 /// Calls that are answered at a time. More wait in the listen queue.
 pub const CONTROL_CALLS_MAX: usize = 1024;
 
+/// Bytes of a message between the old and the new process of a take-over.
+pub const TAKEOVER_MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// Sockets that the new process holds before it serves them.
+pub const TAKEOVER_FILES_MAX: usize = 1 << 16;
+/// How long one of them waits for the other, which may wait for meta and a key command.
+pub const TAKEOVER_ANSWER_DEADLINE: Duration = Duration::from_secs(45);
+/// How long a volume's connections pause for their open requests. After that they stay in the old process.
+pub const TAKEOVER_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// When the old process offers such a volume again.
+pub const TAKEOVER_AGAIN: Duration = Duration::from_secs(10);
+/// How long it waits for what it can do without: handshakes, and the release of an attachment.
+pub const TAKEOVER_STEP_DEADLINE: Duration = Duration::from_secs(1);
+/// The pause between two looks at these handshakes.
+pub const TAKEOVER_LOOK_PAUSE: Duration = Duration::from_millis(10);
+/// The time that the kernel gets to close the files of a process that has ended.
+pub const TAKEOVER_EXIT_PAUSE: Duration = Duration::from_millis(200);
+
 /// Block devices of one export.
 pub const BLOCK_DEVICES_MAX: usize = 1024;
 /// Bytes of a device's label, and of its family.

@@ -1,9 +1,11 @@
 //! Where exports listen: unix sockets and TCP.
 
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, fs, io};
 
 use cairn_client::driver::socket::Stream;
@@ -26,6 +28,30 @@ pub enum Listen {
     Unix(PathBuf),
     /// A TCP port. Port 0 takes a free one.
     Tcp(SocketAddr),
+}
+
+impl Listen {
+    pub(crate) fn path(&self) -> Option<&Path> {
+        match self {
+            Listen::Unix(path) => Some(path),
+            Listen::Tcp(_) => None,
+        }
+    }
+
+    /// What both processes of a take-over call it.
+    fn key(&self) -> String {
+        match self {
+            Listen::Unix(path) => std::path::absolute(path).as_ref().unwrap_or(path).display().to_string(),
+            Listen::Tcp(address) => address.to_string(),
+        }
+    }
+}
+
+/// A listener on its way to another process.
+pub(crate) struct Passed {
+    pub(crate) place: String,
+    pub(crate) inode: Option<u64>,
+    pub(crate) socket: OwnedFd,
 }
 
 impl fmt::Display for Listen {
@@ -85,7 +111,7 @@ enum Socket {
 pub(crate) struct Listener {
     socket: Socket,
     listen: Listen,
-    is_lasting: bool,
+    pub(crate) is_lasting: Arc<AtomicBool>,
 }
 
 impl Listener {
@@ -96,6 +122,40 @@ impl Listener {
             fs::remove_file(path).map_err(|error| ListenError::Io(listen.clone(), error))?;
         }
         Listener::new(listen, access, false)
+    }
+
+    /// A second handle, for the process that is configured to listen at `place`.
+    pub(crate) fn pass(&self, place: &Listen) -> io::Result<Passed> {
+        let inode = match self.socket {
+            Socket::Unix { inode, .. } => inode,
+            Socket::Tcp(_) => None,
+        };
+        Ok(Passed {
+            place: place.key(),
+            inode,
+            socket: self.as_fd().try_clone_to_owned()?,
+        })
+    }
+
+    /// Takes the listener of this place out of those of the old process. It is lasting.
+    pub(crate) fn inherit(place: &Listen, passed: &mut Vec<Passed>) -> Option<Listener> {
+        let key = place.key();
+        let Passed { inode, socket, .. } = passed.swap_remove(passed.iter().position(|it| it.place == key)?);
+        let (listen, socket) = match place.clone() {
+            Listen::Unix(path) => {
+                let socket = UnixListener::from_std(socket.into());
+                (place.clone(), Socket::Unix { socket, path, inode })
+            }
+            Listen::Tcp(_) => {
+                let socket = TcpListener::from_std(socket.into());
+                (Listen::Tcp(socket.local_addr().ok()?), Socket::Tcp(socket))
+            }
+        };
+        Some(Listener {
+            socket,
+            listen,
+            is_lasting: Arc::new(true.into()),
+        })
     }
 
     /// A unix socket whose file stays when the process ends.
@@ -111,7 +171,7 @@ impl Listener {
     /// The new socket replaces the old one in one step, so the name is never missing.
     fn in_place(path: &Path, access: SocketAccess, replaces: bool) -> Result<Listener, ListenError> {
         let mut listener = Listener::new(&Listen::Unix(path.to_path_buf()), access, replaces)?;
-        listener.is_lasting = true;
+        listener.is_lasting = Arc::new(true.into());
         Ok(listener)
     }
 
@@ -153,7 +213,7 @@ impl Listener {
         Ok(Listener {
             socket,
             listen,
-            is_lasting: false,
+            is_lasting: Arc::default(),
         })
     }
 
@@ -252,7 +312,7 @@ impl AsFd for Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        if !self.is_lasting {
+        if !self.is_lasting.load(Ordering::SeqCst) {
             self.remove_file();
         }
     }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use std::{fmt, io};
 
 use cairn_client::MetaClient;
 use cairn_client::driver::limits::THREADS_MAX;
@@ -14,10 +15,11 @@ use cairn_proto::units::ByteSize;
 
 use crate::access::{Access, SocketAccess};
 use crate::control::{self, CONTROL_SOCKET};
-use crate::guests::{self, Libvirt, Roster};
+use crate::guests::{self, Libvirt};
 use crate::limits::THREADS_DEFAULT_MAX;
-use crate::listen::{Listen, ListenError, Listener};
+use crate::listen::{Listen, ListenError, Listener, Passed};
 use crate::shared::Shared;
+use crate::takeover::{self, Giver, Predecessor};
 use crate::{block, nbd, vhost};
 
 /// What is served, and where.
@@ -51,6 +53,10 @@ pub struct ExportConfig {
     pub words: String,
     /// How long a thread looks for work before it sleeps, at the most; zero to sleep at once.
     pub busy_poll: Duration,
+    /// Whether another process may take it over: see [`ExportServer::hand_over`]. That needs a Unix socket.
+    pub hands_over: bool,
+    /// Whether it takes over from the export that runs at its Unix socket: see [`ExportServer::take_over`].
+    pub takes_over: bool,
 }
 
 /// Why nothing is served.
@@ -65,16 +71,20 @@ pub enum ExportError {
     /// It can't have so many threads.
     #[error("an export can't have {0} threads: set `threads` under [export] to a number from 1 to {THREADS_MAX}")]
     Threads(usize),
+    /// The running export has handed nothing over.
+    #[error("can't take the export over: {0}")]
+    TakeOver(#[source] io::Error),
     /// It can't start.
     #[error("{0}")]
     Start(#[from] StartError),
 }
 
 /// A running export.
-#[derive(Debug)]
 pub struct ExportServer {
     running: Running,
-    roster: Arc<Roster>,
+    export: Arc<Shared>,
+    predecessor: Mutex<Option<Predecessor>>,
+    giver: Option<(Giver, Listener)>,
     devices: Option<Arc<block::Devices>>,
     places: Vec<Listen>,
 }
@@ -87,16 +97,18 @@ impl ExportServer {
     /// # Errors
     /// A place is taken, the number of threads is wrong, or the metadata servers refuse the credential.
     pub async fn start(meta: MetaClient, config: ExportConfig) -> Result<ExportServer, ExportError> {
-        let parts = Parts::bind(config)?;
-        let running = Running::start(
-            meta.clone(),
-            &parts.export.config.words,
-            parts.settings,
-            parts.frontends,
-        )
-        .await?;
+        let (export, cluster) = (Arc::new(Shared::new(config)), meta.identity().cluster().to_string());
+        let mut old = match takeover::socket_of(&export.config.listen).filter(|_| export.config.takes_over) {
+            Some(socket) => Predecessor::meet(&export, &socket, cluster.clone())
+                .await
+                .map_err(ExportError::TakeOver)?,
+            None => None,
+        };
+        let passed = old.as_mut().map(|old| std::mem::take(&mut old.listeners));
+        let parts = Parts::bind(export.clone(), passed.unwrap_or_default())?;
+        let running = Running::start(meta.clone(), &export.config.words, parts.settings, parts.frontends).await?;
         if let Some(id) = running.export_id() {
-            let (ended, tending) = (running.ended(), guests::tend(parts.export.clone(), meta.clone(), id));
+            let (ended, tending) = (running.ended(), guests::tend(export.clone(), meta.clone(), id));
             tokio::spawn(async move {
                 tokio::select! {
                     _ = ended => {}
@@ -104,12 +116,13 @@ impl ExportServer {
                 }
             });
         }
-        let config = &parts.export.config;
+        let config = &export.config;
         let dir = config.dir.as_ref().filter(|_| config.block_devices);
-        let devices = dir.map(|dir| block::Devices::start(parts.export.clone(), dir, meta.identity().cluster()));
+        let devices = dir.map(|dir| block::Devices::start(export.clone(), dir, meta.identity().cluster()));
         let devices = devices.transpose().map_err(StartError::System)?;
-        if let Some((socket, sockets)) = parts.control.zip(parts.export.vhost_sockets.get()) {
+        if let Some((socket, sockets)) = parts.control.zip(export.vhost_sockets.get()) {
             let serving = control::serve(
+                export.clone(),
                 socket.for_tokio().map_err(StartError::System)?,
                 sockets.clone(),
                 devices.clone(),
@@ -122,13 +135,54 @@ impl ExportServer {
                 }
             });
         }
-        let places = parts.places;
+        let mut giver = None;
+        if let Some(socket) = parts.takeover {
+            let (listener, listeners) = (socket.for_tokio().map_err(StartError::System)?, parts.listeners);
+            let (export, devices) = (export.clone(), devices.clone());
+            giver = Some((
+                Giver {
+                    export,
+                    devices,
+                    cluster,
+                    listener,
+                    listeners,
+                },
+                socket,
+            ));
+        }
+        if let Some(old) = &mut old {
+            old.begin(devices.as_ref()).await.map_err(ExportError::TakeOver)?;
+        }
         Ok(ExportServer {
             running,
-            roster: parts.export.roster.clone(),
+            export,
+            predecessor: Mutex::new(old),
+            giver,
             devices,
-            places,
+            places: parts.places,
         })
+    }
+
+    /// Takes the volumes of the old process, if there is one. Calls `succeed` once this process serves all volumes,
+    /// and before the old one ends in order.
+    ///
+    /// # Errors
+    /// The old process has ended early, and its connections with it. This one serves on.
+    pub async fn take_over(&self, succeed: impl FnOnce()) -> io::Result<()> {
+        let old = self.predecessor.lock().unwrap_or_else(PoisonError::into_inner).take();
+        match old {
+            Some(old) => old.finish(self.devices.as_ref(), succeed).await?,
+            None => succeed(),
+        }
+        Ok(())
+    }
+
+    /// Returns when a new process has taken everything over. Shut down then, or after giving up this wait.
+    pub async fn hand_over(&self) {
+        match &self.giver {
+            Some((giver, _)) => giver.run().await,
+            None => std::future::pending().await,
+        }
     }
 
     /// See [`Running::ids`].
@@ -155,27 +209,39 @@ impl ExportServer {
     /// # Errors
     /// A thread had died before.
     pub async fn shut_down(self) -> Result<Ended, Died> {
+        // It has handles of the listeners, which must refuse clients from now on.
+        drop(self.giver);
         if let Some(devices) = &self.devices {
             devices.end().await;
         }
         let ended = self.running.shut_down().await;
-        self.roster.save();
+        if self.export.is_accepting() {
+            self.export.roster.save();
+        }
         ended
+    }
+}
+
+impl fmt::Debug for ExportServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ExportServer").field(&self.places).finish()
     }
 }
 
 /// An export that has its sockets, and no threads yet.
 pub(crate) struct Parts {
-    export: Arc<Shared>,
     pub(crate) settings: Settings,
     pub(crate) frontends: Vec<Box<dyn Frontend>>,
     pub(crate) places: Vec<Listen>,
     control: Option<Listener>,
+    takeover: Option<Listener>,
+    /// For the next process.
+    listeners: Vec<Passed>,
 }
 
 impl Parts {
-    pub(crate) fn bind(config: ExportConfig) -> Result<Parts, ExportError> {
-        let export = Arc::new(Shared::new(config));
+    /// `passed` has the listeners of the old process.
+    pub(crate) fn bind(export: Arc<Shared>, mut passed: Vec<Passed>) -> Result<Parts, ExportError> {
         let config = &export.config;
         if config.listen.is_empty() {
             return Err(ExportError::NowhereToListen);
@@ -186,40 +252,58 @@ impl Parts {
             return Err(ExportError::Threads(threads));
         }
         let (mut frontends, mut places) = (Vec::<Box<dyn Frontend>>::new(), Vec::new());
+        let mut listeners = Vec::new();
+        let mut bind = |place: &Listen, access| {
+            let mut listener =
+                Listener::inherit(place, &mut passed).map_or_else(|| Listener::bind(place, access), Ok)?;
+            listener.is_lasting = export.shares_sockets.clone();
+            listeners.push(
+                listener
+                    .pass(place)
+                    .map_err(|error| ListenError::Io(place.clone(), error))?,
+            );
+            Ok::<_, ListenError>(listener)
+        };
         for place in &config.listen {
-            let listener = Listener::bind(place, config.access.socket)?;
+            let listener = bind(place, config.access.socket)?;
             places.push(listener.place().clone());
             frontends.push(Box::new(nbd::Port::new(export.clone(), listener)));
         }
         let mut control = None;
         if let Some(dir) = &config.dir {
-            control = Some(Listener::bind(
-                &Listen::Unix(dir.join(CONTROL_SOCKET)),
-                SocketAccess::default(),
-            )?);
+            control = Some(bind(&Listen::Unix(dir.join(CONTROL_SOCKET)), SocketAccess::default())?);
             frontends.push(Box::new(vhost::Sockets::new(export.clone(), dir.join("vhost"))));
         }
         if config.block_devices {
             frontends.push(Box::new(block::Port(export.clone())));
+        }
+        let takeover = takeover::socket_of(&config.listen)
+            .filter(|_| config.hands_over)
+            .and_then(|path| {
+                let bound = bind(&Listen::Unix(path), SocketAccess::default());
+                bound
+                    .inspect_err(|error| tracing::warn!("no process can take this export over: {error}"))
+                    .ok()
+            });
+        if config.takes_over {
+            frontends.push(Box::new(takeover::Port(export.clone())));
         }
         let settings = Settings {
             threads,
             busy_poll: config.busy_poll,
             snapshot_cache: config.snapshot_cache,
             keys: config.keys.clone(),
-            socket: places.iter().find_map(|place| match place {
-                Listen::Unix(path) => Some(path.clone()),
-                Listen::Tcp(_) => None,
-            }),
+            socket: places.iter().find_map(Listen::path).map(PathBuf::from),
             checks_certificates: places.iter().any(|place| matches!(place, Listen::Tcp(_))),
             ..Settings::default()
         };
         Ok(Parts {
-            export,
             settings,
             frontends,
             places,
             control,
+            takeover,
+            listeners,
         })
     }
 }

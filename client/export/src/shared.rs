@@ -1,5 +1,6 @@
 //! What the frontends of one export have in common, on all its threads. No I/O of a guest takes its lock.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use cairn_client::fencing::api::ClaimMode;
@@ -7,11 +8,15 @@ use cairn_client::frontend::{Address, Context};
 use cairn_proto::guests::Guest;
 use cairn_proto::ids::GuestName;
 use metrics::{Counter, Gauge, counter, gauge};
+use tokio::sync::{RwLock, watch};
 
 use crate::ExportConfig;
 use crate::access::volume_of;
 use crate::guests::Roster;
+use crate::listen::Passed;
 use crate::nbd::Admission;
+use crate::takeover::{Channel, Members};
+use crate::vhost;
 
 pub(crate) struct Shared {
     pub(crate) config: ExportConfig,
@@ -22,6 +27,16 @@ pub(crate) struct Shared {
     pub(crate) vhost_sockets: OnceLock<Address>,
     /// The frontend that starts the connections of block devices.
     pub(crate) block_port: OnceLock<Address>,
+    /// The frontend that starts the connections of the old process.
+    pub(crate) takeover_port: OnceLock<Address>,
+    pub(crate) members: Members,
+    /// Whether this process accepts connections and calls, and looks after the files of the export (T1).
+    pub(crate) accepts: watch::Sender<bool>,
+    /// Whether another process needs the files of the listening sockets.
+    pub(crate) shares_sockets: Arc<AtomicBool>,
+    /// Each call on the control socket holds it for reading.
+    pub(crate) control_calls: Arc<RwLock<()>>,
+    channel: Mutex<Option<Arc<Channel>>>,
     pub(crate) nbd_connections: Gauge,
     pub(crate) vhost_connections: Gauge,
     pub(crate) rings_broken: Counter,
@@ -38,6 +53,12 @@ impl Shared {
 
             vhost_sockets: OnceLock::new(),
             block_port: OnceLock::new(),
+            takeover_port: OnceLock::new(),
+            members: Members::default(),
+            accepts: watch::Sender::new(true),
+            shares_sockets: Arc::default(),
+            control_calls: Arc::default(),
+            channel: Mutex::default(),
             nbd_connections: gauge!("cairn_export_connections"),
             vhost_connections: gauge!("cairn_export_vhost_connections"),
             rings_broken: counter!("cairn_export_broken_rings_total"),
@@ -47,6 +68,31 @@ impl Shared {
 
     pub(crate) fn admission(&self) -> MutexGuard<'_, Admission> {
         self.admission.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn is_accepting(&self) -> bool {
+        *self.accepts.borrow()
+    }
+
+    /// Waits until [`is_accepting`](Self::is_accepting) says so.
+    pub(crate) async fn until_accepting(&self, is_accepting: bool) {
+        let _ = self.accepts.subscribe().wait_for(|it| *it == is_accepting).await;
+    }
+
+    /// `sockets` are the vhost-user sockets of the old process.
+    pub(crate) fn begin_accepting(&self, sockets: Vec<Passed>) {
+        vhost::take_sockets(self, sockets);
+        self.accepts.send_replace(true);
+    }
+
+    /// T4: the channel of a take-over stays open for as long as a frontend lives.
+    pub(crate) fn keep_open(&self, channel: Channel) -> Arc<Channel> {
+        let mut kept = self.channel.lock().unwrap_or_else(PoisonError::into_inner);
+        kept.insert(Arc::new(channel)).clone()
+    }
+
+    pub(crate) fn forget_channel(&self) {
+        *self.channel.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Whether this volume or snapshot is served here.

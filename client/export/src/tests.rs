@@ -54,7 +54,7 @@ impl World {
             Listen::Tcp("127.0.0.1:0".parse().unwrap()),
         ];
         config.threads.get_or_insert(1);
-        let parts = Parts::bind(config).unwrap();
+        let parts = Parts::bind(crate::shared::Shared::new(config).into(), Vec::new()).unwrap();
         let Listen::Tcp(address) = parts.places[1] else {
             unreachable!()
         };

@@ -12,7 +12,7 @@ use super::ClientCore;
 use super::api::{Action, MetaCall, MetaError, VolumeHandle};
 use super::phase::Phase;
 use crate::fencing::Gate;
-use crate::fencing::api::{Arrival, ClaimMode, Effect, GuestAction, GuestEvent, Need, Plug, SessionId};
+use crate::fencing::api::{Arrival, Carried, ClaimMode, Effect, GuestAction, GuestEvent, Need, Plug, SessionId};
 use crate::volume::api::{OpId, VolumeError, VolumeOp};
 
 type Request = (VolumeHandle, OpId, VolumeOp);
@@ -68,6 +68,11 @@ impl Gates {
 }
 
 impl ClientCore {
+    /// See [`Gate::carried`].
+    pub(crate) fn carried(&self, id: VolumeId, session: SessionId) -> Option<Carried> {
+        self.gates.by_id[&id].gate.carried(session)
+    }
+
     pub(super) fn guest_event(&mut self, id: VolumeId, mut event: GuestEvent) {
         let planted = self.config.limits.replication.planted;
         match &mut event {

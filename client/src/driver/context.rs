@@ -23,7 +23,7 @@ use super::socket::Calls;
 use super::thread::{Driver, Phase};
 use super::volumes::disk_id;
 use crate::core::api::{self, MetaError, VolumeDescription};
-use crate::fencing::api::{ClaimMode, GuestEvent, SessionId};
+use crate::fencing::api::{Carried, ClaimMode, GuestEvent, SessionId};
 use crate::frontend::{BlockDevice, Departure, DeviceState, Event, Frontend, Lookup, Tag};
 use crate::volume::api::VolumeOp;
 
@@ -236,6 +236,22 @@ impl Context<'_> {
         self.begin_session(guest, ClaimMode::Device(device.plug), None);
     }
 
+    /// What another process must know to go on with the session. `None` if only this one can serve it (rule D5).
+    pub fn carried(&self) -> Option<Carried> {
+        match self.slot.session.filter(|_| self.slot.is_in_session) {
+            Some(session) => self.driver.core.carried(self.volume().id, session),
+            None => Some(Carried::default()),
+        }
+    }
+
+    /// The session that has just begun goes on with one of another process (rule D9).
+    pub fn carry_on(&mut self, carried: Carried) {
+        if let Some(session) = self.slot.session {
+            self.driver
+                .tell_gate(self.volume().id, GuestEvent::CarriedIn(session, carried));
+        }
+    }
+
     /// Ends the session, if there is one. The end of a frontend that has not called this is [`Departure::Lost`].
     pub fn end_session(&mut self, departure: Departure) {
         let Some(session) = self.slot.session.filter(|_| self.slot.is_in_session) else {
@@ -244,6 +260,7 @@ impl Context<'_> {
         self.slot.is_in_session = false;
         let said_goodbye = departure == Departure::Goodbye;
         let event = match departure {
+            Departure::Carried => GuestEvent::CarriedOut(session),
             Departure::Lost | Departure::Goodbye => GuestEvent::Left { session, said_goodbye },
             Departure::Stopped { rings, is_handover } => GuestEvent::Stopped {
                 session,

@@ -228,6 +228,13 @@ impl Host {
         ended
     }
 
+    /// During a take-over the former run may leave a mark after this one has started.
+    pub(super) fn find_mark(&mut self, guest: LocalGuest) {
+        if self.marks_dir.join(guest.file_name()).exists() && self.check_marks_dir().is_ok() {
+            self.marks.insert(guest);
+        }
+    }
+
     pub(super) fn mark_of(&self, volume: VolumeId, name: GuestName) -> Option<LocalGuest> {
         self.marks
             .iter()

@@ -61,6 +61,9 @@ pub enum OpenError {
     /// Changes can't be listed since this mark, in words. A full backup is due.
     #[error("{0}")]
     MarkUnusable(String),
+    /// A take-over has not reached this volume yet.
+    #[error("the export's old process still serves the volume")]
+    Withheld,
     /// Too many volumes are open in this process.
     #[error("too many volumes are open in this process: close some, or start another")]
     TooMany,

@@ -51,6 +51,7 @@ pub use thread::Ended;
 
 use crate::core::api::{Action, Event, VolumeHandle};
 use crate::core::{ClientCore, Trips};
+use crate::fencing::api::{Carried, SessionId};
 use crate::volume::api::AheadBytes;
 
 /// What the driver drives: [`ClientCore`], or a stand-in in tests.
@@ -72,6 +73,10 @@ pub trait Core: Send + 'static {
     fn needs_old_root(&self) -> bool;
     /// The size of an open volume, in bytes.
     fn size(&self, volume: VolumeHandle) -> Option<u64>;
+    /// See [`Gate::carried`](crate::fencing::Gate::carried).
+    fn carried(&self, _volume: VolumeId, _session: SessionId) -> Option<Carried> {
+        Some(Carried::default())
+    }
     /// Where the time of an attached volume has gone since the last call.
     fn take_trips(&mut self, _volume: VolumeHandle) -> Option<(VolumeId, Trips)> {
         None
@@ -117,6 +122,10 @@ impl Core for ClientCore {
 
     fn size(&self, volume: VolumeHandle) -> Option<u64> {
         self.size(volume)
+    }
+
+    fn carried(&self, volume: VolumeId, session: SessionId) -> Option<Carried> {
+        self.carried(volume, session)
     }
 
     fn take_trips(&mut self, volume: VolumeHandle) -> Option<(VolumeId, Trips)> {

@@ -48,6 +48,13 @@ impl Driver {
         {
             self.watch(volume.id, known.name, process);
         }
+        if let Some(process) = guest.process {
+            self.host.find_mark(LocalGuest {
+                volume: volume.id,
+                name: guest.name,
+                process,
+            });
+        }
         let is_marked = self.host.mark_of(volume.id, guest.name).is_some();
         Arrival {
             guest,

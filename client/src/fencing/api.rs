@@ -80,6 +80,17 @@ pub struct Arrival {
     pub rings: Option<RingPosition>,
 }
 
+/// The standing of a session that goes from one run of its export to the next (D9).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Carried {
+    /// All its operations fail.
+    pub is_refused: bool,
+    /// It has the disk, as far as its run knows.
+    pub has_disk: bool,
+    /// It may claim only in this turn.
+    pub turn: Option<GuestTurn>,
+}
+
 /// What an operation needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Need {
@@ -107,6 +118,10 @@ impl Need {
 pub enum GuestEvent {
     /// A session begins.
     Arrived(SessionId, Arrival),
+    /// The session that has just arrived comes from the former run.
+    CarriedIn(SessionId, Carried),
+    /// A session goes on in the next run.
+    CarriedOut(SessionId),
     /// A session has ended.
     Left {
         /// Which one.

@@ -71,6 +71,11 @@ impl<T> Gate<T> {
         let Some((id, want)) = sessions.find_map(|(id, session)| Some((*id, self.want_of(session)?))) else {
             return;
         };
+        if self.sessions[&id].only_in.is_some_and(|turn| turn != self.turn) {
+            let turn = self.sessions[&id].only_in;
+            self.restage(|_, it| (it.only_in == turn && it.stage == Stage::Fresh).then_some(Stage::Closed));
+            return self.claim(has_just_looked);
+        }
         let guest = self.sessions[&id].arrival.guest.clone();
         // While meta is away, a second writer must leave the owner alone.
         let looks_first = want == Want::Take && self.has_other_owner(guest.name) && !has_just_looked;

@@ -1,4 +1,4 @@
-//! The export's half of "one disk, one guest" (`proto/RULES.md`, D1 to D8), without I/O.
+//! The export's half of "one disk, one guest" (`proto/RULES.md`, D1 to D9), without I/O.
 //!
 //! Each operation of a guest passes the gate of its volume. The gate starts it, refuses it, or holds it back until meta
 //! has judged the guest. Invariants:
@@ -8,9 +8,11 @@
 //! 3. A reader becomes the owner only if no write has run since its first read, all under one attachment.
 //! 4. The owner waits for meta only while a reader takes the disk, and meta has answered just before.
 //!
-//! Reading order: [`api`], this file (sessions and their operations), `claims` (what is asked of meta), `devices`.
+//! Reading order: [`api`], this file (sessions and their operations), `claims` (what is asked of meta), `devices`,
+//! `carried`.
 
 pub mod api;
+mod carried;
 mod claims;
 mod devices;
 pub mod limits;
@@ -75,6 +77,8 @@ struct Session<T> {
     patient_until: Option<Time>,
     /// When it asks again: for its handover, or as a follower.
     ask_at: Option<Time>,
+    /// It is closed if it has to claim in another turn (D9).
+    only_in: Option<GuestTurn>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -149,6 +153,8 @@ impl<T> Gate<T> {
     pub fn handle(&mut self, now: Time, event: GuestEvent) {
         match event {
             GuestEvent::Arrived(id, arrival) => self.arrived(now, id, arrival),
+            GuestEvent::CarriedIn(id, carried) => self.carried_in(id, carried),
+            GuestEvent::CarriedOut(id) => self.carried_out(id),
             GuestEvent::Left { session, said_goodbye } => {
                 self.left(session, said_goodbye.then_some(Want::Goodbye), None)
             }
@@ -311,6 +317,7 @@ impl<T> Gate<T> {
             device,
             patient_until: arrival.rings.map(|_| now + HANDOVER_TIMEOUT),
             ask_at: None,
+            only_in: None,
             arrival,
             stage: Stage::Fresh,
             waiting: VecDeque::new(),

@@ -203,3 +203,37 @@ fn old_knowledge_neither_closes_a_connection_nor_ends_the_owner() {
     bench.submit(2, Need::Write, 4);
     assert_eq!((bench.started, bench.closed), (vec![1, 2, 4], vec![0]));
 }
+
+#[test]
+fn a_carried_session_that_no_name_protects_claims_only_in_its_turn() {
+    for (shared, name, mode) in [
+        (false, 1, ClaimMode::Remote),
+        (false, 0, ClaimMode::Direct),
+        (true, 1, ClaimMode::Local),
+    ] {
+        for later_turns in [0, 1] {
+            let mut bench = Bench::new(shared, &[(name, mode)]);
+            let carried = bench
+                .submit(0, Need::Write, 1)
+                .rule()
+                .gate
+                .carried(SessionId(0))
+                .unwrap();
+            bench.tell(GuestEvent::CarriedOut(SessionId(0)));
+            if name == 0 {
+                bench.rule();
+            }
+            assert!(carried.has_disk && bench.claim.is_none());
+
+            bench.gate = Gate::new(ClientId([2; 16]), ClaimNumber(0));
+            bench.meta.turn.0 += later_turns;
+            bench.arrive(0, name, mode);
+            bench.tell(GuestEvent::CarriedIn(SessionId(0), carried));
+            bench.submit(0, Need::Write, 2);
+            match later_turns {
+                0 => assert_eq!(bench.rule().started, [1, 2]),
+                _ => assert_eq!((bench.claim, bench.closed), (None, vec![0])),
+            }
+        }
+    }
+}

@@ -132,6 +132,12 @@ pub(crate) struct Export {
     /// Serve only this volume; may be repeated [default: all]
     #[arg(long = "volume", value_name = "NAME")]
     pub(crate) volumes: Vec<String>,
+    /// Take the sockets and connections of the export that runs at the same Unix socket, which then ends
+    #[arg(long)]
+    pub(crate) take_over: bool,
+    /// For systemd: unless process PID runs this very program, take over in the background, and wait for that
+    #[arg(long, value_name = "PID", conflicts_with = "take_over")]
+    pub(crate) replace: Option<u32>,
     #[command(flatten)]
     pub(crate) process: Process,
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use cairn_api::MetaClient;
@@ -17,8 +18,9 @@ use cairn_http::{HttpPort, serve_metrics};
 use cairn_ops::{Failure, Kind};
 use cairn_trust::Role;
 
+use super::pid_file::PidFile;
 use super::reload::Reloader;
-use super::{Settings, Shutdown, credential, shutdown_requested};
+use super::{Settings, Shutdown, credential, replace, shutdown_requested};
 use crate::args::Global;
 use crate::context::{self, named_config};
 use crate::limits::EXPORT_REPORT_DEADLINE;
@@ -27,7 +29,7 @@ use crate::serve::args::{Export, Socket};
 pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), Failure> {
     let config = named_config(global)?;
     let section = if args.block_service { "block" } else { "export" };
-    let settings = Settings::new(global.log.as_deref(), &args.process, &config.process_of(section));
+    let mut settings = Settings::new(global.log.as_deref(), &args.process, &config.process_of(section));
     let export = export_config(args, &config, &settings)?;
     if let Some(dir) = &export.dir {
         let made = DirBuilder::new().recursive(true).mode(0o755).create(dir);
@@ -48,6 +50,11 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
     if args.process.check {
         return reloader.check();
     }
+    if let Some(old) = args.replace.filter(|_| !replace::is_child()) {
+        return replace::run(old);
+    }
+    // It names the old process until that has nothing left.
+    let pid_file = settings.pid_file.take_if(|_| export.takes_over);
     // Rule B6. All threads inherit it, and I/O can wait for each of them.
     let flusher = export
         .block_devices
@@ -58,7 +65,7 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
         }
         reloader.spawn();
         super::check_level(&meta).await?;
-        serve(meta, export, metrics, shutdown).await
+        serve(meta, export, metrics, pid_file, shutdown).await
     })
 }
 
@@ -66,6 +73,7 @@ async fn serve(
     meta: MetaClient,
     config: ExportConfig,
     metrics: Option<HttpPort>,
+    pid_file: Option<PathBuf>,
     shutdown: Shutdown,
 ) -> Result<(), Failure> {
     let _metrics = match metrics {
@@ -76,7 +84,7 @@ async fn serve(
         ),
         None => None,
     };
-    let plain_tcp = config.access.plain_tcp;
+    let (plain_tcp, takes_over) = (config.access.plain_tcp, config.takes_over);
     let server = tokio::select! {
         server = ExportServer::start(meta.clone(), config) => server.map_err(start_failure)?,
         () = shutdown_requested(shutdown.clone()) => return Ok(()),
@@ -87,14 +95,38 @@ async fn serve(
             tracing::warn!("plain_tcp is set: everybody who reaches {place} can read and write the volumes");
         }
     }
-    super::systemd::ready();
+    let mut written = None;
+    let succeed = || {
+        replace::note_program();
+        if takes_over {
+            super::systemd::become_main();
+        }
+        super::systemd::ready();
+        written = pid_file.as_deref().map(PidFile::replace);
+        if let Some(Err(failure)) = &written {
+            tracing::warn!("{}", failure.what);
+        }
+    };
+    let life = async {
+        let taken = server.take_over(succeed).await;
+        match &taken {
+            Ok(()) if takes_over => tracing::info!("this process has taken the export over"),
+            Ok(()) => {}
+            Err(error) => tracing::warn!("the guests of the old process must connect again: {error}"),
+        }
+        replace::tell(taken.is_ok());
+        tokio::select! {
+            never = report(meta, &server) => match never {},
+            () = server.hand_over() => tracing::info!("a new process has taken the export over"),
+        }
+    };
     let died = |error| Failure::failed(format!("the export has ended by itself: {error}"));
     tokio::select! {
         ended = server.ended() => {
             let ended = ended.map_err(died)?;
             return Err(Failure::failed(format!("the export has ended by itself: {ended:?}")));
         }
-        never = report(meta, &server) => match never {},
+        () = life => (),
         () = shutdown_requested(shutdown) => (),
     }
     let ended = server.shut_down().await.map_err(died)?;
@@ -140,7 +172,7 @@ fn start_failure(error: ExportError) -> Failure {
         }
         ExportError::Listen(_) => Kind::Failed,
         ExportError::Start(StartError::Meta(error)) => return Failure::new(Kind::Denied, &error.message),
-        ExportError::Start(_) => Kind::Failed,
+        ExportError::Start(_) | ExportError::TakeOver(_) => Kind::Failed,
     };
     Failure::new(kind, error.to_string())
 }
@@ -199,6 +231,10 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
     }
     let unix = args.nbd_unix.clone().or(section.nbd_unix);
     let unix = unix.or_else(|| Some(dir.as_ref()?.join("nbd.sock"))).map(Listen::Unix);
+    let takes_over = args.take_over || args.replace.is_some();
+    if args.take_over && unix.is_none() {
+        return Err(Failure::usage("a take-over needs a Unix socket").hint("Start both exports with --dir DIR."));
+    }
     let tcp = args.nbd_tcp.or(section.nbd_tcp).map(Listen::Tcp);
     let listen: Vec<Listen> = unix.into_iter().chain(tcp).collect();
     if listen.is_empty() {
@@ -240,6 +276,8 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
             std::process::id()
         ),
         busy_poll: settings.busy_poll,
+        hands_over: true,
+        takes_over,
     })
 }
 

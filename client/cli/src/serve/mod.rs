@@ -18,6 +18,7 @@ pub(crate) mod node;
 mod parent;
 mod pid_file;
 pub(crate) mod reload;
+mod replace;
 mod signals;
 pub(crate) mod systemd;
 

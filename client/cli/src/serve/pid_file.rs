@@ -26,6 +26,12 @@ impl PidFile {
                 .hint(format!("Stop it first: kill {other}")));
             }
         }
+        PidFile::replace(path)
+    }
+
+    /// Takes the file from whoever has it.
+    pub(crate) fn replace(path: &Path) -> Result<PidFile, Failure> {
+        let own = std::process::id();
         let file = cairn_trust::whole_file::no_follow()
             .write(true)
             .create(true)

@@ -31,6 +31,11 @@ pub(super) fn ready() {
     });
 }
 
+/// This process is the service from now on.
+pub(super) fn become_main() {
+    notify(NotifyState::MainPid(std::process::id()));
+}
+
 /// For a server that starts its thread last.
 pub(super) async fn ready_with_thread() {
     while !pulse::has_begun() {

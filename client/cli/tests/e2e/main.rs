@@ -60,6 +60,7 @@ mod slow;
 mod stand_in;
 mod stores;
 mod support;
+mod takeover;
 mod tenants;
 mod threads;
 mod upgrade;

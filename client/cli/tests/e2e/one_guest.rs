@@ -16,7 +16,7 @@ use crate::support::export::port_after;
 use crate::support::{cairn, start_with};
 
 /// A running `qemu-io`. It connects again like a VM. Dropping it kills it.
-struct Io {
+pub(crate) struct Io {
     process: Guarded,
     output: tempfile::NamedTempFile,
     commands: usize,
@@ -32,11 +32,13 @@ impl Io {
     }
 
     fn start(place: &str) -> Io {
+        Io::with(&["--image-opts", &format!("driver=nbd,reconnect-delay=600,{place}")])
+    }
+
+    pub(crate) fn with(args: &[&str]) -> Io {
         let output = tempfile::NamedTempFile::new().unwrap();
         let mut command = Command::new("qemu-io");
-        command
-            .arg("--image-opts")
-            .arg(format!("driver=nbd,reconnect-delay=600,{place}"));
+        command.args(args);
         let process = Guarded::new(
             command
                 .stdin(Stdio::piped())
@@ -53,7 +55,7 @@ impl Io {
         io
     }
 
-    fn send(&mut self, command: &str) {
+    pub(crate) fn send(&mut self, command: &str) {
         self.process
             .child()
             .stdin
@@ -66,7 +68,7 @@ impl Io {
 
     /// What it has printed for the last command.
     #[track_caller]
-    fn answer(&self) -> String {
+    pub(crate) fn answer(&self) -> String {
         let parts = || {
             Vec::from_iter(
                 std::fs::read_to_string(self.output.path())
@@ -85,7 +87,7 @@ impl Io {
 
     /// Reads or writes a block that is full of this byte.
     #[track_caller]
-    fn does(&mut self, verb: &str, byte: u8) -> &mut Io {
+    pub(crate) fn does(&mut self, verb: &str, byte: u8) -> &mut Io {
         self.send(&format!("{verb} -P {byte} 1M 4k"));
         let answer = self.answer();
         assert!(answer.contains("4096/4096") && !answer.contains("failed"), "{answer}");
@@ -117,7 +119,7 @@ fn restart_export(dev: &mut Dev) {
 }
 
 #[track_caller]
-fn wait_unused(dev: &Dev, volume: &str) {
+pub(crate) fn wait_unused(dev: &Dev, volume: &str) {
     let shown = || json(dev, &["volume", "show", volume]);
     let is_unused = || shown().get("guest").is_some_and(|guest| guest.is_null()) && !is_held(dev, volume);
     assert!(wait_until(PROGRAM_BOUND, is_unused), "{}", shown());

@@ -26,6 +26,7 @@ use crate::nbd::protocol::{
     CloseReason, ExportInfo, Input, Negotiated, RequestToken, Transmission, TransmissionLimits,
 };
 use crate::shared::Shared;
+use crate::takeover::{Client, Disk, Member};
 
 /// Of the export's own operation.
 const OWN_TAG: Tag = Tag(usize::MAX);
@@ -34,12 +35,13 @@ const WAITS_FOR_META: &str = "the metadata servers have not answered yet";
 type Reply = oneshot::Sender<Result<VolumeReply, VolumeError>>;
 
 pub(super) enum Order {
-    /// Opens a disk. Nothing is taken yet.
-    Open(String, Lookup),
+    /// Opens a disk. Nothing is taken yet. A take-over has described it already.
+    Open(String, Lookup, Option<Box<VolumeDescription>>),
     /// Becomes its guest, as soon as it is open.
     Begin(BlockDevice),
     /// Serves a socket. Tells when all its operations have ended, and whether the kernel has removed the device.
-    Serve(UnixStream, bool, oneshot::Sender<bool>),
+    /// The bytes were read from it already.
+    Serve(UnixStream, Vec<u8>, bool, oneshot::Sender<bool>),
     Submit(VolumeOp, Reply),
     /// Fails all requests from now on, for this reason.
     Fail(String),
@@ -71,7 +73,12 @@ pub(super) struct Handle {
 }
 
 impl Handle {
-    pub(super) fn start(export: &Arc<Shared>) -> Handle {
+    /// `disk` is that of a recorded device, which may never be opened.
+    pub(super) fn start(export: &Arc<Shared>, disk: Option<Disk>) -> Handle {
+        let member = export.members.add();
+        if let Some(disk) = disk {
+            member.enter(disk);
+        }
         let (sender, orders) = mpsc::unbounded_channel();
         let (status, receiver) = watch::channel(Status {
             address: None,
@@ -88,6 +95,7 @@ impl Handle {
             orders,
             status,
             wanted: None,
+            member,
             describe_at: None,
             guest: None,
             stage: Stage::Opening,
@@ -145,6 +153,7 @@ struct Connection {
     status: watch::Sender<Status>,
     wanted: Option<(String, Lookup)>,
     describe_at: Option<Time>,
+    member: Member,
     guest: Option<BlockDevice>,
     stage: Stage,
     link: Option<Link>,
@@ -175,9 +184,13 @@ impl Frontend for Connection {
     fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
         let may_read = matches!(event, Event::Turn);
         if !matches!(event, Event::Turn | Event::Resume) {
+            if self.member.follow(cx, &event) && self.member.must_leave() {
+                self.member.leave(cx);
+                return Flow::Close;
+            }
             // Orders wait after `open`, for the frontend may be about to move.
             if let Event::Described(answer) = event {
-                self.described(cx, answer);
+                self.described(cx, self.export.members.screen(answer));
                 return Flow::Wait;
             }
             if !self.act(cx, event) {
@@ -185,7 +198,11 @@ impl Frontend for Connection {
             }
         }
         self.advance(cx);
-        self.drive(cx, may_read)
+        let flow = self.drive(cx, may_read);
+        if self.member.is_awaited() {
+            self.come_to_rest(cx);
+        }
+        flow
     }
 
     fn complete(&mut self, tag: Tag, result: Result<VolumeReply, VolumeError>) {
@@ -233,21 +250,29 @@ impl Connection {
             _ => {}
         }
         while let Ok(order) = self.orders.try_recv() {
+            let may_move = matches!(order, Order::Open(_, _, Some(_)));
             self.obey(cx, order);
+            if may_move {
+                break;
+            }
         }
         !self.orders.is_closed() || !self.orders.is_empty()
     }
 
     fn obey(&mut self, cx: &mut Context<'_>, order: Order) {
         match order {
-            Order::Open(name, lookup) => {
-                cx.describe(&name, lookup);
+            Order::Open(name, lookup, described) => {
+                match described {
+                    Some(volume) => self.described(cx, Ok(volume)),
+                    None => cx.describe(&name, lookup),
+                }
                 self.wanted = Some((name, lookup));
             }
+
             Order::Begin(guest) => self.guest = Some(guest),
-            Order::Serve(socket, read_only, ended) => {
+            Order::Serve(socket, unread, read_only, ended) => {
                 assert!(self.link.is_none(), "a device has one socket at a time");
-                let link = self.link.insert(Link::new(socket, read_only, ended));
+                let link = self.link.insert(Link::new(socket, &unread, read_only, ended));
                 link.is_broken = cx
                     .watch(0, &link.stream, Interest::READABLE | Interest::WRITABLE)
                     .is_err();
@@ -293,12 +318,19 @@ impl Connection {
     fn described(&mut self, cx: &mut Context<'_>, answer: Result<Box<VolumeDescription>, OpenError>) {
         let error = match answer {
             _ if self.stage != Stage::Opening => return,
-            Ok(volume) => return cx.open(volume),
+            Ok(volume) => {
+                let read_only = self.export.is_read_only(&volume.name)
+                    || self.guest.as_ref().is_some_and(|it| it.plug == Plug::ReadOnly);
+                if self.member.enter(Disk::new(disk_id(&volume), &volume.name, read_only)) {
+                    return cx.open(volume);
+                }
+                OpenError::Shutdown
+            }
             Err(error) => error,
         };
         let refusal: Option<fn(String) -> AttachError> = match error {
             OpenError::NotFound(_) => Some(AttachError::NotFound),
-            OpenError::Unreachable(_) | OpenError::Shutdown => None,
+            OpenError::Unreachable(_) | OpenError::Withheld | OpenError::Shutdown => None,
             _ => Some(AttachError::Refused),
         };
         self.status
@@ -325,6 +357,16 @@ impl Connection {
         }
     }
 
+    /// Tells the take-over when the last open request is answered.
+    fn come_to_rest(&mut self, cx: &Context<'_>) {
+        let Some((link, guest)) = self.link.as_mut().zip(self.guest.as_ref()) else {
+            return self.member.rest(cx);
+        };
+        if let Some(unread) = link.transmission.park() {
+            self.member.pack(cx, Client::Block(guest.name.0), unread, &link.stream);
+        }
+    }
+
     fn advance(&mut self, cx: &mut Context<'_>) {
         if self.stage == Stage::Opening
             && cx.is_open()
@@ -345,6 +387,7 @@ impl Connection {
 
     fn drive(&mut self, cx: &mut Context<'_>, may_read: bool) -> Flow {
         if let Some(link) = self.link.as_mut().filter(|link| !link.is_broken) {
+            link.transmission.set_paused(self.member.is_paused());
             link.is_broken = link.drive(cx, self.stage, may_read).is_err();
             cx.hold(link.transmission.held_bytes());
             if link.is_removed {
@@ -371,7 +414,7 @@ impl Connection {
 }
 
 impl Link {
-    fn new(socket: UnixStream, read_only: bool, ended: oneshot::Sender<bool>) -> Link {
+    fn new(socket: UnixStream, unread: &[u8], read_only: bool, ended: oneshot::Sender<bool>) -> Link {
         // The volume checks each request against the size that it has then.
         let size = u64::MAX;
         let negotiated = Negotiated {
@@ -383,7 +426,7 @@ impl Link {
         Link {
             stream: Stream::Unix(mio::net::UnixStream::from_std(socket)),
             readiness: Readiness::default(),
-            transmission: Transmission::new(negotiated, &[], TransmissionLimits::default()),
+            transmission: Transmission::new(negotiated, unread, TransmissionLimits::default()),
             is_broken: false,
             is_removed: false,
             has_answered: false,

@@ -5,13 +5,15 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::{fmt, io};
 
+use cairn_client::core::api::VolumeDescription;
+use cairn_client::driver::OpenError;
 use cairn_client::frontend::{DiskId, Lookup, Plug};
-use cairn_proto::ids::{ClusterId, GuestName, VolumeId};
+use cairn_proto::ids::{ClusterId, GuestName, Layer, VolumeId};
 use metrics::{counter, gauge};
 use rustix::net::{RecvFlags, recv};
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
-use tokio::sync::RwLock;
+use tokio::sync::{RwLock, oneshot};
 
 use super::connection::{Handle, Order};
 use super::keeper::{Hangup, Keeper, wait};
@@ -21,6 +23,7 @@ use crate::AttachError;
 use crate::limits::{BLOCK_DEVICES_MAX, BLOCK_LABEL_BYTES_MAX};
 use crate::listen::make_own_dir;
 use crate::shared::Shared;
+use crate::takeover::{self, Client, Parcel};
 
 pub(crate) struct Devices {
     export: Arc<Shared>,
@@ -33,6 +36,8 @@ pub(crate) struct Devices {
 #[derive(Default)]
 struct Table {
     by_guest: BTreeMap<String, Arc<Keeper>>,
+    /// Those that are not taken up yet.
+    awaited: Vec<Record>,
     /// Attaches of one disk take turns.
     turns: BTreeMap<DiskId, Weak<tokio::sync::Mutex<()>>>,
 }
@@ -65,20 +70,71 @@ impl Devices {
         for state in [State::Serving, State::Waiting, State::Following, State::Lost] {
             gauge!("cairn_export_block_devices", "state" => state.to_string()).increment(0);
         }
-        found.into_iter().for_each(|record| devices.take_up(record));
+        if devices.export.is_accepting() {
+            devices.table().awaited = found;
+            devices.take_up(|_| true, &BTreeMap::new(), Vec::new());
+        }
         Ok(devices)
     }
 
-    fn take_up(self: &Arc<Self>, record: Record) {
-        let (keeper, device) = (self.keeper(Handle::start(&self.export), record.clone()), &record.device);
-        keeper.begin(Plug::Resumed);
-        if device.state == State::Lost {
-            keeper.handle.send(Order::Fail(device.reason.clone()));
-        } else if record.has_device() && device.driver == Driver::Nbd {
-            tracing::info!(volume = device.name, "taking up {}", device.path.display());
-            keeper.handle.send(Order::Open(device.name.clone(), record.lookup()));
+    /// Finds the recorded devices that this process does not serve.
+    pub(crate) fn find_records(&self) -> io::Result<()> {
+        let (mut found, mut table) = (self.records.load()?, self.table());
+        table.by_guest.retain(|_, it| it.handle.status.has_changed().is_ok());
+        found.retain(|it| !table.by_guest.contains_key(&it.device.guest));
+        table.awaited = found;
+        Ok(())
+    }
+
+    /// Takes up the found devices of some volumes, with the sockets that the old process has sent.
+    pub(crate) fn take_up(
+        self: &Arc<Self>,
+        is_given: impl Fn(u64) -> bool,
+        prepared: &BTreeMap<DiskId, Box<VolumeDescription>>,
+        mut parcels: Vec<Parcel>,
+    ) {
+        let records = Vec::from_iter(self.table().awaited.extract_if(.., |it| is_given(it.device.volume)));
+        for mut record in records {
+            self.records.refresh(&mut record);
+            let (device, client) = (&record.device, Client::Block(record.guest().0));
+            let parcel = parcels.extract_if(.., |it| it.state.client == client).next();
+            let id = (VolumeId(device.volume), record.snapshot.map(Layer));
+            let disk = takeover::Disk::new(id, &device.name, device.read_only);
+            let keeper = self.keeper(Handle::start(&self.export, Some(disk)), record.clone());
+            keeper.begin(Plug::Resumed);
+            if device.state == State::Lost {
+                keeper.handle.send(Order::Fail(device.reason.clone()));
+            } else if parcel.as_ref().is_some_and(|it| it.state.is_refused) {
+                keeper.handle.send(Order::Fail("it has lost its disk".to_string()));
+            } else if record.has_device() && (device.driver == Driver::Nbd || parcel.is_some()) {
+                tracing::info!(volume = device.name, "taking up {}", device.path.display());
+                keeper.handle.send(Order::Open(
+                    device.name.clone(),
+                    record.lookup(),
+                    prepared.get(&id).cloned(),
+                ));
+            }
+            let hangup = parcel.map(|Parcel { state, socket }| {
+                let (ended, hangup) = oneshot::channel();
+                keeper
+                    .handle
+                    .send(Order::Serve(socket.into(), state.unread, device.read_only, ended));
+                hangup
+            });
+            self.keep(keeper, hangup);
         }
-        self.keep(keeper, None);
+    }
+
+    /// A take-over has failed. Takes up the devices that the new process had.
+    pub(crate) async fn serve_on(self: &Arc<Self>) {
+        // A resize that has kept `end` waiting may still run.
+        if *self.is_ending.read().await {
+            *self.is_ending.write().await = false;
+        }
+        match self.find_records() {
+            Ok(()) => self.take_up(|_| true, &BTreeMap::new(), Vec::new()),
+            Err(error) => tracing::error!("block devices wait until the export is restarted: {error}"),
+        }
     }
 
     /// Waits for the resizes that run, and lets no more begin.
@@ -87,7 +143,11 @@ impl Devices {
     }
 
     pub(crate) async fn answer(self: &Arc<Self>, call: Call, caller: &UnixStream) -> Result<Value, AttachError> {
+        let awaited = self.table().awaited.clone();
         let find = |guest: &str| {
+            if awaited.iter().any(|it| it.device.guest == guest) {
+                return Err(AttachError::Unavailable(format!("{}: try again", OpenError::Withheld)));
+            }
             self.table()
                 .by_guest
                 .get(guest)
@@ -96,7 +156,15 @@ impl Devices {
         };
         Ok(match call {
             Call::Attach(request) => json!(self.attach(&request, caller).await?),
-            Call::List => json!(Vec::from_iter(self.keepers().iter().map(|it| it.device()))),
+            Call::List => {
+                let awaited = awaited
+                    .iter()
+                    .filter(|it| it.has_device())
+                    .map(|it| it.clone().waiting(&OpenError::Withheld.to_string()));
+                json!(Vec::from_iter(
+                    self.keepers().iter().map(|it| it.device()).chain(awaited)
+                ))
+            }
             Call::Grow(guest) => json!(self.grow(&*find(&guest)?).await?),
             Call::Retire(guest) => {
                 let keeper = find(&guest)?;
@@ -180,8 +248,8 @@ impl Devices {
 
     /// All users of the disk in this export learn its size from that.
     async fn open(&self, name: String, lookup: Lookup) -> Result<(Handle, DiskId, String), AttachError> {
-        let handle = Handle::start(&self.export);
-        handle.send(Order::Open(name, lookup));
+        let handle = Handle::start(&self.export, None);
+        handle.send(Order::Open(name, lookup, None));
         let status = wait(&handle, |it| it.disk.is_some() || it.refusal.is_some()).await?;
         match status.disk {
             Some((disk, name)) => Ok((handle, disk, name)),

@@ -245,7 +245,8 @@ impl Keeper {
     fn serve_socket(&self) -> io::Result<(UnixStream, Hangup)> {
         let (record, (ended, hangup)) = (self.record(), oneshot::channel());
         let (own, theirs) = kernel::socket_pair(&record.device)?;
-        self.handle.send(Order::Serve(own, record.device.read_only, ended));
+        self.handle
+            .send(Order::Serve(own, Vec::new(), record.device.read_only, ended));
         Ok((theirs, hangup))
     }
 

@@ -75,6 +75,15 @@ impl Records {
         Ok(records)
     }
 
+    /// Takes over what another process has noted since [`load`](Self::load).
+    pub(super) fn refresh(&self, record: &mut Record) {
+        let bytes = fs::read(self.file(record)).unwrap_or_default();
+        if let Ok(mut fresh) = serde_json::from_slice::<Record>(&bytes) {
+            fresh.device.path = std::mem::take(&mut record.device.path);
+            *record = fresh;
+        }
+    }
+
     pub(super) fn save(&self, record: &Record) -> io::Result<()> {
         let file = self.file(record);
         let new = file.with_extension("new");

@@ -31,13 +31,23 @@ pub struct Libvirt {
     pub helper_socket: PathBuf,
 }
 
-/// Runs for as long as the export does.
+/// Runs for as long as the export does. During a take-over only one of the two processes does this work.
 pub(crate) async fn tend(export: Arc<Shared>, meta: MetaClient, id: ExportId) {
-    tokio::join!(
-        report(&export, meta.with_deadline(GUEST_REPORT_DEADLINE), id),
-        look_around(&export),
-        reconnect::run(&export)
-    );
+    let meta = meta.with_deadline(GUEST_REPORT_DEADLINE);
+    loop {
+        export.until_accepting(true).await;
+        let work = async {
+            tokio::join!(
+                report(&export, meta.clone(), id),
+                look_around(&export),
+                reconnect::run(&export)
+            )
+        };
+        tokio::select! {
+            _ = work => {}
+            () = export.until_accepting(false) => {}
+        }
+    }
 }
 
 async fn report(export: &Arc<Shared>, meta: MetaClient, id: ExportId) {

@@ -88,7 +88,7 @@ impl State {
 impl Roster {
     pub(crate) fn new(libvirt: Option<&Libvirt>) -> Roster {
         let file = libvirt.and_then(|libvirt| Some(libvirt.state_dir.as_ref()?.join("guests")));
-        let mut state = State {
+        let state = State {
             plugged: Slab::new(),
             sizes: Vec::new(),
             guests: BTreeMap::new(),
@@ -96,15 +96,25 @@ impl Roster {
             is_unsaved: false,
             heard: Instant::now(),
         };
-        let text = file.as_ref().and_then(|file| fs::read_to_string(file).ok());
-        for line in text.unwrap_or_default().lines() {
-            state.read(line);
-        }
-        Roster {
+        let roster = Roster {
             is_for_libvirt: libvirt.is_some(),
             file: file.map(Mutex::new),
             state: Mutex::new(state),
             changed: Notify::new(),
+        };
+        roster.load();
+        roster
+    }
+
+    /// Reads what the former process has saved. This one must have no connection yet.
+    pub(crate) fn load(&self) {
+        let Some(file) = &self.file else { return };
+        let text = fs::read_to_string(&*file.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut state = self.state();
+        (state.sizes, state.guests, state.links) = Default::default();
+        state.heard = Instant::now();
+        for line in text.unwrap_or_default().lines() {
+            state.read(line);
         }
     }
 

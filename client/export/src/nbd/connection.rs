@@ -4,6 +4,7 @@
 
 mod admission;
 mod options;
+mod takeover;
 
 use std::io;
 use std::sync::Arc;
@@ -16,17 +17,23 @@ use cairn_client::frontend::{
     Cause, Context, Departure, DiskId, Event, FileEvent, Flow, Frontend, Interest, Lookup, Tag,
 };
 use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
+use cairn_proto::guests::Guest;
 use cairn_proto::time::Time;
 use cairn_trust::Distrust;
 use cairn_wire::outbox::Outbox;
 
 pub(crate) use self::admission::Admission;
 use self::admission::{Caller, Displaced};
+pub(crate) use self::takeover::adopt;
 use super::channel::Channel;
 use super::protocol::{CloseReason, Handshake, Input, Negotiated, RequestToken, Transmission};
 use crate::access::Pass;
 use crate::limits::{HANDSHAKE_IDLE, PROBE_BYTES_MAX, PROBES_MAX};
 use crate::shared::{Counted, Shared};
+use crate::takeover::Member;
+
+/// The tag of the export's own first read, after a take-over.
+const CLAIM: Tag = Tag(usize::MAX);
 
 enum Stage {
     Handshake(Box<Handshake>),
@@ -66,6 +73,11 @@ pub(super) struct Connection {
     /// Until when it must have spoken, during the handshake. An unauthenticated peer must have its pass by then.
     deadline: Time,
     closing: Option<CloseReason>,
+    guest: Guest,
+    member: Member,
+    /// What the old process has told of it, until the volume is open.
+    adopted: Option<Box<crate::takeover::Connection>>,
+    is_claiming: bool,
 }
 
 /// Why a connection is over.
@@ -95,13 +107,34 @@ impl Frontend for Connection {
     fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         cx.watch(0, &self.channel.stream, Interest::READABLE | Interest::WRITABLE)?;
         self.welcome(cx);
-        Ok(())
+        self.open_adopted(cx)
     }
 
     fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
+        if self.member.follow(cx, &event) {
+            if self.member.must_leave() {
+                self.member.leave(cx);
+                self.channel.close(cx.calls());
+                self.leave_pending(cx);
+                return Flow::Close;
+            }
+            if let Stage::Transmission(transmission) = &mut self.stage {
+                transmission.set_paused(self.member.is_paused());
+                // A tick takes no requests.
+                cx.address().send(());
+            }
+        }
+        // All that the client does meanwhile is for the process that goes on, also its goodbye.
+        let is_parked = self.member.is_paused() && !self.member.is_awaited();
+        if is_parked && !cx.is_draining() && !matches!(event, Event::Close(_)) {
+            return Flow::Wait;
+        }
         if let Err(over) = self.act(cx, event) {
             self.end(cx, &over);
             return Flow::Close;
+        }
+        if self.member.is_awaited() {
+            self.come_to_rest(cx);
         }
         if let Stage::Transmission(transmission) = &self.stage {
             cx.hold(transmission.held_bytes());
@@ -114,7 +147,10 @@ impl Frontend for Connection {
         let Stage::Transmission(transmission) = &mut self.stage else {
             panic!("a result for a connection in its handshake");
         };
-        transmission.complete(RequestToken(tag.0), result);
+        match tag {
+            CLAIM => self.is_claiming = false,
+            _ => transmission.complete(RequestToken(tag.0), result),
+        }
     }
 
     fn may_open(&self, volume: &VolumeDescription) -> bool {
@@ -149,6 +185,10 @@ impl Connection {
             probes: PROBES_MAX,
             deadline: now + HANDSHAKE_IDLE,
             closing: None,
+            guest: Guest::default(),
+            member: export.members.add(),
+            adopted: None,
+            is_claiming: false,
             export,
         })
     }
@@ -159,7 +199,7 @@ impl Connection {
             Event::Tick => return self.tick(cx),
             Event::Listed(answer) => self.listed(answer),
             Event::Bases(_, answer) => self.bitmaps_listed(answer),
-            Event::Described(answer) => self.described(cx, answer),
+            Event::Described(answer) => self.described(cx, self.export.members.screen(answer)),
             Event::Opened(volume) => self.start_transmission(cx, &*volume.map_err(Over::Full)?),
             Event::Message(message) if message.is::<Displaced>() => {
                 return Err(Over::Unauthenticated("a newer connection took its place"));
@@ -286,6 +326,7 @@ impl Connection {
     fn take_now_or_never(&mut self) {
         if let Stage::Transmission(transmission) = &mut self.stage
             && self.readiness.closed
+            && !self.member.is_paused()
             && matches!(self.channel.stream, Stream::Tcp(_))
             && transmission.read_target().is_none()
         {
@@ -381,6 +422,9 @@ impl Connection {
         let Stage::Transmission(transmission) = &mut self.stage else {
             return false;
         };
+        if self.member.is_awaited() {
+            transmission.set_paused(false);
+        }
         for _ in 0..ROUNDS_MAX {
             while let Some(input) = transmission.next_input() {
                 self.said_goodbye |= matches!(input, Input::End(CloseReason::Finished));

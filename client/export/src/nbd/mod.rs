@@ -9,5 +9,5 @@ mod connection;
 mod places;
 mod port;
 
-pub(crate) use connection::Admission;
+pub(crate) use connection::{Admission, adopt};
 pub(crate) use port::Port;

@@ -30,7 +30,7 @@ impl Port {
         let place = self.listener.place();
         // No certificate counts until meta has told the revoked keys.
         let needs_certificate = matches!(place, Listen::Tcp(_)) && !self.export.config.access.plain_tcp;
-        self.is_stalled = needs_certificate && !cx.identity().is_revoked_known();
+        self.is_stalled = (needs_certificate && !cx.identity().is_revoked_known()) || !self.export.is_accepting();
         if self.is_stalled {
             return Flow::Wait;
         }

@@ -29,6 +29,7 @@ use crate::access::Pass;
 use crate::guests::{Link, Plug};
 use crate::limits::{REMOVED_MEMORY_KEPT, RING_REQUESTS_PER_TURN};
 use crate::shared::{Counted, Shared, split_name};
+use crate::takeover::{self, Member};
 
 /// The number under which the socket is watched. The eventfd that kicks a ring has the ring's number.
 const SOCKET: usize = RINGS_MAX;
@@ -49,6 +50,7 @@ pub(super) struct Connection {
     _linked: Arc<()>,
     readiness: Readiness,
     sitting: Sitting,
+    member: Member,
     /// Keeps the volume from being deleted, until the guest's claim does.
     plug: Option<Plug>,
     /// The size that the export remembers of the disk.
@@ -101,7 +103,12 @@ impl Frontend for Connection {
         let acted = self.act(cx, event);
         if let Some(over) = self.mapper.is_lost().then_some(Over::MemoryLost).or(acted.err()) {
             self.end(cx, &over);
+            self.member.leave(cx);
             return Flow::Close;
+        }
+        if self.member.is_awaited() && self.device.is_idle() && matches!(self.session, Session::None | Session::Serving)
+        {
+            self.member.rest(cx);
         }
         cx.hold(self.device.held_bytes());
         if self.poll() { Flow::Again } else { Flow::Wait }
@@ -190,6 +197,7 @@ impl Connection {
                     .plug(&disk_name, format!("{} at {}", guest.words, export.config.words))
             }),
             noted_bytes: 0,
+            member: export.members.add(),
             name: name.to_string(),
             channel: Channel::new(stream),
             // These two users can end the export anyway.
@@ -212,6 +220,9 @@ impl Connection {
     }
 
     fn act(&mut self, cx: &mut Context<'_>, event: Event) -> Result<(), Over> {
+        if self.member.follow(cx, &event) && self.member.must_leave() {
+            return Err(Over::Shutdown);
+        }
         match event {
             Event::Close(Cause::Io(error)) => return Err(error.into()),
             Event::Close(Cause::Shutdown | Cause::Outdated) => return Err(Over::Shutdown),
@@ -223,11 +234,18 @@ impl Connection {
             }
             Event::Tick => self.tick(cx)?,
             // Nobody reads the eventfds. So a new thread hears at once of each ring that was ever kicked.
-            Event::Described(Ok(volume)) => {
-                cx.open(volume);
-                return Ok(());
-            }
-            Event::Described(answer) | Event::Opened(answer) => self.take_disk(cx, answer)?,
+            Event::Described(answer) => match self.export.members.screen(answer) {
+                Ok(volume) => {
+                    let disk = takeover::Disk::new(
+                        disk_id(&volume),
+                        &self.disk_name,
+                        self.export.is_read_only(&self.disk_name),
+                    );
+                    return self.member.enter(disk).then(|| cx.open(volume)).ok_or(Over::Shutdown);
+                }
+                failed => self.take_disk(cx, failed)?,
+            },
+            Event::Opened(answer) => self.take_disk(cx, answer)?,
             Event::HandedOver if matches!(self.session, Session::HandingOver(_)) => self.end_handover(),
             _ => {}
         }
@@ -236,7 +254,7 @@ impl Connection {
 
     /// It takes new messages and requests only in its turn: a guest can fill its ring as fast as the ring is emptied.
     fn drive(&mut self, cx: &mut Context<'_>, has_turn: bool) -> Result<(), Over> {
-        self.is_blocked = cx.is_draining();
+        self.is_blocked = cx.is_draining() || self.member.is_paused();
         // The volume was being closed for another guest, and is open again now.
         if let (Session::Wanted(rings), Disk::Open(_), false) = (self.session, self.disk, self.is_blocked) {
             self.begin_session(cx, rings);

@@ -13,4 +13,4 @@ mod mapping;
 mod seat;
 mod sockets;
 
-pub(crate) use sockets::{Sockets, socket_file, socket_name};
+pub(crate) use sockets::{Sockets, pass_sockets, socket_file, socket_name, take_sockets};

@@ -12,13 +12,14 @@ use cairn_client::driver::socket::Stream;
 use cairn_client::frontend::{Context, Event, FileEvent, Flow, Frontend, Interest};
 use cairn_proto::time::Time;
 use slab::Slab;
+use tokio::sync::oneshot;
 
 use super::connection::Connection;
 use super::seat::Seat;
 use crate::control::{AttachError, Request, Verb, is_socket_name};
 use crate::guests::Link;
 use crate::limits::{SOCKET_KEPT, SOCKETS_CHECKED_PER_TICK, VHOST_SOCKETS_MAX};
-use crate::listen::{Listener, make_own_dir};
+use crate::listen::{Listen, Listener, Passed, make_own_dir};
 use crate::shared::{Shared, split_name};
 
 const SUFFIX: &str = ".sock";
@@ -34,6 +35,32 @@ pub(crate) struct Sockets {
     ready: BTreeSet<usize>,
     /// The one whose file was checked last.
     checked: usize,
+    /// Otherwise the other process of a take-over has the directory.
+    is_active: bool,
+    /// Those of the old process, while the directory is read.
+    passed: Vec<Passed>,
+}
+
+enum Takeover {
+    Pass(oneshot::Sender<io::Result<Vec<Passed>>>),
+    Take(Vec<Passed>),
+}
+
+/// Stops serving the sockets, and returns them.
+pub(crate) async fn pass_sockets(export: &Shared) -> io::Result<Vec<Passed>> {
+    let Some(sockets) = export.vhost_sockets.get() else {
+        return Ok(Vec::new());
+    };
+    let (reply, passed) = oneshot::channel();
+    sockets.send(Takeover::Pass(reply));
+    passed.await.map_err(io::Error::other)?
+}
+
+/// Serves the sockets that the directory has now.
+pub(crate) fn take_sockets(export: &Shared, passed: Vec<Passed>) {
+    if let Some(sockets) = export.vhost_sockets.get() {
+        sockets.send(Takeover::Take(passed));
+    }
 }
 
 /// The socket of one disk.
@@ -50,18 +77,21 @@ impl Frontend for Sockets {
     /// Makes the directory of the sockets, and serves those that are there.
     fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         self.export.vhost_sockets.get_or_init(|| cx.address());
-        let dir = &self.dir;
-        for name in left_names(dir).map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))? {
-            if let Err(error) = self.attach(cx, &name) {
-                tracing::warn!("`{name}` is not served over vhost-user: {error}");
-            }
+        if self.export.is_accepting() {
+            self.activate(cx)
+        } else {
+            Ok(())
         }
-        Ok(())
     }
 
     fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
         match event {
             _ if cx.is_draining() => Flow::Close,
+            Event::Message(message) if message.is::<Takeover>() => {
+                self.take_step(cx, *message.downcast().expect("it was just seen"));
+                Flow::Again
+            }
+            _ if !self.is_active => Flow::Wait,
             Event::Tick if self.export.config.libvirt.is_some() => {
                 self.check_some(cx);
                 self.accept(cx)
@@ -99,6 +129,36 @@ impl Sockets {
             sockets: Slab::new(),
             ready: BTreeSet::new(),
             checked: 0,
+            is_active: false,
+            passed: Vec::new(),
+        }
+    }
+
+    fn activate(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        self.is_active = true;
+        let dir = &self.dir;
+        for name in left_names(dir).map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))? {
+            if let Err(error) = self.attach(cx, &name) {
+                tracing::warn!("`{name}` is not served over vhost-user: {error}");
+            }
+        }
+        Ok(())
+    }
+
+    fn take_step(&mut self, cx: &mut Context<'_>, step: Takeover) {
+        match step {
+            Takeover::Pass(reply) => {
+                self.is_active = false;
+                let listeners = self.sockets.iter().map(|(_, socket)| &socket.listener);
+                let _ = reply.send(listeners.map(|it| it.pass(it.place())).collect());
+            }
+            Takeover::Take(passed) => {
+                self.passed = passed;
+                if let Err(error) = self.activate(cx) {
+                    tracing::warn!("can't serve the vhost-user sockets: {error}");
+                }
+                self.passed.clear();
+            }
         }
     }
 
@@ -128,7 +188,10 @@ impl Sockets {
         if self.sockets.len() >= VHOST_SOCKETS_MAX {
             return refused(format!("this export has {VHOST_SOCKETS_MAX} sockets: detach some"));
         }
-        let listener = Listener::lasting(&path, self.export.config.access.socket).map_err(|error| failed(&error))?;
+        let listener = match Listener::inherit(&Listen::Unix(path.clone()), &mut self.passed) {
+            Some(listener) => listener,
+            None => Listener::lasting(&path, self.export.config.access.socket).map_err(|error| failed(&error))?,
+        };
         let watched = cx.watch(self.sockets.vacant_key(), &listener, Interest::READABLE);
         watched.map_err(|error| failed(&error))?;
         let (name, seat) = (name.to_string(), Seat::default());

@@ -96,6 +96,15 @@ end_writes() {
   dmesg | refused '^$' grep -iE 'I/O error|fs error|read-only|shut(ting )?down filesystem'
 }
 
+# The kernel keeps its sockets, so it logs nothing of them.
+take_over() {
+  local old before
+  old=$(</run/cairn.pid) before=$(dmesg | grep -E 'nbd.*(failed|reconnected)' || true)
+  start_export /run/cairn --take-over
+  await test ! -e "/proc/$old"
+  [[ $(dmesg | grep -E 'nbd.*(failed|reconnected)' || true) == "$before" ]]
+}
+
 short() {
   modprobe -r nbd
   refused 'modprobe nbd' attach demo
@@ -108,7 +117,40 @@ short() {
   kill_export /run/cairn TERM
   start_export
   writes_go_on
+  take_over
+  writes_go_on
   end_writes
+}
+
+b1_a_take_over_moves_each_device() {
+  create moved 8M --encrypt
+  create kept 8M
+  lost=$(attach moved)
+  one=$(attach moved --family other --force)
+  put "$one" old
+  cairn snapshot create moved@old >/dev/null
+  snapshot=$(attach moved@old) reader=$(attach moved --read-only)
+  take_over
+  put "$one" new
+  has "$reader" new
+  has "$snapshot" old
+  is "$lost" lost
+  refused 'Input/output' put "$lost" never
+
+  # A reader holds the take-over up, and the new process dies with the devices.
+  for each in guest:write reader:read; do
+    stdbuf -oL qemu-io -f raw "nbd+unix:///kept:${each%:*}?socket=/run/cairn/nbd.sock" -c "${each#*:} 1M 4k" \
+      -c 'sleep 600000' >"/run/$each" 2>&1 &
+    await grep 4096/4096 "/run/$each"
+  done
+  old=$(</run/cairn.pid)
+  start_export /run/cairn --take-over
+  await is "$one" serving
+  kill_export
+  echo "$old" >/run/cairn.pid
+  has "$one" new
+  jobs -p | xargs kill
+  for each in "$lost" "$one" "$snapshot" "$reader"; do detach "$each"; done
 }
 
 b1_a_new_export_takes_up_each_device() {
@@ -392,6 +434,14 @@ the_service_and_the_doctor() {
   device=$(cairn attach demo --block)
   put "$device" one
   systemctl reload cairn-block
+  # Through an overlay the program is another file.
+  old=$(systemctl show -P MainPID cairn-block)
+  mount --mkdir -t overlay -o "lowerdir=$(dirname "$(readlink /usr/bin/cairn)"):/etc/cairn" next /run/next
+  ln -sf /run/next/cairn /usr/bin/
+  systemctl reload cairn-block
+  await test ! -e "/proc/$old"
+  has "$device" one
+  says '^0$' systemctl show -P NRestarts cairn-block
   systemctl restart cairn-block
   has "$device" one
   systemctl kill -s KILL cairn-block

@@ -11,7 +11,7 @@ use cairn_testkit::wait::wait_until;
 /// A process of `cairn serve export`. Dropping it kills it.
 pub(crate) struct Export {
     log: tempfile::NamedTempFile,
-    _process: Guarded,
+    process: Guarded,
 }
 
 impl Export {
@@ -27,13 +27,37 @@ impl Export {
             serves() || process.child().try_wait().unwrap().is_some()
         });
         assert!(serves(), "the export does not serve:\n{}", text());
-        Export { log, _process: process }
+        Export { log, process }
     }
 
     /// An export that wants TLS, on a free port.
     #[track_caller]
     pub(crate) fn with_tls(dev: &Dev) -> Export {
         Export::start(&mut dev.cairn(&["serve", "export", "--nbd-tcp", "127.0.0.1:0"]))
+    }
+
+    pub(crate) fn pid(&self) -> i32 {
+        self.process.pid()
+    }
+
+    /// Waits until it has ended by itself, in order.
+    #[track_caller]
+    pub(crate) fn expect_end(mut self) {
+        assert!(
+            self.process.wait(PROGRAM_BOUND).is_some_and(|it| it.success()),
+            "{}",
+            self.log()
+        );
+    }
+
+    /// Waits until it has logged this text so often.
+    #[track_caller]
+    pub(crate) fn expect_log(&self, text: &str, count: usize) {
+        assert!(
+            wait_until(PROGRAM_BOUND, || self.log().matches(text).count() >= count),
+            "{}",
+            self.log()
+        );
     }
 
     /// All that it has logged.

@@ -53,14 +53,18 @@ fn a_guest_works_on_while_its_export_is_killed_and_replaced_ten_times() {
                     run(dev.cairn(&["volume"]).args(line.split(' '))).expect_success();
                 }
             }
+            4 | 6 => {}
             _ if round % 2 == 0 => {
                 process::signal(export, Signal::TERM);
                 assert!(wait_until(BOUND, || process::is_gone(export)));
             }
             _ => drop(dev.kill("export")),
         }
-        // Each build takes over after SIGTERM, and after SIGKILL.
-        dev.restart("export", if round % 4 < 2 { &other } else { &line });
+        // Each build follows after SIGTERM, after SIGKILL, and while the other runs.
+        let mut next = if round % 4 < 2 { other.clone() } else { line.clone() };
+        next.args.extend(matches!(round, 4 | 6).then(|| "--take-over".into()));
+        dev.restart("export", &next);
+        assert!(wait_until(BOUND, || !process::is_running(export)));
         vm.expect_work();
     }
     vm.expect_message("size 163840");

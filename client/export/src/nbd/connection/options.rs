@@ -16,6 +16,7 @@ use crate::nbd::protocol::{
     TransmissionLimits,
 };
 use crate::shared::{claim_mode, split_name};
+use crate::takeover::Disk;
 
 impl Connection {
     /// Does what the handshake wants, until it waits or has chosen an export.
@@ -113,7 +114,9 @@ impl Connection {
                 let chosen = chosen.inspect_err(|why| self.note_refusal(cx, &format_args!("`{}`: {why}", self.name)));
                 chosen.map(|()| ExportInfo { size, read_only }).map_err(Refusal::Denied)
             }
-            Err(OpenError::Unreachable(why)) if !self.readiness.closed => return self.wait_for_meta(cx, &why),
+            Err(why @ (OpenError::Unreachable(_) | OpenError::Withheld)) if !self.readiness.closed => {
+                return self.describe_later(cx, &why);
+            }
             Err(OpenError::NotFound(_)) if !self.pass.opens(&self.name, None) => {
                 let refusal = self.pass.refusal(&self.name);
                 self.note_refusal(cx, &refusal);
@@ -130,16 +133,13 @@ impl Connection {
 
     /// After a loss of power the metadata servers may start last, and a VM whose disk is refused does not start again
     /// by itself.
-    fn wait_for_meta(&mut self, cx: &Context<'_>, why: &str) {
+    fn describe_later(&mut self, cx: &Context<'_>, why: &OpenError) {
         let now = cx.now();
         (self.deadline, self.describe_at) = (now + HANDSHAKE_IDLE, Some(now + DESCRIBE_PAUSE));
         let next_log = &mut self.export.admission().next_wait_log;
         if now >= *next_log {
             *next_log = now + WARNING_PERIOD;
-            tracing::warn!(
-                volume = self.name,
-                "NBD clients wait until the metadata servers answer: {why}"
-            );
+            tracing::warn!(volume = self.name, "NBD clients wait: {why}");
         }
     }
 
@@ -157,6 +157,12 @@ impl Connection {
             let why = "another disk has got its name since the dirty bitmaps were selected";
             return Err(Over::Closed(CloseReason::Refused(why.to_string())));
         }
+        if !self
+            .member
+            .enter(Disk::new(disk_id(&volume), &self.name, negotiated.info.read_only))
+        {
+            return Err(Over::Shutdown);
+        }
         self.chosen = Some(negotiated);
         cx.open(volume);
         Ok(())
@@ -164,6 +170,9 @@ impl Connection {
 
     /// Tells the fencing who has connected, and ends the handshake.
     pub(super) fn start_transmission(&mut self, cx: &mut Context<'_>, volume: &VolumeDescription) {
+        if let Some(state) = self.adopted.take() {
+            return self.resume_transmission(cx, &state);
+        }
         let process = match self.caller {
             Caller::User(_) => cairn_wire::local::peer_process(&self.channel.stream),
             Caller::Tcp(_) => None,
@@ -175,6 +184,7 @@ impl Connection {
             tracing::warn!("{who} has connected, and can take back a disk that it has lost: let it open `{name}:ID`");
         }
         self.export.roster.note_guest(volume.id, &guest);
+        self.guest = guest.clone();
         cx.begin_session(guest, mode, None);
         let negotiated = self.chosen.take().expect("a volume is opened when it is chosen");
         let rest = std::mem::take(self.handshake()).into_rest();
@@ -184,12 +194,13 @@ impl Connection {
             structured = negotiated.structured,
             "an NBD connection started"
         );
-        let transmission = Transmission::new(negotiated, &rest, TransmissionLimits::default());
+        let mut transmission = Transmission::new(negotiated, &rest, TransmissionLimits::default());
+        transmission.set_paused(self.member.is_paused());
         self.stage = Stage::Transmission(Box::new(transmission));
     }
 
     /// Whether each connection of this client claims the volume for itself (D4).
-    fn is_remote(&self) -> bool {
+    pub(super) fn is_remote(&self) -> bool {
         self.id.is_some() && matches!(self.caller, Caller::Tcp(_))
     }
 }

@@ -69,6 +69,8 @@ enum State {
         cookie: u64,
         refused: Refused,
     },
+    /// Another process may get the socket, so nothing is read.
+    Parked,
     Ended,
 }
 
@@ -86,6 +88,7 @@ pub struct Transmission {
     negotiated: Negotiated,
     limits: TransmissionLimits,
     state: State,
+    is_paused: bool,
     ahead: ReadAhead,
     pending: Slab<Pending>,
     bytes_in_flight: u64,
@@ -107,6 +110,7 @@ impl Transmission {
             negotiated,
             limits,
             state: State::Header,
+            is_paused: false,
             ahead: ReadAhead::new(rest),
             pending: Slab::new(),
             bytes_in_flight: 0,
@@ -132,7 +136,7 @@ impl Transmission {
                 let length = header.length as usize;
                 (*filled < length).then(|| (&mut data[*filled..length], self.ahead.free()))
             }
-            State::Ended => None,
+            State::Parked | State::Ended => None,
         }
     }
 
@@ -185,7 +189,7 @@ impl Transmission {
                         },
                     ));
                 }
-                State::Drain { .. } | State::Ended => return None,
+                State::Drain { .. } | State::Parked | State::Ended => return None,
             }
         }
     }
@@ -220,11 +224,28 @@ impl Transmission {
         self.state = State::Ended;
     }
 
+    /// While it is paused, no further request begins. One whose payload is arriving goes on.
+    pub fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
+        if matches!(self.state, State::Parked) && !is_paused {
+            self.state = State::Header;
+        }
+    }
+
+    /// If it is idle and between two requests, it reads nothing until its pause ends. Returns the `rest` with which
+    /// a [new](Self::new) one can go on.
+    pub fn park(&mut self) -> Option<Vec<u8>> {
+        (self.is_idle() && matches!(self.state, State::Header | State::Parked)).then(|| {
+            self.state = State::Parked;
+            self.ahead.filled().to_vec()
+        })
+    }
+
     /// Bytes of payload that this connection holds in memory.
     pub fn held_bytes(&self) -> u64 {
         let arriving = match &self.state {
             State::Payload { data, .. } => data.len() as u64,
-            State::Header | State::Drain { .. } | State::Ended => 0,
+            State::Header | State::Drain { .. } | State::Parked | State::Ended => 0,
         };
         self.bytes_in_flight + self.outbox.bytes() + arriving
     }
@@ -258,7 +279,8 @@ impl Transmission {
     /// Whether there is room for a request. Its room is taken before its payload is read.
     fn admits(&self, header: &RequestHeader) -> bool {
         let used = self.bytes_in_flight + self.outbox.bytes();
-        self.pending.len() < self.limits.requests
+        !self.is_paused
+            && self.pending.len() < self.limits.requests
             && self.outbox.pieces() < self.limits.queued_pieces
             && (used == 0 || used + cost(header) <= self.limits.bytes)
     }

@@ -70,7 +70,10 @@ impl Connection {
                 tracing::warn!(socket = self.name, "the guest gets I/O errors: {error}");
                 (self.disk, self.plug) = (Disk::Gone, None);
             }
-            Err(error) if matches!(error, OpenError::Unreachable(_)) || (is_running && self.device.wants_message()) => {
+            Err(error)
+                if matches!(error, OpenError::Unreachable(_) | OpenError::Withheld)
+                    || (is_running && self.device.wants_message()) =>
+            {
                 if cx.may_log() {
                     tracing::warn!(socket = self.name, "the guest waits: {error}");
                 }

@@ -1,0 +1,124 @@
+//! How a connection goes from one process of its export to the next.
+
+use std::io;
+use std::sync::Arc;
+
+use cairn_client::core::api::VolumeDescription;
+use cairn_client::driver::socket::Stream;
+use cairn_client::frontend::{Context, Frontend as _};
+use cairn_client::volume::api::VolumeOp;
+use cairn_proto::guests::Guest;
+use cairn_proto::ids::{GuestName, Version};
+
+use super::{CLAIM, Connection, Stage};
+use crate::nbd::protocol::{self, ExportInfo, Negotiated, Transmission, TransmissionLimits};
+use crate::shared::{Shared, claim_mode, split_name};
+use crate::takeover::{self, Client, NbdClient, Parcel};
+
+/// Serves a connection of the old process.
+pub(crate) fn adopt(
+    cx: &mut Context<'_>,
+    export: &Arc<Shared>,
+    Parcel { state, socket }: Parcel,
+    volume: Box<VolumeDescription>,
+) -> io::Result<()> {
+    let Client::Nbd(client) = &state.client else {
+        unreachable!("the caller has sorted them");
+    };
+    let stream = match client.is_tcp {
+        true => Stream::Tcp(mio::net::TcpStream::from_std(socket.into())),
+        false => Stream::Unix(mio::net::UnixStream::from_std(socket.into())),
+    };
+    let context = |cut: &Option<u64>| {
+        cut.map(Version::from_bits)
+            .map_or(protocol::Context::Allocation, protocol::Context::Dirty)
+    };
+    let mut connection = Connection::new(export.clone(), stream, cx.now())?;
+    connection.chosen = Some(Negotiated {
+        export: client.export.clone(),
+        info: ExportInfo {
+            size: client.size,
+            read_only: state.disk.read_only,
+        },
+        structured: client.structured,
+        contexts: client.contexts.iter().map(context).collect(),
+    });
+    connection.guest = Guest {
+        name: GuestName(client.guest),
+        process: client.process,
+        words: client.description.clone(),
+        ..Guest::default()
+    };
+    (connection.name, connection.id) = (state.disk.name.clone(), split_name(&client.export).1);
+    (connection.probes, connection.described) = (client.probes, Some(volume));
+    connection.adopted = Some(state);
+    cx.add(connection)
+}
+
+impl Connection {
+    /// The configuration of this process decides whether an adopted connection may stay.
+    pub(super) fn open_adopted(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let Some((state, volume)) = self.adopted.as_ref().zip(self.described.clone()) else {
+            return Ok(());
+        };
+        let disk = &state.disk;
+        let Some(place) = self
+            .place
+            .filter(|_| self.may_open(&volume) && self.member.enter(disk.clone()))
+        else {
+            self.leave_pending(cx);
+            return Err(io::Error::other(format!(
+                "{} may not open `{}` any more",
+                self.who(),
+                self.name
+            )));
+        };
+        let chosen = self.export.admission().places.choose(place, disk.id(), disk.read_only);
+        chosen.map_err(io::Error::other)?;
+        cx.open(volume);
+        Ok(())
+    }
+
+    pub(super) fn resume_transmission(&mut self, cx: &mut Context<'_>, state: &takeover::Connection) {
+        cx.begin_session(self.guest.clone(), claim_mode(&self.guest, self.is_remote()), None);
+        cx.carry_on(state.carried());
+        // An idle guest claims too. Otherwise its next request would need meta, and its goodbye would not count (D2).
+        self.is_claiming = state.has_disk && cx.is_open();
+        if self.is_claiming {
+            cx.submit(CLAIM, VolumeOp::Read { offset: 0, length: 1 }, false);
+        }
+        let negotiated = self.chosen.take().expect("it came with the connection");
+        let mut transmission = Transmission::new(negotiated, &state.unread, TransmissionLimits::default());
+        transmission.set_paused(self.member.is_paused());
+        self.stage = Stage::Transmission(Box::new(transmission));
+    }
+
+    /// Tells the take-over when the last open request is answered.
+    pub(super) fn come_to_rest(&mut self, cx: &Context<'_>) {
+        let is_quiet = !self.is_claiming && self.channel.has_sent(&self.outbox);
+        let (Stage::Transmission(transmission), true) = (&mut self.stage, is_quiet) else {
+            return;
+        };
+        let Some(unread) = transmission.park() else { return };
+        if self.channel.tls().is_some() {
+            return self.member.rest(cx);
+        }
+        let cut = |context: &protocol::Context| match context {
+            protocol::Context::Allocation => None,
+            protocol::Context::Dirty(cut) => Some(cut.to_bits()),
+        };
+        let negotiated = transmission.negotiated();
+        let client = NbdClient {
+            is_tcp: matches!(self.channel.stream, Stream::Tcp(_)),
+            export: negotiated.export.clone(),
+            size: negotiated.info.size,
+            structured: negotiated.structured,
+            contexts: negotiated.contexts.iter().map(cut).collect(),
+            probes: self.probes,
+            guest: self.guest.name.0,
+            process: self.guest.process,
+            description: self.guest.words.clone(),
+        };
+        self.member.pack(cx, Client::Nbd(client), unread, &self.channel.stream);
+    }
+}

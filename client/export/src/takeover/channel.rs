@@ -1,0 +1,138 @@
+//! The socket between the two processes. A message is its length (`u32`, little-endian) and its bytes. At most one file
+//! comes with it.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{BorrowedFd, OwnedFd};
+
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+    recvmsg, sendmsg,
+};
+use rustix::process::{Pid, Signal, geteuid, kill_process};
+use tokio::io::Interest;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use super::Message;
+use crate::limits::{TAKEOVER_ANSWER_DEADLINE, TAKEOVER_EXIT_PAUSE, TAKEOVER_MESSAGE_BYTES_MAX};
+
+/// What the other process has agreed to, or why it has not.
+pub(super) type Answer = Result<(), String>;
+
+pub(crate) struct Channel(pub(super) UnixStream);
+
+impl Channel {
+    /// Not even root will do: the export's next run could not use the files that root has made.
+    pub(super) fn check_user(&self) -> io::Result<()> {
+        match (cairn_wire::local::peer_user(&self.0)?, geteuid().as_raw()) {
+            (peer, own) if peer == own => Ok(()),
+            (peer, own) => Err(io::Error::other(format!(
+                "the other process runs as user {peer}, and this one as user {own}: start both as the same user"
+            ))),
+        }
+    }
+
+    pub(super) async fn send(&self, message: &Message, mut file: Option<BorrowedFd<'_>>) -> io::Result<()> {
+        let body = message.encode();
+        let bytes = [&(body.len() as u32).to_le_bytes()[..], &body].concat();
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            let files = Vec::from_iter(file.take());
+            let write = || {
+                let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+                let mut beside = SendAncillaryBuffer::new(&mut space);
+                if !files.is_empty() {
+                    beside.push(SendAncillaryMessage::ScmRights(&files));
+                }
+                Ok(sendmsg(
+                    &self.0,
+                    &[IoSlice::new(rest)],
+                    &mut beside,
+                    SendFlags::NOSIGNAL,
+                )?)
+            };
+            let count = self.0.async_io(Interest::WRITABLE, write).await?;
+            rest = &rest[count..];
+        }
+        Ok(())
+    }
+
+    pub(super) async fn receive(&self) -> io::Result<(Message, Option<OwnedFd>)> {
+        let (mut length, mut file) = ([0; 4], None);
+        self.fill(&mut length, &mut file).await?;
+        let length = u32::from_le_bytes(length) as usize;
+        if length > TAKEOVER_MESSAGE_BYTES_MAX {
+            return Err(io::Error::other(format!("a message of {length} bytes is too long")));
+        }
+        let mut body = vec![0; length];
+        self.fill(&mut body, &mut file).await?;
+        Ok((Message::decode(&body)?, file))
+    }
+
+    async fn fill(&self, bytes: &mut [u8], file: &mut Option<OwnedFd>) -> io::Result<()> {
+        let mut filled = 0;
+        while filled < bytes.len() {
+            let read = || {
+                let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+                let mut beside = RecvAncillaryBuffer::new(&mut space);
+                let mut into = [IoSliceMut::new(&mut bytes[filled..])];
+                let count = recvmsg(&self.0, &mut into, &mut beside, RecvFlags::CMSG_CLOEXEC)?.bytes;
+                for message in beside.drain() {
+                    if let RecvAncillaryMessage::ScmRights(files) = message {
+                        files.for_each(|it| *file = Some(it));
+                    }
+                }
+                Ok(count)
+            };
+            match self.0.async_io(Interest::READABLE, read).await? {
+                0 => return Err(io::Error::other("the other process has ended")),
+                count => filled += count,
+            }
+        }
+        Ok(())
+    }
+
+    /// After an error the channel is of no more use.
+    pub(super) async fn request(&self, message: Message, file: Option<BorrowedFd<'_>>) -> io::Result<Answer> {
+        let exchange = async {
+            self.send(&message, file).await?;
+            self.receive().await
+        };
+        match timeout(TAKEOVER_ANSWER_DEADLINE, exchange).await??.0 {
+            Message::Ok => Ok(Ok(())),
+            Message::Refused(why) => Ok(Err(why)),
+            _ => Err(out_of_order()),
+        }
+    }
+
+    /// A request whose refusal ends the take-over.
+    pub(super) async fn demand(&self, message: Message, file: Option<BorrowedFd<'_>>) -> io::Result<()> {
+        self.request(message, file).await?.map_err(io::Error::other)
+    }
+
+    pub(super) async fn answer(&self, answer: Answer) -> io::Result<()> {
+        self.send(&answer.map_or_else(Message::Refused, |()| Message::Ok), None)
+            .await
+    }
+
+    /// Waits until the other process serves nothing any more (T4).
+    pub(super) async fn closed(&self) {
+        while self.fill(&mut [0; 64], &mut None).await.is_ok() {}
+    }
+
+    /// Ends the process that has connected. While its socket is open, its id names no other process.
+    pub(super) async fn end_peer(&self) {
+        if timeout(TAKEOVER_EXIT_PAUSE, self.closed()).await.is_err()
+            && let Some(process) = cairn_wire::local::peer_process(&self.0).and_then(|it| Pid::from_raw(it as i32))
+        {
+            let _ = kill_process(process, Signal::KILL);
+        }
+        self.closed().await;
+        tokio::time::sleep(TAKEOVER_EXIT_PAUSE).await;
+    }
+}
+
+pub(super) fn out_of_order() -> io::Error {
+    io::Error::other("a message is out of order")
+}

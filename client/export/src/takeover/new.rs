@@ -1,0 +1,255 @@
+//! The new process's half. It does what the old one says.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use cairn_client::core::api::VolumeDescription;
+use cairn_client::driver::OpenError;
+use cairn_client::frontend::{Context, DiskId, Event, Flow, Frontend};
+use tokio::net::UnixStream;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::channel::{Answer, Channel, out_of_order};
+use super::message::VERSIONS;
+use super::{Client, Disk, Message, Parcel};
+use crate::block::Devices;
+use crate::limits::{TAKEOVER_ANSWER_DEADLINE, TAKEOVER_FILES_MAX};
+use crate::listen::Passed;
+use crate::nbd;
+use crate::shared::Shared;
+
+type Described = Result<Box<VolumeDescription>, OpenError>;
+
+/// The old process, and what it has sent.
+pub(crate) struct Predecessor {
+    export: Arc<Shared>,
+    channel: Arc<Channel>,
+    pub(crate) listeners: Vec<Passed>,
+    prepared: BTreeMap<DiskId, Box<VolumeDescription>>,
+    parcels: Vec<Parcel>,
+}
+
+impl Predecessor {
+    /// Gets the listeners. `None` if no export runs there.
+    pub(crate) async fn meet(export: &Arc<Shared>, socket: &Path, cluster: String) -> io::Result<Option<Predecessor>> {
+        use io::ErrorKind::{ConnectionRefused, NotFound};
+        let channel = match UnixStream::connect(socket).await {
+            Ok(stream) => export.keep_open(Channel(stream)),
+            Err(error) if matches!(error.kind(), NotFound | ConnectionRefused) => return Ok(None),
+            Err(error) => return Err(io::Error::other(format!("{}: {error}", socket.display()))),
+        };
+        channel.check_user()?;
+        export.accepts.send_replace(false);
+        export.shares_sockets.store(true, Ordering::SeqCst);
+        channel
+            .send(
+                &Message::Hello {
+                    versions: VERSIONS,
+                    cluster,
+                },
+                None,
+            )
+            .await?;
+        let mut old = Predecessor {
+            export: export.clone(),
+            channel,
+            listeners: Vec::new(),
+            prepared: BTreeMap::new(),
+            parcels: Vec::new(),
+        };
+        if !matches!(old.next_step().await?, Message::Welcome(version) if VERSIONS.contains(&version)) {
+            return Err(out_of_order());
+        }
+        old.channel.answer(Ok(())).await?;
+        match old.next_step().await? {
+            Message::Start => Ok(Some(old)),
+            _ => Err(out_of_order()),
+        }
+    }
+
+    /// The threads run. Returns when this process accepts the connections. After an error the old one has lost nothing.
+    pub(crate) async fn begin(&mut self, devices: Option<&Arc<Devices>>) -> io::Result<()> {
+        self.channel.answer(Ok(())).await?;
+        let Message::Accept(kept) = self.next_step().await? else {
+            return Err(out_of_order());
+        };
+        self.export.members.withhold(|it| it.extend(&kept));
+        self.export.roster.load();
+        if let Some(devices) = devices {
+            devices.find_records()?;
+            devices.take_up(|volume| !kept.contains(&volume), &BTreeMap::new(), Vec::new());
+        }
+        self.export.begin_accepting(std::mem::take(&mut self.listeners));
+        Ok(())
+    }
+
+    /// Takes listeners and prepares disks, until another message comes.
+    async fn next_step(&mut self) -> io::Result<Message> {
+        loop {
+            let silent = |_| io::Error::other("the running export does not answer");
+            let answer = match timeout(TAKEOVER_ANSWER_DEADLINE, self.channel.receive())
+                .await
+                .map_err(silent)??
+            {
+                (Message::Listener { place, inode }, file) => self
+                    .room_for(file)
+                    .map(|socket| self.listeners.push(Passed { place, inode, socket })),
+                (Message::Prepare(disks), _) => self.prepare(disks).await,
+                (Message::Refused(why), _) => return Err(io::Error::other(why)),
+                (other, _) => return Ok(other),
+            };
+            self.channel.answer(answer).await?;
+        }
+    }
+
+    /// Takes the volumes. Calls `succeed` when it has all, before the old process ends in order.
+    pub(crate) async fn finish(mut self, devices: Option<&Arc<Devices>>, succeed: impl FnOnce()) -> io::Result<()> {
+        let result = self.take_volumes(devices).await;
+        if result.is_err() {
+            self.channel.closed().await;
+            self.parcels.clear();
+            self.serve(devices, |_| true);
+        }
+        self.export.shares_sockets.store(false, Ordering::SeqCst);
+        succeed();
+        let _ = self.channel.answer(Ok(())).await;
+        // Until then the old process may accept the next take-over, and refuse it.
+        let _ = timeout(TAKEOVER_ANSWER_DEADLINE, self.channel.closed()).await;
+        result
+    }
+
+    async fn take_volumes(&mut self, devices: Option<&Arc<Devices>>) -> io::Result<()> {
+        let mut answer = Ok(());
+        loop {
+            self.channel.answer(answer).await?;
+            answer = match self.channel.receive().await? {
+                (Message::Prepare(disks), _) => self.prepare(disks).await,
+                (Message::Connection(state), _) if matches!(state.client, Client::Block(_)) && devices.is_none() => {
+                    Err("the new process makes no block devices".to_string())
+                }
+                (Message::Connection(state), file) => self
+                    .room_for(file)
+                    .map(|socket| self.parcels.push(Parcel { state, socket })),
+                (Message::Serve(volume), _) => {
+                    self.serve(devices, |it| it == volume);
+                    Ok(())
+                }
+                (Message::Done, _) => return Ok(()),
+                _ => Err(out_of_order().to_string()),
+            };
+        }
+    }
+
+    /// The kernel drops a file for which a process has no room.
+    fn room_for(&self, file: Option<OwnedFd>) -> Result<OwnedFd, String> {
+        let file = file.filter(|_| self.listeners.len() + self.parcels.len() < TAKEOVER_FILES_MAX);
+        file.ok_or_else(|| "the new process has too many open files".to_string())
+    }
+
+    /// All that is slow or can fail comes before the pause. It also shows that the metadata servers answer.
+    async fn prepare(&mut self, disks: Vec<Disk>) -> Answer {
+        self.parcels.clear();
+        self.prepared.clear();
+        for disk in disks {
+            let refusal = |why: String| format!("the new process can't serve `{}`: {why}", disk.name);
+            self.export.check_serves(&disk.name).map_err(refusal)?;
+            if self.export.config.read_only && !disk.read_only {
+                return Err(refusal("it is read-only".to_string()));
+            }
+            let (reply, answer) = oneshot::channel();
+            self.send(Job::Describe(Describer(disk.clone(), Some(reply))));
+            match answer.await.unwrap_or(Err(OpenError::Shutdown)) {
+                Ok(volume) => drop(self.prepared.insert(disk.id(), volume)),
+                // Its guests get errors already.
+                Err(OpenError::NotFound(_)) => {}
+                Err(error) => return Err(refusal(error.to_string())),
+            }
+        }
+        Ok(())
+    }
+
+    fn serve(&mut self, devices: Option<&Arc<Devices>>, is_given: impl Fn(u64) -> bool) {
+        let (mut parcels, prepared) = (std::mem::take(&mut self.parcels), std::mem::take(&mut self.prepared));
+        for parcel in parcels.extract_if(.., |it| matches!(it.state.client, Client::Nbd(_))) {
+            if let Some(volume) = prepared.get(&parcel.state.disk.id()) {
+                self.send(Job::Adopt(parcel, volume.clone()));
+            }
+        }
+        if let Some(devices) = devices {
+            devices.take_up(&is_given, &prepared, parcels);
+        }
+        self.export
+            .members
+            .withhold(|it| it.retain(|volume| !is_given(*volume)));
+    }
+
+    fn send(&self, job: Job) {
+        self.export
+            .takeover_port
+            .get()
+            .expect("it starts with the export")
+            .send(job);
+    }
+}
+
+enum Job {
+    Describe(Describer),
+    Adopt(Parcel, Box<VolumeDescription>),
+}
+
+/// Starts the frontends of a take-over.
+pub(crate) struct Port(pub(crate) Arc<Shared>);
+
+impl Frontend for Port {
+    fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        self.0.takeover_port.get_or_init(|| cx.address());
+        Ok(())
+    }
+
+    fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
+        let started = match event {
+            _ if cx.is_draining() => return Flow::Close,
+            Event::Message(job) => match *job.downcast::<Job>().expect("only jobs are sent here") {
+                Job::Describe(describer) => cx.add(describer),
+                Job::Adopt(parcel, volume) => nbd::adopt(cx, &self.0, parcel, volume),
+            },
+            _ => Ok(()),
+        };
+        if let Err(error) = started {
+            tracing::warn!("a connection of the old process is closed: {error}");
+        }
+        Flow::Wait
+    }
+}
+
+/// Finds one disk, and gets its key.
+struct Describer(Disk, Option<oneshot::Sender<Described>>);
+
+impl Frontend for Describer {
+    fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        cx.describe(&self.0.name, self.0.lookup());
+        Ok(())
+    }
+
+    fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
+        if let Event::Described(answer) = event
+            && let Some(reply) = self.1.take()
+        {
+            let _ = reply.send(answer);
+        }
+        if self.1.is_none() || cx.is_draining() {
+            Flow::Close
+        } else {
+            Flow::Wait
+        }
+    }
+
+    fn may_open(&self, _volume: &VolumeDescription) -> bool {
+        true
+    }
+}

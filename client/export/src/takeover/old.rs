@@ -1,0 +1,219 @@
+//! The old process's half. It leads the take-over, and serves on if that fails.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::io;
+use std::os::fd::AsFd as _;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::net::UnixListener;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::channel::{Answer, Channel, out_of_order};
+use super::message::VERSIONS;
+use super::{Disk, Message, Parcel};
+use crate::block::Devices;
+use crate::limits::{
+    CONTROL_DEADLINE, TAKEOVER_AGAIN, TAKEOVER_LOOK_PAUSE, TAKEOVER_PAUSE_MAX, TAKEOVER_STEP_DEADLINE,
+};
+use crate::listen::Passed;
+use crate::shared::Shared;
+use crate::vhost;
+
+/// Waits for a new process, and gives it the export.
+pub(crate) struct Giver {
+    pub(crate) export: Arc<Shared>,
+    pub(crate) devices: Option<Arc<Devices>>,
+    pub(crate) cluster: String,
+    pub(crate) listener: UnixListener,
+    /// All but those of vhost-user.
+    pub(crate) listeners: Vec<Passed>,
+}
+
+impl Giver {
+    /// Returns when a new process has everything.
+    pub(crate) async fn run(&self) {
+        loop {
+            let channel = self.export.keep_open(self.accept().await);
+            let result = tokio::select! {
+                result = self.give(&channel) => result,
+                never = self.refuse_others() => match never {},
+            };
+            let Err(error) = result else { return };
+            if self.export.shares_sockets.load(Ordering::SeqCst) {
+                channel.end_peer().await;
+            } else {
+                let _ = timeout(TAKEOVER_STEP_DEADLINE, channel.answer(Err(error.to_string()))).await;
+            }
+            self.serve_on().await;
+            tracing::warn!("a take-over has failed, and this process serves on: {error}");
+        }
+    }
+
+    async fn accept(&self) -> Channel {
+        loop {
+            match self.listener.accept().await {
+                Ok((stream, _)) => return Channel(stream),
+                Err(_) => sleep(TAKEOVER_STEP_DEADLINE).await,
+            }
+        }
+    }
+
+    async fn refuse_others(&self) -> Infallible {
+        loop {
+            let channel = self.accept().await;
+            let _ = timeout(TAKEOVER_STEP_DEADLINE, channel.receive()).await;
+            let why = "another take-over has not ended: the export's log says what it waits for";
+            let _ = channel.answer(Err(why.to_string())).await;
+        }
+    }
+
+    async fn give(&self, channel: &Channel) -> io::Result<()> {
+        let members = &self.export.members;
+        self.greet(channel).await?;
+        send_listeners(channel, &self.listeners).await?;
+        channel.demand(Message::Start, None).await?;
+        for disks in members.disks().into_values() {
+            channel.demand(Message::Prepare(Vec::from_iter(disks)), None).await?;
+        }
+        self.stop_accepting(channel).await?;
+        let mut kept = members.disks();
+        self.export.shares_sockets.store(true, Ordering::SeqCst);
+        channel
+            .demand(Message::Accept(kept.keys().copied().collect()), None)
+            .await?;
+        let _ = timeout(TAKEOVER_STEP_DEADLINE, members.of(None).leave()).await;
+        loop {
+            for (volume, disks) in std::mem::take(&mut kept) {
+                if let Err(why) = self.give_volume(channel, volume, &disks).await? {
+                    let (name, pause) = (disks.first().map(|it| it.name.as_str()), TAKEOVER_AGAIN.as_secs());
+                    tracing::warn!(
+                        volume = name,
+                        "the old process keeps the volume for {pause} s more: {why}"
+                    );
+                    kept.insert(volume, disks);
+                }
+            }
+            if kept.is_empty() {
+                return channel.demand(Message::Done, None).await;
+            }
+            // If the new process ends, the next request fails.
+            let _ = timeout(TAKEOVER_AGAIN, channel.closed()).await;
+        }
+    }
+
+    async fn greet(&self, channel: &Channel) -> io::Result<()> {
+        channel.check_user()?;
+        let Message::Hello { versions, cluster } = timeout(CONTROL_DEADLINE, channel.receive()).await??.0 else {
+            return Err(out_of_order());
+        };
+        let Some(version) = VERSIONS.rev().find(|it| versions.contains(it)) else {
+            return Err(io::Error::other(format!(
+                "the running program speaks versions {VERSIONS:?} of the take-over, and the new one {versions:?}: \
+                 skip no release, or restart the export"
+            )));
+        };
+        if cluster != self.cluster {
+            let why = format!(
+                "the running export serves another cluster, {}: check the credential",
+                self.cluster
+            );
+            return Err(io::Error::other(why));
+        }
+        channel.demand(Message::Welcome(version), None).await
+    }
+
+    /// New clients wait in the listen queues from here on.
+    async fn stop_accepting(&self, channel: &Channel) -> io::Result<()> {
+        let export = &self.export;
+        export.accepts.send_replace(false);
+        let calls_end = async {
+            drop(export.control_calls.write().await);
+            if let Some(devices) = &self.devices {
+                devices.end().await;
+            }
+        };
+        let busy = |_| io::Error::other("an attach, a detach or a resize has not ended: try again");
+        timeout(CONTROL_DEADLINE, calls_end).await.map_err(busy)?;
+        send_listeners(channel, &vhost::pass_sockets(export).await?).await?;
+        let handshakes_end = async {
+            // The first pause is for a connection that is being accepted just now.
+            sleep(TAKEOVER_LOOK_PAUSE).await;
+            while !export.members.of(None).is_empty() {
+                sleep(TAKEOVER_LOOK_PAUSE).await;
+            }
+        };
+        let _ = timeout(TAKEOVER_STEP_DEADLINE, handshakes_end).await;
+        export.members.seal(true);
+        let roster = export.roster.clone();
+        Ok(tokio::task::spawn_blocking(move || roster.save()).await?)
+    }
+
+    /// T2 and T3. After a refusal or an error the connections go on here, unless the volume was released.
+    async fn give_volume(&self, channel: &Channel, volume: u64, disks: &BTreeSet<Disk>) -> io::Result<Answer> {
+        let group = self.export.members.of(Some(volume));
+        let disks = disks.iter().filter(|_| !group.is_empty()).cloned().collect();
+        if let Err(why) = channel.request(Message::Prepare(disks), None).await? {
+            return Ok(Err(why));
+        }
+        let deadline = Instant::now() + TAKEOVER_PAUSE_MAX;
+        let late = || "its open requests have not ended in time".to_string();
+        let parcels = timeout_at(deadline, group.pause())
+            .await
+            .unwrap_or_else(|_| Err(late()));
+        let mut sending = pin!(send_parcels(channel, parcels));
+        let sent = timeout_at(deadline, &mut sending).await;
+        if !matches!(sent, Ok(Ok(Ok(())))) {
+            group.resume();
+            return match sent {
+                Ok(failed) => failed,
+                Err(_) => Ok(sending.await?.and(Err(late()))),
+            };
+        }
+        // The release only spares the new attachment a wait. If it is late, that attachment fences this one.
+        let _ = timeout(TAKEOVER_STEP_DEADLINE, group.leave()).await;
+        channel.demand(Message::Serve(volume), None).await.map(Ok)
+    }
+
+    async fn serve_on(&self) {
+        let export = &self.export;
+        export.forget_channel();
+        export.shares_sockets.store(false, Ordering::SeqCst);
+        export.members.seal(false);
+        if export.is_accepting() {
+            return;
+        }
+        if let Some(devices) = &self.devices {
+            devices.serve_on().await;
+        }
+        export.begin_accepting(Vec::new());
+    }
+}
+
+async fn send_listeners(channel: &Channel, listeners: &[Passed]) -> io::Result<()> {
+    for Passed { place, inode, socket } in listeners {
+        let (place, inode) = (place.clone(), *inode);
+        channel
+            .demand(Message::Listener { place, inode }, Some(socket.as_fd()))
+            .await?;
+    }
+    Ok(())
+}
+
+async fn send_parcels(channel: &Channel, parcels: Result<Vec<Parcel>, String>) -> io::Result<Answer> {
+    let parcels = match parcels {
+        Ok(parcels) => parcels,
+        Err(why) => return Ok(Err(why)),
+    };
+    for Parcel { state, socket } in parcels {
+        if let Err(why) = channel
+            .request(Message::Connection(state), Some(socket.as_fd()))
+            .await?
+        {
+            return Ok(Err(why));
+        }
+    }
+    Ok(Ok(()))
+}

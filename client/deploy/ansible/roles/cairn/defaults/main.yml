@@ -3,4 +3,5 @@ cairn_roles: [node, hypervisor]
 cairn_devices: []
 cairn_name: "{{ inventory_hostname }}"
 cairn_setup_options: []
+cairn_wait_options: []
 cairn_new_cluster: false

@@ -1,19 +1,5 @@
-- name: Copy the package
-  ansible.builtin.copy:
-    src: "{{ cairn_package }}"
-    dest: "{{ cairn_package_copy }}"
-    mode: "0644"
-
-- name: Install the .deb
-  ansible.builtin.apt:
-    deb: "{{ cairn_package_copy }}"
-  when: cairn_package.endswith('.deb')
-
-- name: Install the .rpm
-  ansible.builtin.dnf:
-    name: "{{ cairn_package_copy }}"
-    disable_gpg_check: true
-  when: cairn_package.endswith('.rpm')
+- name: Install the package
+  ansible.builtin.import_tasks: package.yml
 
 # Only on request: a host that was installed anew must not create a second cluster.
 - name: Create the cluster

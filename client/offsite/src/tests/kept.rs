@@ -1,4 +1,4 @@
-//! A store of each format stays in `kept/`, and every later version must read it.
+//! The example of `FORMAT.md` stays in `kept/`, and every later version must read it.
 
 use std::path::Path;
 

@@ -67,8 +67,17 @@ impl World {
             inbox: VecDeque::new(),
             is_open: true,
             is_answered: false,
+            in_flight: 0,
         });
         self.say(format_args!("G{vm} makes connection {connection} to E{export}"));
+        self.arrive(connection, inherits);
+        replaced.into_iter().for_each(|old| self.close(old, false));
+        connection
+    }
+
+    fn arrive(&mut self, connection: usize, inherits: bool) {
+        let Connection { vm, export, .. } = self.connections[connection];
+        let name = name_of(vm);
         let arrival = Arrival {
             guest: Guest {
                 name,
@@ -94,8 +103,6 @@ impl World {
             .filter(|known| known.export == arrival.guest.export && known.process.is_some());
         self.exports[export].watched.extend(known.map(|known| known.name));
         self.tell(export, GuestEvent::Arrived(SessionId(connection as u64), arrival));
-        replaced.into_iter().for_each(|old| self.close(old, false));
-        connection
     }
 
     /// The end of the last connection releases the volume.
@@ -127,6 +134,12 @@ impl World {
         };
         let request = self.connections[at].inbox.pop_front().expect("it is not empty");
         self.say(format_args!("E{export} reads connection {at}"));
+        self.submit(export, request);
+    }
+
+    fn submit(&mut self, export: usize, request: Request) {
+        let at = request.connection;
+        self.connections[at].in_flight += 1;
         let is_hidden = self.lacks(Rule::Stale) && self.record.name() == Some(name_of(self.connections[at].vm));
         let need = if request.write.is_some() && !is_hidden {
             Need::Write
@@ -342,6 +355,33 @@ impl World {
         self.late = former.claim.or(self.late.take());
         if !self.lacks(Rule::Mark) {
             self.exports[export].marks = former.marks;
+        }
+    }
+
+    /// A new run gets the NBD connections with their unread requests, if all can go (D9).
+    pub(super) fn take_over(&mut self, export: usize) {
+        let pack = |at: usize| {
+            let carried = self.exports[export].gate.carried(SessionId(at as u64))?;
+            (self.connections[at].in_flight == 0).then_some((at, carried))
+        };
+        let Some(packed) = self.open_at(export).map(pack).collect::<Option<Vec<_>>>() else {
+            return;
+        };
+        for &(at, _) in &packed {
+            if self.connections[at].is_open {
+                self.close_with(at, GuestEvent::CarriedOut(SessionId(at as u64)));
+            }
+        }
+        self.restart(export, true);
+        for (at, mut carried) in packed {
+            self.say(format_args!("E{export} takes connection {at} over"));
+            carried.turn.take_if(|_| self.lacks(Rule::CarriedTurn));
+            self.connections[at].is_open = true;
+            self.arrive(at, false);
+            self.tell(export, GuestEvent::CarriedIn(SessionId(at as u64), carried));
+            if carried.has_disk && self.connections[at].is_open {
+                self.submit(export, Request::of_export(at));
+            }
         }
     }
 

@@ -1,8 +1,9 @@
-//! One disk, one guest (`proto/RULES.md`, D1 to D8): VMs, tools and block devices on two exports of one volume.
+//! One disk, one guest (`proto/RULES.md`, D1 to D9): VMs, tools and block devices on two exports of one volume.
 //!
 //! The model runs production's gate and production's record of guests. Around them it plays the guests (`vms`), the
-//! exports and meta (`exports`). Guests connect again, die, are unplugged, change paths and migrate. Exports stop and
-//! die. Claims get lost and come late. Whoever takes no step is frozen. Fencing by generation is taken for granted.
+//! exports and meta (`exports`). Guests connect again, die, are unplugged, change paths and migrate. Exports stop, die
+//! and are taken over. Claims get lost and come late. Whoever takes no step is frozen. Fencing by generation is taken
+//! for granted.
 //!
 //! Two things must not happen:
 //! - *damage:* a write lands that does not know of another guest's write, or a late duplicate lands on a later write;
@@ -59,6 +60,7 @@ rules! {
     Handover = "D6", "the target of a migration needs no handover";
     HandoverEnds = "D6-ends", "a handover outlasts the next grant";
     HandoverOwner = "D6-owner", "a guest that has lost the disk can hand it over";
+    CarriedTurn = "D9", "a connection that goes to a new process claims in any turn";
     Living = "D7", "a block device takes the disk from a living guest";
     Heir = "D7-follower", "a third device takes the disk between a goodbye and the follower's claim";
     Family = "D8", "a block device follows a guest of any family";

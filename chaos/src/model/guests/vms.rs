@@ -49,12 +49,25 @@ pub(super) struct Request {
     pub(super) write: Option<usize>,
 }
 
+impl Request {
+    /// A read by which an export claims for an idle guest. The guest gets no answer.
+    pub(super) fn of_export(connection: usize) -> Request {
+        Request {
+            number: 0,
+            connection,
+            write: None,
+        }
+    }
+}
+
 pub(super) struct Connection {
     pub(super) vm: usize,
     pub(super) export: usize,
     pub(super) inbox: VecDeque<Request>,
     pub(super) is_open: bool,
     pub(super) is_answered: bool,
+    /// Requests that the export has read and not answered.
+    pub(super) in_flight: u32,
 }
 
 pub(super) fn name_of(vm: usize) -> GuestName {
@@ -205,6 +218,7 @@ impl World {
 
     /// A request has reached the disk, or has failed.
     pub(super) fn answer(&mut self, request: Request, is_done: bool) {
+        self.connections[request.connection].in_flight -= 1;
         let (vm, number) = (self.connections[request.connection].vm, request.number);
         self.say(format_args!(
             "request {number} of G{vm} {}",

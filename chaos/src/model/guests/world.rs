@@ -172,6 +172,7 @@ impl World {
             Kind::Land => self.land(export, pick),
             Kind::Tick => self.tick(export),
             Kind::Settle => self.settle(export),
+            Kind::Restart if pick % 2 == 0 && !self.is_vhost && !self.is_block => self.take_over(export),
             Kind::Restart => self.restart(export, coin),
             Kind::Probe => self.probe(export),
             _ if self.vms.get(vm).is_none_or(|vm| vm.is_dead) => {}

@@ -5,6 +5,7 @@
 use std::io::{self, Read, Write};
 use std::path::Path;
 
+use crate::log::LogError;
 use crate::state::State;
 use crate::state::parts::{PartReader, PartWriter};
 use crate::state::snapshot::StateError;
@@ -34,22 +35,14 @@ impl Backup {
     /// # Errors
     /// It is something else, or damaged; in words.
     pub fn decode(mut bytes: &[u8]) -> Result<Backup, String> {
-        Backup::read(&mut bytes)
+        Backup::read(&mut bytes).map_err(explain)
     }
 
-    fn read(input: &mut dyn Read) -> Result<Backup, String> {
-        let mut read = || {
-            let mut head = PartReader::new(input, HEAD)?;
-            let time_ms = head.record()?;
-            head.finish()?;
-            State::read(input).map(|state| Backup { time_ms, state })
-        };
-        read().map_err(|error| match error {
-            StateError::NotAState => "this is no backup that this version of Cairn can read".to_string(),
-            StateError::Checksum => "the backup is damaged: its checksum does not match".to_string(),
-            StateError::Damaged(why) => format!("the backup is damaged: {why}"),
-            other => other.to_string(),
-        })
+    fn read(input: &mut dyn Read) -> Result<Backup, StateError> {
+        let mut head = PartReader::new(input, HEAD)?;
+        let time_ms = head.record()?;
+        head.finish()?;
+        State::read(input).map(|state| Backup { time_ms, state })
     }
 
     /// Whether the file begins like a backup.
@@ -65,11 +58,26 @@ impl Backup {
     ///
     /// # Errors
     /// As [`decode`](Self::decode), or the file can't be read.
-    pub fn load(path: &Path) -> Result<Backup, String> {
-        std::fs::File::open(path)
-            .map_err(|error| error.to_string())
-            .and_then(|mut file| Backup::read(&mut file))
-            .map_err(|why| format!("can't use {}: {why}", path.display()))
+    pub fn load(path: &Path) -> Result<Backup, LogError> {
+        let doing = format!("can't use {}", path.display());
+        let why = match std::fs::File::open(path).map(|mut file| Backup::read(&mut file)) {
+            Ok(Ok(backup)) => return Ok(backup),
+            Ok(Err(StateError::Level(error))) => return Err(LogError::Level(doing, error)),
+            Ok(Err(error)) => explain(error),
+            Err(error) => error.to_string(),
+        };
+        Err(LogError::Foreign {
+            what: format!("{doing}: {why}"),
+        })
+    }
+}
+
+fn explain(error: StateError) -> String {
+    match error {
+        StateError::NotAState => "this is no backup that this version of Cairn can read".to_string(),
+        StateError::Checksum => "the backup is damaged: its checksum does not match".to_string(),
+        StateError::Damaged(why) => format!("the backup is damaged: {why}"),
+        other => other.to_string(),
     }
 }
 

@@ -99,8 +99,16 @@ impl World<'_> {
         if let Some(news) = self.news_of_programs() {
             return must_wait(format!("{} has only just started", Who::Meta(news.member)));
         }
-        let is_fit =
-            |it: &Member| it.state() == State::Up && it.matched_index() + CAUGHT_UP_ENTRIES >= self.status.commit;
+        // The former leader may have died so recently that it still counts as up.
+        let has_answered = |id| {
+            let seen = self.soft.members.get(&id);
+            id == self.status.id || seen.is_some_and(|it| it.heard > self.soft.heal.leader_since)
+        };
+        let is_fit = |it: &Member| {
+            has_answered(it.id)
+                && it.state() == State::Up
+                && it.matched_index() + CAUGHT_UP_ENTRIES >= self.status.commit
+        };
         let (fit, unfit): (Vec<_>, Vec<_>) = members(self).into_iter().filter(|it| it.id != id).partition(is_fit);
         match unfit.first().filter(|_| fit.len() * 2 <= self.state.members().len()) {
             Some(other) => must_wait(format!("{} is down or behind", Who::Meta(other.id))),
@@ -128,7 +136,8 @@ impl World<'_> {
         let beside = state.members().iter().filter(|(id, member)| {
             let (address, told) = (host_of(&member.address), state.upgrade.members.get(id));
             let is_beside = hosts.contains(address) || told.is_some_and(|it| hosts.contains(it.host.as_str()));
-            is_beside && !LOCAL_HOSTS.contains(&address)
+            (is_beside && !LOCAL_HOSTS.contains(&address))
+                || (named.is_none() && told.is_some_and(|it| it.host == name))
         });
         let mut servers = BTreeSet::from_iter(beside.map(|(id, _)| Server::Meta(*id)));
         if servers.len() > 1 {

@@ -96,12 +96,15 @@ pub enum LogError {
         /// What, and where.
         what: String,
     },
-    /// A later version wrote it, or it is of another member.
+    /// It is no file that this member can use: another version or member wrote it, or it is no sound backup.
     #[error("{what}")]
     Foreign {
         /// What is wrong.
         what: String,
     },
+    /// Its feature level does not fit this program.
+    #[error("{0}: {1}")]
+    Level(String, cairn_proto::level::LevelError),
 }
 
 impl LogError {

@@ -756,8 +756,11 @@ mod tests {
             ..State::default()
         };
         snapshot_file::replace(dir.path(), &Snapshot::default(), Some(&state)).unwrap();
-        let error = SledLogStore::open(dir.path()).unwrap_err().to_string();
-        assert!(error.contains("too old"), "{error}");
+        let error = crate::MetaError::from(SledLogStore::open(dir.path()).unwrap_err());
+        assert!(
+            error.needs_other_version() && error.to_string().contains("too old"),
+            "{error}"
+        );
         assert!(!SledLogStore::exists(dir.path()));
     }
 

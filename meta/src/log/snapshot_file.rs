@@ -162,7 +162,8 @@ fn explain(dir: &Path, error: StateError) -> LogError {
     let path = dir.join(CURRENT).display().to_string();
     match error {
         StateError::Io(why) => LogError::io(format!("read {path}"), io::Error::other(why)),
-        StateError::Format(_) | StateError::Level(_) => LogError::Foreign {
+        StateError::Level(error) => LogError::Level(path, error),
+        StateError::Format(_) => LogError::Foreign {
             what: format!("{path}: {error}"),
         },
         _ => LogError::damaged(format!("{path} ({error})")),

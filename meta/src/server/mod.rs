@@ -105,7 +105,7 @@ impl MetaError {
     pub fn needs_other_version(&self) -> bool {
         matches!(
             self,
-            MetaError::Node(NodeError::Level(_) | NodeError::Log(LogError::Foreign { .. }))
+            MetaError::Node(NodeError::Level(_)) | MetaError::Log(LogError::Level(..))
         )
     }
 }

@@ -96,6 +96,16 @@ impl State {
         wish.servers.iter().all(is_own)
     }
 
+    /// Refuses if there is a server whose reservation is in the way.
+    pub(super) fn await_restart(&self, server: Option<Server>) -> Result<(), Refusal> {
+        let Some(who) = server.map(|it| self.who(it)) else {
+            return Ok(());
+        };
+        must_wait(format!(
+            "{who} has not restarted yet (if it won't: `cairn upgrade wait {who} --cancel`)"
+        ))
+    }
+
     /// Checks that no reservation is in the way, and that all volumes go on without these servers.
     pub(crate) fn check_restart_of(
         &self,
@@ -119,11 +129,7 @@ impl State {
                 .get(server)
                 .is_some_and(|it| it.token != wish.token)
         };
-        if let Some(who) = rivals.into_iter().find(is_taken).map(|it| self.who(it)) {
-            return must_wait(format!(
-                "{who} has not restarted yet (if it won't: `cairn upgrade wait {who} --cancel`)"
-            ));
-        }
+        self.await_restart(rivals.into_iter().find(is_taken))?;
         let is_whole = |volume: VolumeId| {
             self.groups_of(volume).all(|(index, group)| {
                 let counts = |it: &&DeviceId| {

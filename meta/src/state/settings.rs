@@ -139,11 +139,11 @@ impl State {
                 let words = format!("{name} can't be {after} ms: give {least} s to {most} days");
                 return Err(Refusal::new(Code::InvalidArgument, words));
             }
-            messages.push(format!(
-                "{name} was changed from {} s to {} s",
-                *setting / 1000,
-                after / 1000
-            ));
+            let span = |ms: u64| match (name, ms) {
+                ("finish-upgrade-after", 0) => "never".to_string(),
+                _ => format!("{} s", ms / 1000),
+            };
+            messages.push(format!("{name} was changed from {} to {}", span(*setting), span(after)));
             *setting = after;
         }
         if let Some(percent) = command.overcommit_percent.filter(|it| *it != new.overcommit_percent) {
@@ -183,6 +183,10 @@ impl State {
                 messages.push(format!("{name} is {} now", words[usize::from(after)]));
                 *setting = after;
             }
+        }
+        // The new time counts from now. Otherwise it could end the way back at once.
+        if new.finish_upgrade_after_ms != self.settings.finish_upgrade_after_ms {
+            self.upgrade.ready_ms = None;
         }
         self.settings = new;
         for message in messages {

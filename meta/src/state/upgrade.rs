@@ -274,6 +274,7 @@ impl State {
         }
         self.check_program(level)?;
         self.check_ready()?;
+        self.await_restart(self.upgrade.reserved.keys().next().copied())?;
         (self.feature_level, self.upgrade.ready_ms) = (level, None);
         let message = format!("the cluster is at feature level {level} now: older versions can't run any more");
         self.note(Event::new(time_ms, EventKind::UpgradeFinished, message));

@@ -129,11 +129,32 @@ fn an_upgrade_finishes_by_itself_after_its_time_unless_a_host_restarts_or_it_is_
         finish_upgrade_after_ms: Some(0),
         ..ChangeSettings::default()
     };
-    for obstacle in [Command::from(never), reserve(1, &[storage(1)]).into()] {
+    for (obstacle, restarts_clock) in [(Command::from(never), true), (reserve(1, &[storage(1)]).into(), false)] {
         fixture = ready();
         fixture.apply(obstacle).unwrap();
+        assert_eq!(fixture.0.upgrade.ready_ms.is_none(), restarts_clock);
+        fixture.apply(NoteReady { is_ready: true }).unwrap();
         assert_eq!(fixture.0.due_upgrade(true, u64::MAX), None);
     }
+}
+
+#[test]
+fn no_upgrade_finishes_while_a_host_may_be_on_its_way_back() {
+    let mut fixture = ready();
+    fixture.apply(reserve(1, &[storage(1)])).unwrap();
+    assert!(
+        fixture
+            .apply(FINISH)
+            .unwrap_err()
+            .message
+            .contains("has not restarted yet")
+    );
+    fixture
+        .apply(CancelRestart {
+            servers: [storage(1)].into(),
+        })
+        .unwrap();
+    fixture.apply(FINISH).unwrap();
 }
 
 #[test]

@@ -126,6 +126,9 @@ fn summary(status: &ClusterStatus) -> Table {
             ),
         ]);
     }
+    if status.versions.iter().any(|it| it.feature_level > status.feature_level) {
+        table.row(["upgrade", "not finished: `cairn upgrade` says when it finishes"]);
+    }
     if status.problems.is_empty() {
         let has_muted = status.notices.iter().any(|it| it.mute.is_some());
         table.row(["problems", if has_muted { "only muted ones" } else { "none" }]);

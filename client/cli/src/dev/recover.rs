@@ -26,10 +26,17 @@ pub(super) fn begin(layout: &Layout, memory: &Memory) -> Result<(), Failure> {
         .map(Part::Meta)
         .filter(|part| layout.data(*part).exists())
         .collect();
-    let survivors = old
-        .iter()
-        .filter_map(|part| Backup::of_survivor(&layout.data(*part)).ok());
-    let newest = survivors.max_by_key(|old| (old.state.incarnation(), old.state.last_event()));
+    let mut survivors = Vec::new();
+    for part in &old {
+        match Backup::of_survivor(&layout.data(*part)) {
+            // It is sound, and a recovery without it would lose what only it has.
+            Err(error) if error.needs_other_version() => return Err(failure(error)),
+            read => survivors.extend(read),
+        }
+    }
+    let newest = survivors
+        .into_iter()
+        .max_by_key(|old| (old.state.incarnation(), old.state.last_event()));
     if newest.is_none() {
         say!("no old metadata can be read: the devices bring back the volumes that were used, and their snapshots");
         say!("you lose volumes that were never used, names and dates of snapshots, schedules, settings and events");

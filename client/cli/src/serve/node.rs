@@ -13,6 +13,7 @@ use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::{DeviceConfig, FailureDomain, NodeConfig, NodeLimits};
 use cairn_storage_node::host::BackgroundConfig;
 use cairn_storage_node::process::{Node, NodeError, RepairTasks, check_change, memory};
+use cairn_storage_node::store::OpenError;
 use cairn_trust::Role;
 use tokio::sync::watch;
 
@@ -103,7 +104,11 @@ fn failure(error: &NodeError) -> Failure {
     let kind = match error {
         NodeError::Config(_) => Kind::Usage,
         NodeError::Metrics(MetricsError::Listen(..)) | NodeError::Listen { .. } => Kind::Occupied,
-        NodeError::Refused { .. } => Kind::Refused,
+        NodeError::Refused { .. }
+        | NodeError::Store {
+            error: OpenError::Level(_),
+            ..
+        } => Kind::Refused,
         _ => Kind::Failed,
     };
     Failure::new(kind, error.to_string())

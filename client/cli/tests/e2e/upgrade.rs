@@ -9,7 +9,7 @@ use cairn_testkit::process::run;
 use cairn_testkit::wait::wait_until;
 use cairn_trust::Credential;
 
-use crate::support::cluster::{WHOLE_BOUND, ends, json, says};
+use crate::support::cluster::{WHOLE_BOUND, ends, json, leader, says};
 use crate::support::runbook::Runbook;
 use crate::support::start;
 
@@ -42,6 +42,15 @@ fn hosts_restart_in_turn_and_mixed_versions_are_a_problem() {
         &format!("at feature level {FEATURE_LEVEL}"),
     );
     an_export_has_another_version(&mut dev);
+    a_new_leader_does_not_count_on_the_dead_one(&mut dev);
+}
+
+fn a_new_leader_does_not_count_on_the_dead_one(dev: &mut Dev) {
+    let leader = leader(dev);
+    dev.kill(&leader);
+    let other = if leader == "meta-1" { "meta/2" } else { "meta/1" };
+    let waited = run(&mut dev.cairn(&["upgrade", "wait", other, "--timeout", "5s"]));
+    assert!(!waited.status.success());
 }
 
 /// Each of them may restart. All ask at once, and one gets its turn.
@@ -71,7 +80,7 @@ fn one_of_all_at_once<'a>(dev: &Dev, names: [&'a str; 3]) -> &'a str {
 fn an_export_has_another_version(dev: &mut Dev) {
     assert!(!ends(dev, 0, "status").contains("versions-mixed"));
     let export = json(dev, &["export", "list"])["exports"][0].take();
-    let [name, host, listen] = ["name", "host", "listen"].map(|key| export[key].as_str().unwrap().to_string());
+    let [host, listen] = ["host", "listen"].map(|key| export[key].as_str().unwrap().to_string());
     dev.kill("export");
     let meta = MetaClient::of(&Credential::load(dev.path().join("export.cairn")).unwrap());
     let report = ReportExportRequest {
@@ -87,7 +96,5 @@ fn an_export_has_another_version(dev: &mut Dev) {
         .unwrap();
     let seen = Runbook::of(dev).sees("versions-mixed");
     says(dev, 0, "upgrade", "0.0.1");
-    seen.on("export")
-        .with("PROCESS", &format!("export/{name}"))
-        .follow(|| ());
+    seen.on("export").follow(|| ());
 }

@@ -178,19 +178,18 @@ fn members(status: &ClusterStatus) -> Markup {
     let rows = html! { @for it in &status.members { tr {
         td { "meta " (it.id) @if status.leader_id == Some(it.id) { span.tag { "leads" } } }
         td.mono.dim { (it.address) }
-        td.dim { (it.version()) }
         td.num { (state(it.state())) }
     } } };
     card(
         "Metadata servers",
         "",
-        table(&["Server", "Address", "Version", ">State"], "", rows),
+        table(&["Server", "Address", ">State"], "", rows),
     )
 }
 
 fn versions(status: &ClusterStatus) -> Markup {
     let rows = html! { @for it in &status.versions { tr {
-        td { (it.version) @if it.feature_level > status.feature_level { span.tag { "upgrade not finished" } } }
+        td.long { (it.version) @if it.feature_level > status.feature_level { span.tag { "upgrade not finished" } } }
         td.num { (it.feature_level) }
         td.num { (number(it.processes)) }
     } } };

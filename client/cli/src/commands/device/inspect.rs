@@ -95,6 +95,7 @@ fn verdict(args: &InspectDevice, device: &DeviceReader, found: &Inspection) -> R
         Err(error @ (OpenError::Damaged { .. } | OpenError::Truncated { .. })) => {
             Err(Failure::new(Kind::Damaged, format!("{path}: {error}")))
         }
+        Err(error @ OpenError::Level(_)) => Err(Failure::new(Kind::Refused, format!("{path}: {error}"))),
         Err(error) => Err(Failure::failed(format!("{path}: {error}"))),
     }
 }

@@ -47,7 +47,7 @@ pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
     let config = named_config(global)?;
     let server = Server::of(&args.server, &config)?;
     let old = match (&args.backup, &args.from_dir) {
-        (Some(file), _) => Backup::load(file).map_err(Failure::failed)?,
+        (Some(file), _) => Backup::load(file).map_err(|error| failure(error.into()))?,
         (_, Some(dir)) => Backup::of_survivor(dir).map_err(failure)?,
         _ => Backup::default(),
     };

@@ -16,6 +16,7 @@ systemctl() {
         test -z "$pid" || kill "$pid"
         while grep -qs '^State:\s[^Z]' "/proc/$pid"/task/*/status; do sleep 0.1; done
         ;;
+      reload-or-restart) test -z "$pid" ;; # Only the start of a stopped service is played.
       *) test "$1" = start ;;
     esac
     if [[ $1 == *start ]]; then

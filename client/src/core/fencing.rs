@@ -271,7 +271,15 @@ impl ClientCore {
         let handle = self.entry(id).handle;
         let handle = || handle.expect("a guest has named its open volume");
         match effect {
-            Effect::Start(session, need, request) => self.start_request(session, need, request),
+            Effect::Start(session, need, (handle, op, request)) => {
+                if need == Need::Nothing
+                    && !request.writes()
+                    && let Some(volume) = self.volumes.get_mut(&handle)
+                {
+                    volume.guest_probes.insert(op, request.clone());
+                }
+                self.start_request(session, need, (handle, op, request));
+            }
             Effect::Fail((volume, op, _), error) => self.actions.push_back(Action::Reply {
                 volume,
                 op,

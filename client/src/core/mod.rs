@@ -358,6 +358,12 @@ impl ClientCore {
                 Output::Reply(op, result) => {
                     if let Some(session) = volume.guest_writes.remove(&op) {
                         self.gates.written(volume.description.id, session);
+                    } else if !volume.guest_probes.is_empty()
+                        && let Some(request) = volume.guest_probes.remove(&op)
+                        && matches!(result, Err(VolumeError::Fenced))
+                    {
+                        self.submit(handle, op, request, true);
+                        return true;
                     }
                     self.actions.push_back(Action::Reply {
                         volume: handle,

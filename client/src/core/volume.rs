@@ -10,7 +10,7 @@ use super::phase::{Attachment, Phase};
 use super::snapshot::Resolver;
 use crate::fencing::api::SessionId;
 use crate::volume::VolumeLayer;
-use crate::volume::api::OpId;
+use crate::volume::api::{OpId, VolumeOp};
 
 /// An open volume.
 pub(super) struct Volume {
@@ -26,6 +26,8 @@ pub(super) struct Volume {
     pub(super) only_probes: bool,
     /// The running writes that have passed the gate.
     pub(super) guest_writes: Map<OpId, SessionId>,
+    /// The running reads that the gate has made probes. They outlast the attachment of another guest.
+    pub(super) guest_probes: Map<OpId, VolumeOp>,
     /// When the layer's scan is aged next.
     pub(super) scan_at: Option<Time>,
     /// When writes that wait for space are tried next.
@@ -69,6 +71,7 @@ impl Volume {
             is_repair: false,
             only_probes: true,
             guest_writes: Map::default(),
+            guest_probes: Map::default(),
             scan_at: None,
             retry_at: None,
             closing: None,

@@ -198,8 +198,13 @@ impl World {
     fn end_attachment(&mut self, export: usize) {
         (self.exports[export].attachment, self.exports[export].attaching) = (None, None);
         self.excuse_readers(export);
-        while !self.exports[export].running.is_empty() {
-            self.end_operation(export, 0, false);
+        // Probes go on beside the next holder.
+        while let Some(at) = self.exports[export]
+            .running
+            .iter()
+            .position(|(_, need, _)| *need != Need::Nothing)
+        {
+            self.end_operation(export, at, false);
         }
     }
 

@@ -1,6 +1,7 @@
 //! A volume that another client holds, and what may be done to it without their noticing.
 
 use super::*;
+use crate::fencing::api::{Arrival, ClaimMode, Plug, SessionId};
 
 impl Bench {
     /// Another client has written to the first block, and holds the volume.
@@ -125,6 +126,34 @@ fn a_volume_that_was_attached_to_be_probed_is_probed_beside_who_takes_it() {
     bench.taken_by_another();
     bench.probe(2, 0);
     assert!(matches!(bench.replies[&OpId(2)], Err(VolumeError::Fenced)));
+}
+
+#[test]
+fn a_read_only_device_reads_on_when_the_writer_of_its_export_loses_the_volume() {
+    let (mut bench, session) = (Bench::new(), SessionId(1));
+    bench.write(1, 0);
+    let arrival = Arrival {
+        guest: Default::default(),
+        mode: ClaimMode::Device(Plug::ReadOnly),
+        turn: Default::default(),
+        is_marked: false,
+        rings: None,
+    };
+    bench.tell(Event::Plugged(V, session, Box::new(arrival)));
+    bench.taken_by_another();
+    let request = VolumeOp::Read {
+        offset: 0,
+        length: BLOCK_BYTES as u32,
+    };
+    bench.tell(Event::Request {
+        volume: V,
+        session,
+        op: OpId(2),
+        request,
+        is_probe: false,
+    });
+    bench.pass(Duration::from_secs(2));
+    bench.assert_read(2, 1);
 }
 
 #[test]

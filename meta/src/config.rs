@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use cairn_http::HttpPort;
+use cairn_proto::planted::Planted;
 use cairn_trust::Credential;
 
 /// One metadata server.
@@ -25,6 +26,8 @@ pub struct MetaConfig {
     pub audit_log: Option<PathBuf>,
     /// A directory that gets a copy of each backup.
     pub backup_to: Option<PathBuf>,
+    /// A planted bug.
+    pub planted: Planted,
     /// Where Prometheus metrics are served; `None` for nowhere.
     pub metrics_listen: Option<HttpPort>,
 }

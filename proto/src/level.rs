@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// The level of this program. Each change of a shared format raises it, at most once in a release.
-pub const FEATURE_LEVEL: Level = Level(1);
+pub const FEATURE_LEVEL: Level = Level(2);
 
 /// A set of formats: commands, state, records on devices, messages and backups. The default, 0, is "not told".
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

@@ -193,6 +193,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     LeftRefusing = ("left-refusing", "meta"),
     /// The leader takes the changes in a heartbeat for all that a node holds, whatever the digest says.
     DigestUnchecked = ("digest-unchecked", "meta"),
+    /// A command of the next feature level is proposed before the cluster has that level (rule U1).
+    EarlyCommand = ("early-command", "meta"),
     /// After a recovery, new volumes get the ids that follow the highest known one.
     IdsNotRaised = ("ids-not-raised", "meta"),
     /// After a recovery, the next grant follows the highest known one.

@@ -206,6 +206,11 @@ fn upgrade(world: &World<'_>, after: &str) -> Upgrade {
         next_level: next.map(|level| level.0),
         waits_for: next.and_then(|_| world.check_ready().err()).map(|it| it.message),
         finish_unix_ms: state.finish_ms(),
+        history: Vec::from_iter(state.versions.iter().map(|(since_ms, it)| PastVersion {
+            version: it.version.clone(),
+            feature_level: it.level.0,
+            since_unix_ms: *since_ms,
+        })),
         ..Upgrade::default()
     };
     let of_exports = BTreeSet::from_iter(state.exports.values().flat_map(|it| &it.ids));

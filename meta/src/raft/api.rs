@@ -5,6 +5,7 @@ use std::time::Duration;
 use cairn_api::Code;
 use cairn_proto::codec::DecodeError;
 use cairn_proto::level::{FEATURE_LEVEL, Level, LevelError};
+use cairn_proto::planted::Planted;
 
 use crate::limits::*;
 use crate::log::LogError;
@@ -33,6 +34,8 @@ pub struct NodeConfig {
     pub audit: bool,
     /// The level of the program. Only a simulation runs as an older one.
     pub level: Level,
+    /// A planted bug.
+    pub planted: Planted,
 }
 
 impl NodeConfig {
@@ -46,6 +49,7 @@ impl NodeConfig {
             kept_entries: KEPT_ENTRIES,
             audit: false,
             level: FEATURE_LEVEL,
+            planted: Planted::Nothing,
         }
     }
 

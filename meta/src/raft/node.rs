@@ -7,6 +7,7 @@ use std::fmt;
 
 use cairn_api::Code;
 use cairn_proto::codec::{Put, Reader};
+use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType, Message, MessageType};
 use raft::{RawNode, ReadState, Ready, StateRole};
@@ -18,7 +19,7 @@ use super::message::{decode_message, encode_message};
 use super::storage::Mirror;
 use crate::limits::*;
 use crate::log::LogStore;
-use crate::state::command::{Command, Logged};
+use crate::state::command::{COMMAND_FORMAT, Command, CommandError, Logged};
 use crate::state::model::State;
 use crate::state::snapshot::check_level;
 use crate::state::{Outcome, Refusal};
@@ -209,13 +210,24 @@ impl<L: LogStore> MetaNode<L> {
         }
     }
 
+    /// Checks that the cluster has the command's feature level.
+    ///
+    /// # Errors
+    /// `feature-level`.
+    pub fn check_may_propose(&self, command: &Command) -> Result<(), Refusal> {
+        if self.config.planted.is(Planted::EarlyCommand) {
+            return Ok(());
+        }
+        self.state.check_may_propose(command)
+    }
+
     fn try_propose(&mut self, ticket: Ticket, logged: &Logged) -> Result<(), Answer> {
         self.check_leader().map_err(Answer::Refused)?;
         let busy = || Answer::Refused(Refusal::new(Code::Busy, "the metadata server is overloaded: try again"));
         if self.proposals.len() >= PROPOSALS_MAX {
             return Err(busy());
         }
-        self.state.check_may_propose(&logged.command).map_err(Answer::Refused)?;
+        self.check_may_propose(&logged.command).map_err(Answer::Refused)?;
         let conf_change = self.conf_change(&logged.command)?;
         if conf_change.as_ref().is_some_and(|change| self.is_own_removal(change)) {
             // A leader does not remove itself. Otherwise: 1. One of two members leads, and commits its own removal. 2.
@@ -532,6 +544,11 @@ impl<L: LogStore> MetaNode<L> {
                 continue;
             }
             let logged = Logged::decode(bytes).map_err(|error| NodeError::Command(entry.index, error))?;
+            if logged.command.level() > self.config.level {
+                // A simulated older program fails as the real one does.
+                let (format, tag) = (COMMAND_FORMAT, logged.command.tag().0);
+                return Err(NodeError::Command(entry.index, CommandError::Unknown { format, tag }));
+            }
             let last_event = self.state.last_event();
             let result = self.state.apply(&logged);
             // An old program stops here, before it can write a snapshot of a level that it does not know.

@@ -5,13 +5,18 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_proto::ids::ClusterId;
+use cairn_proto::level::Level;
 use cairn_proto::time::Time;
 
 use super::*;
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::log::memory::MemoryLogStore;
-use crate::state::command::{AddMember, AdvanceLockClock, Attach, Command, InitCluster, RemoveMember, UpdateMember};
+use crate::state::command::{
+    AddMember, AdvanceLockClock, Attach, Command, InitCluster, NoteProgram, RaiseFeatureLevel, RemoveMember,
+    UpdateMember,
+};
 use crate::state::tests::{GIB, attach, create, node};
+use crate::state::upgrade::Program;
 use crate::state::{Outcome, Refusal};
 
 /// Numbers that look random and are the same in every run (xorshift64*).
@@ -243,6 +248,35 @@ fn a_single_member_leads_and_survives_its_crash() {
     world.crash(1);
     world.restart(1);
     world.until("the state is back", |world| register(world.nodes[&1].state()) == 7);
+}
+
+#[test]
+fn the_old_program_can_start_on_a_log_until_the_level_rises() {
+    let (mut world, level) = (World::new(1, 1), Level(2));
+    let start_old = |world: &World| {
+        let log = MemoryLogStore::new(world.nodes[&1].log().durable().clone());
+        MetaNode::new(
+            NodeConfig {
+                level: Level(1),
+                ..config(1, 9)
+            },
+            log,
+        )
+    };
+    world.init();
+    let program = Program {
+        level,
+        ..Program::default()
+    };
+    world.apply(NoteProgram { member: 1, program }).unwrap();
+    let new = world.nodes[&1].state().due_version().unwrap();
+    let early = world.send(1, new.clone());
+    assert!(matches!(world.answer(early), Answer::Refused(it) if it.code == Code::FeatureLevel));
+    (0..20).for_each(|value| world.write(value));
+    start_old(&world).unwrap();
+    world.apply(RaiseFeatureLevel { level }).unwrap();
+    world.apply(new).unwrap();
+    assert!(start_old(&world).unwrap_err().to_string().contains("too old"));
 }
 
 #[test]

@@ -838,6 +838,11 @@ impl Driver {
         if let Some(step) = self.world().due_upgrade() {
             return Some(step);
         }
+        if let Some(note) = self.node.state().due_version().map(Command::from)
+            && self.node.check_may_propose(&note).is_ok()
+        {
+            return Some(note);
+        }
         let (clocks, state) = (self.world().clocks(), self.node.state());
         for id in state.members().keys() {
             let (address, directory) = if *id == self.myself.id {

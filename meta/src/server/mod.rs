@@ -309,6 +309,7 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
     };
     let settings = NodeConfig {
         audit: config.audit_log.is_some(),
+        planted: config.planted,
         ..NodeConfig::new(identity.id, u64::from_le_bytes(*random()))
     };
     let node = MetaNode::new(settings, log).map_err(MetaError::Node)?;

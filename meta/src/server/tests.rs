@@ -44,6 +44,7 @@ fn config(dir: &Path, id: u64, listen: SocketAddr) -> MetaConfig {
         credential: bootstrap(listen).1,
         audit_log: None,
         backup_to: None,
+        planted: Default::default(),
         metrics_listen: None,
     }
 }

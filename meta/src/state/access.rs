@@ -528,6 +528,7 @@ impl State {
             Command::InitCluster(_)
             | Command::NoteProgram(_)
             | Command::NoteReady(_)
+            | Command::NoteVersion(_)
             | Command::ReportDevices(_)
             | Command::UpdateMember(_)
             | Command::ReplaceMember(_)

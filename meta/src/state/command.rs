@@ -43,6 +43,7 @@ pub use crate::state::tenants::{DeleteTenant, NoteTenantUsage, SetTenant};
 pub use crate::state::trail::{NoteBackup, NoteRead};
 pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
 pub use crate::state::upgrade::{NoteProgram, NoteReady, RaiseFeatureLevel};
+pub use crate::state::versions::NoteVersion;
 
 /// The format of every command so far.
 pub const COMMAND_FORMAT: u8 = 1;
@@ -520,6 +521,8 @@ commands! {
     NoteProgram = 300,
     /// Notes whether all processes have the next level.
     NoteReady = 301,
+    /// Adds a version to the history.
+    NoteVersion = 304 since 2,
     /// Lets the servers of a host restart.
     ReserveRestart = 302,
     /// Takes that back.

@@ -53,6 +53,7 @@ pub mod trash;
 pub mod upgrade;
 #[cfg(test)]
 mod upgrade_tests;
+mod versions;
 mod volume_keys;
 mod volumes;
 pub(crate) mod watchlist;
@@ -166,6 +167,7 @@ impl State {
             Command::InitCluster(command) => self.init_cluster(command),
             Command::RaiseFeatureLevel(command) => self.raise_feature_level(time_ms, command),
             Command::NoteProgram(command) => self.note_program(time_ms, command),
+            Command::NoteVersion(command) => self.add_version(time_ms, command),
             Command::NoteReady(command) => self.note_ready(time_ms, command),
             Command::ReserveRestart(command) => self.reserve_restart(time_ms, command),
             Command::CancelRestart(command) => self.cancel_restart(time_ms, command),

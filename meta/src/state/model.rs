@@ -328,6 +328,8 @@ pub struct State {
     pub(crate) recovery: Recovery,
     pub(crate) feature_level: Level,
     pub(crate) upgrade: super::upgrade::Upgrade,
+    /// The versions that it has run, each with the Unix time in milliseconds at which it was noted.
+    pub(crate) versions: Vec<(u64, super::versions::NoteVersion)>,
     /// The id of the volume created last. See [`State::is_deleted`].
     pub(crate) last_volume: u64,
     pub(crate) last_node: u64,

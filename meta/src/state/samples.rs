@@ -51,7 +51,7 @@ pub fn state(level: Level, facts: &mut Facts) -> State {
     }
     fill! { cluster incarnation recovery last_volume last_node deletions releases former_members principals revoked }
     fill! { root refreshed volumes devices nodes exports settings usage_days tenants offsite lock_clock_ms members }
-    fill! { last_event events upgrade }
+    fill! { last_event events upgrade versions }
     state
 }
 

@@ -13,6 +13,7 @@ use crate::state::model::State;
 use crate::state::offsite::Offsite;
 use crate::state::parts::{PartReader, PartWriter};
 use crate::state::recovery::Recovery;
+use crate::state::versions::HISTORY_LEVEL;
 
 const MAGIC: &[u8; 8] = b"CAIRNMET";
 /// The format of the stream of parts. It does not change with the feature level.
@@ -108,6 +109,9 @@ impl State {
         out.record(&self.members)?;
         out.record(&self.last_event)?;
         out.map(&self.events)?;
+        if self.feature_level >= HISTORY_LEVEL {
+            out.record(&self.versions)?;
+        }
         out.finish()
     }
 
@@ -153,6 +157,9 @@ impl State {
             events: reader.map()?,
             ..State::default()
         };
+        if feature_level >= HISTORY_LEVEL {
+            state.versions = reader.record()?;
+        }
         reader.finish()?;
         if let Some(id) = state.groups.keys().find(|id| !state.volumes.contains_key(&id.volume)) {
             return Err(StateError::Inconsistent(format!("group {id} has no volume")));

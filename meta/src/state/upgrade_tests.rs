@@ -230,3 +230,14 @@ fn only_a_volume_with_all_its_replicas_may_pause() {
     );
     fixture.apply(wish).unwrap();
 }
+
+#[test]
+fn the_history_of_versions_begins_with_level_2() {
+    let mut fixture = ready();
+    let note = Command::from(fixture.0.due_version().unwrap());
+    assert!(fixture.0.check_may_propose(&note).is_err());
+    fixture.apply(FINISH).unwrap();
+    fixture.0.check_may_propose(&note).unwrap();
+    fixture.apply(note).unwrap();
+    assert_eq!(State::decode(&fixture.0.encode()).unwrap().due_version(), None);
+}

@@ -126,6 +126,7 @@ impl Meta {
             credential,
             audit_log: None,
             backup_to: None,
+            planted: Default::default(),
             metrics_listen: None,
         };
         let running = Running::spawn(|stopped| cairn_meta::run_on(listener, config, until(stopped)));

@@ -57,7 +57,7 @@ pub(crate) fn run(global: &Global, args: &UpgradeArgs) -> Result<(), Failure> {
         None => {
             let upgrade = call(global, "list the processes", all_pages)?;
             output::show(global.json, &Json(&upgrade), || {
-                table(&upgrade.processes) + &summary(&upgrade)
+                table(&upgrade.processes) + &history(&upgrade.history) + &summary(&upgrade)
             })
         }
         Some(UpgradeCommand::Wait(Wait { host, cancel: true, .. })) => {
@@ -149,6 +149,17 @@ fn table(processes: &[UpgradeProcess]) -> String {
         ]);
     }
     table.render()
+}
+
+fn history(versions: &[PastVersion]) -> String {
+    if versions.len() < 2 {
+        return String::new();
+    }
+    let mut table = Table::new(&["SINCE", "VERSION", "LEVEL"]).right(&[2]);
+    for it in versions {
+        table.row([utc(it.since_unix_ms), it.version.clone(), it.feature_level.to_string()]);
+    }
+    format!("\n{}", table.render())
 }
 
 fn summary(upgrade: &Upgrade) -> String {

@@ -17,7 +17,7 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
     let config = named_config(global)?;
     let settings = Settings::new(global.log.as_deref(), &args.process, &config.process_of("meta"));
     let found = context::credential(global, &config)?;
-    let meta = meta_config(found.credential.clone(), args, &config, &settings)?;
+    let mut meta = meta_config(found.credential.clone(), args, &config, &settings)?;
     use_small_pages();
     let (own, keeps_addresses) = (
         found.credential.clone(),
@@ -46,6 +46,7 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
             let client = client.clone();
             tokio::spawn(async move { client.watch().await });
         }
+        meta.planted = cairn_client::planted::chosen();
         cairn_meta::run(meta, client, files, super::shutdown_requested(shutdown))
             .await
             .map_err(failure)
@@ -99,6 +100,7 @@ fn meta_config(
             .or(section.audit_log)
             .or_else(|| Some(dir.join("audit.log"))),
         backup_to: args.backup_to.clone().or(section.backup_to),
+        planted: Default::default(),
         metrics_listen: settings.http_port()?,
     })
 }

@@ -35,6 +35,7 @@ impl Cluster {
             credential,
             audit_log: None,
             backup_to: None,
+            planted: Default::default(),
             metrics_listen: None,
         };
         tokio::spawn(cairn_meta::run_on(listener, config, std::future::pending()));

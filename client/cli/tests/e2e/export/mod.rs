@@ -25,6 +25,7 @@ fn lone_meta(dir: &Path, listen: SocketAddr) -> MetaConfig {
         credential,
         audit_log: None,
         backup_to: None,
+        planted: Default::default(),
         metrics_listen: None,
     }
 }

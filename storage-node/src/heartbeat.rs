@@ -287,6 +287,8 @@ impl Reporter {
         for device in devices.iter().filter(|device| recovery::follows(device, incarnation)) {
             if let Phase::Running(thread) = &device.phase {
                 thread.raise_level(cairn_proto::level::Level(answer.feature_level));
+                let (path, version) = (device.path.display(), cairn_api::version());
+                thread.note_server(format!("{} as {path}, with version {version}", self.name));
             }
             let Some(id) = id_of(device).map(internal::DeviceId::from) else {
                 continue;

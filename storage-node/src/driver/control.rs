@@ -40,6 +40,8 @@ pub(super) enum Control {
     Memory(MemoryShare),
     /// The cluster is at this feature level.
     Level(Level),
+    /// Who serves the device.
+    Server(String),
     /// Go on with this policy.
     Policy(crate::host::Policy),
     /// Say how the device is.

@@ -246,6 +246,7 @@ impl Serving {
                 Control::Background(config) => self.host.handle(self.now, HostEvent::Background(config)),
                 Control::Memory(share) => self.host.set_memory(self.now, share),
                 Control::Level(level) => self.host.raise_level(self.now, level),
+                Control::Server(words) => self.host.note_server(words),
                 Control::Policy(policy) => self.host.set_policy(policy),
                 Control::KeepRevoked(list) => {
                     self.host.handle(self.now, HostEvent::KeepRevoked(list));

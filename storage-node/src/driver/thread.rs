@@ -189,6 +189,11 @@ impl DeviceThread {
         self.control.push(Control::Level(level))
     }
 
+    /// Tells it who serves the device. False when the thread is stuck.
+    pub fn note_server(&self, words: String) -> bool {
+        self.control.push(Control::Server(words))
+    }
+
     /// Tells it what it must know of tenants. False when the thread is stuck.
     pub fn set_policy(&self, policy: crate::host::Policy) -> bool {
         self.control.push(Control::Policy(policy))

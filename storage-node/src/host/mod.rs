@@ -88,6 +88,8 @@ struct Queued {
 enum Task {
     Seal(Holder),
     Card,
+    /// Keeps the name of the node.
+    Server,
     /// Keeps a page of revoked keys.
     Revoked,
     Describe,
@@ -662,6 +664,7 @@ impl Task {
             Task::Describe | Task::Views(_) | Task::Join { .. } | Task::Write { .. } | Task::Copy { .. } => true,
             Task::Card
             | Task::Revoked
+            | Task::Server
             | Task::Seal(_)
             | Task::Drop
             | Task::Read { .. }

@@ -24,7 +24,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             Task::Seal(holder) => return self.seal_stored(holder, reply),
             Task::Walk(group, walk) => return self.walk_replied(group, walk, reply),
             Task::Card => return self.card_stored(&reply),
-            Task::Revoked => return,
+            Task::Revoked | Task::Server => return,
             Task::Chore(chore) => {
                 self.background
                     .replied(self.now, chore, reply, self.store.data_blocks());

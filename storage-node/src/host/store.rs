@@ -10,8 +10,8 @@ use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::{StampedTable, ViewTable};
 
-use super::DeviceHost;
 use super::api::{HeldReplica, MemoryStatus};
+use super::{DeviceHost, Task};
 use crate::store::api::{DamagedBlock, Note, ScrubState, Subject};
 use crate::store::{
     Counters, MemoryShare, ReplicaInfo, Store, StoreAction, StoreRequest, StoreState, Ticket, ViewUsage,
@@ -134,6 +134,23 @@ impl DeviceHost {
     /// See [`Store::raise_level`].
     pub fn raise_level(&mut self, now: Time, level: Level) {
         self.store.raise_level(now, level);
+    }
+
+    /// Notes on the device who serves it, for whoever finds the disk later. It writes only what has changed.
+    pub fn note_server(&mut self, words: String) {
+        let (subject, note) = (
+            Subject::Server,
+            Note {
+                bytes: words.into(),
+                ..Note::default()
+            },
+        );
+        if self.level() >= subject.level()
+            && self.store.note(subject) != Some(&note)
+            && !self.working.values().any(|it| matches!(it.task, Task::Server))
+        {
+            self.submit(None, Task::Server, None, StoreRequest::KeepNote { subject, note });
+        }
     }
 
     /// See [`Store::set_room`].

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use cairn_proto::block::Cursor;
 use cairn_proto::checksum::range_checksums;
 use cairn_proto::codec::DecodeError;
-use cairn_proto::disk::{DeviceBlock, DiskGeometry};
+use cairn_proto::disk::{DeviceBlock, DiskGeometry, DiskOp};
 use cairn_proto::ids::{Epoch, Generation, GroupId, Layer, Seq, Version, VolumeId};
 use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::limits::BLOCK_BYTES;
@@ -17,9 +17,9 @@ use cairn_storage_node::store::{
 use cairn_storage_node::testing::store::content::{GROUP, contents, range};
 use cairn_storage_node::testing::store::formats::{decode_entry, decode_record, records_after};
 use cairn_storage_node::testing::store::model::Model;
-use cairn_storage_node::testing::store::rig::Rig;
+use cairn_storage_node::testing::store::rig::{Rig, formatted};
 use cairn_storage_node::testing::store::workload::Workload;
-use cairn_storage_node::testing::{MemoryDevice, Prng};
+use cairn_storage_node::testing::{Cut, Fault, MemoryDevice, Prng};
 use cairn_testkit::golden::{OF_THIS_LEVEL, Samples, accepted_values, facts};
 
 use crate::golden;
@@ -104,6 +104,16 @@ fn come_and_go(rig: &mut Rig) {
     rig.call(StoreRequest::DropReplica { group, epoch: Epoch(2) });
 }
 
+fn server_note(words: &'static str) -> StoreRequest {
+    StoreRequest::KeepNote {
+        subject: Subject::Server,
+        note: Note {
+            bytes: words.into(),
+            ..Note::default()
+        },
+    }
+}
+
 fn story(seed: u64) -> Rig {
     let (mut workload, mut prng) = (Workload::new(300, 2), Prng::new(seed));
     let mut work = |rig: &mut Rig, requests| {
@@ -116,6 +126,7 @@ fn story(seed: u64) -> Rig {
     let mut rig = Rig::new(GEOMETRY.blocks, StoreLimits::tiny(), seed);
     rig.store.raise_level(rig.now, FEATURE_LEVEL);
     rig.call(StoreRequest::SaveScrub { state: SCRUB });
+    rig.call(server_note("node-1"));
     work(&mut rig, 20);
     let mut rig = open(rig.device);
     for subject in [Subject::Cluster, Subject::Revoked(1)] {
@@ -129,6 +140,7 @@ fn story(seed: u64) -> Rig {
     }
     work(&mut rig, 40);
     come_and_go(&mut rig);
+    rig.call(server_note("node-2"));
     rig.call(StoreRequest::SaveScrub { state: SCRUB });
     rig.pass_time();
     rig
@@ -143,6 +155,7 @@ fn content(rig: &mut Rig) -> Vec<u8> {
         .concat();
     model.table.unwrap().encode(&mut out);
     model.notes.values().for_each(|note| out.extend(&note.bytes));
+    out.extend(rig.store.note(Subject::Server).iter().flat_map(|note| &note.bytes));
     let mut cursor = Some(Cursor::default());
     while let Some(from) = cursor {
         let list = StoreRequest::Collect {
@@ -252,5 +265,52 @@ fn one_superblock_of_a_later_level_keeps_the_store_from_writing() {
         };
         assert!(error.to_string().contains("too old for it"), "{error}");
         assert_eq!(rig.device.changes(), before);
+    }
+}
+
+#[test]
+fn no_power_cut_leaves_a_new_record_under_an_old_superblock() {
+    let levels = |device: &MemoryDevice| {
+        Superblock::copies(GEOMETRY.blocks).map(|copy| Superblock::decode(device.peek(copy)).unwrap().level())
+    };
+    for (seed, volatile_cache) in [(1, true), (2, true), (3, false)] {
+        let device = formatted(DiskGeometry {
+            volatile_cache,
+            ..GEOMETRY
+        });
+        let mut rig = Rig::opening_watched(device, StoreLimits::tiny(), seed);
+        rig.settle();
+        assert!(matches!(rig.call(server_note("early")), StoreReply::Failed(_)));
+        rig.store.raise_level(rig.now, Level(2));
+        while rig.store.note(Subject::Server).is_none() {
+            rig.submit(server_note("node-1"));
+            assert!(rig.step());
+        }
+        rig.store.raise_level(rig.now, Level::FIRST);
+        rig.pass_time();
+        assert_eq!(levels(&rig.device), [Level(2); 3], "a level never falls");
+        for moment in rig.take_moments() {
+            for cut in (0..8).map(Cut::Blocks).chain([Cut::Torn]) {
+                let mut device = moment.device.clone();
+                device.power_cut_as(cut, &mut rig.prng);
+                let (found, after) = (levels(&device), open(device));
+                assert_eq!(after.store.state(), StoreState::Open);
+                assert!(after.store.note(Subject::Server).is_none() || found == [Level(2); 3]);
+                assert_eq!(levels(&after.device), [found.into_iter().max().unwrap(); 3]);
+            }
+        }
+    }
+}
+
+#[test]
+fn the_level_rises_only_once_a_superblock_can_be_written() {
+    let mut rig = open(formatted(GEOMETRY));
+    for (bad_below, level) in [(GEOMETRY.blocks, FEATURE_LEVEL.previous()), (2, FEATURE_LEVEL)] {
+        rig.store.raise_level(rig.now, FEATURE_LEVEL);
+        rig.take_actions();
+        while rig.step_with(|op| matches!(op, DiskOp::Write { at, .. } if at.0 < bad_below).then_some(Fault::Error(5)))
+        {
+        }
+        assert_eq!((rig.store.state(), rig.store.level()), (StoreState::Open, level));
     }
 }

@@ -348,6 +348,9 @@ impl Planner<'_> {
     }
 
     fn plan_note(&self, subject: Subject, note: &Note) -> Verdict {
+        if subject.level() > self.cx.level {
+            return Verdict::Answer(Err(StoreError::Invalid("the note is of a later feature level")));
+        }
         if !self.cx.index.takes_note(subject, note) {
             return Verdict::Answer(Ok(()));
         }
@@ -366,7 +369,7 @@ impl Planner<'_> {
         let held = self.cx.index.notes().get(subject);
         Verdict::Take(Plan {
             root_bytes: note_bytes_max(note).saturating_sub(held.map_or(0, note_bytes_max)),
-            is_new_subject: held.is_none() && subject != Subject::Cluster,
+            is_new_subject: held.is_none() && !matches!(subject, Subject::Cluster | Subject::Server),
             ..Plan::of(record)
         })
     }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{ClusterIncarnation, GroupId, GroupIndex, Revision, VolumeId};
+use cairn_proto::level::Level;
 
 use crate::store::limits::NOTE_BYTES_MAX;
 
@@ -17,6 +18,8 @@ pub enum Subject {
     Group(GroupId),
     /// A page of the list of revoked keys. The note stays for ever.
     Revoked(u8),
+    /// Which node has served the device last, as text. The note stays for ever.
+    Server,
 }
 
 /// Bytes, and how new they are. The default is no note.
@@ -33,10 +36,19 @@ pub struct Note {
 impl Subject {
     pub(crate) const BYTES: usize = 12;
 
+    /// The feature level that a device needs for such a note.
+    pub fn level(self) -> Level {
+        match self {
+            Subject::Cluster | Subject::Volume(_) | Subject::Group(_) | Subject::Revoked(_) => Level::FIRST,
+            Subject::Server => Level(2),
+        }
+    }
+
     pub(crate) fn encode(self, out: &mut impl Put) {
         let (kind, volume, index) = match self {
             Subject::Cluster => (0, 0, 0),
             Subject::Revoked(page) => (3, 0, page),
+            Subject::Server => (4, 0, 0),
             Subject::Volume(volume) => (1, volume.0, 0),
             Subject::Group(group) => (2, group.volume.0, group.index.0),
         };
@@ -48,6 +60,7 @@ impl Subject {
         match (VolumeId(reader.u64()?), reader.array()?) {
             (VolumeId(0), [0, 0, 0, 0]) => Ok(Subject::Cluster),
             (VolumeId(0), [page, 3, 0, 0]) => Ok(Subject::Revoked(page)),
+            (VolumeId(0), [0, 4, 0, 0]) => Ok(Subject::Server),
             (volume, [0, 1, 0, 0]) => Ok(Subject::Volume(volume)),
             (volume, [index, 2, 0, 0]) => Ok(Subject::Group(GroupId {
                 volume,

@@ -1,4 +1,4 @@
-//! The notes of a device. There is at most one for the cluster, and for each seal, replica and page of revoked keys.
+//! The notes of a device. There is at most one for each subject.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +47,7 @@ impl Index {
     /// Whether a note would be kept: its subject is here, and has neither this note nor a newer one.
     pub(crate) fn takes_note(&self, subject: Subject, note: &Note) -> bool {
         let is_here = match subject {
-            Subject::Cluster | Subject::Revoked(_) => true,
+            Subject::Cluster | Subject::Revoked(_) | Subject::Server => true,
             Subject::Volume(volume) => self.seals.contains_key(&volume),
             Subject::Group(group) => self.has_replica(group),
         };

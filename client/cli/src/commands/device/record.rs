@@ -35,6 +35,7 @@ pub(super) struct Record {
     pub(super) format: Option<u16>,
     pub(super) feature_level: Option<u32>,
     pub(super) features: Option<FeaturesRecord>,
+    pub(super) served_by: Option<String>,
     pub(super) superblocks: Vec<SuperblockRecord>,
     pub(super) checkpoints: Vec<CheckpointRecord>,
     pub(super) log: Option<LogRecord>,
@@ -218,6 +219,9 @@ impl Record {
                 read_only_compatible: bits(superblock.ro_compat),
                 incompatible: bits(superblock.incompat),
             }),
+            served_by: contents
+                .and_then(|all| all.notes.get(&Subject::Server))
+                .map(|note| String::from_utf8_lossy(&note.bytes).replace(char::is_control, "?")),
             superblocks: found.superblocks.iter().map(superblock_copy).collect(),
             checkpoints: found.checkpoints.iter().map(checkpoint).collect(),
             log: contents.map(|found| log(&found.log)),

@@ -70,6 +70,9 @@ fn head(record: &Record) -> String {
     if let Some(level) = record.feature_level {
         table.row(["level".to_string(), level.to_string()]);
     }
+    if let Some(server) = &record.served_by {
+        table.row(["served by".to_string(), server.clone()]);
+    }
     for (number, copy) in record.superblocks.iter().enumerate() {
         table.row([format!("superblock {number}"), superblock(copy)]);
     }

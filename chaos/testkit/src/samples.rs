@@ -174,6 +174,7 @@ fn of_sessions(holder: Holder, version: Version) -> Vec<Message> {
         Message::Pong(Empty),
         Message::Credit(Credit { bytes: 1 << 20 }),
         Message::Close(Empty),
+        Message::Stopping(Empty),
         Message::Failed(Failed::fenced(holder.generation)),
         Message::Failed(Failed::new(FailureKind::PeerUnreachable, "nobody is there")),
     ]

@@ -99,6 +99,7 @@ impl ClientCore {
                 self.not_there(id, &format!("it refused the connection: {failed}"), true);
             }
             (Link::Up { .. }, Message::Incarnation(shown)) => self.card_shown(&shown.card),
+            (Link::Up { .. }, Message::Stopping(_)) => self.drop_link(id, "its node stops it in order", true),
             (Link::Up { .. }, Message::Damaged(damaged)) => self.damaged(id, damaged.clone()),
             (Link::Up { .. }, message) if !message.is_request() && !matches!(message, Message::Hello(_)) => {
                 self.answer(id, envelope);

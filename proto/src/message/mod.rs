@@ -104,6 +104,8 @@ messages! {
     Credit(Credit) = 0x05,
     /// This channel is over. Either side may say so.
     Close(Empty) = 0x06,
+    /// The device stops in order, and closes the connection next. From version 2 on; nobody answers.
+    Stopping(Empty) = 0x07,
     /// Make a generation durable, and refuse every lower one from then on.
     Seal(Seal) = 0x10,
     /// The generation is durable.
@@ -172,6 +174,14 @@ impl Empty {
 }
 
 impl Message {
+    /// The oldest version of the messages that has it. A peer with an older one would break the connection.
+    pub fn first_version(&self) -> u16 {
+        match self {
+            Message::Stopping(_) => 2,
+            _ => 1,
+        }
+    }
+
     /// Whether it asks for an answer.
     pub fn is_request(&self) -> bool {
         use Message as M;
@@ -181,7 +191,7 @@ impl Message {
             M::Views(_) | M::ReadSnapshot(_) | M::CollectSnapshot(_) => true,
             M::Hello(_) | M::Pong(_) | M::Sealed(_) | M::Joined(_) | M::Confirmed(_) | M::Released(_) => false,
             M::Durable(_) | M::ReadAnswer(_) | M::Collected(_) | M::Damaged(_) | M::Failed(_) => false,
-            M::Incarnation(_) | M::Described(_) | M::Viewed(_) | M::Credit(_) | M::Close(_) => false,
+            M::Incarnation(_) | M::Described(_) | M::Viewed(_) | M::Credit(_) | M::Close(_) | M::Stopping(_) => false,
         }
     }
 

@@ -66,6 +66,7 @@ pub(super) struct Serving {
     pub(super) trial: Trial,
     /// When to end at the latest.
     pub(super) end_by: Option<Time>,
+    has_told_stopping: bool,
     pub(super) now: Time,
 }
 
@@ -113,6 +114,7 @@ impl Serving {
             opened: now,
             trial: Trial::default(),
             end_by: None,
+            has_told_stopping: false,
             now,
         })
     }
@@ -395,7 +397,14 @@ impl Serving {
             tracing::warn!(device = %self.device, "stopping with requests in flight");
             return true;
         }
-        let busy = self.host.status().requests > 0 || self.network.connections.values().any(|c| c.outgoing.bytes() > 0);
+        let is_idle = self.host.status().requests == 0;
+        // A device that has failed also ends here, to be opened anew.
+        if is_idle && self.host.store().failed().is_none() && !std::mem::replace(&mut self.has_told_stopping, true) {
+            self.host.tell_stopping();
+            self.act();
+            self.serve_dirty();
+        }
+        let busy = !is_idle || self.network.connections.values().any(|c| c.outgoing.bytes() > 0);
         if busy {
             return false;
         }

@@ -1,9 +1,9 @@
 //! Hello, ping, and who holds a volume: what is answered without waiting behind data.
 
-use cairn_proto::ids::{ClientId, GroupId, Version, VolumeId};
+use cairn_proto::ids::{ClientId, Correlation, GroupId, Version, VolumeId};
 use cairn_proto::message::{
-    Confirm, Envelope, Failed, FailureKind, Hello, Holder, Join, Joined, Message, PeerLimits, Release, ReplicaRole,
-    Seal,
+    Confirm, Empty, Envelope, Failed, FailureKind, Hello, Holder, Join, Joined, Message, PeerLimits, Release,
+    ReplicaRole, Seal,
 };
 use cairn_proto::planted::Planted;
 use cairn_proto::qos::Share;
@@ -34,6 +34,20 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.actions.push_back(HostAction::Send { conn, envelope: answer });
         if let Some(words) = refused {
             self.close(conn, CloseReason::Refused(words));
+        }
+    }
+
+    /// Tells the holders that understand it that the device stops in order. So their logs tell that from a crash.
+    pub fn tell_stopping(&mut self) {
+        let message = Message::Stopping(Empty);
+        for (&conn, connection) in &self.connections {
+            let understands = connection
+                .peer
+                .is_some_and(|peer| peer.version >= message.first_version());
+            if understands && connection.is_guest() && connection.holds().next().is_some() {
+                let envelope = Envelope::new(Correlation(0), message.clone());
+                self.actions.push_back(HostAction::Send { conn, envelope });
+            }
         }
     }
 

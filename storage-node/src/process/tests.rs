@@ -246,6 +246,7 @@ fn tcp(address: SocketAddr) -> TcpStream {
 struct Client {
     stream: Box<dyn Stream>,
     correlation: u64,
+    version: u16,
     features: u64,
     /// Where it sends, and expects answers.
     channel: ChannelId,
@@ -281,6 +282,7 @@ impl Client {
         Client {
             stream: Box::new(stream),
             correlation: 0,
+            version: Hello::VERSION,
             features: features::NONE,
             channel: ChannelId::FIRST,
         }
@@ -335,7 +337,11 @@ impl Client {
     }
 
     fn hello(&mut self, whom: Whom) -> Message {
-        self.ask(hello(whom, self.features))
+        let mut message = hello(whom, self.features);
+        if let Message::Hello(hello) = &mut message {
+            (hello.version_min, hello.version_max) = (self.version, self.version);
+        }
+        self.ask(message)
     }
 
     /// Connected, greeted, sealed and joined.

@@ -33,7 +33,16 @@ fn messages_are_written_and_read_as_before() {
         written.insert(format!("{name}: accepted values{OF_THIS_LEVEL}"), accepted);
         written.insert(name, bytes);
     }
-    golden().exact("messages", &written);
+    let all = golden().exact("messages", &written);
+    for message in messages() {
+        let name = format!("{} 1", message.name());
+        let (first, _) = all.iter().find(|(_, kept)| kept.contains_key(&name)).unwrap();
+        assert_eq!(
+            u32::from(message.first_version()),
+            first.0,
+            "`Message::first_version` is wrong for {name}"
+        );
+    }
 }
 
 #[test]

@@ -44,7 +44,9 @@ class Sealed:
     def __init__(self, store, key, name):
         self.name, self.data = name, (store / name).read_bytes()
         self.cipher = AESGCM(hmac.digest(key, b"cairn-object-1:" + name.encode(), "sha256"))
-        need(self.data.endswith(b"\1\0\0\0CAIRNBAK"), f"{name} is damaged: it has no trailer of format 1")
+        need(self.data.endswith(b"CAIRNBAK"), f"{name} is damaged: it has no trailer")
+        version = int.from_bytes(self.data[-12:-8], "little")
+        need(version in (1, 2), f"{name} is damaged or too new: it has format {version}")
 
     def part(self, kind, offset=None):
         """The fields of the part at this offset, or else of the last part."""

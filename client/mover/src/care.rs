@@ -31,6 +31,7 @@ pub fn stored(store: &str, catalog: &Catalog) -> Vec<StoredBackup> {
         data_bytes: backup.data_bytes,
         lost_bytes: backup.lost_bytes,
         damaged: backup.damaged,
+        written_by: backup.written_by.clone(),
         schedule: backup.label.schedule.clone(),
         consistency_group_id: backup.label.group.as_ref().map(|group| group.id.to_string()),
     };

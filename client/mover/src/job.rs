@@ -169,7 +169,8 @@ impl Job {
         let store = place
             .open(&self.mover.keys, &self.order.store_id, as_of_unix_ms)
             .await?
-            .at_level(self.mover.meta.cluster_level());
+            .at_level(self.mover.meta.cluster_level())
+            .with_version(cairn_api::version());
         Ok(match self.mover.commit_interval {
             Some(commit_interval) => store.with_tuning(Tuning {
                 commit_interval,

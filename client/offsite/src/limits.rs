@@ -5,7 +5,7 @@ use std::time::Duration;
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES, VOLUME_BYTES_MAX};
 
 /// The newest format that this build reads and writes. A format has the number of the feature level that brought it.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 /// The format of all objects that no later format has changed.
 pub const FIRST_FORMAT: u32 = 1;
 /// Blocks of a frame.

@@ -28,6 +28,7 @@ pub struct Store {
     pub(crate) key: Arc<StoreKey>,
     pub(crate) tuning: Tuning,
     pub(crate) level: Level,
+    pub(crate) version: Option<&'static str>,
     pub(crate) as_of_unix_ms: Option<u64>,
     id: Uuid,
 }
@@ -77,6 +78,7 @@ impl Store {
             id: Uuid(random(&*host)),
             tuning: Tuning::default(),
             level: Level::FIRST,
+            version: None,
             as_of_unix_ms: None,
             objects,
             host,
@@ -114,6 +116,7 @@ impl Store {
             key,
             tuning: Tuning::default(),
             level: Level::FIRST,
+            version: None,
             as_of_unix_ms,
             id,
         })
@@ -129,6 +132,14 @@ impl Store {
     pub fn at_level(self, level: Level) -> Store {
         Store {
             level: Level(level.0.min(FORMAT)).max(Level::FIRST),
+            ..self
+        }
+    }
+
+    /// Its backups name this version as their writer.
+    pub fn with_version(self, version: &'static str) -> Store {
+        Store {
+            version: Some(version),
             ..self
         }
     }

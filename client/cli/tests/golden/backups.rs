@@ -59,7 +59,7 @@ fn open(objects: Samples) -> (Arc<MemoryStore>, Store) {
 fn written() -> Samples {
     let (memory, store) = new_store(SeededHost::new(1));
     for level in 1..=FEATURE_LEVEL.0 {
-        back_up(&store.clone().at_level(Level(level)), level).unwrap();
+        back_up(&store.clone().at_level(Level(level)).with_version("1.2.3"), level).unwrap();
     }
     objects(&memory)
 }
@@ -84,6 +84,7 @@ fn the_store_of_each_level_is_restored_and_continued_in_its_own_format() {
         let catalog = finish(store.catalog(series)).unwrap().unwrap();
         for number in 1..=level.0 + 1 {
             let backup = catalog.find(&format!("b{number}")).unwrap();
+            assert_eq!(backup.written_by.is_some(), (2..=level.0).contains(&number));
             volume(number).check(&store, series.id, backup, false).unwrap();
         }
     }

@@ -262,6 +262,7 @@ impl Job<'_> {
                 lost_bytes: manifest.lost_bytes(),
                 uploaded_bytes: draft.state.uploaded_bytes,
                 damaged: false,
+                written_by: store.version.filter(|_| catalog.names_writers()).map(str::to_string),
             };
             dropped = catalog.add(backup, self.request.retention)?;
         } else {

@@ -7,7 +7,7 @@ use cairn_proto::ids::{ClusterId, VolumeId};
 use cairn_proto::level::Level;
 
 use super::names::{ObjectId, RunId, SeriesId, Uuid};
-use super::{Checked, Record, put_pairs, take_pairs};
+use super::{Checked, Record, demand, put_pairs, take_pairs};
 use crate::limits::{BACKUPS_MAX, DAMAGED_OBJECTS_MAX, FIRST_FORMAT};
 
 /// The state of a series after one run.
@@ -86,6 +86,8 @@ pub struct Backup {
     pub uploaded_bytes: u64,
     /// Whether an object that it needs was found damaged.
     pub damaged: bool,
+    /// The version of the program that has completed it. Catalogs have it from feature level 2 on.
+    pub written_by: Option<String>,
 }
 
 /// A backup that has come up to a cursor.
@@ -109,6 +111,14 @@ pub(crate) struct Adopted {
     pub(crate) bookmark: Uuid,
 }
 
+const WRITERS_LEVEL: Level = Level(2);
+
+impl Catalog {
+    pub(crate) fn names_writers(&self) -> bool {
+        self.level >= WRITERS_LEVEL
+    }
+}
+
 /// Series and run are in the object's name, and so in its key.
 impl Record for Catalog {
     fn format(&self) -> u32 {
@@ -125,10 +135,14 @@ impl Record for Catalog {
         self.unfinished.put(out);
         self.adopted.put(out);
         put_pairs(out, self.damaged.iter());
+        if self.names_writers() {
+            out.put_u32(self.backups.len() as u32);
+            self.backups.iter().for_each(|backup| backup.written_by.put(out));
+        }
     }
 
     fn take(input: &mut Reader<'_>) -> Checked<Self> {
-        Ok(Catalog {
+        let mut catalog = Catalog {
             owner: Owner {
                 cluster: ClusterId(input.array()?),
                 volume: VolumeId(input.u64()?),
@@ -143,7 +157,15 @@ impl Record for Catalog {
             damaged: take_pairs(input, "damaged", DAMAGED_OBJECTS_MAX)?,
             level: Level::FIRST,
             ..Catalog::default()
-        })
+        };
+        if input.remaining() > 0 {
+            catalog.level = WRITERS_LEVEL;
+            demand(input.u32()? as usize == catalog.backups.len(), "writers")?;
+            for backup in &mut catalog.backups {
+                backup.written_by = Record::take(input)?;
+            }
+        }
+        Ok(catalog)
     }
 }
 
@@ -193,6 +215,7 @@ impl Record for Backup {
             lost_bytes: input.u64()?,
             uploaded_bytes: input.u64()?,
             damaged: input.bool("damaged")?,
+            written_by: None,
         })
     }
 }

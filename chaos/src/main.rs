@@ -15,6 +15,7 @@ use cairn_chaos::sim::batch::{Totals, run_batch};
 use cairn_chaos::sim::canary;
 use cairn_chaos::sim::run::{Given, Report, StoreKind, run, run_seed, run_seed_with};
 use cairn_chaos::sim::trace::{Keep, first_difference};
+use cairn_chaos::sim::upgrade::Mixing;
 use cairn_chaos::{faults, store};
 use cairn_proto::planted::{self, Planted};
 use clap::{Parser, Subcommand, ValueEnum};
@@ -115,6 +116,9 @@ enum Command {
         /// Volumes have limits, floors and weights. In every fifth seed guests saturate one device
         #[arg(long)]
         qos: bool,
+        /// Which seeds begin at the previous feature level, and are upgraded under load
+        #[arg(long, value_enum, num_args = 0..=1, default_value = "sometimes", default_missing_value = "always")]
+        upgrade: Mixing,
         /// Each seed has a volume that is far larger than the devices' memory, and counts what faults cost
         #[arg(long, conflicts_with_all = ["store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"])]
         size: bool,
@@ -243,6 +247,7 @@ fn main() -> ExitCode {
             hostile,
             space,
             qos,
+            upgrade,
             size,
             planted,
             json,
@@ -265,6 +270,7 @@ fn main() -> ExitCode {
                 hostile,
                 space,
                 qos,
+                upgrade,
                 size,
             };
             if trace {
@@ -388,6 +394,11 @@ fn replay(seed: u64, given: Given) -> String {
     let strays = if given.strays { " --strays" } else { "" };
     let space = if given.space { " --space" } else { "" };
     let qos = if given.qos { " --qos" } else { "" };
+    let upgrade = match given.upgrade {
+        Mixing::Never => " --upgrade never",
+        Mixing::Sometimes => "",
+        Mixing::Always => " --upgrade",
+    };
     let size = if given.size { " --size" } else { "" };
     let snapshots = given
         .snapshots
@@ -395,7 +406,7 @@ fn replay(seed: u64, given: Given) -> String {
         .unwrap_or_default();
     format!(
         "chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{space}{qos}{size}\
-         {hostile}{devices} --trace"
+         {hostile}{devices}{upgrade} --trace"
     )
 }
 

@@ -168,6 +168,7 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         _ => Options::of_seed(seed),
     };
     options.planted = planted;
+    options.upgrade = planted == Planted::EarlyCommand;
     options.hostile = matches!(
         planted,
         Planted::UnsignedConfigTaken

@@ -62,6 +62,8 @@ pub(super) enum Strike {
     },
     /// The play about split holders goes on.
     Play,
+    /// The operator installs another program for a process.
+    Upgrade,
 }
 
 /// Where the faults of a world come from.
@@ -185,6 +187,7 @@ impl World {
             Strike::Undrain(node) => self.drain(node, false)?,
             Strike::Race { kind, node, looks } => self.race(kind, node, looks),
             Strike::Play => self.go_on_playing()?,
+            Strike::Upgrade => self.install_next()?,
         }
         Ok(())
     }

@@ -36,5 +36,6 @@ mod size;
 mod snapshots;
 mod split;
 pub mod trace;
+pub mod upgrade;
 pub mod wire;
 pub mod world;

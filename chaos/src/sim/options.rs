@@ -209,6 +209,8 @@ pub struct Options {
     pub vhost: bool,
     /// Most guests are block devices (D7, D8).
     pub devices: bool,
+    /// The cluster begins at the previous feature level, and is upgraded under load.
+    pub upgrade: bool,
     /// Plays of split holders make requests arrive late, on connections that have ended.
     pub strays: bool,
     /// Whether a hostile holder and a hostile node work beside the guests.
@@ -305,6 +307,7 @@ impl Options {
             recoveries: 0,
             vhost: false,
             devices: false,
+            upgrade: false,
             strays,
             hostile: false,
             plot: None,
@@ -801,6 +804,9 @@ impl fmt::Display for Options {
         }
         if self.vhost {
             writeln!(f, "  guests use vhost-user")?;
+        }
+        if self.upgrade {
+            writeln!(f, "  feature levels are mixed")?;
         }
         if self.devices {
             writeln!(f, "  most guests are block devices")?;

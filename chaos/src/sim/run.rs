@@ -149,6 +149,8 @@ pub struct Given {
     pub space: bool,
     /// Whether volumes have limits, floors and weights.
     pub qos: bool,
+    /// Whether feature levels are mixed. A seed chooses all else as without that.
+    pub upgrade: super::upgrade::Mixing,
     /// Whether the seed is about size. Nothing else is given then.
     pub size: bool,
 }
@@ -160,6 +162,7 @@ pub fn run_seed(seed: u64, keep: Keep) -> (Report, Trace) {
 
 /// Runs a seed that does not choose everything by itself.
 pub fn run_seed_with(seed: u64, mut given: Given, keep: Keep) -> (Report, Trace) {
+    let upgrade = std::mem::take(&mut given.upgrade).includes(seed);
     let may_draw_devices = Given {
         hostile: false,
         ..given
@@ -188,7 +191,7 @@ pub fn run_seed_with(seed: u64, mut given: Given, keep: Keep) -> (Report, Trace)
     } else if may_draw_devices && options.draws_devices() {
         options.use_devices();
     }
-    options.hostile = given.hostile;
+    (options.hostile, options.upgrade) = (given.hostile, upgrade);
     if given.snapshots.unwrap_or(given.hostile || options.draws_snapshots()) {
         options.use_snapshots(None);
     }
@@ -362,6 +365,9 @@ impl World {
         self.busy = true;
         self.begin_faults();
         self.begin_snapshots();
+        if self.options.upgrade {
+            self.begin_upgrade();
+        }
         if self.options.recoveries > 0 {
             return self.load_with_recoveries();
         }

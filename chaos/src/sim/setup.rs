@@ -19,6 +19,7 @@ use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::disk::DiskGeometry;
 use cairn_proto::ids::{ClientId, ClusterId, ClusterIncarnation, DeviceId, DeviceUuid, Incarnation};
 use cairn_proto::incarnation::IncarnationCard;
+use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 use cairn_storage_node::host::limits::HostLimits;
@@ -254,11 +255,12 @@ impl Setup {
     }
 
     /// A process that has just started.
-    pub(super) fn actor(&mut self, process: Process, run: u32, disks: &[Disk], now: Time) -> Actor {
+    pub(super) fn actor(&mut self, process: Process, run: u32, level: Level, disks: &[Disk], now: Time) -> Actor {
         match process {
             Process::Meta(index) | Process::OldMeta(index) => Actor::Meta(Box::new(MetaActor::new(MetaSetup {
                 index,
                 run,
+                level,
                 cluster: self.cluster,
                 snapshots: self.meta_snapshots,
                 flush: self.meta_flush,

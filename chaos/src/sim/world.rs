@@ -134,6 +134,7 @@ pub struct World {
     pub(super) names: super::names::Names,
     pub(super) devices: super::devices::Devices,
     pub(super) faulting: super::faulting::Faulting,
+    pub(super) levels: super::upgrade::Levels,
     pub(super) losses: super::loss::Losses,
     pub(super) recoveries: super::recovery::Recoveries,
     pub(super) users: super::snapshots::Users,
@@ -172,6 +173,7 @@ impl World {
             names: super::names::Names::new(seed),
             devices: super::devices::Devices::new(seed),
             faulting: super::faulting::Faulting::new(&options),
+            levels: super::upgrade::Levels::new(&options),
             losses: super::loss::Losses::new(&options),
             recoveries: super::recovery::Recoveries::new(&options),
             users: super::snapshots::Users::new(&options),
@@ -309,7 +311,11 @@ impl World {
         self.run_actor(process, |actor, ctx| actor.handle(ctx, input))
     }
 
-    fn run_actor(&mut self, process: Process, act: impl FnOnce(&mut Actor, &mut Ctx<'_>)) -> Result<(), Broken> {
+    pub(super) fn run_actor(
+        &mut self,
+        process: Process,
+        act: impl FnOnce(&mut Actor, &mut Ctx<'_>),
+    ) -> Result<(), Broken> {
         let world = self.schedule.now();
         let slot = self.slots.get_mut(&process).expect("the caller looked it up");
         let actor = slot.actor.as_mut().expect("the caller looked it up");
@@ -319,6 +325,7 @@ impl World {
             now: slot.clock.local(world),
             me: process,
             following: &mut slot.following,
+            levels: &self.levels,
             net: &mut self.net,
             out: &mut out,
             trace: &mut self.trace,
@@ -331,6 +338,9 @@ impl World {
             slot.timer_at = Some(at);
             let run = slot.run;
             self.schedule.at(at, Event::Timer { process, run });
+        }
+        if self.options.upgrade {
+            self.watch_level(process)?;
         }
         if self.options.recoveries > 0 {
             self.watch_meta(process)?;
@@ -419,6 +429,13 @@ impl World {
                     return Err(self.broken("components agree with each other", words));
                 }
                 self.exits.push(process);
+            }
+            Output::TooOld => {
+                *self.faulting.counts.entry("shut-out").or_default() += 1;
+                self.exits.push(process);
+            }
+            Output::Unreadable(what) => {
+                return Err(self.broken("no old program meets a new format", format!("{process} meets {what}")));
             }
             Output::Moves(None) => *self.faulting.counts.entry("balancing-moves").or_default() += 1,
             Output::Moves(Some(words)) => return Err(self.broken("balancing makes no group less safe", words)),
@@ -610,7 +627,8 @@ impl World {
             None => self.setup.clock(process, &self.options),
         };
         let frozen = self.slots.get(&process).map_or(0, |slot| slot.frozen);
-        let actor = self.setup.actor(process, run, &self.disks, clock.local(now));
+        let level = self.levels.start(process, &self.options);
+        let actor = self.setup.actor(process, run, level, &self.disks, clock.local(now));
         let slot = Slot {
             actor: Some(actor),
             following: self.recoveries.following(process),

@@ -4,6 +4,7 @@ use cairn_chaos::sim::nemesis::FaultKind;
 use cairn_chaos::sim::options::{Options, Plot};
 use cairn_chaos::sim::run::{Given, Report, StoreKind, run, run_seed, run_seed_with};
 use cairn_chaos::sim::trace::{Keep, first_difference};
+use cairn_chaos::sim::upgrade::Mixing;
 
 /// Seeds of which each run of the tests simulates all. A larger number of other seeds runs in `.ci/run`.
 const SEEDS: std::ops::Range<u64> = 1..13;
@@ -11,7 +12,7 @@ const SEEDS: std::ops::Range<u64> = 1..13;
 fn assert_kept(report: &Report) {
     if let Some(broken) = &report.broken {
         panic!(
-            "{}\nbroken promise: {}\n{}\n{}\nreplay: chaos sim --seed {} --trace",
+            "{}\nbroken promise: {}\n{}\n{}\nreplay: chaos sim --seed {} --upgrade never --trace",
             report.options,
             broken.promise,
             broken.words,
@@ -43,6 +44,22 @@ fn some_seeds_keep_all_promises() {
         done += report.stats.done;
     }
     assert!(done > 1000, "only {done} operations were done");
+}
+
+#[test]
+fn a_cluster_is_upgraded_goes_back_and_finishes_the_same_twice() {
+    let given = Given {
+        upgrade: Mixing::Always,
+        ..Given::default()
+    };
+    let run = |seed| run_seed_with(seed, given, Keep::Hash).0;
+    let has_all = |it: &Report| {
+        ["downgrades", "upgrades-finished"]
+            .iter()
+            .all(|name| it.stats.faults.contains_key(name))
+    };
+    let report = (1..40).map(run).inspect(assert_kept).find(has_all).unwrap();
+    assert_eq!(run(report.seed).hash, report.hash);
 }
 
 #[test]

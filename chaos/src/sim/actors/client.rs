@@ -222,7 +222,7 @@ impl ClientActor {
             Delivery::Connected { link } => self.conns.get(&link).map(|conn| Event::Connected { conn: *conn }),
             Delivery::Closed { link, refused } => self.forget(link).map(|conn| Event::Disconnected { conn, refused }),
             Delivery::Frame { link, frame } => self.conns.get(&link).copied().map(|conn| {
-                wire::decode(&frame).map_or_else(
+                wire::decode(&frame).map(|envelope| ctx.pass(envelope)).map_or_else(
                     |error| {
                         ctx.note(format_args!("closes {link:?}: {error}"));
                         ctx.net.close(ctx.world, link, Side::Caller);
@@ -260,6 +260,7 @@ impl ClientActor {
                     }
                 }
                 Action::Send { to, envelope } => {
+                    let envelope = ctx.pass(envelope);
                     let frame = envelope.encode();
                     ctx.note(format_args!(
                         "sends {} #{} on {to:?}",

@@ -3,6 +3,7 @@
 //! linearizable.
 
 mod orders;
+mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -10,12 +11,12 @@ use std::time::Duration;
 use cairn_api::Code;
 use cairn_meta::heal::HealSettings;
 use cairn_meta::log::memory::MemoryLogStore;
-use cairn_meta::raft::{self, MetaAction, MetaNode, NodeConfig, Ticket};
+use cairn_meta::raft::{self, MetaAction, MetaNode, NodeConfig, NodeError, Ticket};
 use cairn_meta::state::Outcome;
 use cairn_meta::state::command::{Command, InitCluster, Selector};
 use cairn_meta::state::model::{Device, Group, Purpose, State};
 use cairn_proto::ids::{ClusterId, DeviceId, VolumeId};
-use cairn_proto::level::FEATURE_LEVEL;
+use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::{Time, earliest};
 use cairn_storage_node::host::HeldReplica;
@@ -36,6 +37,8 @@ pub struct MetaSetup {
     pub index: u8,
     /// How often the process has been started.
     pub run: u32,
+    /// Of its program.
+    pub level: Level,
     /// The cluster that it founds, if nobody has.
     pub cluster: ClusterId,
     /// After how many entries there is a snapshot, and how many are kept behind it.
@@ -81,6 +84,7 @@ pub struct MetaActor {
     lies: Option<Lies>,
     sizes: Option<Sizes>,
     orders: orders::Orders,
+    programs: upgrade::Programs,
 }
 
 impl MetaActor {
@@ -88,6 +92,7 @@ impl MetaActor {
     pub fn new(setup: MetaSetup) -> MetaActor {
         let mut config = NodeConfig::new(u64::from(setup.index) + 1, u64::from(setup.run) + 1);
         (config.snapshot_entries, config.kept_entries) = setup.snapshots;
+        (config.level, config.planted) = (setup.level, setup.planted);
         let mut log = setup.log;
         log.delay_snapshots(8 * u32::from(setup.index));
         let node = MetaNode::new(config, log).expect("a log that was only cut off is usable");
@@ -107,6 +112,7 @@ impl MetaActor {
             is_superseded: false,
             healing,
             orders: Default::default(),
+            programs: Default::default(),
         }
     }
 
@@ -189,6 +195,7 @@ impl MetaActor {
         if self.writing_until.is_none() && self.node.leads() {
             self.heal(ctx);
             self.run_snapshot_jobs(ctx);
+            self.lead_upgrade(ctx);
         }
     }
 
@@ -229,6 +236,7 @@ impl MetaActor {
         };
         match message {
             Msg::Raft(bytes) => {
+                self.programs.heard.insert(from, ctx.levels.of(from));
                 if let Err(error) = self.node.step(&bytes) {
                     ctx.out.push(Output::Broken(format!(
                         "{} refuses a message of {from}: {error}",
@@ -260,7 +268,8 @@ impl MetaActor {
                 let ticket = self.ticket();
                 match &request {
                     Request::Command(command) => {
-                        let command = self.healing.complete(self.node.state(), ctx.now, command.clone());
+                        let mut command = self.healing.complete(self.node.state(), ctx.now, command.clone());
+                        upgrade::stamp(&mut command, ctx.levels.of(from));
                         self.node.propose(ticket, unix_ms(ctx.now), command);
                     }
                     _ => self.node.read_index(ticket),
@@ -278,7 +287,11 @@ impl MetaActor {
             let more = match self.node.drive() {
                 Ok(more) => more,
                 Err(error) => {
-                    ctx.out.push(Output::Broken(format!("{} has stopped: {error}", ctx.me)));
+                    ctx.out.push(match error {
+                        NodeError::Level(_) => Output::TooOld,
+                        NodeError::Command(..) => Output::Unreadable(error.to_string()),
+                        _ => Output::Broken(format!("{} has stopped: {error}", ctx.me)),
+                    });
                     false
                 }
             };
@@ -309,7 +322,7 @@ impl MetaActor {
         let command = InitCluster {
             incarnation: Default::default(),
             cluster: self.cluster,
-            feature_level: FEATURE_LEVEL.0,
+            feature_level: ctx.levels.cluster.0,
         };
         self.node
             .propose(ticket, unix_ms(ctx.now), Command::InitCluster(command));
@@ -342,6 +355,7 @@ impl MetaActor {
             }
             MetaAction::Leader { id, term } => {
                 self.healing.reset(ctx.now);
+                self.programs.heard.clear();
                 self.orders.snapshot_jobs.reset(self.node.state());
                 ctx.note(format_args!("sees {id} lead in term {term}"));
             }
@@ -361,6 +375,8 @@ impl MetaActor {
                     outcome,
                 },
                 Err(refusal) if matches!(refusal.code, Code::NotReady | Code::Busy) => Answer::Unknown,
+                // The level has just risen. The caller counts as upgraded, and asks again.
+                Err(refusal) if refusal.code == Code::FeatureLevel => Answer::Unknown,
                 Err(refusal) => Answer::Refused(refusal),
             },
             raft::Answer::Readable => look(state, request),

@@ -33,6 +33,8 @@ pub struct Ctx<'a> {
     pub me: Process,
     /// Which metadata servers it follows.
     pub following: &'a mut following::Following,
+    /// Which program runs where.
+    pub levels: &'a super::upgrade::Levels,
     /// The network.
     pub net: &'a mut Network<Msg>,
     /// What else it wants.
@@ -120,6 +122,10 @@ pub enum Output {
     Crossed(String),
     /// A device has served a snapshot that it may lack blocks of.
     NotWhole(String),
+    /// A metadata server ends, because the cluster has reached a level that it lacks.
+    TooOld,
+    /// An old program has met this, which is of the new level.
+    Unreadable(String),
     /// Something that must not be.
     Broken(String),
 }

@@ -1,6 +1,7 @@
 //! A storage node: production's store and replica host over a simulated device, and what its process does at the
 //! control plane: open the device, register, stay.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -87,7 +88,7 @@ enum Stage {
 }
 
 /// A replica host on either store.
-trait Host {
+trait Host: Any {
     fn handle(&mut self, now: Time, event: HostEvent);
     fn handle_timeout(&mut self, now: Time);
     fn poll_action(&mut self) -> Option<HostAction>;
@@ -99,7 +100,7 @@ trait Host {
     fn listing(&self) -> Option<(ClusterIncarnation, Vec<FoundVolume>)>;
 }
 
-impl<S: ReplicaStore> Host for DeviceHost<S> {
+impl<S: ReplicaStore + 'static> Host for DeviceHost<S> {
     fn handle(&mut self, now: Time, event: HostEvent) {
         DeviceHost::handle(self, now, event);
     }
@@ -271,6 +272,31 @@ impl NodeActor {
         earliest([stage, self.caller.timeout(), self.beat_at])
     }
 
+    /// Its host, if it serves on production's store. The model of a store has no formats.
+    fn real_host(&mut self) -> Option<&mut DeviceHost> {
+        let Stage::Serving(host) = &mut self.stage else {
+            return None;
+        };
+        (&mut **host as &mut dyn Any).downcast_mut()
+    }
+
+    /// The answer to a heartbeat has told the cluster's level.
+    fn follow_level(&mut self, ctx: &Ctx<'_>) {
+        let run = self.setup.run;
+        if let Some(host) = self.real_host().filter(|_| ctx.levels.is_mixed) {
+            host.raise_level(ctx.now, ctx.levels.cluster);
+            host.note_server(format!("{}, run {run}", ctx.me));
+        }
+    }
+
+    /// Its process is about to end in order.
+    pub(in crate::sim) fn stop(&mut self, ctx: &mut Ctx<'_>) {
+        if let Some(host) = self.real_host().filter(|_| ctx.levels.of(ctx.me) == FEATURE_LEVEL) {
+            host.tell_stopping();
+            self.act(ctx);
+        }
+    }
+
     fn disk_done(&mut self, ctx: &mut Ctx<'_>, done: DiskDone) {
         match &mut self.stage {
             Stage::Opening(store) => store.handle_disk(ctx.now, done),
@@ -303,19 +329,21 @@ impl NodeActor {
                 }
                 None => HostEvent::Disconnected { conn: ConnId(link.0) },
             },
-            Delivery::Frame { link, frame } if self.links.contains_key(&link) => match wire::decode(&frame) {
-                Ok(envelope) => HostEvent::PeerFrame {
-                    peer: self.links[&link],
-                    envelope,
-                },
-                Err(_) => {
-                    ctx.net.close(ctx.world, link, Side::Caller);
-                    let peer = self.links.remove(&link).expect("it was just there");
-                    self.peers.remove(&peer);
-                    HostEvent::PeerEnded { peer }
+            Delivery::Frame { link, frame } if self.links.contains_key(&link) => {
+                match wire::decode(&frame).map(|it| ctx.pass(it)) {
+                    Ok(envelope) => HostEvent::PeerFrame {
+                        peer: self.links[&link],
+                        envelope,
+                    },
+                    Err(_) => {
+                        ctx.net.close(ctx.world, link, Side::Caller);
+                        let peer = self.links.remove(&link).expect("it was just there");
+                        self.peers.remove(&peer);
+                        HostEvent::PeerEnded { peer }
+                    }
                 }
-            },
-            Delivery::Frame { link, frame } => match wire::decode(&frame) {
+            }
+            Delivery::Frame { link, frame } => match wire::decode(&frame).map(|it| ctx.pass(it)) {
                 Ok(envelope) => HostEvent::Frame {
                     conn: ConnId(link.0),
                     envelope,
@@ -465,7 +493,8 @@ impl NodeActor {
                     if let Message::Failed(failed) = &envelope.message {
                         ctx.note(format_args!("refuses #{}: {failed}", envelope.correlation));
                     }
-                    ctx.net.send(ctx.world, Link(conn.0), Side::Callee, envelope.encode());
+                    let frame = ctx.pass(envelope).encode();
+                    ctx.net.send(ctx.world, Link(conn.0), Side::Callee, frame);
                 }
                 HostAction::Close { conn, reason } => {
                     ctx.note(format_args!("closes {conn}: {reason}"));
@@ -482,7 +511,8 @@ impl NodeActor {
                 }
                 HostAction::SendPeer { peer, envelope } => {
                     if let Some(link) = self.peers.get(&peer) {
-                        ctx.net.send(ctx.world, *link, Side::Caller, envelope.encode());
+                        let frame = ctx.pass(envelope).encode();
+                        ctx.net.send(ctx.world, *link, Side::Caller, frame);
                     }
                 }
                 HostAction::ClosePeer { peer } => {
@@ -506,6 +536,10 @@ impl NodeActor {
                     unreachable!("matched above");
                 };
                 ctx.note(format_args!("has opened its device at commit {}", store.commit_seq()));
+                if store.level() > ctx.levels.of(ctx.me) {
+                    ctx.out
+                        .push(Output::Unreadable(format!("a device of level {}", store.level())));
+                }
                 self.serve(ctx, *store);
             }
             StoreState::Poisoned(error) => ctx.out.push(Output::Unusable(format!("{}: poisoned: {error}", ctx.me))),
@@ -691,6 +725,7 @@ impl NodeActor {
         }
         if let Some(Answer::Heard(digest) | Answer::SendFound(digest) | Answer::SendMarks(digest, ..)) = answer {
             self.held.answered(digest);
+            self.follow_level(ctx);
         }
         let again = Some(ctx.now + Duration::from_millis(NODE_HEARTBEAT_MS.into()));
         match answer {

@@ -1,0 +1,215 @@
+//! Seeds that mix feature levels (rules U1 to U4).
+//!
+//! All processes run this code. An old one tells the older level, and fails when it meets a format of the new one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_meta::state::State;
+use cairn_proto::level::{FEATURE_LEVEL, Level};
+use cairn_proto::message::{Envelope, Message};
+use cairn_testkit::rng::Rng;
+
+use super::actors::{Actor, Ctx, Output};
+use super::faulting::Strike;
+use super::options::Options;
+use super::process::Process;
+use super::world::World;
+use crate::checker::history::Broken;
+
+/// The share of seeds that mix levels, where each seed chooses.
+const MIXED_PERMILLE: u32 = 300;
+/// The share of processes that have the new program from the start. Without them a new member would seldom lead.
+const AHEAD_PERMILLE: u32 = 300;
+/// How long a restart takes.
+const RESTART: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(300));
+
+/// Which seeds mix levels.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, clap::ValueEnum)]
+pub enum Mixing {
+    /// None
+    #[default]
+    Never,
+    /// Each seed chooses
+    Sometimes,
+    /// All, except those about size or a saturated device
+    Always,
+}
+
+impl Mixing {
+    pub(super) fn includes(self, seed: u64) -> bool {
+        self == Mixing::Always || (self == Mixing::Sometimes && Rng::stream(seed, "mixed").permille(MIXED_PERMILLE))
+    }
+}
+
+/// Which program runs where.
+pub struct Levels {
+    /// Whether this seed mixes levels.
+    pub is_mixed: bool,
+    /// The highest level that a metadata server has applied.
+    pub cluster: Level,
+    /// Whether leaders try to finish the upgrade, ready or not.
+    pub may_finish: bool,
+    /// What a process runs from its next start on.
+    installed: BTreeMap<Process, Level>,
+    running: BTreeMap<Process, Level>,
+    /// The processes that have ever run the new program.
+    tried: BTreeSet<Process>,
+    /// What the operator has yet to install, the last one first.
+    plan: Vec<(Process, Level)>,
+    pause: Duration,
+    rng: Rng,
+}
+
+impl Levels {
+    pub(super) fn new(options: &Options) -> Levels {
+        Levels {
+            is_mixed: options.upgrade,
+            cluster: if options.upgrade {
+                FEATURE_LEVEL.previous()
+            } else {
+                FEATURE_LEVEL
+            },
+            may_finish: false,
+            installed: BTreeMap::new(),
+            running: BTreeMap::new(),
+            tried: BTreeSet::new(),
+            plan: Vec::new(),
+            pause: Duration::ZERO,
+            rng: Rng::stream(options.seed, "upgrade"),
+        }
+    }
+
+    /// The level of a process's program.
+    pub fn of(&self, process: Process) -> Level {
+        match process {
+            Process::RepairWorker(node) => self.of(Process::Node(node)),
+            _ => self.running.get(&process).copied().unwrap_or(self.cluster),
+        }
+    }
+
+    /// A process starts. Returns the level of its program.
+    pub(super) fn start(&mut self, process: Process, options: &Options) -> Level {
+        let is_ahead = !self.running.contains_key(&process) && self.rng.permille(AHEAD_PERMILLE);
+        if is_ahead || !may_restart(options, process) {
+            self.installed.insert(process, FEATURE_LEVEL);
+        }
+        let level = self
+            .cluster
+            .max(self.installed.get(&process).copied().unwrap_or_default());
+        self.running.insert(process, level);
+        self.tried.extend((level == FEATURE_LEVEL).then_some(process));
+        level
+    }
+
+    /// Somebody who can't have agreed to the level of this state.
+    fn left_behind(&self, state: &State) -> Option<String> {
+        let level = state.feature_level();
+        let mut members = state.members().keys().map(|id| Process::Meta(*id as u8 - 1));
+        let member = members.find(|it| !self.tried.contains(it)).map(|it| it.to_string());
+        let node = state.nodes().values().find(|it| it.feature_level < level.0);
+        let mut holders = state.volumes().values().filter_map(|it| it.holder.as_ref());
+        let holder = holders.find(|it| !it.repair_worker && it.process.level < level);
+        member
+            .or(node.map(|it| it.name.clone()))
+            .or(holder.map(|it| it.address.clone()))
+    }
+}
+
+/// Some seeds limit the faults at a time, and a device that has lied can't be opened again. A process that the
+/// operator may not restart has the new program from the start.
+fn may_restart(options: &Options, process: Process) -> bool {
+    match process {
+        Process::OldMeta(_) => false,
+        Process::Node(_) if options.loss || options.rot => false,
+        _ => !options.lonely,
+    }
+}
+
+impl Ctx<'_> {
+    /// Passes a frame that this process sends or gets. An old program knows no newer version of the messages.
+    pub(super) fn pass(&mut self, mut envelope: Envelope) -> Envelope {
+        let version = self.levels.of(self.me).0 as u16;
+        if let Message::Hello(hello) = &mut envelope.message {
+            hello.version_max = hello.version_max.min(version);
+        }
+        if envelope.message.first_version() > version {
+            self.out
+                .push(Output::Unreadable(format!("the message {}", envelope.message.name())));
+        }
+        envelope
+    }
+}
+
+impl World {
+    /// The operator will upgrade all processes, take some or all back, and upgrade these again.
+    pub(super) fn begin_upgrade(&mut self) {
+        let mut all = self.processes();
+        all.retain(|it| !matches!(it, Process::RepairWorker(_)));
+        let Levels { plan, pause, rng, .. } = &mut self.levels;
+        let share = *rng.pick(&[0, 200, 500, 1000]);
+        let back = Vec::from_iter(all.iter().copied().filter(|_| rng.permille(share)));
+        for (mut round, level) in [
+            (back.clone(), FEATURE_LEVEL),
+            (back, FEATURE_LEVEL.previous()),
+            (all, FEATURE_LEVEL),
+        ] {
+            round.sort_by_cached_key(|_| rng.word());
+            plan.extend(round.into_iter().map(|process| (process, level)));
+        }
+        *pause = self.options.faulty / (plan.len() as u32 * rng.within(1, 4) as u32);
+        self.later(Duration::ZERO, Strike::Upgrade);
+    }
+
+    /// The operator's next step.
+    pub(super) fn install_next(&mut self) -> Result<(), Broken> {
+        let levels = &mut self.levels;
+        let Some((process, level)) = levels.plan.pop().filter(|_| levels.cluster < FEATURE_LEVEL) else {
+            return Ok(());
+        };
+        levels.installed.insert(process, level);
+        levels.may_finish |= levels.plan.is_empty() || levels.rng.permille(50);
+        let (pause, away) = (levels.rng.spread(levels.pause), levels.rng.span(RESTART.0, RESTART.1));
+        self.later(pause, Strike::Upgrade);
+        self.note(format_args!("{process} gets the program of level {level}"));
+        if may_restart(&self.options, process)
+            && !self.recoveries.is_calm
+            && self.slots.get(&process).is_some_and(|it| it.actor.is_some())
+        {
+            let what = if level == FEATURE_LEVEL {
+                "upgrades"
+            } else {
+                "downgrades"
+            };
+            *self.faulting.counts.entry(what).or_default() += 1;
+            if self.slots[&process].frozen == 0 {
+                self.run_actor(process, |actor, ctx| {
+                    if let Actor::Node(node) = actor {
+                        node.stop(ctx);
+                    }
+                })?;
+            }
+            self.kill(process, false);
+            self.later(away, Strike::Restart(process));
+        }
+        Ok(())
+    }
+
+    /// Checks the rise of the level, when the first metadata server has applied it.
+    pub(super) fn watch_level(&mut self, process: Process) -> Result<(), Broken> {
+        let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
+            return Ok(());
+        };
+        if meta.state().feature_level() <= self.levels.cluster {
+            return Ok(());
+        }
+        if let Some(old) = self.levels.left_behind(meta.state()) {
+            return Err(self.broken("the level rises only when all have it", format!("{old} is old")));
+        }
+        self.levels.cluster = meta.state().feature_level();
+        // Nodes and clients that were not heard in time count as upgraded from here on. Such a member stops by itself.
+        self.levels.running.retain(|it, _| matches!(it, Process::Meta(_)));
+        *self.faulting.counts.entry("upgrades-finished").or_default() += 1;
+        Ok(())
+    }
+}

@@ -382,6 +382,8 @@ impl World {
             self.say(format_args!("E{export} takes connection {at} over"));
             carried.turn.take_if(|_| self.lacks(Rule::CarriedTurn));
             self.connections[at].is_open = true;
+            // D2: the new run knows only the guests for which it claims.
+            self.connections[at].is_answered &= carried.has_disk;
             self.arrive(at, false);
             self.tell(export, GuestEvent::CarriedIn(SessionId(at as u64), carried));
             if carried.has_disk && self.connections[at].is_open {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use cairn_proto::disk::{DeviceBlock, DiskDone, DiskGeometry, DiskOp, DiskToken};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
+use cairn_storage_node::store::Superblock;
 use cairn_storage_node::testing::{Fault, MemoryDevice, Prng};
 use cairn_testkit::rng::Rng;
 
@@ -192,10 +193,13 @@ impl Disk {
         self.rng.permille(odds)
     }
 
-    /// Whether an operation under way is a read.
-    pub fn is_read(&self, token: DiskToken) -> bool {
-        let op = self.device.in_flight().find(|op| token_of(op) == token);
-        matches!(op, Some(DiskOp::Read { .. }))
+    /// Whether a store goes on if this operation fails: it is a read, or writes one of the copies of the superblock.
+    pub fn may_fail(&self, token: DiskToken) -> bool {
+        match self.device.in_flight().find(|op| token_of(op) == token) {
+            Some(DiskOp::Read { .. }) => true,
+            Some(DiskOp::Write { at, .. }) => Superblock::copies(self.device.geometry().blocks).contains(at),
+            _ => false,
+        }
     }
 
     /// Operations fail so often from now on.

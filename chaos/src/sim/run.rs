@@ -406,6 +406,7 @@ impl World {
                     && !(excuses_clones && world.has_orphaned_origin(session.volume))
             })
         };
+        self.make_room_for_lost_growths()?;
         if self.run_until(COMPLETE_BOUND, |world| !unfinished(world, false))?
             || (!unfinished(self, true) && self.run_until(DISPLACED_BOUND, |world| !unfinished(world, false))?)
         {

@@ -567,7 +567,7 @@ impl World {
         if !same_run {
             return Ok(());
         }
-        let is_read = self.disks[usize::from(node)].is_read(token);
+        let may_fail = self.disks[usize::from(node)].may_fail(token);
         let Some(done) = self.disks[usize::from(node)].complete(token) else {
             return Ok(());
         };
@@ -577,21 +577,21 @@ impl World {
             .event(now, &numbers, format_args!("{process} disk done {token:?}"));
         let failed = done.result.is_err();
         self.deliver(process, Input::Disk(done))?;
-        if failed {
-            self.check_failure_is_told(node, is_read)
+        if failed && !may_fail {
+            self.check_failure_is_told(node)
         } else {
             Ok(())
         }
     }
 
     /// A device that does not take what it is given is given up, and its node says so.
-    fn check_failure_is_told(&self, node: u8, is_read: bool) -> Result<(), Broken> {
+    fn check_failure_is_told(&self, node: u8) -> Result<(), Broken> {
         let slot = self.slots.get(&Process::Node(node)).filter(|slot| slot.frozen == 0);
         let Some(Actor::Node(actor)) = slot.and_then(|slot| slot.actor.as_ref()) else {
             return Ok(());
         };
         match actor.status() {
-            Some(status) if !is_read && status.failed.is_none() => Err(self.broken(
+            Some(status) if status.failed.is_none() => Err(self.broken(
                 "a device that fails is told of",
                 format!("node-{node} had a write or a flush that failed, and goes on"),
             )),

@@ -598,3 +598,23 @@ fn a_single_replica_does_not_move_back_before_its_new_device_has_reported_its_sp
         assert_kept(&run_without_devices(seed));
     }
 }
+
+fn assert_kept_in_an_upgrade(seed: u64) {
+    let given = Given {
+        upgrade: Mixing::Always,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(seed, given, Keep::Hash).0);
+}
+
+#[test]
+fn a_device_goes_on_if_a_superblock_of_the_new_level_can_not_be_written() {
+    for seed in [80_151_035, 80_152_873, 80_155_024, 80_157_791] {
+        assert_kept_in_an_upgrade(seed);
+    }
+}
+
+#[test]
+fn a_write_beyond_a_lost_growth_ends_when_the_volume_can_grow_again() {
+    assert_kept_in_an_upgrade(80_154_532);
+}

@@ -215,7 +215,9 @@ impl OperatorActor {
             match answer {
                 Some(Answer::Done { .. }) => ctx.out.push(Output::Grown(id, size_bytes)),
                 // New groups have no place now.
-                Some(Answer::Refused(refusal)) if matches!(refusal.code, Code::NotEnoughDevices | Code::NoSpace) => {}
+                Some(Answer::Refused(refusal)) if matches!(refusal.code, Code::NotEnoughDevices | Code::NoSpace) => {
+                    ctx.note(format_args!("volume {id} does not grow: {refusal}"));
+                }
                 Some(Answer::Refused(refusal)) => ctx
                     .out
                     .push(Output::Broken(format!("volume {id} can't grow: {refusal}"))),

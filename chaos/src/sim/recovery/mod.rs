@@ -181,11 +181,9 @@ impl World {
         self.inject(FaultKind::Grow)
     }
 
-    /// Drains that were asked for at the same time may leave too few nodes for a new volume.
+    /// Drains that were asked for at the same time may leave too few nodes for a new volume, or for a growth.
     fn make_room(&mut self) -> Result<(), Broken> {
-        let state = self
-            .newest_state()
-            .filter(|_| self.volumes.len() < self.options.volumes.len());
+        let state = self.newest_state();
         let nodes = state.into_iter().flat_map(State::nodes);
         let draining: Vec<_> = nodes
             .filter(|(_, node)| node.draining.is_some())
@@ -387,20 +385,39 @@ impl World {
         self.check_and_grow_again()
     }
 
-    /// A size that no guest has used may be lost. Guests know it all the same, so the operator sets it again.
     fn check_and_grow_again(&mut self) -> Result<(), Broken> {
         if self.check_records().is_err() {
             // Servers that have restarted since show an old state, until one of them leads.
             self.run_until(WAIT_BOUND, |world| world.has_leader())?;
             self.check_records()?;
         }
-        for index in 0..self.volumes.len() {
-            let (id, bytes) = (self.volumes[index].created.id, self.options.volumes[index].bytes);
-            if self.served_bytes(id).is_some_and(|served| served < bytes) {
-                self.grow_to(id, bytes)?;
-            }
+        self.grow_again()
+    }
+
+    /// A size that no guest has used may be lost. Guests know it all the same, so the operator sets it again.
+    fn grow_again(&mut self) -> Result<(), Broken> {
+        self.lost_growths()
+            .into_iter()
+            .try_for_each(|(id, bytes)| self.grow_to(id, bytes))
+    }
+
+    fn lost_growths(&self) -> Vec<(VolumeId, u64)> {
+        let known = self.volumes.iter().zip(&self.options.volumes);
+        known
+            .map(|(volume, options)| (volume.created.id, options.bytes))
+            .filter(|&(id, bytes)| self.served_bytes(id).is_some_and(|served| served < bytes))
+            .collect()
+    }
+
+    /// Meta refuses a growth while too many devices drain. If guests wait for it, the operator ends the drains.
+    pub(super) fn make_room_for_lost_growths(&mut self) -> Result<(), Broken> {
+        if self.options.recoveries == 0 || self.lost_growths().is_empty() {
+            return Ok(());
         }
-        Ok(())
+        self.make_room()?;
+        let has_no_drain = |state: &State| state.nodes().values().all(|node| node.draining.is_none());
+        self.run_until(WAIT_BOUND, |world| world.newest_state().is_some_and(has_no_drain))?;
+        self.grow_again()
     }
 
     fn served_bytes(&self, id: VolumeId) -> Option<u64> {
@@ -441,7 +458,7 @@ impl World {
                 return Err(self.broken("lost metadata is recovered", words));
             }
             self.recoveries.is_calm = waited > TIMEOUT;
-            if waited > UNDRAIN_AFTER {
+            if waited > UNDRAIN_AFTER && self.volumes.len() < self.options.volumes.len() {
                 self.make_room()?;
             }
             self.work(LOOK)?;

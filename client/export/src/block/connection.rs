@@ -190,7 +190,7 @@ impl Frontend for Connection {
             }
             // Orders wait after `open`, for the frontend may be about to move.
             if let Event::Described(answer) = event {
-                self.described(cx, self.export.members.screen(answer));
+                self.described(cx, self.member.screen(cx, answer));
                 return Flow::Wait;
             }
             if !self.act(cx, event) {

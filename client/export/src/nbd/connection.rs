@@ -30,7 +30,7 @@ use super::protocol::{CloseReason, Handshake, Input, Negotiated, RequestToken, T
 use crate::access::Pass;
 use crate::limits::{HANDSHAKE_IDLE, PROBE_BYTES_MAX, PROBES_MAX};
 use crate::shared::{Counted, Shared};
-use crate::takeover::Member;
+use crate::takeover::{Member, VolumeArrived};
 
 /// The tag of the export's own first read, after a take-over.
 const CLAIM: Tag = Tag(usize::MAX);
@@ -199,10 +199,14 @@ impl Connection {
             Event::Tick => return self.tick(cx),
             Event::Listed(answer) => self.listed(answer),
             Event::Bases(_, answer) => self.bitmaps_listed(answer),
-            Event::Described(answer) => self.described(cx, self.export.members.screen(answer)),
+            Event::Described(answer) => self.described(cx, self.member.screen(cx, answer)),
             Event::Opened(volume) => self.start_transmission(cx, &*volume.map_err(Over::Full)?),
             Event::Message(message) if message.is::<Displaced>() => {
                 return Err(Over::Unauthenticated("a newer connection took its place"));
+            }
+            Event::Message(message) if message.is::<VolumeArrived>() && self.describe_at.is_some() => {
+                self.describe_at = None;
+                cx.describe(&self.name, Lookup::NameOrOpen);
             }
             Event::Close(Cause::Shutdown) => return Err(Over::Shutdown),
             Event::Close(Cause::Outdated) => return Err(Over::Outdated),

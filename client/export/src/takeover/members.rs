@@ -19,6 +19,9 @@ pub(crate) struct Parcel {
     pub(crate) socket: OwnedFd,
 }
 
+/// The message to a connection whose volume was withheld: it can be described again.
+pub(crate) struct VolumeArrived;
+
 /// The answer of a connection without open requests. `None` if its client connects again by itself.
 type Rest = Result<Option<Parcel>, String>;
 
@@ -41,6 +44,8 @@ struct Table {
     is_sealed: bool,
     /// In the new process: the volumes that the old one still serves.
     withheld: BTreeSet<u64>,
+    /// The connections that wait for one of these, by key.
+    waiting: BTreeMap<u64, (u64, Address)>,
 }
 
 #[derive(Clone)]
@@ -87,19 +92,17 @@ impl Members {
         }
     }
 
-    /// T1. A frontend waits for a withheld volume as it does for meta.
-    pub(crate) fn screen(
-        &self,
-        answer: Result<Box<VolumeDescription>, OpenError>,
-    ) -> Result<Box<VolumeDescription>, OpenError> {
-        match answer {
-            Ok(volume) if self.table().withheld.contains(&volume.id.0) => Err(OpenError::Withheld),
-            answer => answer,
-        }
-    }
-
+    /// Changes the volumes that the old process still serves. Wakes the connections that need not wait any longer.
     pub(super) fn withhold(&self, change: impl FnOnce(&mut BTreeSet<u64>)) {
-        change(&mut self.table().withheld);
+        let Table { withheld, waiting, .. } = &mut *self.table();
+        change(withheld);
+        waiting.retain(|_, (volume, address)| {
+            let waits = withheld.contains(volume);
+            if !waits {
+                address.send(VolumeArrived);
+            }
+            waits
+        });
     }
 
     pub(super) fn seal(&self, is_sealed: bool) {
@@ -172,6 +175,20 @@ pub(crate) struct Member {
 impl Member {
     fn entry<'a>(&self, table: &'a mut Table) -> &'a mut Entry {
         table.entries.get_mut(&self.key).expect("it goes with the member")
+    }
+
+    /// T1. A frontend waits for a withheld volume as it does for meta, but gets [`VolumeArrived`] at the end.
+    pub(crate) fn screen(
+        &self,
+        cx: &Context<'_>,
+        answer: Result<Box<VolumeDescription>, OpenError>,
+    ) -> Result<Box<VolumeDescription>, OpenError> {
+        let (volume, mut table) = (answer?, self.members.table());
+        if !table.withheld.contains(&volume.id.0) {
+            return Ok(volume);
+        }
+        table.waiting.insert(self.key, (volume.id.0, cx.address()));
+        Err(OpenError::Withheld)
     }
 
     /// Call it before the disk is opened. Returns false if the connection must end: the new process may have the disk.
@@ -262,6 +279,8 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        self.members.table().entries.remove(&self.key);
+        let mut table = self.members.table();
+        table.entries.remove(&self.key);
+        table.waiting.remove(&self.key);
     }
 }

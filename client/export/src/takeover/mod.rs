@@ -12,7 +12,7 @@ mod old;
 use std::path::PathBuf;
 
 pub(crate) use self::channel::Channel;
-pub(crate) use self::members::{Member, Members, Parcel};
+pub(crate) use self::members::{Member, Members, Parcel, VolumeArrived};
 pub use self::message::{Client, Connection, Disk, Message, NbdClient};
 pub(crate) use self::new::{Port, Predecessor};
 pub(crate) use self::old::Giver;

@@ -29,7 +29,7 @@ use crate::access::Pass;
 use crate::guests::{Link, Plug};
 use crate::limits::{REMOVED_MEMORY_KEPT, RING_REQUESTS_PER_TURN};
 use crate::shared::{Counted, Shared, split_name};
-use crate::takeover::{self, Member};
+use crate::takeover::{self, Member, VolumeArrived};
 
 /// The number under which the socket is watched. The eventfd that kicks a ring has the ring's number.
 const SOCKET: usize = RINGS_MAX;
@@ -233,8 +233,11 @@ impl Connection {
                 return self.drive(cx, true);
             }
             Event::Tick => self.tick(cx)?,
+            Event::Message(it) if it.is::<VolumeArrived>() && matches!(self.disk, Disk::Opening(Some(_))) => {
+                self.open_disk(cx);
+            }
             // Nobody reads the eventfds. So a new thread hears at once of each ring that was ever kicked.
-            Event::Described(answer) => match self.export.members.screen(answer) {
+            Event::Described(answer) => match self.member.screen(cx, answer) {
                 Ok(volume) => {
                     let disk = takeover::Disk::new(
                         disk_id(&volume),

@@ -416,7 +416,9 @@ impl World {
         }
         self.make_room()?;
         let has_no_drain = |state: &State| state.nodes().values().all(|node| node.draining.is_none());
-        self.run_until(WAIT_BOUND, |world| world.newest_state().is_some_and(has_no_drain))?;
+        if !self.run_until(WAIT_BOUND, |world| world.newest_state().is_some_and(has_no_drain))? {
+            return Err(self.broken("an operator can end a drain", "a node still drains".to_string()));
+        }
         self.grow_again()
     }
 

@@ -109,7 +109,8 @@ impl Rig {
                 dir: options.dir.clone(),
                 metas: 3,
                 nodes: NODES.len() as u8,
-                device_bytes: data + data / 4 + SPARE_BYTES,
+                // 75 % full. From 80 % on, the cluster reports `nearly-full`, and is never healthy.
+                device_bytes: data + data / 3 + SPARE_BYTES,
                 rebuild_after: REBUILD_AFTER,
                 env: Vec::new(),
             })?,

@@ -27,6 +27,15 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     })
 });
 
+/// Clients offer only X25519. Given a choice, a server takes P-384, which costs more than the rest of the handshake.
+/// When thousands of nodes connect at once, their calls then time out, and each timeout causes another handshake.
+static CLIENT_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    Arc::new(CryptoProvider {
+        kx_groups: vec![ring::kx_group::X25519],
+        ..CryptoProvider::clone(&PROVIDER)
+    })
+});
+
 /// The server that a client wants to reach.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Expect {
@@ -50,7 +59,7 @@ pub fn server_config(key: &OwnKey) -> ServerConfig {
 
 /// The settings of a client that shows this key, and accepts only the expected server.
 pub fn client_config(identity: &Identity, key: &OwnKey, expect: Expect) -> ClientConfig {
-    let mut config = ClientConfig::builder_with_provider(PROVIDER.clone())
+    let mut config = ClientConfig::builder_with_provider(CLIENT_PROVIDER.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the cipher suite is one of TLS 1.3")
         .dangerous()
@@ -197,6 +206,8 @@ mod tests {
             ends[1 - from].read_tls(&mut &flight[..]).unwrap();
             ends[1 - from].process_new_packets()?;
         }
+        let group = ends[1].negotiated_key_exchange_group().unwrap();
+        assert_eq!(group.name(), rustls::NamedGroup::X25519, "other groups cost too much");
         Ok(server.check(peer_certificate(&ends[1])))
     }
 

@@ -2,8 +2,8 @@
 //! again, and an old message is worth less than a new one.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use cairn_api::Code;
@@ -34,6 +34,17 @@ const PIECES_MAX: usize = 8;
 /// How long a silent connection lives when the other end does not answer pings.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3));
 
+/// Where the links run. On the runtime of the API, a heartbeat would wait behind the answers to thousands of calls, and
+/// the followers of a busy leader would elect another one.
+static LINKS: LazyLock<runtime::Runtime> = LazyLock::new(|| {
+    runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_name("raft-links")
+        .enable_all()
+        .build()
+        .expect("a server that starts can make one more thread")
+});
+
 struct Outgoing {
     message: Vec<u8>,
     cluster: Option<ClusterId>,
@@ -54,8 +65,9 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    /// Must be called within a runtime: that is where the connections live.
+    /// Must be called within a runtime: that is where snapshots are fetched.
     pub(crate) fn new(handle: Handle, myself: Myself) -> Transport {
+        LazyLock::force(&LINKS);
         let runtime = runtime::Handle::current();
         Transport {
             runtime,
@@ -127,7 +139,7 @@ impl Transport {
             handle: self.handle.clone(),
             myself: self.myself.clone(),
         };
-        self.runtime.spawn(link.run());
+        LINKS.spawn(link.run());
         Peer {
             address,
             queue,

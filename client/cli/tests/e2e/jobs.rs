@@ -116,7 +116,7 @@ fn tenants_reach_only_their_own_series_also_in_a_new_cluster() {
         &format!("backup restore demo@latest x --series {series}"),
         "has room for",
     );
-    assert!(!ends(&new, 0, "events").contains("x.restoring"));
+    assert!(!ends(&new, 0, "events --limit 1000").contains("x.restoring"));
 }
 
 #[test]

@@ -234,7 +234,9 @@ fn a_tenant_gets_no_more_than_its_quotas() {
     assert!(wait_until(WHOLE_BOUND, || write_new(&mut guest).is_ok()));
     assert!(guest.read(0, MIB) == data(3));
     assert_eq!(
-        ends(&dev, 0, "events").matches("it can write new data again").count(),
+        ends(&dev, 0, "events --limit 1000")
+            .matches("it can write new data again")
+            .count(),
         1
     );
 

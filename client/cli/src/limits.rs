@@ -3,10 +3,18 @@
 use std::time::Duration;
 
 use cairn_client::driver::limits::{DRAIN_DEADLINE, RELEASE_DEADLINE};
+use cairn_meta::limits::{FIRST_REPORTS_MS, MEMBER_SILENCE_MS, MOVERS_KNOWN_MS, NODE_SILENCE_MS};
 use cairn_proto::units::ByteSize;
 
 /// How long a command waits for the metadata servers in all.
-pub(crate) const META_DEADLINE: Duration = Duration::from_secs(5);
+pub(crate) const META_DEADLINE: Duration = Duration::from_secs(7);
+// A new leader answers "try again" until it knows who is there, and a command must outlast that. Its last attempt may
+// come a second before its deadline.
+const _: () = {
+    let last_attempt_ms = META_DEADLINE.as_millis() as u64 - 1000;
+    assert!(last_attempt_ms > MOVERS_KNOWN_MS && last_attempt_ms > NODE_SILENCE_MS);
+    assert!(last_attempt_ms > FIRST_REPORTS_MS && last_attempt_ms > MEMBER_SILENCE_MS);
+};
 /// How long a command waits for a mover to read a page of a store.
 pub(crate) const STORE_DEADLINE: Duration = Duration::from_secs(120);
 /// How long `backup create` waits for its snapshots.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use cairn_api::admin::ClusterStatus;
 use cairn_api::client::Boxed;
-use cairn_api::{ClientError, MetaClient};
+use cairn_api::{ClientError, Code, MetaClient};
 use cairn_ops::{Failure, Kind};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -28,8 +28,8 @@ const STATUS: &str = "see how the cluster is";
 pub(crate) struct Source {
     /// By what the question does, with the time of the last use.
     slots: Mutex<BTreeMap<String, (Instant, watch::Sender<Slot>)>>,
-    /// Counts the actions.
-    changes: AtomicU64,
+    /// Counts what outdates all answers: actions, and refusals of the credential.
+    changes: Arc<AtomicU64>,
 }
 
 #[derive(Clone, Default)]
@@ -38,7 +38,7 @@ struct Slot {
     failure: Option<Failure>,
     asking_since: Option<Instant>,
     rests_until: Option<Instant>,
-    /// The actions before the last question that has ended.
+    /// The changes before the last question that has ended.
     changes: u64,
 }
 
@@ -180,8 +180,13 @@ impl<'a> Visit<'a> {
         }
         if slot.send_if_modified(|it| it.begin(changes)) {
             let (slot, endpoints) = (slot.clone(), self.console.config.meta.endpoints());
+            let all_changes = self.console.source.changes.clone();
             tokio::spawn(async move {
                 let answer = question.await.map_err(|error| {
+                    if error.code == Code::Unauthenticated {
+                        // Other pages must not go on showing what a revoked credential has fetched.
+                        all_changes.fetch_add(1, Ordering::SeqCst);
+                    }
                     // A question changes nothing, whatever became of it.
                     let error = ClientError {
                         outcome_unknown: false,

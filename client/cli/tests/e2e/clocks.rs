@@ -17,13 +17,16 @@ use crate::support::{cairn, start_with};
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
 /// The environment of a process whose wall clock is wrong by so much, such as `+2d`.
+///
+/// Use this, and never the `faketime` command. A killed process leaves a semaphore behind that is named after its PID.
+/// The command fails when it gets such a PID. The library does not.
 pub(crate) fn wrong_by(offset: &str) -> Vec<(&'static str, String)> {
-    let library = run(Command::new("faketime").args(["-f", "+0", "printenv", "LD_PRELOAD"])).expect_success();
     vec![
-        ("LD_PRELOAD", library.out.trim().to_string()),
+        // The dynamic linker expands `$LIB`.
+        ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketime.so.1".to_string()),
         ("FAKETIME", offset.to_string()),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_string()),
-        // A killed process would leave its shared memory behind.
+        // Asks for no semaphore. Version 0.9.10 ignores it.
         ("FAKETIME_DISABLE_SHM", "1".to_string()),
     ]
 }

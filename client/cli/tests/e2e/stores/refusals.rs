@@ -7,6 +7,7 @@ use cairn_testkit::s3::{KEY_ID, SECRET, Server};
 use cairn_testkit::tools;
 
 use super::host;
+use crate::clocks::wrong_by;
 
 const LIST: &str = "cairn backup list --url file://$PWD/nas --key backup.kek";
 const CONFIGURE: &str = r#"printf '[stores.nas]\nurl = "file://%s/nas"\n' "$PWD" >>cairn.toml"#;
@@ -88,11 +89,10 @@ fn a_refusal_has_the_words_of_the_server_and_never_the_secret() {
     ));
     fails(&format!("{untrusted} --secret-file s3.secret"), 5, "certificate");
     fails(&list.replace(":9000", ":9"), 5, "Connection refused");
-    fails(
-        &format!("faketime --exclude-monotonic -f +2h {list}"),
-        10,
-        "RequestTimeTooSkewed",
-    );
+    let ahead = wrong_by("+2h")
+        .into_iter()
+        .map(|(name, value)| format!("{name}='{value}' "));
+    fails(&(ahead.collect::<String>() + &list), 10, "RequestTimeTooSkewed");
     sh.ok("sed -i '$s/$/0/' s3.secret");
     fails(&list, 10, "SignatureDoesNotMatch");
     sh.ok("sed -i 's/=/:/' s3.secret");

@@ -12,8 +12,10 @@ pub(crate) const META_DEADLINE: Duration = Duration::from_secs(7);
 // come a second before its deadline.
 const _: () = {
     let last_attempt_ms = META_DEADLINE.as_millis() as u64 - 1000;
-    assert!(last_attempt_ms > MOVERS_KNOWN_MS && last_attempt_ms > NODE_SILENCE_MS);
-    assert!(last_attempt_ms > FIRST_REPORTS_MS && last_attempt_ms > MEMBER_SILENCE_MS);
+    assert!(last_attempt_ms > MOVERS_KNOWN_MS);
+    assert!(last_attempt_ms > NODE_SILENCE_MS);
+    assert!(last_attempt_ms > FIRST_REPORTS_MS);
+    assert!(last_attempt_ms > MEMBER_SILENCE_MS);
 };
 /// How long a command waits for a mover to read a page of a store.
 pub(crate) const STORE_DEADLINE: Duration = Duration::from_secs(120);

@@ -1,7 +1,8 @@
 //! Addresses that no other test uses, whichever process it runs in.
 //!
 //! Asking the kernel for a free port is not enough: 1. A test kills a node. 2. Another test gets the node's port.
-//! 3. The node can't start again. So each range has a lock file, and belongs to whoever holds the lock.
+//! 3. The node can't start again. Or its peers reach the other test's server, and trust it if the tests share a key.
+//! So each range has a lock file, and belongs to whoever holds the lock.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};

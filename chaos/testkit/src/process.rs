@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn listening_sockets_are_found_until_they_are_closed() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = std::net::TcpListener::bind(crate::addresses::unused()).unwrap();
         let address = listener.local_addr().unwrap();
         let own = std::process::id() as i32;
         assert!(listening(own).contains(&address));

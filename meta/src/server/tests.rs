@@ -14,6 +14,7 @@ use cairn_api::{CODE_KEY, ClientError, LEADER_KEY};
 use cairn_proto::capability::{Capability, ClusterKey, Rights};
 use cairn_proto::codec::Reader;
 use cairn_proto::ids::{ClusterId, DeviceUuid};
+use cairn_testkit::addresses::unused;
 use support::*;
 use tokio::task::JoinHandle;
 
@@ -54,7 +55,7 @@ impl Cluster {
         let dir = tempfile::tempdir().unwrap();
         let mut listeners = BTreeMap::new();
         for id in 1..=count {
-            listeners.insert(id, TcpListener::bind("127.0.0.1:0").await.unwrap());
+            listeners.insert(id, TcpListener::bind(unused()).await.unwrap());
         }
         let addresses = listeners
             .iter()
@@ -478,7 +479,7 @@ async fn a_server_joins_and_another_is_removed() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
     client.register_node(registration(1)).await.unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(unused()).await.unwrap();
     let address = listener.local_addr().unwrap();
     cluster.run(4, listener);
     for attempt in 0.. {
@@ -520,7 +521,7 @@ async fn a_server_that_is_not_where_it_says_is_not_added() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     client.register_node(registration(1)).await.unwrap();
-    let nobody = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let nobody = unused();
     // Nobody, and somebody else.
     for address in [nobody, cluster.addresses[&1]] {
         let join = AddMemberRequest {
@@ -699,7 +700,7 @@ async fn a_device_that_was_moved_is_taken_when_a_new_leader_knows_who_is_there()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_cannot_start_says_why() {
     let dir = tempfile::tempdir().unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(unused()).await.unwrap();
     let taken = listener.local_addr().unwrap();
     found(dir.path(), taken);
     let words = |result: Result<(), MetaError>| result.unwrap_err().to_string();
@@ -712,7 +713,7 @@ async fn what_cannot_start_says_why() {
         error.contains("can't listen on") && error.contains("another address"),
         "{error}"
     );
-    let other = || TcpListener::bind("127.0.0.1:0");
+    let other = || TcpListener::bind(unused());
     let error = words(
         run_on(
             other().await.unwrap(),

@@ -112,7 +112,9 @@ impl Meta {
     }
 
     async fn start_of(cluster: ClusterId, dir: &Path) -> Meta {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = tokio::net::TcpListener::bind(cairn_testkit::addresses::unused())
+            .await
+            .unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (bootstrap, credential) = bootstrap(cluster, &address);
         bootstrap.store(&dir.join("meta")).unwrap();

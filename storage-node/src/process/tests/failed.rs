@@ -101,10 +101,7 @@ async fn a_device_whose_thread_has_ended_by_a_bug_is_opened_anew_at_its_port() {
     let meta = Meta::start(dir.path()).await;
     let mut config = config(dir.path(), &meta.address);
     config.limits.retry_interval = Duration::from_millis(50);
-    config.listen = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    config.listen = cairn_testkit::addresses::unused();
     let listen = config.listen;
     let mut node = Node::start(config).await.unwrap();
     serve_until(&mut node, |_| true).await;

@@ -160,7 +160,7 @@ async fn a_device_that_is_not_there_or_says_nothing_is_not_waited_for() {
     .await;
     let mut target = pair.attached(1);
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let closed = cairn_testkit::addresses::unused();
     let at = |address: String| {
         Message::Fetch(Fetch {
             from: pair.card(&address),

@@ -268,7 +268,7 @@ fn refused_connections_fail_at_once_and_established_ones_go_on() {
 
 #[test]
 fn a_target_that_does_not_listen_is_a_reset_for_the_client() {
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let nobody = crate::addresses::unused();
     let proxy = proxy_to(nobody);
     assert!(is_reset(&mut connect(&proxy)));
     assert_eq!(proxy.counters().unreachable, 1);

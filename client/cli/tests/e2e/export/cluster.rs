@@ -52,7 +52,7 @@ struct Cluster {
 impl Cluster {
     async fn start() -> Cluster {
         let dir = tempfile::tempdir().unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind(cairn_testkit::addresses::unused()).await.unwrap();
         let listen = listener.local_addr().unwrap();
         let config = lone_meta(dir.path(), listen);
         let credential = config.credential.clone();

@@ -28,7 +28,9 @@ struct Operator {
 
 impl Operator {
     async fn start(dir: &Path) -> Operator {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = tokio::net::TcpListener::bind(cairn_testkit::addresses::unused())
+            .await
+            .unwrap();
         let config = lone_meta(dir, listener.local_addr().unwrap());
         let credential = Credential {
             cluster_key: None,

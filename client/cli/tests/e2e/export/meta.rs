@@ -30,7 +30,7 @@ struct Meta {
 impl Meta {
     async fn start() -> Meta {
         let dir = tempfile::tempdir().unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind(cairn_testkit::addresses::unused()).await.unwrap();
         let listen: SocketAddr = listener.local_addr().unwrap();
         let config = lone_meta(dir.path(), listen);
         let credential = config.credential.clone();

@@ -1,4 +1,5 @@
-//! Generates the messages and services of `proto/`, and a method of `MetaClient` for each call. It needs no `protoc`.
+//! Generates the messages and clients of `proto/`, and a method of `MetaClient` for each call. It needs no `protoc`.
+//! No servers are generated: `meta/src/api/router.rs` serves all methods with one instance of tonic.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -50,7 +51,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     prost_build::Config::new()
         .btree_map(["."])
         .enable_type_names()
-        .service_generator(Box::new(Generator(tonic_prost_build::configure().service_generator())))
+        .service_generator(Box::new(Generator(
+            tonic_prost_build::configure().build_server(false).service_generator(),
+        )))
         .compile_fds(descriptors.clone())?;
     Ok(fs::write(
         out.join("descriptors.bin"),

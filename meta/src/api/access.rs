@@ -19,17 +19,17 @@ use crate::state::principals::{Principal, Profile};
 use crate::state::{Outcome, Refusal};
 
 service! {
-    access_server::Access {
-        CreatePrincipal: create_principal(CreatePrincipalRequest) -> IssuedCredential;
-        RotatePrincipal: rotate_principal(RotatePrincipalRequest) -> IssuedCredential;
-        FinishRotation: finish_rotation(FinishRotationRequest) -> admin::Principal;
-        RevokePrincipal: revoke_principal(RevokePrincipalRequest) -> admin::Principal;
-        ListPrincipals: list_principals(ListPrincipalsRequest) -> ListPrincipalsResponse;
-        RefreshCredential: refresh_credential(RefreshCredentialRequest) -> RefreshCredentialResponse;
-        RotateRoot: rotate_root(RotateRootRequest) -> RootRotation;
-        FinishRootRotation: finish_root_rotation(FinishRootRotationRequest) -> RootRotation;
-        ConfirmPrincipal: confirm_principal(ConfirmPrincipalRequest) -> admin::Principal;
-        AssignDevice: assign_device(AssignDeviceRequest) -> AssignDeviceResponse;
+    "cairn.admin.v1.Access" {
+        CreatePrincipal: unary(create_principal),
+        RotatePrincipal: unary(rotate_principal),
+        FinishRotation: unary(finish_rotation),
+        RevokePrincipal: unary(revoke_principal),
+        ListPrincipals: unary(list_principals),
+        RefreshCredential: unary(refresh_credential),
+        RotateRoot: unary(rotate_root),
+        FinishRootRotation: unary(finish_root_rotation),
+        ConfirmPrincipal: unary(confirm_principal),
+        AssignDevice: unary(assign_device),
     }
 }
 

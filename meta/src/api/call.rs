@@ -1,7 +1,9 @@
 //! The way from a request to the driver. Services reach the state only through a [`Call`], which judges the caller.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,8 +17,7 @@ use cairn_trust::pool::Pool;
 use cairn_trust::{Authority, Distrust, Identity, Peer, Role, Roles};
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
-use tonic::service::Interceptor;
-use tonic::{Request, Status};
+use tonic::{Extensions, Request, Status};
 
 use crate::api::convert;
 use crate::api::internal::relay::Relay;
@@ -118,10 +119,9 @@ impl Calls {
         self.handle.stopping().await;
     }
 
-    /// Guards a service before a message is read. `mildest` is the call that every user of the service may make.
-    pub(crate) fn guard(&self, mildest: Rpc) -> impl Interceptor + Clone + use<> {
-        let calls = self.clone();
-        move |request: Request<()>| calls.admit(&visitor_of(&request), mildest).map(|_| request)
+    /// Authorizes a request by its headers, before its message is read.
+    pub(super) fn admit_request(&self, extensions: &Extensions, rpc: Rpc) -> Result<(), Status> {
+        self.admit(&visitor_of(extensions), rpc).map(drop)
     }
 
     /// Refuses what even the certificate does not allow. The state has the last word later.
@@ -140,7 +140,7 @@ impl Calls {
 
     /// Takes a request apart into its call and its message.
     pub(crate) fn begin<T>(&self, rpc: Rpc, request: Request<T>) -> Result<(Call, T), Status> {
-        let visitor = visitor_of(&request);
+        let visitor = visitor_of(request.extensions());
         let Peer {
             fingerprint, claims, ..
         } = self.admit(&visitor, rpc)?;
@@ -223,12 +223,30 @@ impl Calls {
     }
 }
 
-fn visitor_of<T>(request: &Request<T>) -> Arc<Visitor> {
-    request
-        .extensions()
+fn visitor_of(extensions: &Extensions) -> Arc<Visitor> {
+    extensions
         .get()
         .cloned()
         .expect("every connection comes through the listener")
+}
+
+/// A handler's result with its type erased. The path to the driver and back is then compiled once, and not once for
+/// each closure of each handler.
+type AnyValue = Box<dyn Any + Send>;
+type PendingValue<'a> = Pin<Box<dyn Future<Output = Result<AnyValue, Status>> + Send + 'a>>;
+/// A closure that runs on the driver's thread, after the caller was authorized.
+type Work<T> = Box<dyn FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send>;
+/// A closure that runs on the driver's thread when a proposal was applied.
+type Then = Box<dyn FnOnce(Outcome, &mut World<'_>) -> AnyValue + Send>;
+
+fn erase<T: Send + 'static>(
+    work: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
+) -> Work<AnyValue> {
+    Box::new(move |world, access| Ok(Box::new(work(world, access)?)))
+}
+
+async fn downcast<T: 'static>(pending: PendingValue<'_>) -> Result<T, Status> {
+    Ok(*pending.await?.downcast().expect("the closure returns this type"))
 }
 
 /// One call of a known peer.
@@ -255,52 +273,68 @@ impl Call {
         Ok(self.volume.insert(convert::selector(volume).map_err(refuse)?).clone())
     }
 
-    /// Proposes the command that `make` makes, and returns what `then` makes of its outcome.
-    pub(crate) async fn propose<T: Send + 'static>(
+    /// Proposes the command that `make` builds. When it is applied, returns what `then` derives from its outcome.
+    pub(crate) fn propose<T: Send + 'static>(
         &self,
         make: impl FnOnce(&mut World<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
         then: impl FnOnce(Outcome, &mut World<'_>) -> T + Send + 'static,
-    ) -> Result<T, Status> {
+    ) -> impl Future<Output = Result<T, Status>> + Send {
+        let then: Then = Box::new(move |outcome, world| Box::new(then(outcome, world)));
+        downcast(self.propose_erased(Box::new(make), then))
+    }
+
+    /// Runs a linearizable read on the driver's thread.
+    pub(crate) fn read<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
+    ) -> impl Future<Output = Result<T, Status>> + Send {
+        downcast(self.read_erased(erase(query)))
+    }
+
+    /// Runs a read of this member's own state, which may be stale, on the driver's thread.
+    pub(crate) fn look<T: Send + 'static>(
+        &self,
+        look: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
+    ) -> impl Future<Output = Result<T, Status>> + Send {
+        downcast(self.look_erased(erase(look)))
+    }
+
+    fn propose_erased(&self, make: Work<Command>, then: Then) -> PendingValue<'_> {
         if self.is_check {
             let by = Some(self.caller.clone());
-            let check = self.read(move |world, access| {
+            return self.read_erased(Box::new(move |world, access| {
                 world.check_leads()?;
-                let (command, time_ms) = (make(world, access)?, world.clocks().stamp_ms());
+                let command = make(world, access)?;
+                let time_ms = world.clocks().stamp_ms();
                 // The code that would decide runs on a copy, so that the check can't differ from it.
                 world.state.clone().apply(&Logged { time_ms, by, command })?;
                 Err(checked())
-            });
-            return check.await;
+            }));
         }
-        self.check_audit_share()?;
-        self.readmit().await?;
-        let result = self
-            .calls
-            .handle
-            .propose(self.caller.clone(), self.judged(make), then)
-            .await;
-        self.confirmed(result).await
+        Box::pin(async move {
+            self.check_audit_share()?;
+            self.readmit().await?;
+            let handle = &self.calls.handle;
+            let result = handle.propose(self.caller.clone(), self.judged(make), then).await;
+            self.confirmed(result).await
+        })
     }
 
-    /// A linearizable read.
-    pub(crate) async fn read<T: Send + 'static>(
-        &self,
-        query: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
-    ) -> Result<T, Status> {
-        self.readmit().await?;
-        let result = self.calls.handle.read(self.judged(query)).await;
-        result.map_err(|status| self.calls.logged(&self.visitor, status))
+    fn read_erased(&self, query: Work<AnyValue>) -> PendingValue<'_> {
+        Box::pin(async move {
+            self.readmit().await?;
+            let result = self.calls.handle.read(self.judged(query)).await;
+            result.map_err(|status| self.calls.logged(&self.visitor, status))
+        })
     }
 
-    /// Looks at what this member knows.
-    pub(crate) async fn look<T: Send + 'static>(
-        &self,
-        look: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
-    ) -> Result<T, Status> {
-        self.check_peer()?;
-        self.readmit().await?;
-        let result = self.calls.handle.look(self.judged(look)).await;
-        self.confirmed(result).await
+    fn look_erased(&self, look: Work<AnyValue>) -> PendingValue<'_> {
+        Box::pin(async move {
+            self.check_peer()?;
+            self.readmit().await?;
+            let result = self.calls.handle.look(self.judged(look)).await;
+            self.confirmed(result).await
+        })
     }
 
     /// A stream lasts, and its key may be revoked meanwhile, or its root replaced.
@@ -346,10 +380,7 @@ impl Call {
         handle.propose(by, |_| Ok(command.into()), |_, _| ()).await
     }
 
-    fn judged<T, F>(&self, work: F) -> impl FnOnce(&mut World<'_>) -> Result<T, Refusal> + Send + use<T, F>
-    where
-        F: FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send,
-    {
+    fn judged<T>(&self, work: Work<T>) -> impl FnOnce(&mut World<'_>) -> Result<T, Refusal> + Send + use<T> {
         let call = self.clone();
         move |world| call.judge(world).and_then(|access| work(world, &access))
     }

@@ -17,20 +17,19 @@ use crate::state::access::{Access, Rpc};
 use crate::state::{Refusal, command, events};
 
 service! {
-    cluster_server::Cluster {
-        GetStatus: get_status(GetStatusRequest) -> ClusterStatus;
-        ListEvents: list_events(ListEventsRequest) -> ListEventsResponse;
-        MuteProblem: mute_problem(MuteProblemRequest) -> Mute;
-        UnmuteProblem: unmute_problem(UnmuteProblemRequest) -> UnmuteProblemResponse;
-        ChangeSettings: change_settings(ChangeSettingsRequest) -> Settings;
-        RemoveMember: remove_member(RemoveMemberRequest) -> RemoveMemberResponse;
-        Backup: backup(BackupRequest) -> Pieces;
-        GetRecovery: get_recovery(GetRecoveryRequest) -> Recovery;
-        FinishRecovery: finish_recovery(FinishRecoveryRequest) -> Recovery;
-        AdoptVolume: adopt_volume(AdoptVolumeRequest) -> Volume;
-        DiscardFound: discard_found(DiscardFoundRequest) -> Recovery;
+    "cairn.admin.v1.Cluster" {
+        GetStatus: unary(get_status),
+        ListEvents: unary(list_events),
+        MuteProblem: unary(mute_problem),
+        UnmuteProblem: unary(unmute_problem),
+        ChangeSettings: unary(change_settings),
+        RemoveMember: unary(remove_member),
+        Backup: server_streaming(backup),
+        GetRecovery: unary(get_recovery),
+        FinishRecovery: unary(finish_recovery),
+        AdoptVolume: unary(adopt_volume),
+        DiscardFound: unary(discard_found),
     }
-    type BackupStream = Pieces;
 }
 
 async fn get_status(call: Call, _: GetStatusRequest) -> Result<ClusterStatus, Status> {

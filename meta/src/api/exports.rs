@@ -16,9 +16,9 @@ use crate::state::access::{Access, Rpc};
 use crate::state::{Refusal, exports};
 
 service! {
-    exports_server::Exports {
-        ListExports: list_exports(ListExportsRequest) -> ListExportsResponse;
-        RemoveExport: remove_export(RemoveExportRequest) -> RemoveExportResponse;
+    "cairn.admin.v1.Exports" {
+        ListExports: unary(list_exports),
+        RemoveExport: unary(remove_export),
     }
 }
 

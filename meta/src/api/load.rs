@@ -19,11 +19,11 @@ use crate::state::Refusal;
 use crate::state::access::{Access, Rpc};
 
 service! {
-    loads_server::Loads {
-        GetLoadHistory: get_load_history(GetLoadHistoryRequest) -> LoadHistory;
-        ListVolumeLoads: list_volume_loads(ListVolumeLoadsRequest) -> ListVolumeLoadsResponse;
-        ListDeviceLoads: list_device_loads(ListDeviceLoadsRequest) -> ListDeviceLoadsResponse;
-        ExplainSlow: explain_slow(ExplainSlowRequest) -> SlowExplanation;
+    "cairn.admin.v1.Loads" {
+        GetLoadHistory: unary(get_load_history),
+        ListVolumeLoads: unary(list_volume_loads),
+        ListDeviceLoads: unary(list_device_loads),
+        ExplainSlow: unary(explain_slow),
     }
 }
 

@@ -17,9 +17,9 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
-use tonic::service::Routes;
 
 use super::call::{Calls, refuse};
+use super::router::Router;
 use crate::limits::{CALL_BYTES, CALL_DEADLINE_MS, KEY_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::server::listener::Visitor;
 use crate::state::Refusal;
@@ -27,7 +27,7 @@ use crate::state::Refusal;
 /// All services, behind that bound.
 #[derive(Clone)]
 pub(crate) struct Metered {
-    routes: Routes,
+    router: Arc<Router>,
     calls: Arc<Calls>,
     /// It only counts. A bound for all keys together would have to grow with the cluster.
     memory: Arc<Pool<Fingerprint>>,
@@ -36,7 +36,7 @@ pub(crate) struct Metered {
 impl Metered {
     pub(crate) fn new(calls: &Calls) -> Metered {
         Metered {
-            routes: super::routes(calls).prepare(),
+            router: Arc::new(Router::new(calls)),
             calls: Arc::new(calls.clone()),
             memory: Arc::new(Pool::new(usize::MAX)),
         }
@@ -48,8 +48,8 @@ impl Service<Request<Body>> for Metered {
     type Error = Infallible;
     type Future = BoxFuture<Response<Body>, Infallible>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Service::<Request<Body>>::poll_ready(&mut self.routes, cx)
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
@@ -57,7 +57,7 @@ impl Service<Request<Body>> for Metered {
         let visitor = visitor.expect("every connection comes through the listener");
         // The listener bounds unauthenticated peers. Owners of the cluster key need no bound, and Raft's calls last.
         let Some(peer) = visitor.peer.as_ref().ok().filter(|peer| !peer.claims.is_self_made()) else {
-            return Box::pin(self.routes.call(request));
+            return self.router.call(request);
         };
         let (share, calls) = (self.memory.share(peer.fingerprint), self.calls.clone());
         let fail = move |code, message: &str| {
@@ -72,7 +72,7 @@ impl Service<Request<Body>> for Metered {
         let deadline = Box::pin(tokio::time::sleep(Duration::from_millis(CALL_DEADLINE_MS)));
         let late = move || fail(Code::Timeout, "the request was not complete in time: try again");
         let request = request.map(|body| Body::new(Arriving { body, deadline, late }));
-        let (charge, answer) = (share.charge(REQUEST_BYTES_MAX), self.routes.call(request));
+        let (charge, answer) = (share.charge(REQUEST_BYTES_MAX), self.router.call(request));
         Box::pin(async move { Ok(answer.await?.map(|body| Body::new(Answer { body, share, charge }))) })
     }
 }

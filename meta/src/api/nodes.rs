@@ -17,19 +17,19 @@ use crate::state::model::DeviceState;
 use crate::state::{Refusal, State, command};
 
 service! {
-    nodes_server::Nodes {
-        ListNodes: list_nodes(ListNodesRequest) -> ListNodesResponse;
-        ListDevices: list_devices(ListDevicesRequest) -> ListDevicesResponse;
-        ScrubDevices: scrub_devices(ScrubDevicesRequest) -> ScrubDevicesResponse;
-        DrainNode: drain_node(DrainNodeRequest) -> DrainNodeResponse;
-        DrainDevice: drain_device(DrainDeviceRequest) -> DrainDeviceResponse;
-        RemoveNode: remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
-        RemoveDevice: remove_device(RemoveDeviceRequest) -> RemoveDeviceResponse;
-        LocateDevice: locate_device(LocateDeviceRequest) -> LocateDeviceResponse;
-        SetMaintenance: set_maintenance(SetMaintenanceRequest) -> Maintenance;
-        UpdateNode: update_node(UpdateNodeRequest) -> UpdateNodeResponse;
-        UpdateDevice: update_device(UpdateDeviceRequest) -> Device;
-        ExplainStop: explain_stop(ExplainStopRequest) -> ExplainStopResponse;
+    "cairn.admin.v1.Nodes" {
+        ListNodes: unary(list_nodes),
+        ListDevices: unary(list_devices),
+        ScrubDevices: unary(scrub_devices),
+        DrainNode: unary(drain_node),
+        DrainDevice: unary(drain_device),
+        RemoveNode: unary(remove_node),
+        RemoveDevice: unary(remove_device),
+        LocateDevice: unary(locate_device),
+        SetMaintenance: unary(set_maintenance),
+        UpdateNode: unary(update_node),
+        UpdateDevice: unary(update_device),
+        ExplainStop: unary(explain_stop),
     }
 }
 

@@ -26,13 +26,13 @@ use crate::state::history::{self, Details, Kind, RequestId, Target};
 use crate::state::{Refusal, model};
 
 service! {
-    snapshots_server::Snapshots {
-        CreateSnapshots: create_snapshots(CreateSnapshotsRequest) -> CreateSnapshotsResponse;
-        ListSnapshots: list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse;
-        RollBack: roll_back(RollBackRequest) -> RollBackResponse;
-        LockSnapshot: lock_snapshot(LockSnapshotRequest) -> Snapshot;
-        PublishSnapshot: publish_snapshot(PublishSnapshotRequest) -> Snapshot;
-        DeleteSnapshots: delete_snapshots(DeleteSnapshotsRequest) -> DeleteSnapshotsResponse;
+    "cairn.admin.v1.Snapshots" {
+        CreateSnapshots: unary(create_snapshots),
+        ListSnapshots: unary(list_snapshots),
+        RollBack: unary(roll_back),
+        LockSnapshot: unary(lock_snapshot),
+        PublishSnapshot: unary(publish_snapshot),
+        DeleteSnapshots: unary(delete_snapshots),
     }
 }
 

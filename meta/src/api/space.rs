@@ -23,12 +23,12 @@ use crate::state::space::{self, Fullness};
 use crate::state::{Refusal, State, command};
 
 service! {
-    space_server::Space {
-        ListProfiles: list_profiles(ListProfilesRequest) -> Profiles;
-        SetProfile: set_profile(SetProfileRequest) -> Profile;
-        DeleteProfile: delete_profile(DeleteProfileRequest) -> Profiles;
-        GetBalance: get_balance(GetBalanceRequest) -> Balance;
-        ExplainHeal: explain_heal(ExplainHealRequest) -> ExplainHealResponse;
+    "cairn.admin.v1.Space" {
+        ListProfiles: unary(list_profiles),
+        SetProfile: unary(set_profile),
+        DeleteProfile: unary(delete_profile),
+        GetBalance: unary(get_balance),
+        ExplainHeal: unary(explain_heal),
     }
 }
 

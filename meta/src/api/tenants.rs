@@ -16,11 +16,11 @@ use crate::state::model::DeviceState;
 use crate::state::tenants::{self, NO_QUOTA, no_tenant};
 
 service! {
-    tenants_server::Tenants {
-        SetTenant: set_tenant(SetTenantRequest) -> Tenant;
-        GetTenant: get_tenant(GetTenantRequest) -> Tenant;
-        ListTenants: list_tenants(ListTenantsRequest) -> ListTenantsResponse;
-        DeleteTenant: delete_tenant(DeleteTenantRequest) -> DeleteTenantResponse;
+    "cairn.admin.v1.Tenants" {
+        SetTenant: unary(set_tenant),
+        GetTenant: unary(get_tenant),
+        ListTenants: unary(list_tenants),
+        DeleteTenant: unary(delete_tenant),
     }
 }
 

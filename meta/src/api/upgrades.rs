@@ -23,11 +23,11 @@ use crate::state::restarts::{CancelRestart, ReserveRestart, Server, must_wait};
 use crate::state::upgrade::{NoteProgram, RaiseFeatureLevel, Reported, Who};
 
 service! {
-    upgrades_server::Upgrades {
-        GetUpgrade: get_upgrade(GetUpgradeRequest) -> Upgrade;
-        ReserveRestart: reserve_restart(ReserveRestartRequest) -> Restart;
-        CancelRestart: cancel_restart(CancelRestartRequest) -> Restart;
-        FinishUpgrade: finish_upgrade(FinishUpgradeRequest) -> FinishUpgradeResponse;
+    "cairn.admin.v1.Upgrades" {
+        GetUpgrade: unary(get_upgrade),
+        ReserveRestart: unary(reserve_restart),
+        CancelRestart: unary(cancel_restart),
+        FinishUpgrade: unary(finish_upgrade),
     }
 }
 

@@ -29,24 +29,24 @@ use crate::state::labels::{self, Edits};
 use crate::state::{Outcome, Refusal, State, command, history};
 
 service! {
-    volumes_server::Volumes {
-        CreateVolume: create_volume(CreateVolumeRequest) -> Volume;
-        GetVolume: get_volume(GetVolumeRequest) -> Volume;
-        ListVolumes: list_volumes(ListVolumesRequest) -> ListVolumesResponse;
-        ResizeVolume: resize_volume(ResizeVolumeRequest) -> Volume;
-        EvictVolume: evict_volume(EvictVolumeRequest) -> Volume;
-        UpdateVolume: update_volume(UpdateVolumeRequest) -> Volume;
-        SetVolumeLimits: set_volume_limits(SetVolumeLimitsRequest) -> Volume;
-        RekeyVolume: rekey_volume(RekeyVolumeRequest) -> Volume;
-        CloneVolume: clone_volume(CloneVolumeRequest) -> Volume;
-        FlattenVolume: flatten_volume(FlattenVolumeRequest) -> FlattenVolumeResponse;
-        TrashVolume: trash_volume(TrashVolumeRequest) -> Volume;
-        RestoreVolume: restore_volume(RestoreVolumeRequest) -> Volume;
-        PurgeVolume: purge_volume(PurgeVolumeRequest) -> Volume;
-        DeleteVolume: delete_volume(DeleteVolumeRequest) -> Volume;
-        ListTrash: list_trash(ListTrashRequest) -> ListTrashResponse;
-        ChangeSchedules: change_schedules(ChangeSchedulesRequest) -> Schedules;
-        ListSchedules: list_schedules(ListSchedulesRequest) -> Schedules;
+    "cairn.admin.v1.Volumes" {
+        CreateVolume: unary(create_volume),
+        GetVolume: unary(get_volume),
+        ListVolumes: unary(list_volumes),
+        ResizeVolume: unary(resize_volume),
+        EvictVolume: unary(evict_volume),
+        UpdateVolume: unary(update_volume),
+        SetVolumeLimits: unary(set_volume_limits),
+        RekeyVolume: unary(rekey_volume),
+        CloneVolume: unary(clone_volume),
+        FlattenVolume: unary(flatten_volume),
+        TrashVolume: unary(trash_volume),
+        RestoreVolume: unary(restore_volume),
+        PurgeVolume: unary(purge_volume),
+        DeleteVolume: unary(delete_volume),
+        ListTrash: unary(list_trash),
+        ChangeSchedules: unary(change_schedules),
+        ListSchedules: unary(list_schedules),
     }
 }
 

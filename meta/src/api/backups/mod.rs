@@ -27,18 +27,18 @@ use crate::state::offsite::{JobKind, Order, Restore, snapshot_name, tenant_of};
 use crate::state::tenants::Tally;
 
 service! {
-    backups_server::Backups {
-        CreateBackups: create_backups(CreateBackupsRequest) -> CreateBackupsResponse;
-        ListBackups: list_backups(ListBackupsRequest) -> ListBackupsResponse;
-        RestoreBackup: restore_backup(RestoreBackupRequest) -> Job;
-        DeleteBackup: delete_backup(DeleteBackupRequest) -> Job;
-        VerifyBackups: verify_backups(VerifyBackupsRequest) -> Job;
-        SweepStore: sweep_store(SweepStoreRequest) -> Job;
-        ListJobs: list_jobs(ListJobsRequest) -> ListJobsResponse;
-        CancelJob: cancel_job(CancelJobRequest) -> Job;
-        ListSeries: list_series(ListSeriesRequest) -> ListSeriesResponse;
-        ListStores: list_stores(ListStoresRequest) -> Stores;
-        ForgetStore: forget_store(ForgetStoreRequest) -> Stores;
+    "cairn.admin.v1.Backups" {
+        CreateBackups: unary(create_backups),
+        ListBackups: unary(list_backups),
+        RestoreBackup: unary(restore_backup),
+        DeleteBackup: unary(delete_backup),
+        VerifyBackups: unary(verify_backups),
+        SweepStore: unary(sweep_store),
+        ListJobs: unary(list_jobs),
+        CancelJob: unary(cancel_job),
+        ListSeries: unary(list_series),
+        ListStores: unary(list_stores),
+        ForgetStore: unary(forget_store),
     }
 }
 

@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::guests::report_guests;
 use super::readers::{end_origin, note_read, open_snapshot, report_reading};
-use super::tasks::{Notices, answer_task, close_spans, end_attempt, watch};
+use super::tasks::{answer_task, close_spans, end_attempt, watch};
 use crate::api::call::{Call, Calls, refuse};
 use crate::api::convert;
 use crate::api::convert::*;
@@ -31,26 +31,25 @@ use crate::state::recovery::{NoteHolding, holder_unknown};
 use crate::state::{Outcome, Refusal, model};
 
 service! {
-    clients_server::Clients {
-        ClaimVolume: claim_volume(ClaimVolumeRequest) -> ClaimVolumeResponse;
-        Attach: attach(AttachRequest) -> AttachResponse;
-        Detach: detach(DetachRequest) -> DetachResponse;
-        SetVolumeKey: set_volume_key(SetVolumeKeyRequest) -> Volume;
-        GetGroups: get_groups(GetGroupsRequest) -> GetGroupsResponse;
-        ConfigureGroups: configure_groups(ConfigureGroupsRequest) -> ConfigureGroupsResponse;
-        ReportAttachments: report_attachments(ReportAttachmentsRequest) -> ReportAttachmentsResponse;
-        OpenSnapshot: open_snapshot(OpenSnapshotRequest) -> OpenSnapshotResponse;
-        ReportReading: report_reading(ReportReadingRequest) -> ReportReadingResponse;
-        ReportGuests: report_guests(ReportGuestsRequest) -> ReportGuestsResponse;
-        Watch: watch(WatchRequest) -> Notices;
-        AnswerTask: answer_task(AnswerTaskRequest) -> AnswerTaskResponse;
-        EndAttempt: end_attempt(EndAttemptRequest) -> VolumeViews;
-        CloseSpans: close_spans(CloseSpansRequest) -> VolumeViews;
-        EndOrigin: end_origin(EndOriginRequest) -> Volume;
-        GetIncarnation: get_incarnation(GetIncarnationRequest) -> GetIncarnationResponse;
-        ReportHolding: report_holding(ReportHoldingRequest) -> ReportHoldingResponse;
+    "cairn.internal.v1.Clients" {
+        ClaimVolume: unary(claim_volume),
+        Attach: unary(attach),
+        Detach: unary(detach),
+        SetVolumeKey: unary(set_volume_key),
+        GetGroups: unary(get_groups),
+        ConfigureGroups: unary(configure_groups),
+        ReportAttachments: unary(report_attachments),
+        OpenSnapshot: unary(open_snapshot),
+        ReportReading: unary(report_reading),
+        ReportGuests: unary(report_guests),
+        Watch: server_streaming(watch),
+        AnswerTask: unary(answer_task),
+        EndAttempt: unary(end_attempt),
+        CloseSpans: unary(close_spans),
+        EndOrigin: unary(end_origin),
+        GetIncarnation: unary(get_incarnation),
+        ReportHolding: unary(report_holding),
     }
-    type WatchStream = Notices;
 }
 
 /// A right to a volume under its last generation, for one key.

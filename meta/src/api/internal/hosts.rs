@@ -25,9 +25,9 @@ use crate::state::stop::Outage;
 use crate::state::{Refusal, State};
 
 service! {
-    hosts_server::Hosts {
-        CheckHost: check_host(CheckHostRequest) -> CheckHostResponse;
-        Leave: leave(LeaveRequest) -> LeaveResponse;
+    "cairn.internal.v1.Hosts" {
+        CheckHost: unary(check_host),
+        Leave: unary(leave),
     }
 }
 

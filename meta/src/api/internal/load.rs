@@ -13,9 +13,9 @@ use crate::server::driver::World;
 use crate::state::Refusal;
 
 service! {
-    load_reports_server::LoadReports {
-        ReportVolumeLoad: report_volume_load(ReportVolumeLoadRequest) -> ReportLoadResponse;
-        ReportDeviceLoad: report_device_load(ReportDeviceLoadRequest) -> ReportLoadResponse;
+    "cairn.internal.v1.LoadReports" {
+        ReportVolumeLoad: unary(report_volume_load),
+        ReportDeviceLoad: unary(report_device_load),
     }
 }
 

@@ -3,23 +3,31 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use cairn_api::internal::members_server::Members;
 use cairn_api::internal::*;
 use cairn_api::{Code, MetaClient};
 use cairn_proto::ids::ClusterIncarnation;
 use cairn_proto::level::Level;
 use cairn_trust::Identity;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::Status;
 
 use super::movers::line;
-use crate::api::call::Calls;
+use crate::api::call::{Call, Calls};
+use crate::api::router::RequestStream;
 use crate::limits::{MEMBER_ANSWER_MS, PIECE_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, TEXT_BYTES_MAX};
 use crate::log::snapshot_file;
 use crate::server::driver::{Event, Failure};
 use crate::server::streams;
-use crate::state::access::Rpc;
 use crate::state::upgrade::Program;
 use crate::state::{Refusal, command};
+
+service! {
+    "cairn.internal.v1.Members" {
+        Deliver: client_streaming(deliver),
+        FetchSnapshot: server_streaming(fetch_snapshot),
+        Relay: unary(super::relay::take_batch),
+        AddMember: unary(add_member),
+    }
+}
 
 fn refuse(code: Code, message: impl Into<String>) -> Status {
     Failure::from(Refusal::new(code, message)).into()
@@ -88,96 +96,81 @@ async fn check_answers(identity: &Identity, id: u64, address: &str) -> Result<()
     ))
 }
 
-#[tonic::async_trait]
-impl Members for Calls {
-    type FetchSnapshotStream = streams::Pieces<SnapshotPiece>;
+async fn fetch_snapshot(call: Call, request: FetchSnapshotRequest) -> Result<streams::Pieces<SnapshotPiece>, Status> {
+    call.look(|_, _| Ok(())).await?;
+    call.calls
+        .handle
+        .succession
+        .check_member(ClusterIncarnation(request.incarnation))?;
+    let path = call.calls.dir.join(snapshot_file::CURRENT);
+    let pieces = streams::send(
+        |out| std::io::copy(&mut std::fs::File::open(path)?, out).map(drop),
+        |data| SnapshotPiece { data },
+    );
+    Ok(pieces)
+}
 
-    async fn fetch_snapshot(
-        &self,
-        request: Request<FetchSnapshotRequest>,
-    ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
-        let (call, request) = self.begin(Rpc::FetchSnapshot, request)?;
-        call.look(|_, _| Ok(())).await?;
-        self.handle
-            .succession
-            .check_member(ClusterIncarnation(request.incarnation))?;
-        let path = self.dir.join(snapshot_file::CURRENT);
-        let pieces = streams::send(
-            |out| std::io::copy(&mut std::fs::File::open(path)?, out).map(drop),
-            |data| SnapshotPiece { data },
-        );
-        Ok(Response::new(pieces))
-    }
-
-    async fn deliver(&self, request: Request<Streaming<RaftPiece>>) -> Result<Response<DeliverResponse>, Status> {
-        let (call, mut stream) = self.begin(Rpc::Deliver, request)?;
-        call.look(|_, _| Ok(())).await?;
-        let mut message = Vec::new();
-        let mut checked = false;
-        loop {
-            let piece = tokio::select! {
-                piece = stream.message() => piece?,
-                () = self.handle.stopping() => None,
-            };
-            let Some(piece) = piece else { break };
-            call.check_peer()?;
-            self.check_piece(&piece, message.len())?;
-            if !checked && !piece.cluster_id.is_empty() {
-                self.check_cluster(piece.cluster_id).await?;
-                checked = true;
-            }
-            message.extend_from_slice(&piece.data);
-            if piece.last {
-                let bytes = std::mem::take(&mut message);
-                let (from, address, directory) = (piece.from, piece.from_address, piece.from_directory);
-                match self.handle.offer(Event::Message {
-                    from,
-                    address,
-                    directory,
-                    unix_ms: piece.unix_ms,
-                    program: Program {
-                        host: line(&piece.host, TEXT_BYTES_MAX),
-                        version: line(&piece.version, TEXT_BYTES_MAX),
-                        level: Level(piece.feature_level),
-                        run: piece.run,
-                    },
-                    root_step: cairn_trust::RootStep(piece.root_step),
-                    bytes,
-                }) {
-                    // Too much to do: the message is lost, and Raft sends again.
-                    Err(refusal) if refusal.code == Code::Busy => {}
-                    // The driver is gone. Swallowing messages would make its member look reachable.
-                    other => other.map_err(Failure::from)?,
-                }
-            }
-        }
-        Ok(Response::new(DeliverResponse {}))
-    }
-
-    async fn relay(&self, request: Request<RelayRequest>) -> Result<Response<RelayResponse>, Status> {
-        let (call, request) = self.begin(Rpc::Relay, request)?;
-        super::relay::take_batch(call, request).await.map(Response::new)
-    }
-
-    async fn add_member(&self, request: Request<AddMemberRequest>) -> Result<Response<AddMemberResponse>, Status> {
-        let (call, request) = self.begin(Rpc::AddMember, request)?;
-        let AddMemberRequest { id, address, directory } = request;
-        let command = command::AddMember {
-            id,
-            address,
-            directory,
-            level: call.level(),
+async fn deliver(call: Call, mut stream: RequestStream<RaftPiece>) -> Result<DeliverResponse, Status> {
+    call.look(|_, _| Ok(())).await?;
+    let mut message = Vec::new();
+    let mut checked = false;
+    loop {
+        let piece = tokio::select! {
+            piece = stream.next() => piece?,
+            () = call.calls.handle.stopping() => None,
         };
-        let asked = command.clone();
-        let is_new = call.look(move |world, _| {
-            world.check_leads()?;
-            world.state.check_add_member(&asked)?;
-            Ok(!world.state.members().contains_key(&id))
-        });
-        if is_new.await? {
-            check_answers(self.identity(), id, &command.address).await?;
+        let Some(piece) = piece else { break };
+        call.check_peer()?;
+        call.calls.check_piece(&piece, message.len())?;
+        if !checked && !piece.cluster_id.is_empty() {
+            call.calls.check_cluster(piece.cluster_id).await?;
+            checked = true;
         }
-        let answer = call.propose(move |_, _| Ok(command.into()), |_, _| AddMemberResponse {});
-        answer.await.map(Response::new)
+        message.extend_from_slice(&piece.data);
+        if piece.last {
+            let bytes = std::mem::take(&mut message);
+            let (from, address, directory) = (piece.from, piece.from_address, piece.from_directory);
+            match call.calls.handle.offer(Event::Message {
+                from,
+                address,
+                directory,
+                unix_ms: piece.unix_ms,
+                program: Program {
+                    host: line(&piece.host, TEXT_BYTES_MAX),
+                    version: line(&piece.version, TEXT_BYTES_MAX),
+                    level: Level(piece.feature_level),
+                    run: piece.run,
+                },
+                root_step: cairn_trust::RootStep(piece.root_step),
+                bytes,
+            }) {
+                // Too much to do: the message is lost, and Raft sends again.
+                Err(refusal) if refusal.code == Code::Busy => {}
+                // The driver is gone. Swallowing messages would make its member look reachable.
+                other => other.map_err(Failure::from)?,
+            }
+        }
     }
+    Ok(DeliverResponse {})
+}
+
+async fn add_member(call: Call, request: AddMemberRequest) -> Result<AddMemberResponse, Status> {
+    let AddMemberRequest { id, address, directory } = request;
+    let command = command::AddMember {
+        id,
+        address,
+        directory,
+        level: call.level(),
+    };
+    let asked = command.clone();
+    let is_new = call.look(move |world, _| {
+        world.check_leads()?;
+        world.state.check_add_member(&asked)?;
+        Ok(!world.state.members().contains_key(&id))
+    });
+    if is_new.await? {
+        check_answers(call.calls.identity(), id, &command.address).await?;
+    }
+    call.propose(move |_, _| Ok(command.into()), |_, _| AddMemberResponse {})
+        .await
 }

@@ -1,13 +1,13 @@
 //! The services of `cairn.internal.v1`.
 
 mod advice;
-mod clients;
+pub(super) mod clients;
 mod guests;
 pub(crate) mod hosts;
-mod load;
-mod members;
-mod movers;
-mod nodes;
+pub(super) mod load;
+pub(super) mod members;
+pub(super) mod movers;
+pub(super) mod nodes;
 pub(crate) mod processes;
 mod readers;
 pub(crate) mod relay;

@@ -22,11 +22,11 @@ use crate::state::offsite::{
 use crate::state::{Refusal, State};
 
 service! {
-    movers_server::Movers {
-        Attend: attend(AttendRequest) -> AttendResponse;
-        FinishJob: finish_job(FinishJobRequest) -> FinishJobResponse;
-        AnswerQuery: answer_query(AnswerQueryRequest) -> AnswerQueryResponse;
-        ListLastRuns: list_last_runs(ListLastRunsRequest) -> ListLastRunsResponse;
+    "cairn.internal.v1.Movers" {
+        Attend: unary(attend),
+        FinishJob: unary(finish_job),
+        AnswerQuery: unary(answer_query),
+        ListLastRuns: unary(list_last_runs),
     }
 }
 

@@ -31,14 +31,14 @@ use crate::state::recovery::NO_RUN;
 use crate::state::{Outcome, Refusal};
 
 service! {
-    storage_nodes_server::StorageNodes {
-        RegisterNode: register_node(RegisterNodeRequest) -> RegisterNodeResponse;
-        Heartbeat: heartbeat(HeartbeatRequest) -> HeartbeatResponse;
-        ReportInventory: report_inventory(ReportInventoryRequest) -> ReportInventoryResponse;
-        ReportFound: report_found(ReportFoundRequest) -> ReportFoundResponse;
-        GetRevoked: get_revoked(GetRevokedRequest) -> GetRevokedResponse;
-        ReportUsage: report_usage(ReportUsageRequest) -> ReportUsageResponse;
-        GetPolicy: get_policy(GetPolicyRequest) -> Policy;
+    "cairn.internal.v1.StorageNodes" {
+        RegisterNode: unary(register_node),
+        Heartbeat: unary(heartbeat),
+        ReportInventory: unary(report_inventory),
+        ReportFound: unary(report_found),
+        GetRevoked: unary(get_revoked),
+        ReportUsage: unary(report_usage),
+        GetPolicy: unary(get_policy),
     }
 }
 

@@ -17,10 +17,10 @@ use crate::state::Refusal;
 use crate::state::exports::{Export, RegisterExport};
 
 service! {
-    processes_server::Processes {
-        ReportExport: report_export(ReportExportRequest) -> ReportExportResponse;
-        CollectDiagnostics: collect_diagnostics(CollectDiagnosticsRequest) -> Diagnostics;
-        ReportDiagnostics: report_diagnostics(Diagnostics) -> ReportDiagnosticsResponse;
+    "cairn.internal.v1.Processes" {
+        ReportExport: unary(report_export),
+        CollectDiagnostics: unary(collect_diagnostics),
+        ReportDiagnostics: unary(report_diagnostics),
     }
 }
 

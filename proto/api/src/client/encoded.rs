@@ -40,7 +40,7 @@ pub(super) fn send(
     Box::pin(async move {
         let mut grpc = tonic::client::Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
-        grpc.unary(request, PathAndQuery::from_static(path), Encoded).await
+        grpc.unary(request, PathAndQuery::from_static(path), BytesCodec).await
     })
 }
 
@@ -52,24 +52,26 @@ pub(super) fn decode<T: prost::Message + Default>(answer: Bytes) -> Result<T, Cl
     })
 }
 
-struct Encoded;
+/// A gRPC codec that passes messages through as bytes, so that one instance of tonic serves all message types.
+#[derive(Clone, Copy, Debug)]
+pub struct BytesCodec;
 
-impl Codec for Encoded {
+impl Codec for BytesCodec {
     type Encode = Bytes;
     type Decode = Bytes;
-    type Encoder = Encoded;
-    type Decoder = Encoded;
+    type Encoder = BytesCodec;
+    type Decoder = BytesCodec;
 
-    fn encoder(&mut self) -> Encoded {
-        Encoded
+    fn encoder(&mut self) -> BytesCodec {
+        BytesCodec
     }
 
-    fn decoder(&mut self) -> Encoded {
-        Encoded
+    fn decoder(&mut self) -> BytesCodec {
+        BytesCodec
     }
 }
 
-impl Encoder for Encoded {
+impl Encoder for BytesCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -79,7 +81,7 @@ impl Encoder for Encoded {
     }
 }
 
-impl Decoder for Encoded {
+impl Decoder for BytesCodec {
     type Item = Bytes;
     type Error = Status;
 

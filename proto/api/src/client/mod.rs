@@ -22,6 +22,7 @@ use cairn_proto::keys::Fingerprint;
 use cairn_proto::level::Level;
 use cairn_trust::{Credential, Distrust, Identity, OwnKey, RootStep, tls};
 pub use connector::{ALPN, Connector};
+pub use encoded::BytesCodec;
 pub use heartbeats::Heartbeats;
 pub use incarnation::{card_in, show_card};
 pub use level::{level_in, show_level};

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use cairn_allocator as _;
 use cairn_benches::limits::{self, LimitsOptions};
 use cairn_benches::matrix::{self, MatrixOptions};
 use cairn_benches::meta::{self, MetaOptions};
@@ -21,10 +22,6 @@ use cairn_benches::targets::{Kind, Medium};
 use cairn_benches::threads::{self, ThreadsOptions};
 use cairn_proto::units::ByteSize;
 use clap::{Parser, Subcommand};
-
-/// The allocator of `cairn`. So a client in this program costs what it costs in an export.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Measures Cairn beside its peers.
 #[derive(Parser)]

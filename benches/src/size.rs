@@ -189,7 +189,7 @@ impl Bench<'_> {
     }
 
     fn start(&self, volume: &str, pattern: &str, depth: u32) -> Running {
-        let uri = format!("nbd+unix:///{volume}?socket={}", self.rig.cluster.socket(1).display());
+        let uri = cairn_testkit::nbd::uri(&self.rig.cluster.socket(1), volume);
         let args = format!(
             "--rw={pattern} --bs=4k --iodepth={depth} --norandommap --randrepeat=0 --random_generator=tausworthe64 \
              --time_based --runtime={}",

@@ -290,7 +290,7 @@ impl World {
         cluster.create_volume(VOLUME, SIZE)?;
         start(&mut cluster, Part::Export(1))?;
         let socket = cluster.socket(1);
-        let target = Target::Nbd(format!("nbd+unix:///{VOLUME}?socket={}", socket.display()));
+        let target = Target::Nbd(cairn_testkit::nbd::uri(&socket, VOLUME));
         let mut world = World {
             cluster,
             proxy,

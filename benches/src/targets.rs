@@ -186,7 +186,7 @@ pub fn bring_up(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &
                 socket.display()
             );
         }
-        target = Target::Nbd(format!("nbd+unix:///{VOLUME}?socket={}", socket.display()));
+        target = Target::Nbd(cairn_testkit::nbd::uri(&socket, VOLUME));
     }
     Ok(Up {
         kind,

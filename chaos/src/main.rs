@@ -10,6 +10,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use cairn_allocator as _;
 use cairn_chaos::batch::Seeds;
 use cairn_chaos::sim::batch::{Totals, run_batch};
 use cairn_chaos::sim::canary;
@@ -20,10 +21,6 @@ use cairn_chaos::{faults, store};
 use cairn_proto::planted::{self, Planted};
 use clap::{Parser, Subcommand, ValueEnum};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-/// A simulated world is made of small pieces of memory, and is thrown away whole.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Lines of the trace that are shown of a failing seed.
 const TRACE_TAIL: usize = 60;

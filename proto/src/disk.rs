@@ -1,6 +1,6 @@
 //! The seam to a device: what storage logic asks of it, and what it answers.
 //!
-//! A [`DiskOp`] maps one to one to a submission queue entry of io_uring, and in the simulator to an entry of a heap
+//! A [`DiskOp`] maps one to one to an operation of the node's I/O engine, and in the simulator to an entry of a heap
 //! ordered by time. The driver owns the buffers of an operation from the moment it takes it until it completes it.
 //! Operations may complete in any order; a write is durable only when a flush that was *submitted after the write had
 //! completed* has completed (or, if it was asked to be durable itself, or on a device without volatile cache, when it

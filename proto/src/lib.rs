@@ -27,6 +27,7 @@ pub mod quorum;
 pub mod replica;
 pub mod replication;
 pub mod revoked;
+pub mod shell;
 pub mod signed;
 pub mod table;
 pub mod tasks;

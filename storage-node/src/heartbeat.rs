@@ -455,6 +455,7 @@ fn report_of(device: &Device, disks: &Disks) -> Option<internal::DeviceHeartbeat
         trouble: status.failed.clone().unwrap_or_default(),
         hardware: disks.hardware(&id_of(device)?),
         write_cache: write_cache(device.write_cache).into(),
+        io_engine: device.opened.map_or("", |opened| opened.io_engine.as_str()).to_string(),
         scrub: Some(wire_scrub(&status.scrub)),
         memory: Some(admin::DeviceMemory {
             used_bytes: status.memory.used_bytes,

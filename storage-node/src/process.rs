@@ -70,7 +70,8 @@ impl Node {
     /// tried again while the others are served.
     ///
     /// # Errors
-    /// No device can be used, one is a copy of another, an address is taken, or the configuration makes no sense.
+    /// No device can be used, one is a copy of another, an address is taken, the configuration is invalid, or its I/O
+    /// engine is not available. In the last two cases no device was opened.
     pub async fn start(mut config: NodeConfig) -> Result<Node, NodeError> {
         check(&config)?;
         let metrics = match config.metrics_listen.clone() {
@@ -236,6 +237,7 @@ fn check(config: &NodeConfig) -> Result<(), NodeError> {
         ));
     }
     memory::check(config.memory, config.devices.len(), memory::of_host()).map_err(NodeError::Config)?;
+    config.limits.driver.io_engine.probe().map_err(NodeError::Engine)?;
     if config.meta.endpoints().is_empty() {
         return refuse("no metadata server is given: give the address of at least one".to_string());
     }

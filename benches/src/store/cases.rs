@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{anyhow, bail};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
-use cairn_storage_node::driver::{BareDevice, DeviceFile, DevicePath};
+use cairn_storage_node::driver::{BareDevice, DeviceFile, DevicePath, IoEngineSetting};
 use cairn_storage_node::store::limits::PAGE_ENTRIES;
 use cairn_storage_node::store::{ScrubCursor, StoreLimits, StoreReply, StoreRequest};
 
@@ -146,7 +146,7 @@ pub(crate) fn prepare(path: &Path, size: ByteSize) -> anyhow::Result<BareDevice>
     };
     let failed = |error: &dyn std::fmt::Display| anyhow!("{}: {error}", path.display());
     let file = DeviceFile::open(&place).map_err(|error| failed(&error))?;
-    let mut device = BareDevice::new(file).map_err(|error| failed(&error))?;
+    let mut device = BareDevice::new(file, IoEngineSetting::Auto).map_err(|error| failed(&error))?;
     let load = Load {
         write: true,
         random: false,

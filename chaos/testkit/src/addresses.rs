@@ -45,6 +45,11 @@ impl DevPorts {
         DevPorts { first, _lock }
     }
 
+    /// The leased ports.
+    pub fn range(&self) -> std::ops::Range<u32> {
+        self.first..self.first + PORTS_EACH
+    }
+
     /// The variable of the environment that makes `cairn dev` use them.
     pub fn variable(&self) -> (&'static str, String) {
         ("CAIRN_FIRST_PORT", self.first.to_string())

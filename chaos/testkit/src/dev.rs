@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::Mutex;
@@ -40,6 +41,8 @@ pub struct DevOptions {
     pub local_tls: bool,
     /// More variables for the environment of all its processes.
     pub env: Vec<(&'static str, String)>,
+    /// A command that runs `cairn` under restrictions, as `prlimit --nofile=1024`. Empty to run it directly.
+    pub launcher: Vec<String>,
 }
 
 impl DevOptions {
@@ -52,6 +55,7 @@ impl DevOptions {
             args: Vec::new(),
             local_tls: false,
             env: Vec::new(),
+            launcher: Vec::new(),
         }
     }
 
@@ -70,6 +74,12 @@ impl DevOptions {
     /// With or without TLS between clients and devices.
     pub fn local_tls(self, local_tls: bool) -> DevOptions {
         DevOptions { local_tls, ..self }
+    }
+
+    /// Appends to the launcher's command line.
+    pub fn launcher(mut self, words: &[&str]) -> DevOptions {
+        self.launcher.extend(words.iter().map(ToString::to_string));
+        self
     }
 
     /// More arguments.
@@ -119,8 +129,16 @@ impl DevDir {
         } else {
             std::env::temp_dir()
         };
-        fs::create_dir_all(&base)?;
-        let path = tempfile::Builder::new().prefix("cairn-").tempdir_in(base)?.keep();
+        DevDir::with_prefix(&base, "cairn-")
+    }
+
+    /// A new directory below `base` whose name begins with `prefix`, however long that makes its path.
+    pub fn with_prefix(base: &Path, prefix: &str) -> std::io::Result<DevDir> {
+        fs::create_dir_all(base)?;
+        // `cairn dev` refuses a directory that its group may change, as a umask of 002 would allow.
+        let mut builder = tempfile::Builder::new();
+        builder.prefix(prefix).permissions(fs::Permissions::from_mode(0o700));
+        let path = builder.tempdir_in(base)?.keep();
         let ports = DevPorts::lease();
         Ok(DevDir { path, ports })
     }
@@ -180,7 +198,13 @@ impl Drop for DevDir {
 
 /// The `cairn` program, told nothing by the environment that tests run in.
 fn program(options: &DevOptions) -> Command {
-    let mut command = Command::new(&options.program);
+    let mut words = options
+        .launcher
+        .iter()
+        .map(Path::new)
+        .chain([options.program.as_path()]);
+    let mut command = Command::new(words.next().expect("there is at least the program"));
+    command.args(words);
     for variable in ["CAIRN_CONFIG", "CAIRN_CREDENTIAL", "CAIRN_LOG"] {
         command.env_remove(variable);
     }
@@ -300,19 +324,30 @@ impl Dev {
         self.dir.path()
     }
 
+    /// The directory of the sockets. If the cluster's own is too long for them, `cairn.toml` names another one.
+    fn socket_dir(&self) -> PathBuf {
+        let is_long = self.path().as_os_str().len() > DIR_BYTES_MAX;
+        let config = is_long.then(|| fs::read_to_string(self.path().join("cairn.toml")).unwrap_or_default());
+        let named = config
+            .iter()
+            .flat_map(|it| it.lines())
+            .find_map(|line| line.strip_prefix("dir = "));
+        named.map_or_else(|| self.path().to_path_buf(), |dir| dir.trim_matches('"').into())
+    }
+
     /// The NBD socket.
     pub fn socket(&self) -> PathBuf {
-        self.path().join("nbd.sock")
+        self.socket_dir().join("nbd.sock")
     }
 
     /// The vhost-user socket of a volume.
     pub fn vhost_socket(&self, volume: &str) -> PathBuf {
-        self.path().join("vhost").join(format!("{volume}.sock"))
+        self.socket_dir().join("vhost").join(format!("{volume}.sock"))
     }
 
     /// Where a volume is.
     pub fn uri(&self, volume: &str) -> String {
-        format!("nbd+unix:///{volume}?socket={}", self.socket().display())
+        super::nbd::uri(&self.socket(), volume)
     }
 
     /// A `cairn` command against this cluster.
@@ -463,7 +498,8 @@ mod tests {
         let (_base, options, dir) = stand_in();
         let mut dev = Dev::start(options, dir).unwrap();
         let path = dev.path().to_path_buf();
-        assert_eq!(dev.printed()[0], format!("ready {}", dev.uri("demo")));
+        assert!(dev.printed()[0].starts_with("ready nbd+unix:///demo?"));
+        assert!(dev.printed()[0].ends_with(path.join("nbd.sock").to_str().unwrap()));
         assert_eq!(dev.pids().keys().collect::<Vec<_>>(), ["meta-1", "node-1"]);
 
         let before = dev.pid("node-1");

@@ -9,7 +9,7 @@
 //! | guests | [`nbd`], [`vhost`], [`tls`], [`stamped`], [`fio`], [`machine`] and [`linux`] (QEMU) |
 //! | stores of backups | [`s3`] |
 //! | formats | [`golden`], [`samples`] |
-//! | faults | [`inject`], [`meta_disk`] |
+//! | faults | [`inject`], [`meta_disk`], [`seccomp`] |
 
 #![allow(
     clippy::disallowed_methods,
@@ -31,6 +31,7 @@ pub mod rng;
 pub mod s3;
 pub mod samples;
 pub mod scrape;
+pub mod seccomp;
 pub mod signals;
 pub mod stamped;
 pub mod tls;

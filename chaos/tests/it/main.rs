@@ -8,5 +8,6 @@
 
 mod model;
 mod netns;
+mod shim;
 mod sim;
 mod stop;

@@ -111,8 +111,9 @@ pub(crate) const RECOVERY_PATIENCE: Duration = Duration::from_secs(600);
 pub(crate) const RESTART_PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 /// A process that ran this long before it died is started again without a longer pause.
 pub(crate) const RESTART_CALM: Duration = Duration::from_secs(60);
-/// The longest path of a Unix socket.
-pub(crate) const UNIX_PATH_BYTES_MAX: usize = 107;
+/// The longest directory in which `cairn dev` keeps its sockets. A socket's path has at most 107 bytes, so this leaves
+/// room for `/vhost/NAME.sock` with a name of 20 bytes.
+pub(crate) const SOCKET_DIR_BYTES_MAX: usize = 75;
 /// Ports that `cairn dev` chooses from.
 pub(crate) const PORTS: std::ops::Range<u16> = 20_000..32_000;
 /// Ports that are tried before one is found.

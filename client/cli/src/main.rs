@@ -22,14 +22,10 @@ mod setup;
 use std::process::ExitCode;
 
 use args::{Cli, Command};
+use cairn_allocator as _;
 use cairn_ops::Failure;
 use clap::Parser as _;
 use serve::args::ServeCommand;
-
-/// Messages are decoded, queued and encoded in small pieces of memory, and freed where others are made: what an I/O
-/// costs the system's allocator is a tenth of all it costs.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// What `--version` prints. A build with planted bugs says so.
 pub(crate) const VERSION: &str = if cairn_client::planted::BUILT_IN {

@@ -3,7 +3,7 @@
 use maud::{Markup, PreEscaped};
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
-use crate::text::quoted;
+use cairn_proto::shell::quote;
 
 macro_rules! pages {
     ($($dir:literal: $($name:literal)*;)*) => {
@@ -70,7 +70,7 @@ pub(crate) fn render(name: &str, markdown: &str, subject: &str) -> Markup {
             Event::Text(text) | Event::Code(text) if !subject.is_empty() => {
                 *text = text
                     .replace("\"$SUBJECT\"", "$SUBJECT")
-                    .replace("$SUBJECT", &quoted(subject))
+                    .replace("$SUBJECT", &quote(subject))
                     .into();
             }
             _ => {}

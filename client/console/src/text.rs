@@ -71,18 +71,6 @@ pub(crate) fn limits(limits: Option<Limits>) -> String {
     Qos::from(limits.unwrap_or_default()).to_string()
 }
 
-/// One word for a shell. People paste the commands of a page, and a node or a tenant may have chosen the word.
-pub(crate) fn quoted(word: &str) -> String {
-    match !word.is_empty()
-        && word
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "-_./:@=+,".contains(c))
-    {
-        true => word.to_string(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
-}
-
 /// Reads and writes together, without percentiles.
 pub(crate) fn both(read: Option<IoLoad>, write: Option<IoLoad>) -> IoLoad {
     let (read, write) = (read.unwrap_or_default(), write.unwrap_or_default());

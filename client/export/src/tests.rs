@@ -222,7 +222,7 @@ fn fio_and_nbdcopy_find_what_they_wrote() {
         return;
     }
     let world = World::start();
-    let uri = format!("nbd+unix:///disk?socket={}", world.socket().display());
+    let uri = cairn_testkit::nbd::uri(&world.socket(), "disk");
     let run = |program: &str, args: &[&str]| {
         let output = Process::new("timeout")
             .arg("60")

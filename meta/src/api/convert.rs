@@ -462,6 +462,7 @@ pub(crate) fn to_device(id: &DeviceId, world: &World<'_>) -> Option<admin::Devic
         floor_iops_max: device.floors_max(),
         size_bytes: Some(disk.size_bytes).filter(|size| *size > 0),
         write_cache: world.soft.write_cache(id).into(),
+        io_engine: world.soft.io_engine(id).map(str::to_string),
         scrub: world.soft.scrub(id),
         memory: world.soft.memory(id),
         error: reported.or_else(|| present(&device.trouble)),

@@ -37,6 +37,8 @@ use crate::state::watchlist::Sweep;
 struct SoftDevice {
     report: DeviceReport,
     write_cache: WriteCache,
+    /// The name of the I/O engine; empty until it is reported.
+    io_engine: String,
     scrub: Option<DeviceScrub>,
     memory: Option<DeviceMemory>,
     /// What was known when its inventory was last read completely, and when that was.
@@ -238,6 +240,7 @@ impl Soft {
         let device = self.devices.entry(report.id).or_insert_with(|| SoftDevice {
             report: report.clone(),
             write_cache: WriteCache::Unspecified,
+            io_engine: String::new(),
             scrub: None,
             memory: None,
             inventory: None,
@@ -263,6 +266,18 @@ impl Soft {
         if let Some(device) = self.devices.get_mut(device) {
             device.write_cache = write_cache;
         }
+    }
+
+    /// Records the I/O engine that a known device reports.
+    pub(crate) fn set_io_engine(&mut self, device: &DeviceId, io_engine: String) {
+        if let Some(device) = self.devices.get_mut(device) {
+            device.io_engine = io_engine;
+        }
+    }
+
+    /// The name of a device's I/O engine, if it has reported one to this leader.
+    pub(crate) fn io_engine(&self, device: &DeviceId) -> Option<&str> {
+        Some(self.devices.get(device)?.io_engine.as_str()).filter(|name| !name.is_empty())
     }
 
     /// Notes what a device that was heard of says about its memory.

@@ -52,6 +52,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
         gauge("cairn_node_used_bytes", "What the device holds."),
         gauge("cairn_node_revoked_keys", "Revoked keys that the device keeps for a recovery of the metadata."),
         gauge("cairn_node_device_failed", "1 while the device can't acknowledge writes."),
+        gauge("cairn_node_io_engine", "1 for the I/O engine that the device uses, else 0. The label `engine` is `io_uring` or `threads`."),
         gauge("cairn_node_volatile_write_cache", "1 if the device needs flushes. The label `by` says who has decided that."),
         gauge("cairn_node_wrong_cluster", "1 while the metadata servers belong to another cluster, or to an older incarnation."),
         histogram("cairn_node_request_seconds", "The time from the arrival of a request to its answer, by operation."),

@@ -5,6 +5,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use cairn_proto::shell::quote_path;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use zeroize::Zeroizing;
@@ -59,7 +60,7 @@ pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
     if found.uid() != user && found.uid() != 0 {
         return refuse(
             "belongs to another user, who could change it",
-            &format!("chown {user} {name}"),
+            &format!("chown {user} {}", quote_path(path)),
         );
     }
     if found.mode() & OPEN_TO_OTHERS != 0 {
@@ -68,7 +69,10 @@ pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
         } else {
             "changed or run"
         };
-        return refuse(&format!("can be {verb} by others"), &format!("chmod 600 {name}"));
+        return refuse(
+            &format!("can be {verb} by others"),
+            &format!("chmod 600 {}", quote_path(path)),
+        );
     }
     // A buffer that grows would leave copies of the secret behind.
     let mut content = Zeroizing::new(Vec::with_capacity(2 * SECRET_FILE_BYTES_MAX));

@@ -87,8 +87,11 @@ mod tests {
 
     #[test]
     fn each_socket_gets_its_own_and_a_full_or_broken_one_holds_up_nobody() {
-        let pairs: Vec<_> = (0..4).map(|_| UnixStream::pair().unwrap()).collect();
-        let mut pairs = pairs;
+        if let Err(error) = FanOut::new() {
+            cairn_testkit::tools::skip(&format!("tests the ring, and io_uring is not available: {error}"));
+            return;
+        }
+        let mut pairs: Vec<_> = (0..4).map(|_| UnixStream::pair().unwrap()).collect();
         for (near, far) in &pairs {
             near.set_nonblocking(true).unwrap();
             far.set_nonblocking(true).unwrap();

@@ -8,7 +8,7 @@
 //! - [`histogram`]: durations for the metrics; [`file_lock`]: one writer for each device or image
 //! - [`pulse`]: for the watchdog; [`device_names`]: for logs
 //!
-//! The loops are not here: a client waits for readiness (epoll), a storage node for completions (io_uring).
+//! The loops are not here: a client waits for readiness (epoll), a storage node for completions.
 
 pub mod busy_poll;
 pub mod clock;

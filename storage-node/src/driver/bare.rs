@@ -1,8 +1,8 @@
-//! A device and its ring without network or host: for benches and tools that drive a store, or the device itself, the
+//! A device and its engine without network or host: for benches and tools that drive a store, or the device itself, the
 //! way the device's thread does.
 
 use std::os::fd::OwnedFd;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_proto::disk::{DiskDone, DiskGeometry, DiskOp};
@@ -10,28 +10,28 @@ use cairn_proto::time::Time;
 
 use super::control::ControlQueue;
 use super::device::DeviceFile;
+use super::engine::{Completion, Engine, IoEngineSetting};
 use super::open;
-use super::ring::{Completion, Ring};
-use super::thread::{DriverError, no_ring};
+use super::thread::DriverError;
 use crate::store::{FormatParams, Identity, OpenExpectation, Store, StoreLimits};
 
-/// An open device with a ring of its own, used by one thread. What is in flight when it is dropped is given up.
+/// An open device with an engine of its own, used by one thread. What is in flight when it is dropped is given up.
 pub struct BareDevice {
-    ring: Ring,
-    file: Rc<OwnedFd>,
+    engine: Engine,
+    file: Arc<OwnedFd>,
     geometry: DiskGeometry,
 }
 
 impl BareDevice {
-    /// Makes a ring for the device.
+    /// Makes an engine for the device.
     ///
     /// # Errors
-    /// No io_uring is to be had.
-    pub fn new(device: DeviceFile) -> Result<BareDevice, DriverError> {
+    /// The engine is not available.
+    pub fn new(device: DeviceFile, setting: IoEngineSetting) -> Result<BareDevice, DriverError> {
         let geometry = device.geometry();
-        let mut ring = Ring::new().map_err(no_ring)?;
-        let file = device.into_fd(&mut ring);
-        Ok(BareDevice { ring, file, geometry })
+        let mut engine = Engine::new(setting)?;
+        let file = device.into_fd(&mut engine);
+        Ok(BareDevice { engine, file, geometry })
     }
 
     /// What a store must know of the device.
@@ -44,7 +44,7 @@ impl BareDevice {
     /// # Errors
     /// The device is too short, or fails.
     pub fn format(&mut self, params: FormatParams) -> Result<Identity, DriverError> {
-        open::format(&mut self.ring, &self.file, params, self.geometry)
+        open::format(&mut self.engine, &self.file, params, self.geometry)
     }
 
     /// Opens the store on the device; returns when it is recovered. Nothing may be in flight. What the store wants done
@@ -58,16 +58,16 @@ impl BareDevice {
             error,
         })?;
         let expect = OpenExpectation::default();
-        open::open(&mut self.ring, &self.file, expect, self.geometry, limits, &control)
+        open::open(&mut self.engine, &self.file, expect, self.geometry, limits, &control)
     }
 
-    /// Gives an operation to the ring; the kernel takes it at the next [`wait`](Self::wait).
+    /// Gives an operation to the engine; the kernel takes it at the next [`wait`](Self::wait).
     pub fn submit(&mut self, op: DiskOp) {
         // Nobody asks how long the device takes.
-        self.ring.disk(Time::ZERO, &self.file, op);
+        self.engine.disk(Time::ZERO, &self.file, op);
     }
 
-    /// The device's descriptor, to flush it past the ring.
+    /// The device's descriptor, to flush it past the engine.
     ///
     /// # Errors
     /// The process has no descriptor left.
@@ -77,22 +77,22 @@ impl BareDevice {
 
     /// Operations that have not ended.
     pub fn in_flight(&self) -> usize {
-        self.ring.in_flight()
+        self.engine.in_flight()
     }
 
     /// Hands over what is submitted, and waits until something has ended or so much time has passed.
     ///
     /// # Errors
-    /// The ring is broken.
+    /// The engine is broken.
     pub fn wait(&mut self, timeout: Duration) -> Result<(), DriverError> {
-        self.ring.submit_and_wait(timeout).map_err(open::ring_error)
+        self.engine.submit_and_wait(timeout).map_err(open::engine_error)
     }
 
     /// What has ended next.
     pub fn completion(&mut self) -> Option<DiskDone> {
-        self.ring.completion().map(|completion| match completion {
+        self.engine.completion().map(|completion| match completion {
             Completion::Disk(done) => done,
-            _ => unreachable!("the ring serves the device alone"),
+            _ => unreachable!("the engine serves the device alone"),
         })
     }
 }

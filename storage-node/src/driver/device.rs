@@ -4,7 +4,7 @@ use std::fs::{File, Metadata, OpenOptions};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -13,10 +13,11 @@ use cairn_proto::disk::{DeviceBlock, DiskGeometry};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_wire::file_lock::{DeviceLock, Usage};
-use rustix::fs::{OFlags, SeekFrom, seek};
+use rustix::fs::{Advice, OFlags, SeekFrom, fadvise, fcntl_getfl, seek};
+use rustix::io::Errno;
 
+use super::engine::Engine;
 use super::limits::{CLAIM_PAUSE, CLAIM_TRIES};
-use super::ring::Ring;
 use crate::store::limits::DEVICE_BLOCKS_MIN;
 use crate::store::superblock::{EDGE_BLOCKS, Probe, probe_edges, probe_places, probe_read};
 
@@ -61,6 +62,7 @@ pub struct DeviceFile {
     lock: DeviceLock,
     geometry: DiskGeometry,
     is_block_device: bool,
+    has_direct_io: bool,
     write_cache: WriteCache,
 }
 
@@ -99,9 +101,6 @@ pub enum DeviceError {
         /// Its bytes.
         bytes: u64,
     },
-    /// Its file system can't do direct I/O.
-    #[error("its file system can't do direct I/O (O_DIRECT): put it on ext4, XFS or another local file system")]
-    NoDirectIo,
     /// Its sectors are larger than a block.
     #[error("it can't be read in blocks of {BLOCK_BYTES} bytes ({0}): devices with larger sectors are not supported")]
     Sectors(#[source] io::Error),
@@ -119,7 +118,7 @@ pub(super) fn lock_error(error: std::io::Error) -> DeviceError {
 }
 
 impl DeviceFile {
-    /// Opens it for direct I/O and locks it.
+    /// Opens and locks the device. It uses direct I/O unless its file system has none.
     ///
     /// # Errors
     /// In words that say what to do.
@@ -154,9 +153,15 @@ impl DeviceFile {
         // The file system keeps places and sizes in a cache of its own: a write to a file that has completed is not
         // durable before a flush, whatever the disk below does.
         let detected = !is_block_device || has_volatile_cache(metadata.rdev());
+        let has_direct_io = fcntl_getfl(&file).is_ok_and(|flags| flags.contains(OFlags::DIRECT));
+        if !has_direct_io {
+            drop_cached_pages(&file)?;
+        }
+        // The page cache is volatile, whatever the operator knows about the disk below it.
+        let configured = device.volatile_cache.filter(|_| has_direct_io);
         let write_cache = WriteCache {
-            volatile: device.volatile_cache.unwrap_or(detected),
-            by_operator: device.volatile_cache.is_some(),
+            volatile: configured.unwrap_or(detected || !has_direct_io),
+            by_operator: configured.is_some(),
             detected_volatile: detected,
         };
         let geometry = DiskGeometry {
@@ -169,6 +174,7 @@ impl DeviceFile {
             lock,
             geometry,
             is_block_device,
+            has_direct_io,
             write_cache,
         })
     }
@@ -188,6 +194,11 @@ impl DeviceFile {
         self.is_block_device
     }
 
+    /// Whether its I/O bypasses the page cache.
+    pub fn has_direct_io(&self) -> bool {
+        self.has_direct_io
+    }
+
     /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
@@ -205,10 +216,13 @@ impl DeviceFile {
         &self.file
     }
 
-    /// For this ring, which keeps the device locked.
-    pub(super) fn into_fd(self, ring: &mut Ring) -> Rc<OwnedFd> {
-        ring.keep_lock(self.lock);
-        Rc::new(self.file.into())
+    /// For this engine, which keeps the device locked.
+    pub(super) fn into_fd(self, engine: &mut Engine) -> Arc<OwnedFd> {
+        engine.keep_lock(self.lock);
+        if !self.has_direct_io {
+            engine.serialise_syncs();
+        }
+        Arc::new(self.file.into())
     }
 }
 
@@ -246,8 +260,13 @@ fn open_existing(path: &Path) -> Result<File, DeviceError> {
     } else {
         OFlags::empty()
     };
-    let doing = "opening it for reading and writing";
-    let open = || open_direct(OpenOptions::new().write(true), path, exclusive, doing);
+    let open = || {
+        let opened = open_direct(OpenOptions::new().read(true).write(true), path, exclusive);
+        opened.map_err(|error| match Errno::from_io_error(&error) {
+            Some(Errno::BUSY) => DeviceError::InUse,
+            _ => io_error("opening it for reading and writing")(error),
+        })
+    };
     // Unlike a lock, that claim can't be given up: it lasts until the kernel has let go of the last user's file.
     for _ in 1..CLAIM_TRIES {
         match open() {
@@ -258,19 +277,21 @@ fn open_existing(path: &Path) -> Result<File, DeviceError> {
     open()
 }
 
-fn open_direct(
-    options: &mut OpenOptions,
-    path: &Path,
-    flags: OFlags,
-    doing: &'static str,
-) -> Result<File, DeviceError> {
-    let flags = OFlags::DIRECT | flags;
-    let opened = options.read(true).custom_flags(flags.bits() as i32).open(path);
-    opened.map_err(|error| match rustix::io::Errno::from_io_error(&error) {
-        Some(rustix::io::Errno::BUSY) => DeviceError::InUse,
-        Some(rustix::io::Errno::INVAL) => DeviceError::NoDirectIo,
-        _ => io_error(doing)(error),
-    })
+/// Opens a device with `O_DIRECT`, or through the page cache if its file system refuses that.
+pub(super) fn open_direct(options: &mut OpenOptions, path: &Path, flags: OFlags) -> io::Result<File> {
+    let mut open = |flags: OFlags| options.custom_flags(flags.bits().cast_signed()).open(path);
+    match open(flags | OFlags::DIRECT) {
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => open(flags),
+        opened => opened,
+    }
+}
+
+/// Makes reads through the page cache return what the disk has. *Why:* 1. Writeback fails, and Linux marks the pages
+/// clean. 2. The device is reopened, and recovery reads those pages from the cache. 3. The store builds on data that
+/// the next power cut removes.
+fn drop_cached_pages(file: &File) -> Result<(), DeviceError> {
+    file.sync_data().map_err(io_error("flushing it"))?;
+    fadvise(file, 0, None, Advice::DontNeed).map_err(|errno| io_error("dropping its cached pages")(errno.into()))
 }
 
 /// Looks at a device through `read`, which reads so many blocks from one on.
@@ -345,9 +366,11 @@ pub(super) fn has_volatile_cache(rdev: u64) -> bool {
 mod tests {
     use cairn_proto::disk::{DiskOp, DiskToken};
     use cairn_proto::time::Time;
+    use cairn_testkit::seccomp::{Denial, deny_on_this_thread};
 
     use super::super::reader::DeviceReader;
     use super::*;
+    use crate::driver::{IoEngineSetting, for_each_engine};
     use crate::store::inspect::BlockReader as _;
     use crate::testing::MemoryDevice;
     use crate::testing::store::content::params;
@@ -371,6 +394,30 @@ mod tests {
         assert_eq!(device.probe().unwrap(), Probe::Blank);
         let metadata = std::fs::metadata(device.path()).unwrap();
         assert!(metadata.blocks() < 100, "it takes no space yet");
+    }
+
+    #[test]
+    fn without_direct_io_a_file_is_flushed_whatever_the_operator_says() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = DevicePath {
+            volatile_cache: Some(false),
+            ..path(&dir, "device", Some(64 << 20))
+        };
+        let open = move || {
+            deny_on_this_thread(&[Denial::DirectIo]);
+            DeviceFile::open(&place).unwrap()
+        };
+        let device = std::thread::spawn(open).join().unwrap();
+        assert!(!device.has_direct_io());
+        assert!(device.geometry().volatile_cache && !device.write_cache().by_operator);
+        assert_eq!(device.probe().unwrap(), Probe::Blank);
+
+        let mut engine = Engine::new(IoEngineSetting::Auto).unwrap();
+        let file = device.into_fd(&mut engine);
+        for token in [1, 2].map(DiskToken) {
+            engine.disk(Time::ZERO, &file, DiskOp::Flush { token });
+        }
+        assert_eq!(engine.in_flight(), 1, "flushes run one at a time");
     }
 
     #[test]
@@ -402,16 +449,17 @@ mod tests {
         DeviceReader::open(&place.path).unwrap();
     }
 
-    #[test]
-    fn a_device_stays_locked_while_an_operation_may_be_under_way() {
+    for_each_engine!(a_device_stays_locked_while_an_operation_may_be_under_way);
+
+    fn a_device_stays_locked_while_an_operation_may_be_under_way(setting: IoEngineSetting) {
         let dir = tempfile::tempdir().unwrap();
         let place = path(&dir, "device", Some(64 << 20));
         let device = DeviceFile::open(&place).unwrap();
         let of_the_kernel = device.file().try_clone().unwrap();
-        let mut ring = Ring::new().unwrap();
-        let file = device.into_fd(&mut ring);
-        ring.disk(Time::ZERO, &file, DiskOp::Flush { token: DiskToken(1) });
-        drop((ring, file));
+        let mut engine = Engine::new(setting).unwrap();
+        let file = device.into_fd(&mut engine);
+        engine.disk(Time::ZERO, &file, DiskOp::Flush { token: DiskToken(1) });
+        drop((engine, file));
         assert!(matches!(DeviceFile::open(&place), Err(DeviceError::InUse)));
         drop(of_the_kernel);
     }

@@ -6,8 +6,8 @@ use cairn_proto::buffer::BlockBuf;
 use cairn_proto::limits::BLOCK_BYTES;
 
 use super::device::{DeviceFile, io_error};
-use super::ring::Ring;
-use super::thread::{DriverError, no_ring};
+use super::engine::{Engine, IoEngineSetting};
+use super::thread::DriverError;
 use super::{DeviceError, open};
 use crate::store::superblock::EDGE_BLOCKS;
 use crate::store::{FormatParams, Identity};
@@ -17,10 +17,10 @@ use crate::store::{FormatParams, Identity};
 /// # Errors
 /// The device or the system refuses; then it may be half written, and is no device of Cairn until it is formatted again.
 pub fn format(device: DeviceFile, params: FormatParams) -> Result<Identity, DriverError> {
-    let mut ring = Ring::new().map_err(no_ring)?;
+    let mut engine = Engine::new(IoEngineSetting::Auto)?;
     let geometry = device.geometry();
-    let file = device.into_fd(&mut ring);
-    open::format(&mut ring, &file, params, geometry)
+    let file = device.into_fd(&mut engine);
+    open::format(&mut engine, &file, params, geometry)
 }
 
 impl DeviceFile {

@@ -5,6 +5,8 @@ use std::time::Duration;
 use cairn_proto::limits::{CHANNEL_WINDOW_BYTES, FRAME_CONTROL_BYTES_MAX, FRAME_DATA_BYTES_MAX, FRAME_HEADER_BYTES};
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 
+use super::engine::IoEngineSetting;
+
 /// How long a device is measured when it is formatted. A small one is for trials, and takes its part of that.
 pub(super) const MEASURE_TIME: Duration = Duration::from_secs(3);
 /// From this size on (256 GiB) it takes the whole time.
@@ -21,6 +23,13 @@ pub(super) const RING_ENTRIES: u32 = 256;
 /// Entries of the completion queue.
 pub(super) const RING_COMPLETIONS: u32 = 4096;
 
+/// Threads that read from one device with the engine `threads`. This is the queue depth of reads that the disk sees.
+pub(super) const READ_WORKERS_MAX: usize = 16;
+/// Threads that write to and flush one device with the engine `threads`. A commit has few writes, but large ones.
+pub(super) const WRITE_WORKERS_MAX: usize = 8;
+/// Events that one `epoll_wait` returns. The rest stay ready for the next call.
+pub(super) const EPOLL_EVENTS_MAX: usize = 256;
+
 /// Reads of a device that is only looked at, at the same time.
 pub(super) const READ_THREADS: usize = 16;
 
@@ -29,7 +38,7 @@ pub(super) const STAGE_BYTES_UNAUTHENTICATED: usize = 4 << 10;
 /// Bytes that a connection receives into afterwards: a whole header with the longest control part, and then some, so
 /// that many small requests come with one completion.
 pub(super) const STAGE_BYTES_PEER: usize = 68 << 10;
-/// Pieces of memory that are offered to a socket before the ring gets what it does not take.
+/// Pieces of memory that are offered to a socket before the engine gets what it does not take.
 pub(super) const SEND_PIECES_NOW: usize = 64;
 /// Pieces of memory in one send.
 pub(super) const SEND_PIECES_MAX: usize = 256;
@@ -107,6 +116,8 @@ pub struct DriverLimits {
     pub open_min: Duration,
     /// How long the thread looks for work before it sleeps, at the most; zero to sleep at once.
     pub busy_poll: Duration,
+    /// The I/O engine of the devices and the relays.
+    pub io_engine: IoEngineSetting,
 }
 
 impl DriverLimits {
@@ -133,6 +144,7 @@ impl Default for DriverLimits {
             trial_pause: Duration::from_secs(30),
             open_min: Duration::ZERO,
             busy_poll: BUSY_POLL_DEFAULT,
+            io_engine: IoEngineSetting::Auto,
         }
     }
 }

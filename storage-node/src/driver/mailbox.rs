@@ -50,7 +50,7 @@ impl Drop for ReturnPath {
     }
 }
 
-/// A queue for one thread, with the eventfd that wakes its ring.
+/// A queue for one thread, with the eventfd that wakes its engine.
 pub(super) struct Mailbox<T> {
     /// `None` when the thread has ended.
     mail: Mutex<Option<Vec<T>>>,

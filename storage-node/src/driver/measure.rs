@@ -1,7 +1,7 @@
 //! How many small writes a second a device takes. Meta admits floors by that figure, and nothing else uses it.
 
 use std::os::fd::OwnedFd;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_proto::buffer::BlockBuf;
@@ -10,24 +10,24 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_wire::clock;
 use rustix::fs::{FileType, fstat};
 
+use super::engine::{Completion, Engine};
 use super::limits::{MEASURE_DEPTH, MEASURE_FULL_BLOCKS, MEASURE_PLACES, MEASURE_TIME, MEASURED_IOPS_MAX};
-use super::open::ring_error;
-use super::ring::{Completion, Ring};
+use super::open::engine_error;
 use super::thread::DriverError;
 use crate::store::superblock::SPACE_START;
 
 /// Measures a device that is being formatted, and overwrites blocks all over it. Returns 0 if it can't tell.
 ///
 /// A file is not measured: it shares its disk with others, and the writes would fill its holes.
-pub(super) fn iops(ring: &mut Ring, file: &Rc<OwnedFd>, geometry: DiskGeometry) -> Result<u32, DriverError> {
+pub(super) fn iops(engine: &mut Engine, file: &Arc<OwnedFd>, geometry: DiskGeometry) -> Result<u32, DriverError> {
     match fstat(file).map(|stat| FileType::from_raw_mode(stat.st_mode)) {
-        Ok(FileType::BlockDevice) => write_at_random(ring, file, geometry),
+        Ok(FileType::BlockDevice) => write_at_random(engine, file, geometry),
         _ => Ok(0),
     }
 }
 
 /// Writes as the store commits: a batch, and then a flush.
-fn write_at_random(ring: &mut Ring, file: &Rc<OwnedFd>, geometry: DiskGeometry) -> Result<u32, DriverError> {
+fn write_at_random(engine: &mut Engine, file: &Arc<OwnedFd>, geometry: DiskGeometry) -> Result<u32, DriverError> {
     let time = MEASURE_TIME.mul_f64((geometry.blocks as f64 / MEASURE_FULL_BLOCKS as f64).min(1.0));
     // Some devices do not store zeroes.
     let block = BlockBuf::copied_from(&[0xa5; BLOCK_BYTES]).freeze();
@@ -43,7 +43,7 @@ fn write_at_random(ring: &mut Ring, file: &Rc<OwnedFd>, geometry: DiskGeometry) 
     let (began, mut written) = (clock::now(), 0);
     while written == 0 || clock::now() < began + time {
         let flush = geometry.volatile_cache.then_some(DiskOp::Flush { token: DiskToken(0) });
-        if !(run(ring, file, (written..written + MEASURE_DEPTH).map(write))? && run(ring, file, flush)?) {
+        if !(run(engine, file, (written..written + MEASURE_DEPTH).map(write))? && run(engine, file, flush)?) {
             return Ok(0);
         }
         written += MEASURE_DEPTH;
@@ -52,15 +52,15 @@ fn write_at_random(ring: &mut Ring, file: &Rc<OwnedFd>, geometry: DiskGeometry) 
 }
 
 /// Returns whether all operations have succeeded.
-fn run(ring: &mut Ring, file: &Rc<OwnedFd>, ops: impl IntoIterator<Item = DiskOp>) -> Result<bool, DriverError> {
+fn run(engine: &mut Engine, file: &Arc<OwnedFd>, ops: impl IntoIterator<Item = DiskOp>) -> Result<bool, DriverError> {
     let (mut open, mut is_good) = (0, true);
     for op in ops {
-        ring.disk(clock::now(), file, op);
+        engine.disk(clock::now(), file, op);
         open += 1;
     }
     while open > 0 {
-        ring.submit_and_wait(Duration::from_secs(1)).map_err(ring_error)?;
-        while let Some(completion) = ring.completion() {
+        engine.submit_and_wait(Duration::from_secs(1)).map_err(engine_error)?;
+        while let Some(completion) = engine.completion() {
             is_good &= matches!(completion, Completion::Disk(done) if done.result.is_ok());
             open -= 1;
         }
@@ -71,12 +71,15 @@ fn run(ring: &mut Ring, file: &Rc<OwnedFd>, ops: impl IntoIterator<Item = DiskOp
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::driver::{IoEngineSetting, for_each_engine};
 
-    #[test]
-    fn the_writes_spare_the_marks_and_files_are_left_alone() {
+    for_each_engine!(the_writes_spare_the_marks_and_files_are_left_alone);
+
+    fn the_writes_spare_the_marks_and_files_are_left_alone(setting: IoEngineSetting) {
         let (named, blocks) = (tempfile::NamedTempFile::new().unwrap(), 512);
         named.as_file().set_len(blocks * BLOCK_BYTES as u64).unwrap();
-        let (mut ring, file) = (Ring::new().unwrap(), Rc::new(named.reopen().unwrap().into()));
+        let mut engine = Engine::new(setting).unwrap();
+        let file = Arc::new(named.reopen().unwrap().into());
         let geometry = DiskGeometry {
             blocks,
             volatile_cache: true,
@@ -90,8 +93,8 @@ mod tests {
                     .map(|(at, _)| at),
             )
         };
-        assert_eq!((iops(&mut ring, &file, geometry).unwrap(), written().len()), (0, 0));
-        assert!(write_at_random(&mut ring, &file, geometry).unwrap() > 0);
+        assert_eq!((iops(&mut engine, &file, geometry).unwrap(), written().len()), (0, 0));
+        assert!(write_at_random(&mut engine, &file, geometry).unwrap() > 0);
         assert!(written().len() >= 16 && written().iter().all(|at: &u64| (SPACE_START..blocks - 1).contains(at)));
     }
 }

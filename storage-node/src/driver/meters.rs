@@ -10,6 +10,7 @@ use cairn_wire::histogram::Seconds;
 use metrics::{Counter, Gauge, Label, counter, gauge};
 
 use super::budget::Budget;
+use super::engine::SystemCalls;
 use crate::host::HostStatus;
 use crate::store::Counters;
 
@@ -29,7 +30,7 @@ pub(super) struct Meters {
     changes_buffered: Gauge,
     map_memory: Gauge,
     long_runs: Gauge,
-    calls: [Total; 2],
+    calls: [Total; 5],
     connections: Gauge,
     unauthenticated_peers: Gauge,
     requests: Gauge,
@@ -125,7 +126,7 @@ impl Meters {
             changes_buffered: gauge("cairn_node_index_buffered_changes"),
             map_memory: gauge("cairn_node_map_memory_bytes"),
             long_runs: gauge("cairn_node_long_runs_bytes"),
-            calls: ["io_uring_enter", "sendmsg"]
+            calls: ["io_uring_enter", "epoll_wait", "epoll_ctl", "recvmsg", "sendmsg"]
                 .map(|call| counter!("cairn_node_system_calls_total", "device" => device.clone(), "call" => call))
                 .map(Total::new),
             connections: gauge("cairn_node_connections"),
@@ -202,10 +203,13 @@ impl Meters {
     }
 
     /// How often the device's thread has called the kernel; told now and then, so that it costs an I/O nothing.
-    pub(super) fn system_calls(&mut self, ring_enters: u64, sends: u64) {
-        let [enter, send] = &mut self.calls;
-        enter.set(ring_enters);
-        send.set(sends);
+    pub(super) fn system_calls(&mut self, engine: SystemCalls, direct_sends: u64) {
+        let [io_uring_enter, epoll_wait, epoll_ctl, recvmsg, sendmsg] = &mut self.calls;
+        io_uring_enter.set(engine.io_uring_enter);
+        epoll_wait.set(engine.epoll_wait);
+        epoll_ctl.set(engine.epoll_ctl);
+        recvmsg.set(engine.recvmsg);
+        sendmsg.set(engine.sendmsg + direct_sends);
     }
 
     /// What the store has done, now and then.

@@ -1,4 +1,4 @@
-//! The driver of one device: a thread with an io_uring that serves the device file and its sockets. It takes
+//! The driver of one device: a thread with an I/O engine that serves the device file and its sockets. It takes
 //! completions, tells the [`DeviceHost`](crate::host::DeviceHost), does what that wants, and submits once. DESIGN.md,
 //! "Driver". Clients reach it through the node's [`Port`].
 
@@ -9,6 +9,7 @@ mod channels;
 mod connection;
 mod control;
 mod device;
+mod engine;
 mod format;
 mod limits;
 mod listeners;
@@ -23,7 +24,6 @@ mod port;
 mod reach;
 mod reader;
 mod relay;
-mod ring;
 mod room;
 mod serve;
 mod thread;
@@ -31,10 +31,13 @@ mod trial;
 
 pub use bare::BareDevice;
 pub use device::{DeviceError, DeviceFile, DevicePath, WriteCache};
+#[cfg(test)]
+pub(crate) use engine::replace_file;
+#[cfg(test)]
+pub(crate) use engine::tests::{for_each_engine, has_io_uring};
+pub use engine::{EngineChoice, EngineError, IoEngine, IoEngineSetting, IoUringUnavailable};
 pub use format::format;
 pub use limits::DriverLimits;
 pub use port::Port;
 pub use reader::DeviceReader;
-#[cfg(test)]
-pub(crate) use ring::replace_file;
-pub use thread::{DeviceThread, DriverError, Opened, ThreadConfig, check_io_uring};
+pub use thread::{DeviceThread, DriverError, Opened, ThreadConfig};

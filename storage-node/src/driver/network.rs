@@ -1,4 +1,4 @@
-//! The connections of one thread, a device's or a relay's: completions of the ring in, frames and events out.
+//! The connections of one thread, a device's or a relay's: completions of the engine in, frames and events out.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, IoSlice};
@@ -15,9 +15,9 @@ use rustix::net::{SendAncillaryBuffer, SendFlags, Shutdown, sendmsg, shutdown};
 use super::auth::{Auth, Standing};
 use super::budget::Budget;
 use super::connection::{Connection, Parsed, Target, Trust};
+use super::engine::Engine;
 use super::limits::{DriverLimits, LINGER, SEND_PIECES_NOW};
 use super::listeners::Accepted;
-use super::ring::Ring;
 use crate::host::{ConnId, HostEvent, PeerId};
 
 /// What the owner of the connections must act on.
@@ -321,7 +321,7 @@ impl Network {
     }
 
     /// Sends, receives and closes what can be.
-    pub(super) fn serve_dirty(&mut self, ring: &mut Ring, stopping: bool) {
+    pub(super) fn serve_dirty(&mut self, engine: &mut Engine, stopping: bool) {
         for conn in std::mem::take(&mut self.dirty) {
             self.send_now(conn);
             let Some(connection) = self.connections.get_mut(&conn) else {
@@ -331,7 +331,7 @@ impl Network {
             if connection.shut {
                 self.sending -= connection.outgoing.discard();
             } else if let Some(pieces) = connection.outgoing.next() {
-                ring.send(conn, &connection.socket, pieces);
+                engine.send(conn, &connection.socket, pieces);
             }
             let done = connection.outgoing.bytes() == 0 && connection.outgoing.is_idle();
             match connection.closing {
@@ -346,7 +346,7 @@ impl Network {
                     let waits = connection.congested || connection.starved || connection.inbox.has_records();
                     if connection.inbox.is_idle() && !waits {
                         let target = connection.inbox.take_target();
-                        ring.receive(conn, &connection.socket, target);
+                        engine.receive(conn, &connection.socket, target);
                     }
                 }
             }
@@ -357,8 +357,8 @@ impl Network {
         }
     }
 
-    /// Sends what the socket takes without waiting; the ring does the rest, and learns of errors. A send that ends in
-    /// the ring at once would wake the thread for nothing but its completion.
+    /// Sends what the socket takes without waiting; the engine does the rest, and learns of errors. A send that ends in
+    /// the engine at once would wake the thread for nothing but its completion.
     fn send_now(&mut self, conn: ConnId) {
         let Some(connection) = self.connections.get_mut(&conn) else {
             return;

@@ -1,21 +1,21 @@
-//! Formatting and opening a store on a device: nothing else happens on the ring meanwhile.
+//! Formatting and opening a store on a device: nothing else happens on the engine meanwhile.
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_proto::disk::DiskGeometry;
 use cairn_wire::clock;
 
 use super::control::ControlQueue;
-use super::ring::{Completion, Ring};
+use super::engine::{Completion, Engine};
 use super::room::promise_at_opening;
 use super::thread::DriverError;
 use crate::store::limits::DEVICE_BLOCKS_MAX;
 use crate::store::{FormatParams, Formatter, Identity, OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 
-/// How long the ring is waited for before the control thread is looked at again.
+/// How long the engine is waited for before the control thread is looked at again.
 const TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How often a device that takes long to open says how far it is.
@@ -23,8 +23,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Writes a fresh device.
 pub(super) fn format(
-    ring: &mut Ring,
-    file: &Rc<OwnedFd>,
+    engine: &mut Engine,
+    file: &Arc<OwnedFd>,
     params: FormatParams,
     geometry: DiskGeometry,
 ) -> Result<Identity, DriverError> {
@@ -36,19 +36,19 @@ pub(super) fn format(
                 blocks: geometry.blocks.min(DEVICE_BLOCKS_MAX),
                 ..geometry
             };
-            formatter.set_iops(super::measure::iops(ring, file, used)?);
+            formatter.set_iops(super::measure::iops(engine, file, used)?);
         }
         while let Some(op) = formatter.poll_op() {
-            ring.disk(clock::now(), file, op);
+            engine.disk(clock::now(), file, op);
         }
         if let Some(result) = formatter.result() {
             return result.map_err(DriverError::Store);
         }
-        ring.submit_and_wait(TIMEOUT).map_err(ring_error)?;
-        while let Some(completion) = ring.completion() {
+        engine.submit_and_wait(TIMEOUT).map_err(engine_error)?;
+        while let Some(completion) = engine.completion() {
             match completion {
                 Completion::Disk(done) => formatter.handle_disk(done),
-                _ => unreachable!("the ring serves the device alone"),
+                _ => unreachable!("the engine serves the device alone"),
             }
         }
     }
@@ -56,8 +56,8 @@ pub(super) fn format(
 
 /// Opens the store. Recovery may take a while; the control thread can end it.
 pub(super) fn open(
-    ring: &mut Ring,
-    file: &Rc<OwnedFd>,
+    engine: &mut Engine,
+    file: &Arc<OwnedFd>,
     expect: OpenExpectation,
     geometry: DiskGeometry,
     limits: StoreLimits,
@@ -68,7 +68,7 @@ pub(super) fn open(
     loop {
         while let Some(action) = store.poll_action() {
             match action {
-                StoreAction::Disk(op) => ring.disk(clock::now(), file, op),
+                StoreAction::Disk(op) => engine.disk(clock::now(), file, op),
                 StoreAction::Reply(ticket, _) => unreachable!("{ticket:?} was not asked"),
             }
         }
@@ -98,12 +98,12 @@ pub(super) fn open(
         }
         let now = clock::now();
         let timer = store.poll_timeout().map_or(TIMEOUT, |at| at.saturating_since(now));
-        ring.submit_and_wait(timer.min(TIMEOUT)).map_err(ring_error)?;
+        engine.submit_and_wait(timer.min(TIMEOUT)).map_err(engine_error)?;
         let now = clock::now();
-        while let Some(completion) = ring.completion() {
+        while let Some(completion) = engine.completion() {
             match completion {
                 Completion::Disk(done) => store.handle_disk(now, done),
-                _ => unreachable!("the ring serves the device alone"),
+                _ => unreachable!("the engine serves the device alone"),
             }
         }
         if store.poll_timeout().is_some_and(|at| at <= now) {
@@ -132,9 +132,9 @@ fn tell_damage(store: &Store) {
     }
 }
 
-pub(super) fn ring_error(error: io::Error) -> DriverError {
+pub(super) fn engine_error(error: io::Error) -> DriverError {
     DriverError::Io {
-        doing: "waiting for the io_uring",
+        doing: "waiting for I/O completions",
         error,
     }
 }

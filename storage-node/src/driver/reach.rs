@@ -1,4 +1,4 @@
-//! Connections to other devices: looked up and made by a short-lived thread each, then served by the ring as others
+//! Connections to other devices: looked up and made by a short-lived thread each, then served by the engine as others
 //! are.
 
 use std::io;

@@ -2,7 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
@@ -14,7 +14,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_wire::file_lock::{DeviceLock, Usage};
 use rustix::fs::{OFlags, SeekFrom, seek};
 
-use super::device::{DeviceError, has_volatile_cache, io_error, lock_error, metadata_of};
+use super::device::{DeviceError, has_volatile_cache, io_error, lock_error, metadata_of, open_direct};
 use super::limits::READ_THREADS;
 use crate::store::inspect::BlockReader;
 
@@ -37,17 +37,7 @@ impl DeviceReader {
     /// In words that say what to do; [`DeviceError::InUse`] while a node serves it.
     pub fn open(path: &Path) -> Result<DeviceReader, DeviceError> {
         let metadata = metadata_of(path)?;
-        let open = |flags: OFlags| {
-            OpenOptions::new()
-                .read(true)
-                .custom_flags(flags.bits() as i32)
-                .open(path)
-        };
-        // Past the page cache, to see what the device has. A copy may lie where only the page cache is to be had.
-        let opened = open(OFlags::DIRECT).or_else(|error| match rustix::io::Errno::from_io_error(&error) {
-            Some(rustix::io::Errno::INVAL) => open(OFlags::empty()),
-            _ => Err(error),
-        });
+        let opened = open_direct(OpenOptions::new().read(true), path, OFlags::empty());
         let file = opened.map_err(io_error("opening it for reading"))?;
         let lock = DeviceLock::take(&file, Usage::Read).map_err(lock_error)?;
         let bytes = seek(&file, SeekFrom::End(0)).map_err(|errno| io_error("asking for its size")(errno.into()))?;

@@ -26,11 +26,11 @@ use rustix::event::{EventfdFlags, eventfd};
 use super::budget::Budget;
 use super::channels::data_of;
 use super::connection::Trust;
+use super::engine::{Completion, Engine};
 use super::limits::{DriverLimits, SWEEP_INTERVAL};
 use super::mailbox::{Batch, Mailbox, Receiver, ReturnPath, ToDevice, ToRelay};
 use super::network::{Heard, Network, new_conn};
 use super::port::{Devices, Entrance};
-use super::ring::{Completion, Ring};
 use crate::host::{ConnId, HostEvent, Remote};
 
 /// A running relay.
@@ -58,8 +58,9 @@ impl RelayThread {
                     routes: BTreeMap::new(),
                     is_stopping: false,
                 };
-                if let Err(error) = relay.run(&Rc::new(event)) {
-                    tracing::error!(%error, "the io_uring of a relay failed: its clients connect again");
+                let engine = Engine::new(limits.io_engine).map_err(io::Error::other);
+                if let Err(error) = engine.and_then(|engine| relay.run(engine, &Rc::new(event))) {
+                    tracing::error!(%error, "the I/O engine of a relay failed: its clients will reconnect");
                 }
             })?;
         Ok(RelayThread { mailbox, thread })
@@ -110,19 +111,18 @@ struct Relay {
 }
 
 impl Relay {
-    fn run(mut self, event: &Rc<OwnedFd>) -> io::Result<()> {
-        let mut ring = Ring::new()?;
+    fn run(mut self, mut engine: Engine, event: &Rc<OwnedFd>) -> io::Result<()> {
         let (mut busy_poll, mut next_sweep) = (BusyPoll::up_to(self.network.limits.busy_poll), Time::ZERO);
         let pulse = cairn_wire::pulse::Pulse::vital();
-        ring.wait_for(event);
+        engine.wait_for(event);
         loop {
             pulse.beat();
             self.network.now = clock::now();
-            while let Some(completion) = ring.completion() {
+            while let Some(completion) = engine.completion() {
                 match completion {
                     Completion::Received(conn, target, result) => self.network.received(conn, target, result),
                     Completion::Sent(conn, result) => self.network.sent(conn, result),
-                    Completion::Woken => ring.wait_for(event),
+                    Completion::Woken => engine.wait_for(event),
                     Completion::Disk(_) => unreachable!("a relay has no disk"),
                 }
             }
@@ -136,7 +136,7 @@ impl Relay {
                 self.handle(heard);
             }
             self.batch.flush();
-            self.network.serve_dirty(&mut ring, self.is_stopping);
+            self.network.serve_dirty(&mut engine, self.is_stopping);
             if self.is_stopping && self.network.connections.is_empty() {
                 return Ok(());
             }
@@ -144,7 +144,7 @@ impl Relay {
                 true => Duration::ZERO,
                 false => next_sweep.saturating_since(self.network.now),
             };
-            ring.wait(&mut busy_poll, clock::now(), most, 0)?;
+            engine.wait(&mut busy_poll, clock::now(), most, 0)?;
         }
     }
 

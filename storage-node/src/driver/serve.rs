@@ -21,13 +21,13 @@ use super::budget::Budget;
 use super::channels::Channel;
 use super::connection::Trust;
 use super::control::{Control, ControlQueue};
+use super::engine::{Completion, Engine};
 use super::limits::{DRAIN_TIMEOUT, DriverLimits, LINGER, LOGGED_ANSWERS_MAX, LOGGED_REFUSALS_MAX, SWEEP_INTERVAL};
 use super::log_quota::LogQuota;
 use super::mailbox::{Batch, Receiver, ToDevice, ToRelay};
 use super::meters::Meters;
 use super::network::{Heard, Network};
-use super::open::ring_error;
-use super::ring::{Completion, Ring};
+use super::open::engine_error;
 use super::thread::DriverError;
 use super::trial::{TRIAL, Trial};
 use crate::host::{CloseReason, ConnId, DeviceHost, HostAction, HostEvent, HostStatus, PeerId, ReplicaStore};
@@ -37,8 +37,8 @@ const IDLE: Duration = Duration::from_secs(10);
 
 /// A device that is open and served.
 pub(super) struct Serving {
-    pub(super) ring: Ring,
-    pub(super) file: Rc<OwnedFd>,
+    pub(super) engine: Engine,
+    pub(super) file: Arc<OwnedFd>,
     pub(super) host: DeviceHost,
     pub(super) device: DeviceId,
     /// The connections that it has to itself.
@@ -72,8 +72,8 @@ pub(super) struct Serving {
 
 impl Serving {
     pub(super) fn new(
-        ring: Ring,
-        file: Rc<OwnedFd>,
+        engine: Engine,
+        file: Arc<OwnedFd>,
         host: DeviceHost,
         device: DeviceId,
         (mail, identity): (Receiver<ToDevice>, Identity),
@@ -86,7 +86,7 @@ impl Serving {
         };
         let now = clock::now();
         Ok(Serving {
-            ring,
+            engine,
             file,
             host,
             device,
@@ -122,12 +122,12 @@ impl Serving {
     /// Serves until it is asked to end, or has failed and can be opened anew.
     pub(super) fn run(mut self) -> Result<(), DriverError> {
         let pulse = cairn_wire::pulse::Pulse::of_device();
-        self.ring.wait_for(&self.event);
+        self.engine.wait_for(&self.event);
         loop {
             pulse.beat();
             self.now = clock::now();
             self.network.now = self.now;
-            while let Some(completion) = self.ring.completion() {
+            while let Some(completion) = self.engine.completion() {
                 self.completed(completion);
             }
             self.hear_network();
@@ -151,9 +151,9 @@ impl Serving {
             }
             let began = clock::now();
             let most = self.time_to_wait(began);
-            self.ring
+            self.engine
                 .wait(&mut self.busy_poll, began, most, self.host.requests())
-                .map_err(ring_error)?;
+                .map_err(engine_error)?;
         }
         self.settle();
         tracing::info!(device = %self.device, "stopped");
@@ -167,11 +167,11 @@ impl Serving {
     fn settle(&mut self) {
         self.control.stop();
         let end = self.now + LINGER;
-        while self.ring.in_flight() > 0 && clock::now() < end {
-            if self.ring.submit_and_wait(LINGER).is_err() {
+        while self.engine.in_flight() > 0 && clock::now() < end {
+            if self.engine.submit_and_wait(LINGER).is_err() {
                 return;
             }
-            while self.ring.completion().is_some() {}
+            while self.engine.completion().is_some() {}
         }
     }
 
@@ -181,7 +181,7 @@ impl Serving {
             Completion::Disk(done) => self.host.handle(self.now, HostEvent::Disk(done)),
             Completion::Received(conn, target, result) => self.network.received(conn, target, result),
             Completion::Sent(conn, result) => self.network.sent(conn, result),
-            Completion::Woken => self.ring.wait_for(&self.event),
+            Completion::Woken => self.engine.wait_for(&self.event),
         }
     }
 
@@ -233,7 +233,7 @@ impl Serving {
 
     fn serve_dirty(&mut self) {
         self.batch.flush();
-        self.network.serve_dirty(&mut self.ring, self.end_by.is_some());
+        self.network.serve_dirty(&mut self.engine, self.end_by.is_some());
     }
 
     fn hear_control(&mut self) {
@@ -284,7 +284,7 @@ impl Serving {
     fn status(&self) -> HostStatus {
         let mut status = self.host.status();
         let timeout = self.limits.disk_timeout;
-        let owes = self.ring.disk_owes_since();
+        let owes = self.engine.oldest_disk_operation();
         if owes.is_some_and(|since| self.now.saturating_since(since) >= timeout) {
             let words = || format!("the disk has not answered for more than {} s", timeout.as_secs());
             status.failed.get_or_insert_with(words);
@@ -311,14 +311,14 @@ impl Serving {
         }
         self.meters.status(&self.status(), &self.network.budget);
         self.meters.store(&self.host.counters());
-        self.meters.system_calls(self.ring.enters(), self.network.sends);
+        self.meters.system_calls(self.engine.system_calls(), self.network.sends);
     }
 
     /// Does what the host wants done.
     fn act(&mut self) {
         while let Some(action) = self.host.poll_action() {
             match action {
-                HostAction::Disk(op) => self.ring.disk(self.now, &self.file, op),
+                HostAction::Disk(op) => self.engine.disk(self.now, &self.file, op),
                 HostAction::Send { conn, envelope } => self.send(conn, envelope),
                 HostAction::Close { conn, reason } => self.close(conn, &reason),
                 HostAction::Reach { peer, card } => self.reach(peer, card),

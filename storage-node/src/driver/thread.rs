@@ -14,11 +14,11 @@ use tokio::sync::oneshot;
 
 use super::control::{Control, ControlQueue};
 use super::device::DeviceFile;
+use super::engine::{Engine, EngineError, IoEngine};
 use super::limits::DriverLimits;
 use super::mailbox::{Mailbox, Receiver, ToDevice};
 use super::open;
 use super::port::Port;
-use super::ring::Ring;
 use super::serve::Serving;
 use crate::host::limits::HostLimits;
 use crate::host::{BackgroundConfig, DeviceHost, HeldReplica, HostConfig, HostStatus, Usage};
@@ -51,6 +51,8 @@ pub struct Opened {
     pub identity: Identity,
     /// Its commit sequence as recovered.
     pub recovered: CommitSeq,
+    /// The engine that performs its I/O.
+    pub io_engine: IoEngine,
 }
 
 /// Why a device's thread has ended.
@@ -59,6 +61,9 @@ pub enum DriverError {
     /// The store can't be formatted or opened.
     #[error("{0}")]
     Store(#[source] OpenError),
+    /// No I/O engine could be created.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
     /// The operating system refused.
     #[error("{doing} failed: {error}")]
     Io {
@@ -251,37 +256,21 @@ impl Drop for DeviceThread {
     }
 }
 
-/// Checks that this process may use io_uring.
-///
-/// # Errors
-/// It may not. The words name the usual causes.
-pub fn check_io_uring() -> Result<(), DriverError> {
-    Ring::new().map(drop).map_err(no_ring)
-}
-
-pub(super) fn no_ring(error: io::Error) -> DriverError {
-    DriverError::Io {
-        doing: "making an io_uring (`sysctl kernel.io_uring_disabled` must be 0; in a container, the seccomp profile \
-                must allow io_uring, and those of podman and Docker do not)",
-        error,
-    }
-}
-
 fn run(
     config: ThreadConfig,
     control: &Arc<ControlQueue>,
     mail: Receiver<ToDevice>,
     opened: oneshot::Sender<Opened>,
 ) -> Result<(), DriverError> {
-    let mut ring = Ring::new().map_err(no_ring)?;
+    let mut engine = Engine::new(config.driver.io_engine)?;
     let geometry = config.device.geometry();
-    let file = config.device.into_fd(&mut ring);
+    let file = config.device.into_fd(&mut engine);
     let mut expect = OpenExpectation {
         cluster: None,
         device: config.expect,
     };
     if let Some(params) = config.format {
-        let identity = open::format(&mut ring, &file, params, geometry)?;
+        let identity = open::format(&mut engine, &file, params, geometry)?;
         tracing::info!(device = %identity.device, cluster = %identity.cluster, "formatted");
         expect.device = Some(identity.device.uuid);
     }
@@ -292,10 +281,11 @@ fn run(
         Some(device) => config.store.staggered(device),
         None => config.store,
     };
-    let store = open::open(&mut ring, &file, expect, geometry, limits, control)?;
+    let store = open::open(&mut engine, &file, expect, geometry, limits, control)?;
     let identity = store.identity().expect("it is open");
     let recovered = store.recovered_seq();
-    tracing::info!(device = %identity.device, commit = %recovered, "opened");
+    let io_engine = engine.kind();
+    tracing::info!(device = %identity.device, commit = %recovered, io_engine = io_engine.as_str(), "opened");
     let mut host_config = HostConfig::new(identity.cluster, config.node.roots(), identity.device);
     host_config.limits = config.host;
     host_config.limits.medium = super::medium::medium_of(&file);
@@ -313,9 +303,13 @@ fn run(
             identity.cluster,
         ));
     }
-    let _ = opened.send(Opened { identity, recovered });
+    let _ = opened.send(Opened {
+        identity,
+        recovered,
+        io_engine,
+    });
     Serving::new(
-        ring,
+        engine,
         file,
         host,
         identity.device,

@@ -52,7 +52,8 @@ impl Serving {
         let first = (self.now + self.limits.trial_pause).max(self.opened + self.limits.open_min);
         if self.trial.begins(self.now, failed, first) {
             let (token, at, blocks) = (TRIAL, DeviceBlock(0), 1);
-            self.ring.disk(self.now, &self.file, DiskOp::Read { token, at, blocks });
+            self.engine
+                .disk(self.now, &self.file, DiskOp::Read { token, at, blocks });
         }
     }
 
@@ -66,7 +67,7 @@ impl Serving {
                     buffers: vec![block],
                     durable: true,
                 };
-                self.ring.disk(self.now, &self.file, write);
+                self.engine.disk(self.now, &self.file, write);
             }
             Ok(_) => {
                 tracing::info!(device = %self.device, "the disk takes writes again: the device is closed, to be opened anew");

@@ -16,7 +16,7 @@ use super::memory::Load;
 use super::swap::Watch;
 use crate::config::NodeConfig;
 use crate::driver::{
-    DeviceError, DeviceFile, DevicePath, DeviceThread, DriverError, DriverLimits, Opened, Port, ThreadConfig,
+    DeviceError, DeviceFile, DevicePath, DeviceThread, DriverError, DriverLimits, IoEngine, Opened, Port, ThreadConfig,
     WriteCache,
 };
 use crate::host::HostStatus;
@@ -102,6 +102,7 @@ impl Device {
         let file = after_predecessor(timeout, || DeviceFile::open(&place), in_use).map_err(of_device)?;
         let found = file.probe().map_err(of_device)?;
         let (geometry, write_cache) = (file.geometry(), file.write_cache());
+        let has_direct_io = file.has_direct_io();
         let store_error = |error| NodeError::Store {
             path: path.clone(),
             error,
@@ -126,6 +127,12 @@ impl Device {
         );
         if let Some(unused) = crate::store::Unused::of(geometry, identity) {
             tracing::warn!(path = %path.display(), "{unused}");
+        }
+        if !has_direct_io {
+            tracing::warn!(
+                path = %path.display(),
+                "the file system has no direct I/O (O_DIRECT): using the page cache, which is slower, and flushing each commit"
+            );
         }
         if write_cache.by_operator && !write_cache.volatile {
             let found = if write_cache.detected_volatile {
@@ -245,6 +252,12 @@ impl Device {
 
     fn meter(&self, opened: &Opened) {
         let device = opened.identity.device.uuid.to_string();
+        // A device that is reopened may get the other engine, so both series are set.
+        for engine in [IoEngine::IoUring, IoEngine::Threads] {
+            let in_use =
+                metrics::gauge!("cairn_node_io_engine", "device" => device.clone(), "engine" => engine.as_str());
+            in_use.set(if engine == opened.io_engine { 1.0 } else { 0.0 });
+        }
         let by = if self.write_cache.by_operator {
             "operator"
         } else {

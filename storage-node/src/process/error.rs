@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use cairn_http::MetricsError;
 
-use crate::driver::{DeviceError, DriverError};
+use crate::driver::{DeviceError, DriverError, EngineError};
 use crate::store::OpenError;
 
 /// Why a storage node can't start or go on.
@@ -15,6 +15,9 @@ pub enum NodeError {
     /// The configuration makes no sense.
     #[error("{0}")]
     Config(String),
+    /// The configured I/O engine is not available.
+    #[error(transparent)]
+    Engine(EngineError),
     /// A device can't be opened.
     #[error("can't use the device {}: {error}", path.display())]
     Device {

@@ -37,7 +37,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::config::{DeviceConfig, FailureDomain, NodeLimits};
-use crate::driver::DeviceError;
+use crate::driver::{DeviceError, IoEngineSetting, for_each_engine};
 use crate::host::BackgroundConfig;
 use crate::store::OpenError;
 const KEY: ClusterKey = ClusterKey([5; 32]);
@@ -73,6 +73,12 @@ fn config(dir: &Path, meta: &str) -> NodeConfig {
         memory: ByteSize(64 << 20),
         limits: NodeLimits::default(),
     }
+}
+
+fn config_with(engine: IoEngineSetting, dir: &Path, meta: &str) -> NodeConfig {
+    let mut config = config(dir, meta);
+    config.limits.driver.io_engine = engine;
+    config
 }
 
 /// Something that runs until it is told to stop.

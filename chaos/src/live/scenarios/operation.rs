@@ -326,7 +326,7 @@ fn fio_verify(run: &mut Run) -> Result<(), Failure> {
     }
     let log = std::fs::File::create(run.cluster.dir().join("log/fio.log"))
         .map_err(|error| Failure::new(FailureKind::Setup, error.to_string()))?;
-    let uri = format!("nbd+unix:///{FIO_VOLUME}?socket={}", socket.display());
+    let uri = cairn_testkit::nbd::uri(&socket, FIO_VOLUME);
     let mut command = Command::new(fio);
     command.args([
         "--name=verify",

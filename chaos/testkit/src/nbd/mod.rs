@@ -13,6 +13,16 @@ use std::time::Duration;
 
 pub use self::blocking::{ANSWER_BOUND, EINVAL};
 
+/// The URI of an export on a Unix socket, with the socket's path percent-encoded.
+pub fn uri(socket: &Path, export: &str) -> String {
+    let encode = |byte: &u8| match byte.is_ascii_alphanumeric() || b"/.-_".contains(byte) {
+        true => char::from(*byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    let path = String::from_iter(socket.as_os_str().as_encoded_bytes().iter().map(encode));
+    format!("nbd+unix:///{export}?socket={path}")
+}
+
 const OPTION_MAGIC: u64 = 0x4948_4156_454f_5054;
 const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
 const REQUEST_MAGIC: u32 = 0x2560_9513;

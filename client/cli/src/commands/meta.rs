@@ -9,6 +9,7 @@ use cairn_api::{Json, MetaClient, admin};
 use cairn_cli::config::Config;
 use cairn_meta::Bootstrap;
 use cairn_ops::{Failure, Kind};
+use cairn_proto::shell::quote_path;
 use cairn_trust::{Credential, Role};
 use clap::{Args, Subcommand};
 
@@ -164,7 +165,9 @@ fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
         format!(
             "created cluster {cluster}\n\
              {path} has the cluster key: keep a copy of it outside the cluster\n\
-             start the server: cairn serve meta --dir {dir} --listen {address} --credential {path}\n"
+             start the server: cairn serve meta --dir {} --listen {address} --credential {}\n",
+            quote_path(dir.to_string()),
+            quote_path(&path)
         )
     })
 }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use cairn_proto::units::ByteSize;
+use cairn_storage_node::driver::IoEngineSetting;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Span;
@@ -78,6 +79,10 @@ pub struct NodeSection {
     /// otherwise.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub memory: Option<ByteSize>,
+    /// How it performs I/O: `"io_uring"`, or the slower `"threads"`. The default `"auto"` uses io_uring where it is
+    /// available.
+    #[serde(skip_serializing_if = "Option::is_none", with = "io_engine")]
+    pub io_engine: Option<IoEngineSetting>,
     /// Bytes a second that each device scrubs at the most; by default `"256MiB"`, and `"0"` for no scrubs.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub scrub_rate: Option<ByteSize>,
@@ -218,6 +223,22 @@ pub(super) mod size {
             Some(size) => serializer.collect_str(&size.0),
             None => serializer.serialize_none(),
         }
+    }
+}
+
+/// `io_engine` is written as its name.
+mod io_engine {
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
+
+    use super::IoEngineSetting;
+
+    pub(super) fn serialize<S: Serializer>(setting: &Option<IoEngineSetting>, out: S) -> Result<S::Ok, S::Error> {
+        setting.map(|setting| setting.to_string()).serialize(out)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Option<IoEngineSetting>, D::Error> {
+        String::deserialize(input)?.parse().map(Some).map_err(D::Error::custom)
     }
 }
 

@@ -46,7 +46,7 @@ pub(crate) struct Dev {
     #[arg(long, value_name = "SIZE", value_parser = device_size)]
     pub(crate) device_size: Option<ByteSize>,
     /// Memory for the indexes of all nodes together; with the default the whole cluster stays within 1GiB [default:
-    /// 512MiB]
+    /// 512MiB, at most a quarter of the host's memory]
     #[arg(long, value_name = "SIZE")]
     pub(crate) memory: Option<ByteSize>,
     /// Make the metadata anew from the devices, when it is lost, damaged or an old copy

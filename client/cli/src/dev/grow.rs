@@ -7,6 +7,7 @@ use std::time::Instant;
 use cairn_api::admin;
 use cairn_ops::Failure;
 use cairn_proto::units::ByteSize;
+use cairn_storage_node::process::memory::of_host;
 use cairn_trust::Credential;
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,7 @@ use super::parts::write_configs;
 use super::{Cluster, DEVICE_SIZE, counts, node_memory, say};
 use crate::commands::block_on;
 use crate::context::client_of;
-use crate::limits::{DEV_MEMORY, POLL_INTERVAL, START_BOUND};
+use crate::limits::{POLL_INTERVAL, START_BOUND};
 use crate::output::{self, count};
 
 #[derive(Serialize, Deserialize)]
@@ -38,7 +39,7 @@ pub(super) fn request(layout: &Layout, args: &Dev, occupied: Failure) -> Result<
     let request = Request {
         nodes,
         device_bytes: args.device_size.unwrap_or(DEVICE_SIZE).0,
-        node_memory_bytes: node_memory(args.memory.unwrap_or(DEV_MEMORY), nodes)?.0,
+        node_memory_bytes: node_memory(args.memory, of_host(), nodes)?.0,
     };
     let (path, text) = (layout.growth(), toml::to_string(&request).expect("numbers are TOML"));
     let draft = path.with_extension("new");

@@ -7,10 +7,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
-use cairn_export::{CONTROL_SOCKET, SocketAccess};
+use cairn_export::SocketAccess;
 use cairn_ops::Failure;
+use cairn_proto::shell::quote_path;
 
-use crate::limits::UNIX_PATH_BYTES_MAX;
+use crate::limits::SOCKET_DIR_BYTES_MAX;
 
 /// The directory of a cluster unless told otherwise, below the working directory.
 const DEFAULT_DIR: &str = "cairn-data";
@@ -84,6 +85,7 @@ impl std::str::FromStr for Part {
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
     dir: PathBuf,
+    socket_dir: PathBuf,
 }
 
 impl Layout {
@@ -92,16 +94,10 @@ impl Layout {
         let dir = dir.unwrap_or(Path::new(DEFAULT_DIR));
         let absolute = std::path::absolute(dir)
             .map_err(|error| Failure::usage(format!("--dir {} is no path: {error}", dir.display())))?;
-        let layout = Layout { dir: absolute };
-        let socket = layout.sub(CONTROL_SOCKET);
-        let length = socket.as_os_str().len();
-        if length > UNIX_PATH_BYTES_MAX {
-            return Err(Failure::usage(format!(
-                "the path of the socket would have {length} bytes, and the system allows {UNIX_PATH_BYTES_MAX}: {}",
-                socket.display()
-            ))
-            .hint("Choose a directory with a shorter path, as --dir /tmp/cairn."));
-        }
+        let layout = Layout {
+            socket_dir: socket_dir_for(&absolute),
+            dir: absolute,
+        };
         if layout.dir.to_str().is_none() {
             return Err(
                 Failure::usage(format!("--dir {} is not valid UTF-8", layout.dir.display()))
@@ -119,36 +115,48 @@ impl Layout {
             self.sub("log"),
             self.sub("conf"),
             self.keks(),
+            self.socket_dir.clone(),
         ] {
             let make = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
             make.map_err(|error| {
                 Failure::failed(format!("can't make the directory {}: {error}", dir.display()))
-                    .hint("Choose one where this user may write, with --dir.")
+                    .hint("Choose a short path where this user may write, as --dir /var/tmp/cairn.")
             })?;
             check_private(&dir)?;
         }
         Ok(())
     }
 
-    /// Lets the users of the socket pass through the directory. Secrets and subdirectories stay closed to them.
+    /// Lets the users of the sockets pass through their directory. Secrets and subdirectories stay closed to them.
     pub(crate) fn open_way_to_socket(&self, access: SocketAccess) -> Result<(), Failure> {
         // Whoever may write to the socket may search the directory.
         let search = (access.mode & 0o022) >> 1;
         if search == 0 {
             return Ok(());
         }
+        let dir = &self.socket_dir;
         let open = || {
-            chown(&self.dir, None, access.group)?;
-            let mode = fs::metadata(&self.dir)?.mode() | search;
-            fs::set_permissions(&self.dir, fs::Permissions::from_mode(mode))
+            chown(dir, None, access.group)?;
+            let mode = fs::metadata(dir)?.mode() | search;
+            fs::set_permissions(dir, fs::Permissions::from_mode(mode))
         };
         open().map_err(|error| {
             Failure::failed(format!(
                 "can't open {} to the users of the socket: {error}",
-                self.dir.display()
+                dir.display()
             ))
             .hint("This user must be in the group of --socket-group.")
         })
+    }
+
+    /// The export's directory, which has the NBD, control and vhost-user sockets.
+    pub(crate) fn socket_dir(&self) -> &Path {
+        &self.socket_dir
+    }
+
+    /// The directory of the sockets, if they are not in the cluster's directory because its path is too long.
+    pub(crate) fn separate_socket_dir(&self) -> Option<&Path> {
+        Some(self.socket_dir()).filter(|dir| *dir != self.dir)
     }
 
     /// The directory itself.
@@ -163,7 +171,7 @@ impl Layout {
 
     /// The NBD socket.
     pub(crate) fn socket(&self) -> PathBuf {
-        self.sub("nbd.sock")
+        self.socket_dir.join("nbd.sock")
     }
 
     /// The credential file of a principal.
@@ -234,12 +242,25 @@ impl Layout {
     }
 }
 
-/// A path within the query of a URI: what has a meaning there, and what does not print, is written as `%XX`.
+/// Chooses the directory of a cluster's sockets: its own, unless that path is too long for a socket. The substitute is
+/// derived from the path, so that the URIs of volumes stay the same across restarts.
+fn socket_dir_for(dir: &Path) -> PathBuf {
+    if dir.as_os_str().len() <= SOCKET_DIR_BYTES_MAX {
+        return dir.to_path_buf();
+    }
+    let user = rustix::process::geteuid().as_raw();
+    let normalized = PathBuf::from_iter(dir.components());
+    let checksum = crc32fast::hash(normalized.as_os_str().as_bytes());
+    // Not `$TMPDIR`: it may be as long, and may differ between two starts.
+    format!("/tmp/cairn-{user}-{checksum:08x}").into()
+}
+
+/// Encodes a path for a URI. Commas are encoded too, because they separate the options of QEMU's `-drive`.
 fn percent_encoded(path: &OsStr) -> String {
     let mut text = String::new();
     for byte in path.as_bytes() {
         match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'/' | b'.' | b'-' | b'_' | b'~' | b'@' | b':' | b',' => {
+            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'/' | b'.' | b'-' | b'_' | b'~' | b'@' | b':' => {
                 text.push(char::from(*byte));
             }
             _ => text.push_str(&format!("%{byte:02X}")),
@@ -258,9 +279,16 @@ fn check_private(dir: &Path) -> Result<(), Failure> {
         ("is a link, not a directory", "Name the directory itself.".to_string())
     } else if found.uid() != user {
         let words = "belongs to another user, who could read and change the cluster";
-        (words, "Choose a directory of your own, with --dir.".to_string())
+        (
+            words,
+            "Choose a directory of your own that has a short path, with --dir.".to_string(),
+        )
     } else if found.mode() & 0o022 != 0 {
-        ("can be changed by other users", format!("chmod 700 {}", dir.display()))
+        let hint = format!(
+            "Run `chmod 700 {}`. If its file system has no Unix permissions, choose another one with --dir.",
+            quote_path(dir)
+        );
+        ("can be changed by other users", hint)
     } else {
         return Ok(());
     };
@@ -296,8 +324,11 @@ mod tests {
 
     #[test]
     fn a_path_with_signs_that_mean_something_in_a_uri_is_written_so_that_they_do_not() {
-        let layout = Layout::new(Some(Path::new("/a b/c&d#é"))).unwrap();
-        assert_eq!(layout.uri("v"), "nbd+unix:///v?socket=/a%20b/c%26d%23%C3%A9/nbd.sock");
+        let layout = Layout::new(Some(Path::new("/a b,/c&d#é"))).unwrap();
+        assert_eq!(
+            layout.uri("v"),
+            "nbd+unix:///v?socket=/a%20b%2C/c%26d%23%C3%A9/nbd.sock"
+        );
     }
 
     #[test]
@@ -323,14 +354,13 @@ mod tests {
     }
 
     #[test]
-    fn a_path_too_long_for_a_socket_is_refused_with_message() {
-        let long = format!("/{}", "x".repeat(110));
-        let failure = Layout::new(Some(Path::new(&long))).unwrap_err();
-        assert!(
-            failure.what.contains("124 bytes, and the system allows 107"),
-            "{failure}"
-        );
-        let fits = format!("/{}", "x".repeat(UNIX_PATH_BYTES_MAX - "//control.sock".len()));
-        assert!(Layout::new(Some(Path::new(&fits))).is_ok());
+    fn sockets_move_to_a_short_stable_path_when_the_directory_is_too_long_for_them() {
+        let layout = |bytes: usize| Layout::new(Some(Path::new(&format!("/{}", "x".repeat(bytes - 1))))).unwrap();
+        assert_eq!(layout(SOCKET_DIR_BYTES_MAX).separate_socket_dir(), None);
+        let long = layout(SOCKET_DIR_BYTES_MAX + 1);
+        let sockets = long.separate_socket_dir().unwrap();
+        assert!(sockets.as_os_str().len() <= SOCKET_DIR_BYTES_MAX && long.socket().starts_with(sockets));
+        assert_eq!(layout(SOCKET_DIR_BYTES_MAX + 1).socket_dir(), sockets);
+        assert_ne!(layout(SOCKET_DIR_BYTES_MAX + 2).socket_dir(), sockets);
     }
 }

@@ -19,13 +19,18 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub(crate) struct DirLock {
     _file: File,
+    /// A lock on the sockets' directory in /tmp. Without it systemd-tmpfiles would delete the sockets after ten days.
+    _socket_dir: Option<File>,
 }
 
 impl DirLock {
     /// Refuses while another `cairn dev` has the directory.
     pub(crate) fn acquire(layout: &Layout) -> Result<DirLock, Failure> {
         let path = layout.lock();
-        let what = |error| Failure::failed(format!("can't lock {}: {error}", path.display()));
+        let what = |error| {
+            Failure::failed(format!("can't lock {}: {error}", path.display()))
+                .hint("Choose a directory on a writable, local file system, with --dir.")
+        };
         let mut options = OpenOptions::new();
         let mut file = options
             .read(true)
@@ -53,7 +58,14 @@ impl DirLock {
         }
         file.set_len(0).and_then(|()| file.rewind()).map_err(what)?;
         writeln!(file, "{}", std::process::id()).map_err(what)?;
-        Ok(DirLock { _file: file })
+        let socket_dir = layout.separate_socket_dir().map(File::open).transpose().map_err(what)?;
+        if let Some(dir) = &socket_dir {
+            flock(dir, FlockOperation::LockShared).map_err(|errno| what(errno.into()))?;
+        }
+        Ok(DirLock {
+            _file: file,
+            _socket_dir: socket_dir,
+        })
     }
 }
 
@@ -139,7 +151,7 @@ mod tests {
     #[test]
     fn a_directory_in_use_is_refused_and_names_who_uses_it() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::new(Some(dir.path())).unwrap();
+        let layout = Layout::new(Some(&dir.path().join("c"))).unwrap();
         layout.create().unwrap();
         let lock = DirLock::acquire(&layout).unwrap();
         let failure = DirLock::acquire(&layout).unwrap_err();
@@ -168,7 +180,7 @@ mod tests {
     #[test]
     fn leftovers_are_found_by_their_command_line_and_stopped_and_others_are_left_alone() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::new(Some(dir.path())).unwrap();
+        let layout = Layout::new(Some(&dir.path().join("c"))).unwrap();
         layout.create().unwrap();
         // The script waits for input without another process: that would look the same for a moment.
         fs::write(layout.dir().join("serve"), "read line\n").unwrap();

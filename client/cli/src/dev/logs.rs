@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn whole_lines_are_shown_once_with_the_name_of_their_part() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::new(Some(dir.path())).unwrap();
+        let layout = Layout::new(Some(&dir.path().join("c"))).unwrap();
         layout.create().unwrap();
         let log = layout.log(Part::Meta(1));
         fs::write(&log, "old\n").unwrap();

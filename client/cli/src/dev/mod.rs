@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 use cairn_api::MetaClient;
 use cairn_cli::config::Config;
 use cairn_ops::{Failure, Kind};
+use cairn_proto::shell::quote_path;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::process::memory::{DEVICE_MEMORY_MIN, of_host};
 use layout::{Layout, Part};
@@ -72,7 +73,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     let layout = Layout::new(args.dir.as_deref())?;
     if !layout.state().exists() {
         // A start that is refused leaves no directory.
-        node_memory(args.memory.unwrap_or(DEV_MEMORY), args.nodes.unwrap_or(COUNTS.1))?;
+        node_memory(args.memory, of_host(), args.nodes.unwrap_or(COUNTS.1))?;
     }
     layout.create()?;
     let _lock = match lock::DirLock::acquire(&layout) {
@@ -94,7 +95,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     for part in memory.assign(metas, nodes)? {
         say!("a port of {part} was taken by another process: it has another one now");
     }
-    let node_memory = node_memory(args.memory.unwrap_or(DEV_MEMORY), memory.counts().1)?;
+    let node_memory = node_memory(args.memory, of_host(), memory.counts().1)?;
     memory.store(&layout.state())?;
     let meta = client_of(&credentials::prepare(&layout, &memory, args.recover)?);
     if memory.was_ready() && args.device_size.is_some() {
@@ -163,10 +164,12 @@ fn is_plain_tcp(args: &Dev) -> bool {
     args.plain_tcp || args.nbd_tcp.is_some_and(|address| address.ip().is_loopback())
 }
 
-/// What each of so many nodes gets of --memory.
-fn node_memory(all: ByteSize, nodes: u32) -> Result<ByteSize, Failure> {
+/// Divides --memory among the nodes. The default shrinks to a quarter of a small host, or of its cgroup's limit.
+fn node_memory(requested: Option<ByteSize>, host: Option<ByteSize>, nodes: u32) -> Result<ByteSize, Failure> {
     let least = ByteSize(DEVICE_MEMORY_MIN.0 * u64::from(nodes));
-    let most = of_host().unwrap_or(all);
+    let default = host.map_or(DEV_MEMORY.0, |host| DEV_MEMORY.0.min(host.0 / 4));
+    let all = requested.unwrap_or(ByteSize(default.max(least.0)));
+    let most = host.unwrap_or(all);
     if !(least.0..=most.0).contains(&all.0) {
         let failure = Failure::usage(format!(
             "--memory is {all}, but {nodes} nodes on this host can have {least} to {most}"
@@ -227,6 +230,12 @@ impl Cluster<'_> {
             count(nodes.into(), "storage node"),
             self.layout.dir().display()
         );
+        if let Some(dir) = self.layout.separate_socket_dir() {
+            say!(
+                "that path is too long for Unix sockets, so they are in {}",
+                dir.display()
+            );
+        }
         let follower = self.args.foreground_logs.then(|| follow(self.layout, &parts));
         for part in &parts {
             self.parts.start(*part)?;
@@ -384,8 +393,8 @@ impl Cluster<'_> {
     }
 
     fn advice(&self, volumes: &[String]) -> String {
-        let config = self.layout.config();
-        let program = std::env::args().next().unwrap_or_else(|| "cairn".to_string());
+        let config = quote_path(self.layout.config());
+        let program = quote_path(std::env::args_os().next().unwrap_or_else(|| "cairn".into()));
         let mut text = String::new();
         match volumes.first() {
             Some(volume) => {
@@ -404,20 +413,17 @@ impl Cluster<'_> {
                         ),
                         false => format!(
                             "Over TCP, at {address}, QEMU needs `tls-hostname=cairn` and a certificate:\n  \
-                             {program} --config {} access create NAME --role guest --volume {volume} --pem DIR\n",
-                            config.display()
+                             {program} --config {config} access create NAME --role guest --volume {volume} --pem DIR\n"
                         ),
                     });
                 }
             }
             None => text.push_str(&format!(
-                "\nMake a disk:\n  {program} --config {} volume create demo 1GiB\n",
-                config.display()
+                "\nMake a disk:\n  {program} --config {config} volume create demo 1GiB\n"
             )),
         }
         text.push_str(&format!(
-            "Look at the cluster:\n  {program} --config {} status\nCtrl-C stops it; the data stays.\n",
-            config.display()
+            "Look at the cluster:\n  {program} --config {config} status\nCtrl-C stops it; the data stays.\n"
         ));
         text
     }
@@ -433,6 +439,10 @@ impl Cluster<'_> {
             }
         };
         Parts::forget(self.layout, &self.memory.parts());
+        if let Some(dir) = self.layout.separate_socket_dir() {
+            // The next start replaces any socket that stays behind.
+            let _ = std::fs::remove_dir_all(dir);
+        }
         if killed.is_empty() {
             return Ok(());
         }
@@ -463,5 +473,21 @@ async fn next_restart(restarts: &[(Instant, Part)]) {
     match restarts.iter().map(|(at, _)| *at).min() {
         Some(at) => tokio::time::sleep_until(at.into()).await,
         None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_memory_shrinks_with_the_host_and_an_explicit_one_must_fit() {
+        let mib = |mib: u64| ByteSize(mib << 20);
+        let by_default = |host, nodes| node_memory(None, Some(mib(host)), nodes).unwrap();
+        assert_eq!(by_default(65_536, 2), mib(256));
+        assert_eq!(by_default(2048, 2), mib(256));
+        assert_eq!(by_default(400, 2), mib(50));
+        assert_eq!(by_default(400, 10), DEVICE_MEMORY_MIN);
+        assert!(node_memory(Some(mib(512)), Some(mib(400)), 2).is_err());
     }
 }

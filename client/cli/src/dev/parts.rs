@@ -13,6 +13,7 @@ use cairn_cli::config::{
     ClusterSection, Config, ExportSection, MetaSection, MoverSection, NodeSection, ProcessSection, StoreSection,
 };
 use cairn_ops::Failure;
+use cairn_proto::shell::quote_path;
 use cairn_proto::units::ByteSize;
 use rustix::process::Signal;
 use tokio::process::Command;
@@ -112,9 +113,14 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, parts: &[Part], wi
                 });
             }
             Part::Export => {
-                write(&layout.config(), &common)?;
+                let mut for_commands = common.clone();
+                for_commands.export = layout.separate_socket_dir().map(|dir| ExportSection {
+                    dir: Some(dir.to_path_buf()),
+                    ..ExportSection::default()
+                });
+                write(&layout.config(), &for_commands)?;
                 config.export = Some(ExportSection {
-                    dir: Some(layout.dir().to_path_buf()),
+                    dir: Some(layout.socket_dir().to_path_buf()),
                     nbd_unix: Some(layout.socket()),
                     nbd_tcp: wishes.nbd_tcp,
                     threads: wishes.export_threads,
@@ -187,9 +193,9 @@ impl Parts {
         let config = self.layout.part_config(part);
         format!(
             "{} serve {} --config {}",
-            self.program.display(),
+            quote_path(&self.program),
             part.command(),
-            config.display()
+            quote_path(config)
         )
     }
 
@@ -314,7 +320,7 @@ mod tests {
     #[test]
     fn every_part_gets_a_configuration_that_can_be_read_back() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::new(Some(dir.path())).unwrap();
+        let layout = Layout::new(Some(&dir.path().join("c"))).unwrap();
         layout.create().unwrap();
         let mut memory = Memory::load(&layout.state()).unwrap();
         memory.assign(3, 2).unwrap();

@@ -6,6 +6,7 @@ use cairn_api::{Code, MetaClient, admin};
 use cairn_meta::Bootstrap;
 use cairn_meta::backup::Backup;
 use cairn_ops::{Failure, Kind};
+use cairn_proto::shell::quote_path;
 use cairn_trust::Credential;
 
 use super::credentials::{OPERATOR, PRINCIPALS};
@@ -76,7 +77,7 @@ pub(super) async fn found_behind(meta: MetaClient) -> Failure {
 
 /// Finishes the recovery, if one is under way, once all nodes have reported. It never gives a device up.
 pub(super) async fn finish(layout: &Layout, meta: &MetaClient, nodes: u32, progress: &Progress) {
-    let command = format!("cairn --config {} meta recover status", layout.config().display());
+    let command = format!("cairn --config {} meta recover status", quote_path(layout.config()));
     progress.wait_for(format!(
         "all devices to tell what they hold; if one is lost, see `{command}`"
     ));

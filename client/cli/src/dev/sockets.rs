@@ -26,7 +26,7 @@ pub(super) struct Sockets<'a> {
 impl Sockets<'_> {
     pub(super) fn new(layout: &Layout, meta: MetaClient) -> Sockets<'_> {
         Sockets {
-            dir: layout.dir(),
+            dir: layout.socket_dir(),
             credential: layout.credential(OPERATOR),
             meta,
             asked: BTreeMap::new(),

@@ -126,7 +126,7 @@ fn configuration() -> String {
                 "SocketAddr" => "IP:PORT",
                 "ByteSize" => "size",
                 "Span" => "duration",
-                "String" | "SocketMode" => "text",
+                "String" | "SocketMode" | "IoEngineSetting" => "text",
                 kind if kind.starts_with("Vec<") => "list",
                 kind if kind.starts_with("BTreeMap<") => "table",
                 kind => panic!("the reference has no word for {kind}"),

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use cairn_cli::config::{SocketMode, WriteCache};
 use cairn_client::driver::limits::THREADS_MAX;
 use cairn_proto::units::ByteSize;
+use cairn_storage_node::driver::IoEngineSetting;
 use clap::{Args, Subcommand};
 
 use crate::args::host_port;
@@ -82,6 +83,9 @@ pub(crate) struct Node {
     /// Make device files that do not exist yet, of this size
     #[arg(long, value_name = "SIZE")]
     pub(crate) device_size: Option<ByteSize>,
+    /// The I/O engine: `io_uring`, the slower `threads`, or `auto` for io_uring where it is available [default: auto]
+    #[arg(long, value_name = "ENGINE", env = "CAIRN_IO_ENGINE")]
+    pub(crate) io_engine: Option<IoEngineSetting>,
     /// The host, as a failure domain [default: the node's name]
     #[arg(long, value_name = "NAME")]
     pub(crate) host: Option<String>,

@@ -8,6 +8,7 @@ use cairn_console::{SignIn, Tls};
 use cairn_http::TokenHash;
 use cairn_meta::state::access::{Access, Rpc};
 use cairn_ops::{Failure, Kind};
+use cairn_proto::shell::quote_path;
 use cairn_trust::Role;
 use clap::Args;
 use tokio::net::TcpListener;
@@ -143,7 +144,7 @@ async fn start(
 }
 
 fn dev_note(dir: &Path) -> String {
-    let dir = dir.display();
+    let dir = quote_path(dir);
     format!(
         "This cluster is a `cairn dev`, without systemd. Commands need `--config {dir}/cairn.toml`. The logs are in \
          `{dir}/log`. Instead of `systemctl`, start node N with `cairn serve node --config {dir}/conf/node-N.toml`."

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use cairn_api::MetaClient;
 use cairn_ops::{Failure, Kind};
+use cairn_proto::shell::quote_path;
 use cairn_trust::{Credential, Role, RootProgress};
 use tokio::sync::watch;
 
@@ -89,7 +90,7 @@ impl Follower {
             self.files.send_replace(file.clone());
         }
         if let Some(next) = file.refreshed(key.roots(), Some(key.certificate())) {
-            let path = self.found.path.display();
+            let path = quote_path(&self.found.path);
             rewrite(&self.found.path, &next).map_err(|error| {
                 format!("can't update {path} ({error}): run `cairn access refresh --credential {path}`")
             })?;

@@ -67,7 +67,6 @@ async fn serve(
     config.limits.store.planted = planted::chosen();
     let (meta, name) = (config.meta.clone(), config.name.clone());
     super::diagnostics::answer_as(meta.clone(), watch::channel(format!("node/{name}")).1);
-    cairn_storage_node::driver::check_io_uring().map_err(|error| Failure::failed(error.to_string()))?;
     let mut node = Node::start(config).await.map_err(|error| failure(&error))?;
     node.follow(changes);
     super::systemd::ready();
@@ -156,6 +155,7 @@ fn node_config(
     )?;
     let mut limits = NodeLimits::default();
     limits.driver.busy_poll = settings.busy_poll;
+    limits.driver.io_engine = args.io_engine.or(section.io_engine).unwrap_or_default();
     Ok(NodeConfig {
         memory: section.memory.unwrap_or_else(|| memory::by_default(devices.len())),
         devices: devices.into_iter().map(device).collect(),

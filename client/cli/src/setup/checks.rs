@@ -9,9 +9,10 @@ use std::path::Path;
 use cairn_cli::config::Config;
 use cairn_client::accounts::{group_id, user_id};
 use cairn_ops::{Failure, Kind};
+use cairn_proto::shell::quote_path;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::DEVICES_MAX;
-use cairn_storage_node::driver::{DeviceError, check_io_uring};
+use cairn_storage_node::driver::{DeviceError, IoEngine, IoEngineSetting};
 use cairn_storage_node::process::format::{FormatPlan, Loss};
 use cairn_storage_node::process::{NodeError, memory};
 use serde::Serialize;
@@ -97,8 +98,7 @@ pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> R
         }
     }
     if let Some(node) = &plan.config.node {
-        let ring = check_io_uring().map_err(|error| Failure::failed(error.to_string()));
-        report.add("io_uring", ring.map(|()| "allowed".to_string()));
+        report.add("io_engine", io_engine(node.io_engine.unwrap_or_default()));
         let paths = plan.devices(&plan.config);
         paths.iter().for_each(|path| report.add("device", device(plan, path)));
         if paths.len() > DEVICES_MAX {
@@ -132,6 +132,16 @@ pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> R
         .checks
         .retain(|check| !skip.iter().any(|name| name == check.name));
     report
+}
+
+/// The engine that a node would get if it ran with this command's restrictions. The cluster reports the one in use.
+fn io_engine(setting: IoEngineSetting) -> Finding {
+    let choice = setting.probe().map_err(|error| Failure::failed(error.to_string()))?;
+    Ok(match (choice.engine, choice.fallback) {
+        (IoEngine::IoUring, _) => "io_uring is available".to_string(),
+        (IoEngine::Threads, None) => "threads, as configured".to_string(),
+        (IoEngine::Threads, Some(reason)) => format!("threads, which is slower, because {reason}"),
+    })
 }
 
 fn unit(plan: &Plan, service: Service, should_run: bool) -> Finding {
@@ -193,7 +203,7 @@ fn files(plan: &Plan, service: Service, should_run: bool) -> Finding {
     for (path, group) in token.into_iter().chain([(path, unit.as_str())]) {
         let is_closed = |file: Metadata| !may(service, group, 0o4, &file) || file.mode() & 0o037 != 0;
         if plan.host.has_systemd && fs::metadata(&path).map_or(should_run, is_closed) {
-            let path = path.display();
+            let path = quote_path(path);
             return wrong(
                 format!("{unit} can't use {path}"),
                 format!("Run `chown root:{group} {path}; chmod 640 {path}`."),
@@ -221,7 +231,7 @@ async fn store(plan: &Plan, name: &str) -> Finding {
     };
     for path in kek.iter().chain(&config.stores[name].secret_file) {
         if plan.host.has_systemd && fs::metadata(path).is_ok_and(|file| !may(Service::Mover, "cairn", 0o4, &file)) {
-            let path = path.display();
+            let path = quote_path(path);
             return wrong(
                 format!("cairn-mover can't use {path}"),
                 format!("Run `chown root:cairn-mover {path}; chmod 640 {path}`."),
@@ -241,7 +251,10 @@ async fn store(plan: &Plan, name: &str) -> Finding {
 fn device(plan: &Plan, path: &Path) -> Finding {
     let (name, is_listed) = (path.display(), plan.devices(&plan.before).iter().any(|own| own == path));
     let is_own = |cluster| plan.credentials.values().any(|own| own.cluster == cluster);
-    let erase = format!("Choose another disk, or erase this one: `cairn device format {name} --blank`.");
+    let erase = format!(
+        "Choose another disk, or erase this one: `cairn device format {} --blank`.",
+        quote_path(path)
+    );
     let state = match FormatPlan::open(path, None).map(|opened| opened.loss().clone()) {
         Ok(Loss::Nothing) => "is empty",
         Ok(Loss::Device(found)) if is_own(found.cluster) => "belongs to this cluster",

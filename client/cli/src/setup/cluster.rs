@@ -45,6 +45,10 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
     let (before, theirs, after) = (since(0), ask(&meta, plan, false).await?.unix_ms, since(0));
     report.add("clock", clock(before, theirs, after));
     plan.devices_up = Some(seen.devices_up as usize);
+    if !seen.io_engines.is_empty() {
+        let engines = seen.io_engines.join(" and ");
+        report.add("io_engine", Ok(format!("the running node uses {engines}")));
+    }
 
     for service in plan.services() {
         report.add("credential", credential(&meta, plan, service).await);

@@ -14,6 +14,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use cairn_ops::{Failure, Kind};
+use cairn_proto::shell::quote_path;
 use cairn_trust::Role;
 use checks::Report;
 use clap::{Args, Subcommand};
@@ -153,8 +154,8 @@ fn farewell(plan: &Plan, command: &SetupCommand) -> String {
     if !host.has_systemd {
         text += "\nStart the servers:\n";
         for service in plan.services() {
-            let (config, credential) = (host.config(), host.credential(service));
-            let (config, credential) = (config.display(), credential.display());
+            let config = quote_path(host.config());
+            let credential = quote_path(host.credential(service));
             text += &format!("  cairn serve {service} --config {config} --credential {credential}\n");
         }
     }

@@ -284,6 +284,8 @@ fn three_hosts(network: &Loopback) -> [Host; 3] {
     third.start("meta");
     for host in [&first, &second, &third] {
         host.eventually("doctor --prefix . --skip space");
+        let report = host.cairn("doctor --prefix . --skip space");
+        assert!(report.out.contains("the running node uses io_uring"), "{report:?}");
         assert!(
             Credential::load(host.path("etc/cairn/node.cairn"))
                 .unwrap()

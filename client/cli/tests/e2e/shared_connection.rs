@@ -17,12 +17,13 @@ use crate::support::{cairn, cluster_dir};
 
 const MIB: u32 = 1 << 20;
 
-/// One node, whose first device has the volume `first`.
-fn start() -> Dev {
-    let options = DevOptions::new(cairn())
+/// One node with this I/O engine, whose first device has the volume `first`.
+fn start(io_engine: &str) -> Dev {
+    let mut options = DevOptions::new(cairn())
         .volumes(&["first:64M"])
         .device_size("1GiB")
         .local_tls(true);
+    options.env.push(("CAIRN_IO_ENGINE", io_engine.to_string()));
     let options = options.args(&["--metas", "1", "--nodes", "1", "--export-threads", "1"]);
     Dev::start(options, cluster_dir()).unwrap_or_else(|error| panic!("{error}"))
 }
@@ -76,7 +77,7 @@ fn handshakes(dev: &Dev) -> f64 {
 
 #[test]
 fn four_devices_share_one_connection_which_outlasts_the_removal_of_three() {
-    let dev = start();
+    let dev = start("auto");
     set_devices(&dev, &["b", "c", "d"].map(|name| dev.path().join("node-1").join(name)));
     let before = handshakes(&dev);
     let [mut first, _all] = guests(&dev, "4");
@@ -89,6 +90,15 @@ fn four_devices_share_one_connection_which_outlasts_the_removal_of_three() {
 
 #[test]
 fn a_device_serves_while_its_neighbour_on_the_connection_hangs() {
+    serve_beside_a_hanging_disk("io_uring");
+}
+
+#[test]
+fn with_threads_a_device_serves_while_its_neighbour_hangs() {
+    serve_beside_a_hanging_disk("threads");
+}
+
+fn serve_beside_a_hanging_disk(io_engine: &str) {
     if !can_mount() {
         return;
     }
@@ -97,11 +107,12 @@ fn a_device_serves_while_its_neighbour_on_the_connection_hangs() {
     File::create(&backing).unwrap().set_len(1 << 30).unwrap();
     fs::create_dir(&mount).unwrap();
     let shim = Shim::start(&backing, &mount, 1).unwrap();
-    let dev = start();
+    let dev = start(io_engine);
     set_devices(&dev, &[shim.device()]);
     let before = handshakes(&dev);
     let [mut first, mut all] = guests(&dev, "2");
 
+    assert_eq!(json(&dev, &["device", "list"])["devices"][1]["io_engine"], io_engine);
     shim.add(Rule::always(None, Effect::Stick)).unwrap();
     let data = vec![3; 32 * MIB as usize];
     all.submit(Command::Write { fua: false }, 0, 32 * MIB, &data).unwrap();

@@ -22,7 +22,7 @@ use crate::layout::{self, Page};
 use crate::limits::{COMMAND_TIMEOUT, COMMANDS_MAX, OUTCOME_LIFETIME, OUTCOMES_MAX};
 use crate::params::link;
 use crate::source::Visit;
-use crate::{Config, lock, text};
+use crate::{Config, lock};
 
 /// Runs commands, and keeps what the last ones have printed.
 pub(crate) struct Runner {
@@ -31,9 +31,9 @@ pub(crate) struct Runner {
 }
 
 fn command_line(words: &[String]) -> String {
-    words
-        .iter()
-        .fold("cairn".to_string(), |line, word| line + " " + &text::quoted(word))
+    words.iter().fold("cairn".to_string(), |line, word| {
+        line + " " + &cairn_proto::shell::quote(word)
+    })
 }
 
 impl Runner {

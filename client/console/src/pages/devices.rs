@@ -230,6 +230,7 @@ fn details(device: &Device) -> Markup {
         (fact("Medium", device.medium()))
         (fact("Model", device.model()))
         (fact("Serial number", device.serial()))
+        (fact("I/O engine", device.io_engine()))
         (fact("Weight", device.weight))
         (fact(
             "Reserved IOPS",

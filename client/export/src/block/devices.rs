@@ -9,6 +9,7 @@ use cairn_client::core::api::VolumeDescription;
 use cairn_client::driver::OpenError;
 use cairn_client::frontend::{DiskId, Lookup, Plug};
 use cairn_proto::ids::{ClusterId, GuestName, Layer, VolumeId};
+use cairn_proto::shell::quote_path;
 use metrics::{counter, gauge};
 use rustix::net::{RecvFlags, recv};
 use serde_json::{Value, json};
@@ -61,7 +62,8 @@ impl Devices {
                 true if devices.export.config.read_only && !device.read_only => "is not read-only",
                 true => continue,
             };
-            let (path, dir) = (device.path.display(), dir.display());
+            let path = device.path.display();
+            let dir = quote_path(dir);
             return Err(io::Error::other(format!(
                 "{path} {why}: start the export as before, or run `cairn detach {path} --force --dir {dir}`"
             )));

@@ -4,6 +4,7 @@
 //! enough. 3. Both stop, and the guests of the third host can't write their last blocks.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -74,12 +75,15 @@ async fn check_host(call: Call, request: CheckHostRequest) -> Result<CheckHostRe
         let (state, node) = (world.state, node_named(world.state, &request.node));
         let devices = node.into_iter().flat_map(|node| state.devices_of(node));
         let up = devices.filter(|(id, device)| device.state == DeviceState::Active && world.hears(id));
+        let up = Vec::from_iter(up.map(|(id, _)| id));
+        let io_engines = BTreeSet::from_iter(up.iter().filter_map(|id| world.soft.io_engine(id)));
         let gets_id = request.wants_member_id && access.roles.has(Role::Operator);
         Ok(CheckHostResponse {
             unix_ms: world.clocks().stamp_ms(),
             unreachable: None,
             node_principal: node.map(|node| state.nodes()[&node].principal.clone()),
-            devices_up: up.count() as u32,
+            devices_up: up.len() as u32,
+            io_engines: io_engines.into_iter().map(str::to_string).collect(),
             member_id: gets_id.then(|| world.soft.hosts.offer_id(state, &access.name)),
         })
     });

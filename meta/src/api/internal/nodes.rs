@@ -304,6 +304,10 @@ pub(super) fn take_heartbeat(
         soft.disks.heard(state, id, device.hardware.as_ref());
         soft.evidence.heard_last_volume(state, id, device.last_volume_id);
         soft.heard_write_cache(&id, device.write_cache());
+        soft.set_io_engine(
+            &id,
+            super::movers::line(&device.io_engine, crate::limits::TEXT_BYTES_MAX),
+        );
         soft.heard_memory(&id, device.memory);
         answer.send_found.extend(state.wants_found(&id).then(|| id.into()));
         answer

@@ -5,6 +5,12 @@ use cairn_trust::{Authority, Claims, Role};
 
 use super::*;
 
+for_each_engine!(
+    async:
+    wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_message,
+    unauthenticated_peers_get_few_places_few_bytes_and_little_time,
+);
+
 fn member(key: &ClusterKey, claims: &Claims) -> Identity {
     Identity::new(&Authority::new(CLUSTER, key).issue(claims, &[]))
 }
@@ -15,11 +21,10 @@ fn assert_refused(answer: &Message, words: &str) {
     assert!(matches!(answer, Message::Failed(failed) if is_it(failed)), "{answer:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_message() {
+async fn wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_message(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
-    let config = config(dir.path(), &meta.address);
+    let config = config_with(engine, dir.path(), &meta.address);
     let node = config.meta.identity().clone();
     let served = Served::start(config).await;
     let whom = Whom::of(&meta).await;
@@ -59,11 +64,10 @@ async fn wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_
     meta.running.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn unauthenticated_peers_get_few_places_few_bytes_and_little_time() {
+async fn unauthenticated_peers_get_few_places_few_bytes_and_little_time(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
-    let mut config = config(dir.path(), &meta.address);
+    let mut config = config_with(engine, dir.path(), &meta.address);
     config.metrics_listen = Some(cairn_http::HttpPort::new("127.0.0.1:0".parse().unwrap(), None).unwrap());
     let node = Node::start(config).await.unwrap();
     let (address, metrics) = (node.address(), node.metrics_address().unwrap());

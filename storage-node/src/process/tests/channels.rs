@@ -3,6 +3,15 @@
 use super::fetch::Pair;
 use super::*;
 
+for_each_engine!(
+    async:
+    each_channel_has_its_own_device_its_own_rights_and_its_own_end,
+    a_full_backlog_ends_only_the_channel_that_adds_to_it,
+    requests_that_wait_for_memory_or_for_their_reader_are_all_answered,
+    the_only_device_of_a_node_serves_the_connection_itself,
+    a_thread_that_hangs_or_dies_holds_up_no_other_device_and_gets_only_a_window,
+);
+
 impl Client {
     fn on(&mut self, channel: u32) -> &mut Client {
         self.channel = ChannelId(channel);
@@ -23,10 +32,9 @@ fn fails(answer: &Message, kind: FailureKind) -> bool {
     matches!(answer, Message::Failed(failed) if failed.kind == kind)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn each_channel_has_its_own_device_its_own_rights_and_its_own_end() {
+async fn each_channel_has_its_own_device_its_own_rights_and_its_own_end(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
-    let pair = Pair::start(dir.path(), |_| ()).await;
+    let pair = Pair::start(engine, dir.path(), |_| ()).await;
     let mut client = shared(pair.address, &pair.whom);
     for channel in [0, 1] {
         assert!(matches!(
@@ -60,10 +68,12 @@ async fn each_channel_has_its_own_device_its_own_rights_and_its_own_end() {
     pair.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_full_backlog_ends_only_the_channel_that_adds_to_it() {
+async fn a_full_backlog_ends_only_the_channel_that_adds_to_it(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
-    let pair = Pair::start(dir.path(), |config| config.limits.driver.backlog_bytes = 512 << 10).await;
+    let pair = Pair::start(engine, dir.path(), |config| {
+        config.limits.driver.backlog_bytes = 512 << 10
+    })
+    .await;
     let mut client = shared(pair.address, &pair.whom);
     client.on(0).send(write(1, 1, range(0, 256), 7));
     assert_eq!(client.receive().message, Message::Close(Empty));
@@ -71,10 +81,12 @@ async fn a_full_backlog_ends_only_the_channel_that_adds_to_it() {
     pair.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn requests_that_wait_for_memory_or_for_their_reader_are_all_answered() {
+async fn requests_that_wait_for_memory_or_for_their_reader_are_all_answered(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
-    let pair = Pair::start(dir.path(), |config| config.limits.driver.receive_bytes = BLOCK_BYTES).await;
+    let pair = Pair::start(engine, dir.path(), |config| {
+        config.limits.driver.receive_bytes = BLOCK_BYTES
+    })
+    .await;
     let mut client = shared(pair.address, &pair.whom);
     (0..16).for_each(|at| client.send(write(1, u64::from(at) + 1, range(16 * at, 16), 7)));
     assert!((0..16).all(|_| matches!(client.receive().message, Message::Durable(_))));
@@ -90,11 +102,10 @@ async fn requests_that_wait_for_memory_or_for_their_reader_are_all_answered() {
     pair.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_only_device_of_a_node_serves_the_connection_itself() {
+async fn the_only_device_of_a_node_serves_the_connection_itself(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
-    let served = Served::start(config(dir.path(), &meta.address)).await;
+    let served = Served::start(config_with(engine, dir.path(), &meta.address)).await;
     let whom = Whom::of(&meta).await;
     let mut client = Client::connect(served.address);
     client.send(hello(whom, features::CHANNELS));
@@ -108,10 +119,9 @@ async fn the_only_device_of_a_node_serves_the_connection_itself() {
     meta.running.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_thread_that_hangs_or_dies_holds_up_no_other_device_and_gets_only_a_window() {
+async fn a_thread_that_hangs_or_dies_holds_up_no_other_device_and_gets_only_a_window(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = config(dir.path(), "127.0.0.1:1");
+    let mut config = config_with(engine, dir.path(), "127.0.0.1:1");
     config.limits.driver.receive_bytes = 1 << 20;
     config.devices.push(DeviceConfig {
         path: dir.path().join("second"),

@@ -9,6 +9,13 @@ use rustix::fs::OFlags;
 use super::*;
 use crate::driver::replace_file;
 
+for_each_engine!(
+    async:
+    a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_opened_anew,
+    a_device_whose_thread_has_ended_by_a_bug_is_opened_anew_at_its_port,
+    a_node_outlasts_the_refusal_of_its_only_device_and_tries_it_again,
+);
+
 /// Puts another file in the place of each descriptor that the node has of this one.
 fn replace_open(path: &Path, with: &File) {
     let open = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
@@ -46,11 +53,10 @@ async fn until_served(address: SocketAddr, whom: Whom) {
     panic!("it was not opened anew within twenty seconds");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_opened_anew() {
+async fn a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_opened_anew(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
-    let mut config = config(dir.path(), &meta.address);
+    let mut config = config_with(engine, dir.path(), &meta.address);
     config.limits.retry_interval = Duration::from_millis(100);
     let path = config.devices[0]
         .path
@@ -95,11 +101,10 @@ async fn serve_until(node: &mut Node, is_so_far: impl Fn(&Device) -> bool) {
     panic!("it never is: {:?}", node.devices);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_device_whose_thread_has_ended_by_a_bug_is_opened_anew_at_its_port() {
+async fn a_device_whose_thread_has_ended_by_a_bug_is_opened_anew_at_its_port(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
-    let mut config = config(dir.path(), &meta.address);
+    let mut config = config_with(engine, dir.path(), &meta.address);
     config.limits.retry_interval = Duration::from_millis(50);
     config.listen = cairn_testkit::addresses::unused();
     let listen = config.listen;
@@ -118,11 +123,10 @@ async fn a_device_whose_thread_has_ended_by_a_bug_is_opened_anew_at_its_port() {
     meta.running.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_outlasts_the_refusal_of_its_only_device_and_tries_it_again() {
+async fn a_node_outlasts_the_refusal_of_its_only_device_and_tries_it_again(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
-    let mut config = config(dir.path(), &meta.address);
+    let mut config = config_with(engine, dir.path(), &meta.address);
     config.limits.retry_interval = Duration::from_millis(50);
     let mut node = Node::start(config).await.unwrap();
     serve_until(&mut node, |_| true).await;

@@ -7,6 +7,13 @@ use cairn_proto::card::DeviceCard;
 
 use super::*;
 
+for_each_engine!(
+    async:
+    what_one_device_lacks_it_reads_from_another_one,
+    a_device_that_is_not_there_or_says_nothing_is_not_waited_for,
+    nonsense_from_another_device_ends_its_connection_only,
+);
+
 /// A node with two devices, and who they are.
 pub(super) struct Pair {
     meta: Meta,
@@ -16,9 +23,9 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    pub(super) async fn start(dir: &Path, change: impl FnOnce(&mut NodeConfig)) -> Pair {
+    pub(super) async fn start(engine: IoEngineSetting, dir: &Path, change: impl FnOnce(&mut NodeConfig)) -> Pair {
         let meta = Meta::start(dir).await;
-        let mut config = config(dir, &meta.address);
+        let mut config = config_with(engine, dir, &meta.address);
         config.devices.push(DeviceConfig {
             create_size: Some(ByteSize(256 << 20)),
             ..DeviceConfig::new(dir.join("other"))
@@ -114,10 +121,9 @@ fn kind(message: &Message) -> Option<FailureKind> {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn what_one_device_lacks_it_reads_from_another_one() {
+async fn what_one_device_lacks_it_reads_from_another_one(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
-    let pair = Pair::start(dir.path(), |_| ()).await;
+    let pair = Pair::start(engine, dir.path(), |_| ()).await;
     let mut source = pair.attached(0);
     for (seq, start, fill) in [(1, 0, 1), (2, 256, 2), (3, 700, 3)] {
         assert!(matches!(
@@ -150,10 +156,9 @@ async fn what_one_device_lacks_it_reads_from_another_one() {
     pair.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_device_that_is_not_there_or_says_nothing_is_not_waited_for() {
+async fn a_device_that_is_not_there_or_says_nothing_is_not_waited_for(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
-    let pair = Pair::start(dir.path(), |config| {
+    let pair = Pair::start(engine, dir.path(), |config| {
         config.limits.host.fetch_connect_timeout = Duration::from_millis(300);
         config.limits.host.fetch_timeout = Duration::from_millis(600);
     })
@@ -197,10 +202,9 @@ async fn a_device_that_is_not_there_or_says_nothing_is_not_waited_for() {
     pair.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn nonsense_from_another_device_ends_its_connection_only() {
+async fn nonsense_from_another_device_ends_its_connection_only(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
-    let pair = Pair::start(dir.path(), |_| ()).await;
+    let pair = Pair::start(engine, dir.path(), |_| ()).await;
     let mut target = pair.attached(1);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -2,11 +2,20 @@
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_stores_what_it_acknowledges_and_has_it_after_a_restart_without_meta() {
+for_each_engine!(
+    async:
+    a_node_stores_what_it_acknowledges_and_has_it_after_a_restart_without_meta,
+    whoever_sends_nonsense_loses_its_connection_and_nobody_else_notices,
+    who_is_slow_on_purpose_is_cut_off,
+    who_stalls_in_the_middle_of_a_write_keeps_no_memory_from_others,
+    a_newer_holder_fences_the_older_one,
+    many_requests_at_once_are_all_answered_and_counted,
+);
+
+async fn a_node_stores_what_it_acknowledges_and_has_it_after_a_restart_without_meta(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
-    let served = Served::start(config(dir.path(), &meta.address)).await;
+    let served = Served::start(config_with(engine, dir.path(), &meta.address)).await;
     let whom = Whom::of(&meta).await;
     let device = meta.device().await;
     assert_eq!(device.addresses, [served.address.to_string()]);
@@ -24,7 +33,7 @@ async fn a_node_stores_what_it_acknowledges_and_has_it_after_a_restart_without_m
     assert!(client.is_closed());
     meta.running.stop().await;
 
-    let served = Served::start(config(dir.path(), "127.0.0.1:1")).await;
+    let served = Served::start(config_with(engine, dir.path(), "127.0.0.1:1")).await;
     let mut client = Client::attached(served.address, whom, 1);
     assert_eq!(client.read(1, range(0, 1)), [1]);
     assert_eq!(client.read(1, range(10, 256)), [2; 256]);
@@ -45,11 +54,10 @@ async fn a_node_stores_what_it_acknowledges_and_has_it_after_a_restart_without_m
     assert!(local.is_closed());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn whoever_sends_nonsense_loses_its_connection_and_nobody_else_notices() {
+async fn whoever_sends_nonsense_loses_its_connection_and_nobody_else_notices(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
-    let served = Served::start(config(dir.path(), &meta.address)).await;
+    let served = Served::start(config_with(engine, dir.path(), &meta.address)).await;
     let whom = Whom::of(&meta).await;
     let mut client = Client::attached(served.address, whom, 1);
 
@@ -128,11 +136,10 @@ async fn whoever_sends_nonsense_loses_its_connection_and_nobody_else_notices() {
     meta.running.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn who_is_slow_on_purpose_is_cut_off() {
+async fn who_is_slow_on_purpose_is_cut_off(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
-    let mut config = config(dir.path(), &meta.address);
+    let mut config = config_with(engine, dir.path(), &meta.address);
     let short = Duration::from_millis(300);
     config.limits.host.hello_timeout = short;
     config.limits.driver.head_timeout = short;
@@ -178,11 +185,10 @@ async fn who_is_slow_on_purpose_is_cut_off() {
     meta.running.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn who_stalls_in_the_middle_of_a_write_keeps_no_memory_from_others() {
+async fn who_stalls_in_the_middle_of_a_write_keeps_no_memory_from_others(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
-    let mut config = config(dir.path(), &meta.address);
+    let mut config = config_with(engine, dir.path(), &meta.address);
     config.limits.driver.receive_bytes = 1 << 20;
     config.limits.driver.stall_timeout = Duration::from_millis(300);
     let served = Served::start(config).await;
@@ -196,11 +202,10 @@ async fn who_stalls_in_the_middle_of_a_write_keeps_no_memory_from_others() {
     meta.running.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_newer_holder_fences_the_older_one() {
+async fn a_newer_holder_fences_the_older_one(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
-    let served = Served::start(config(dir.path(), &meta.address)).await;
+    let served = Served::start(config_with(engine, dir.path(), &meta.address)).await;
     let whom = Whom::of(&meta).await;
     let mut old = Client::attached(served.address, whom, 1);
     assert!(matches!(old.write(1, 1, range(0, 1), 1), Message::Durable(_)));
@@ -215,11 +220,10 @@ async fn a_newer_holder_fences_the_older_one() {
     meta.running.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn many_requests_at_once_are_all_answered_and_counted() {
+async fn many_requests_at_once_are_all_answered_and_counted(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
-    let mut config = config(dir.path(), &meta.address);
+    let mut config = config_with(engine, dir.path(), &meta.address);
     config.metrics_listen = Some(cairn_http::HttpPort::new("127.0.0.1:0".parse().unwrap(), None).unwrap());
     let node = Node::start(config).await.unwrap();
     let (address, metrics) = (node.address(), node.metrics_address().unwrap());
@@ -283,4 +287,25 @@ async fn many_requests_at_once_are_all_answered_and_counted() {
     }
     served.running.stop().await;
     meta.running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_device_written_with_one_engine_is_read_with_the_other() {
+    if !crate::driver::has_io_uring() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let meta = Meta::start(dir.path()).await;
+    let start = |engine| Served::start(config_with(engine, dir.path(), &meta.address));
+    let mut served = start(IoEngineSetting::Threads).await;
+    let whom = Whom::of(&meta).await;
+    for (fill, reader) in [(1, IoEngineSetting::IoUring), (2, IoEngineSetting::Threads)] {
+        let blocks = range(u32::from(fill) * 300, 256);
+        let response = Client::attached(served.address, whom, 1).write(1, fill.into(), blocks, fill);
+        assert!(matches!(response, Message::Durable(_)), "{response:?}");
+        served.running.stop().await;
+        served = start(reader).await;
+        assert_eq!(Client::attached(served.address, whom, 1).read(1, blocks), [fill; 256]);
+    }
+    served.running.stop().await;
 }

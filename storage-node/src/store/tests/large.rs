@@ -11,7 +11,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 
 use super::rig::*;
-use crate::driver::{BareDevice, DeviceFile, DevicePath};
+use crate::driver::{BareDevice, DeviceFile, DevicePath, IoEngineSetting};
 use crate::store::format::checkpoint_header::{CheckpointHeader, HeaderSlot};
 use crate::store::inspect::{InspectOptions, inspect};
 use crate::store::limits::MAP_PAGE_BLOCKS;
@@ -126,7 +126,7 @@ fn a_sparse_file_is_written_near_its_end_by_the_real_driver_and_read_back() {
         create_size: None,
         volatile_cache: None,
     };
-    let mut device = BareDevice::new(DeviceFile::open(&path).unwrap()).unwrap();
+    let mut device = BareDevice::new(DeviceFile::open(&path).unwrap(), IoEngineSetting::Auto).unwrap();
     assert_eq!(device.format(params()).unwrap().blocks, BLOCKS);
     (file.write_all_at(&header_near_end(), SLOT.place().0 * BLOCK_BYTES as u64)).unwrap();
     let mut store = device.open(StoreLimits::default()).unwrap();

@@ -29,8 +29,6 @@ pub mod disk;
 mod fs;
 pub mod media;
 pub mod rules;
-#[cfg(test)]
-mod tests;
 
 use std::io;
 use std::ops::Range;

@@ -24,7 +24,7 @@ pub(super) fn failure_of(path: &Path, error: &DeviceError) -> Failure {
     let kind = match error {
         DeviceError::Missing | DeviceError::NoDisk | DeviceError::Kind(_) => Kind::NotFound,
         DeviceError::InUse => Kind::Occupied,
-        DeviceError::TooSmall { .. } | DeviceError::NoDirectIo | DeviceError::Sectors(_) => Kind::Refused,
+        DeviceError::TooSmall { .. } | DeviceError::Sectors(_) => Kind::Refused,
         DeviceError::Io { .. } => Kind::Failed,
     };
     Failure::new(kind, format!("can't use the device {}: {error}", path.display()))

@@ -241,6 +241,7 @@ fn show(global: &Global, device: &Device) -> Result<(), Failure> {
     table.row(["model", or_dash(&device.model)]);
     table.row(["serial", or_dash(&device.serial)]);
     table.row(["medium", or_dash(&device.medium)]);
+    table.row(["I/O engine", or_dash(&device.io_engine)]);
     table.row(["weight", &device.weight.to_string()]);
     let measured = device
         .measured_iops

@@ -6,6 +6,7 @@ use cairn_meta::Bootstrap;
 use cairn_meta::backup::Backup;
 use cairn_ops::{Failure, Kind};
 use cairn_proto::keys::ClusterKey;
+use cairn_proto::shell::quote_path;
 use cairn_trust::{Credential, Role, random, whole_file};
 use serde_json::json;
 
@@ -72,9 +73,11 @@ pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
         || {
             format!(
                 "{dir} is ready for the recovery\n\
-             1. start the server: cairn serve meta --dir {dir} --listen {address} --credential {path}\n\
+             1. start the server: cairn serve meta --dir {dir_argument} --listen {address} --credential {path_argument}\n\
              2. {hosts}\n\
-             3. see the nodes report: cairn meta recover status --credential {path}\n"
+             3. see the nodes report: cairn meta recover status --credential {path_argument}\n",
+                dir_argument = quote_path(&dir),
+                path_argument = quote_path(&path)
             )
         },
     )

@@ -111,13 +111,6 @@ fn remembering(dir: &Path, first_port: u16) {
 #[test]
 fn a_directory_that_can_not_be_used_is_refused_with_message() {
     let dir = tempfile::tempdir().unwrap();
-    let long = dir.path().join("x".repeat(100));
-    let text = refused(&long, &[], 2);
-    assert!(
-        text.contains("the system allows 107") && text.contains("shorter path"),
-        "{text}"
-    );
-    assert!(!long.exists());
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();
     let text = refused(&file, &[], 1);

@@ -1,11 +1,14 @@
+//! The FUSE device that injects disk faults. Mounting it needs root or `fusermount3`, so these are no quick tests.
+
 use std::fs::{File, OpenOptions};
+use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairn_testkit::inject::shim::{Effect, Kind, Rule, Shim};
+use cairn_testkit::{tools, wait};
 use rustix::fs::OFlags;
-
-use super::*;
-use crate::{tools, wait};
 
 const BYTES: u64 = 16 << 20;
 const BOUND: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! The io_uring of a device: what is in flight, and who owns its memory meanwhile.
+//! The engine `io_uring`: one ring, and the table that owns the memory of its operations in flight.
 //!
 //! All of the crate's `unsafe` is here. The argument is always the same: every address that the kernel is given points
 //! into memory that an entry of the in-flight table owns, that memory does not move while the entry is in the table (it
@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,14 +19,12 @@ use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskOp, DiskToken};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
-use cairn_wire::busy_poll::BusyPoll;
-use cairn_wire::clock;
-use cairn_wire::file_lock::DeviceLock;
 use io_uring::{IoUring, opcode, squeue, types};
 use slab::Slab;
 
-use super::connection::Target;
-use super::limits::{RING_COMPLETIONS, RING_ENTRIES};
+use super::{Completion, SystemCalls};
+use crate::driver::connection::Target;
+use crate::driver::limits::{RING_COMPLETIONS, RING_ENTRIES};
 use crate::host::ConnId;
 
 const EIO: i32 = 5;
@@ -66,7 +65,7 @@ enum InFlight {
     Read {
         since: Time,
         token: DiskToken,
-        file: Rc<OwnedFd>,
+        file: Arc<OwnedFd>,
         at: u64,
         buf: BlockBuf,
         done: usize,
@@ -74,7 +73,7 @@ enum InFlight {
     Write {
         since: Time,
         token: DiskToken,
-        file: Rc<OwnedFd>,
+        file: Arc<OwnedFd>,
         at: u64,
         buffers: Vec<Bytes>,
         vectors: Vec<IoVec>,
@@ -85,7 +84,7 @@ enum InFlight {
     Flush {
         since: Time,
         token: DiskToken,
-        _file: Rc<OwnedFd>,
+        _file: Arc<OwnedFd>,
     },
     Receive {
         conn: ConnId,
@@ -105,18 +104,6 @@ enum InFlight {
     },
 }
 
-/// Something has ended.
-pub(super) enum Completion {
-    /// An operation of the device.
-    Disk(DiskDone),
-    /// So many bytes came in; zero at the end of the stream.
-    Received(ConnId, Target, io::Result<usize>),
-    /// So many bytes went out.
-    Sent(ConnId, io::Result<usize>),
-    /// Another thread has something to say.
-    Woken,
-}
-
 /// An io_uring with its in-flight table.
 pub(super) struct Ring {
     ring: IoUring,
@@ -125,7 +112,6 @@ pub(super) struct Ring {
     overflow: VecDeque<squeue::Entry>,
     /// Calls of `io_uring_enter`.
     enters: u64,
-    lock: Option<DeviceLock>,
 }
 
 impl Ring {
@@ -139,23 +125,25 @@ impl Ring {
             .setup_cqsize(RING_COMPLETIONS)
             .build(RING_ENTRIES)
             .or_else(|_| IoUring::builder().setup_cqsize(RING_COMPLETIONS).build(RING_ENTRIES))?;
-        Ok(Ring {
+        if !ring.params().is_feature_ext_arg() {
+            return Err(io::Error::other("waiting with a timeout needs Linux 5.11 or later"));
+        }
+        let mut ring = Ring {
             ring,
             in_flight: Slab::with_capacity(64),
             overflow: VecDeque::new(),
             enters: 0,
-            lock: None,
-        })
+        };
+        // A seccomp profile may allow `io_uring_setup` and still block `io_uring_enter`.
+        ring.submit_and_wait(Duration::ZERO)?;
+        Ok(ring)
     }
 
-    /// The device is unlocked when the ring goes, or when what is in flight then has ended.
-    pub(super) fn keep_lock(&mut self, lock: DeviceLock) {
-        self.lock = Some(lock);
-    }
-
-    /// How often the kernel was called, with `io_uring_enter`.
-    pub(super) fn enters(&self) -> u64 {
-        self.enters
+    pub(super) fn system_calls(&self) -> SystemCalls {
+        SystemCalls {
+            io_uring_enter: self.enters,
+            ..SystemCalls::default()
+        }
     }
 
     /// Operations that have not ended.
@@ -163,8 +151,7 @@ impl Ring {
         self.in_flight.len()
     }
 
-    /// Since when the device has owed an answer; `None` if it owes none.
-    pub(super) fn disk_owes_since(&self) -> Option<Time> {
+    pub(super) fn oldest_disk_operation(&self) -> Option<Time> {
         let since = |(_, operation): (usize, &InFlight)| match operation {
             InFlight::Read { since, .. } | InFlight::Write { since, .. } | InFlight::Flush { since, .. } => {
                 Some(*since)
@@ -175,7 +162,7 @@ impl Ring {
     }
 
     /// Gives an operation to the device.
-    pub(super) fn disk(&mut self, now: Time, file: &Rc<OwnedFd>, op: DiskOp) {
+    pub(super) fn disk(&mut self, now: Time, file: &Arc<OwnedFd>, op: DiskOp) {
         let (since, file) = (now, file.clone());
         let byte = |at: DeviceBlock| at.0 * BLOCK_BYTES as u64;
         match op {
@@ -282,9 +269,9 @@ impl Ring {
         }
     }
 
-    /// Whether something has ended, or would if the kernel were asked, without a call of it.
-    pub(super) fn has_news(&mut self) -> bool {
-        self.ring.submission().taskrun() || !self.ring.completion().is_empty()
+    /// Whether a completion is queued, or the next wait would post one. This makes no system call.
+    pub(super) fn has_completions(&mut self) -> io::Result<bool> {
+        Ok(self.ring.submission().taskrun() || !self.ring.completion().is_empty())
     }
 
     /// Gives the kernel what is queued, and waits until something has ended or so much time has passed.
@@ -315,27 +302,6 @@ impl Ring {
                 Err(error) => Err(error),
             };
         }
-    }
-
-    /// Waits until something has ended, for at most so long: awake while that has been worth it lately, then asleep.
-    pub(super) fn wait(
-        &mut self,
-        busy_poll: &mut BusyPoll,
-        began: Time,
-        most: Duration,
-        requests: usize,
-    ) -> io::Result<()> {
-        if most.is_zero() {
-            return self.submit_and_wait(most);
-        }
-        let window = busy_poll.window(began, requests).min(most);
-        if !window.is_zero() {
-            self.submit()?;
-        }
-        let now = busy_poll.look(began, window, || Ok(self.has_news()))?;
-        self.submit_and_wait(most.saturating_sub(now.saturating_since(began)))?;
-        busy_poll.waited(clock::now().saturating_since(began));
-        Ok(())
     }
 
     /// What has ended next.
@@ -390,14 +356,8 @@ impl Ring {
 
 impl Drop for Ring {
     fn drop(&mut self) {
-        // What is still in flight may be written to by the kernel after the ring is closed: its memory is given up. Its
-        // files are closed: the kernel has them open for as long as it is at them, and begins nothing more. So a device
-        // is locked until the last operation is over, and no longer.
-        if self.disk_owes_since().is_some()
-            && let Some(lock) = self.lock.take()
-        {
-            lock.leave_to_kernel();
-        }
+        // The kernel may write to the buffers of operations in flight after the ring is closed, so they are leaked.
+        // Their files can be closed: the kernel holds its own references, and starts nothing more.
         if !self.in_flight.is_empty() {
             tracing::debug!(operations = self.in_flight.len(), "leaving operations in flight");
             self.in_flight.drain().for_each(InFlight::give_up);
@@ -444,7 +404,7 @@ fn advance(buffers: &mut Vec<Bytes>, mut count: usize) {
 
 /// The submission entry of an operation, with addresses into what the operation owns.
 fn entry_of(operation: &mut InFlight) -> squeue::Entry {
-    let fd = |fd: &Rc<OwnedFd>| types::Fd(fd.as_raw_fd());
+    let fd = |fd: &OwnedFd| types::Fd(fd.as_raw_fd());
     match operation {
         InFlight::Read {
             file, at, buf, done, ..
@@ -524,119 +484,6 @@ pub(crate) fn replace_file(descriptor: std::os::fd::RawFd, by: &std::fs::File) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn wait(ring: &mut Ring) -> Completion {
-        for _ in 0..100 {
-            if let Some(completion) = ring.completion() {
-                return completion;
-            }
-            ring.submit_and_wait(Duration::from_millis(100)).unwrap();
-        }
-        panic!("nothing has ended");
-    }
-
-    fn disk(ring: &mut Ring) -> Result<Bytes, DiskError> {
-        match wait(ring) {
-            Completion::Disk(done) => done.result,
-            _ => panic!("something else has ended"),
-        }
-    }
-
-    #[test]
-    fn what_is_written_is_read_and_the_end_of_a_file_is_an_error() {
-        let file = Rc::new(OwnedFd::from(tempfile::tempfile().unwrap()));
-        let mut ring = Ring::new().unwrap();
-        let token = DiskToken(1);
-        let buffers = vec![
-            BlockBuf::copied_from(&[1; BLOCK_BYTES]).freeze(),
-            BlockBuf::copied_from(&[2; 2 * BLOCK_BYTES]).freeze(),
-        ];
-        let at = DeviceBlock(5);
-        ring.disk(
-            Time::ZERO,
-            &file,
-            DiskOp::Write {
-                token,
-                at,
-                buffers,
-                durable: false,
-            },
-        );
-        disk(&mut ring).unwrap();
-        ring.disk(Time::ZERO, &file, DiskOp::Flush { token });
-        disk(&mut ring).unwrap();
-        ring.disk(Time::ZERO, &file, DiskOp::Read { token, at, blocks: 3 });
-        let read = disk(&mut ring).unwrap();
-        assert_eq!((read[0], read[BLOCK_BYTES], read.len()), (1, 2, 3 * BLOCK_BYTES));
-        ring.disk(Time::ZERO, &file, DiskOp::Read { token, at, blocks: 4 });
-        assert_eq!(disk(&mut ring).unwrap_err().errno, EIO);
-        assert_eq!(ring.in_flight(), 0);
-    }
-
-    #[test]
-    fn a_device_that_does_not_answer_owes_an_answer() {
-        // A socket answers a read when something was written to the other one.
-        let (device, mut other) = std::os::unix::net::UnixStream::pair().unwrap();
-        let (device, at) = (Rc::new(OwnedFd::from(device)), DeviceBlock(0));
-        let mut ring = Ring::new().unwrap();
-        assert_eq!(ring.disk_owes_since(), None);
-        for (now, blocks) in [(5, 1), (7, 1)] {
-            let token = DiskToken(now);
-            ring.disk(Time::from_nanos(now), &device, DiskOp::Read { token, at, blocks });
-        }
-        ring.submit_and_wait(Duration::from_millis(1)).unwrap();
-        assert!(ring.completion().is_none());
-        assert_eq!(ring.disk_owes_since(), Some(Time::from_nanos(5)));
-        std::io::Write::write_all(&mut other, &[0; 2 * BLOCK_BYTES]).unwrap();
-        disk(&mut ring).unwrap();
-        disk(&mut ring).unwrap();
-        assert_eq!(ring.disk_owes_since(), None);
-    }
-
-    /// Else nobody could open the device, or listen at the port, before the process ends.
-    #[test]
-    fn a_ring_that_goes_away_keeps_nothing_open() {
-        let (device, mut other) = std::os::unix::net::UnixStream::pair().unwrap();
-        let device = Rc::new(OwnedFd::from(device));
-        let mut ring = Ring::new().unwrap();
-        let (token, at) = (DiskToken(1), DeviceBlock(0));
-        ring.disk(Time::ZERO, &device, DiskOp::Read { token, at, blocks: 1 });
-        ring.submit_and_wait(Duration::from_millis(1)).unwrap();
-        assert_eq!(ring.in_flight(), 1);
-        drop((ring, device));
-        other.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        let end = std::io::Read::read_to_end(&mut other, &mut Vec::new());
-        assert_eq!(end.expect("it is closed"), 0);
-    }
-
-    #[test]
-    fn more_than_the_queue_holds_is_kept() {
-        let file = Rc::new(OwnedFd::from(tempfile::tempfile().unwrap()));
-        let mut ring = Ring::new().unwrap();
-        let count = u64::from(RING_ENTRIES) * 3;
-        for i in 0..count {
-            let (token, at) = (DiskToken(i), DeviceBlock(i));
-            let buffers = vec![BlockBuf::copied_from(&i.to_le_bytes()).freeze()];
-            ring.disk(
-                Time::ZERO,
-                &file,
-                DiskOp::Write {
-                    token,
-                    at,
-                    buffers,
-                    durable: false,
-                },
-            );
-        }
-        for _ in 0..count {
-            disk(&mut ring).unwrap();
-        }
-        let calls = ring.enters();
-        assert!(
-            (3..=count).contains(&calls),
-            "{calls} calls for three queues of operations"
-        );
-    }
 
     #[test]
     fn writes_that_stop_anywhere_go_on_from_there() {

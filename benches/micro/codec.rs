@@ -1,4 +1,5 @@
-//! What the data plane costs per frame before any I/O: block checksums, encoding and decoding of a write.
+//! Microbenchmarks of the data plane's CPU cost per frame, without I/O: block checksums, and encoding and decoding a
+//! write.
 
 #![allow(
     missing_docs,

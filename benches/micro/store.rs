@@ -1,5 +1,5 @@
-//! What the store and the replication core cost per operation on devices that do nothing, and the CRC of a metadata
-//! block.
+//! Microbenchmarks of the CPU cost per operation of the store and the replication core on no-op devices, and of the CRC
+//! of a metadata block.
 
 #![allow(
     missing_docs,

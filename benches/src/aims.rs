@@ -1,5 +1,5 @@
-//! What Cairn aims at beside its peers, and whether a run of the fio matrix met it. An aim whose peer was not measured
-//! says so.
+//! Cairn's performance goals relative to other storage systems, and whether a run of the fio matrix met them. A goal
+//! whose comparison system was not measured is reported as such.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,7 @@ use crate::matrix::Sample;
 use crate::store::stats::Spread;
 use crate::targets::Kind;
 
-/// One aim.
+/// One performance goal: a bound on one measurement of one benchmark case.
 struct Aim {
     case: &'static str,
     what: Figure,

@@ -1,4 +1,5 @@
-//! How much longer attaching takes with TLS. A volume is attached at its first write, so that write is timed.
+//! Measures how much longer attaching a volume takes with TLS. A volume is attached on its first write, so that write
+//! is timed.
 
 use std::time::{Duration, Instant};
 

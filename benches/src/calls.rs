@@ -1,4 +1,4 @@
-//! What an I/O asks of the kernel: how often threads are woken for it, and which system calls are made.
+//! Measures the kernel work per I/O: how often threads are woken, and which system calls are made.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ const TOLD_AFTER: Duration = Duration::from_millis(600);
 /// The kernel's own threads for a process's ring are called so.
 const WORKER: &str = "iou-";
 
-/// Threads that slept and were woken, up to a moment: of each thread, with the name under which it is added to others.
+/// Cumulative wake-up count of each thread at one point in time, with the name under which the thread is aggregated.
 #[derive(Debug)]
 pub struct WakeUps(BTreeMap<(i32, i32), (String, u64)>);
 
@@ -57,7 +57,7 @@ impl WakeUps {
     }
 }
 
-/// System calls of a cluster's threads that serve I/O, up to a moment, by process and call.
+/// Cumulative system call counts of a cluster's I/O threads at one point in time, by process and call.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct SystemCalls(BTreeMap<String, f64>);
 
@@ -135,7 +135,7 @@ pub fn settle() {
     std::thread::sleep(TOLD_AFTER);
 }
 
-/// What an I/O asks of the kernel, by process.
+/// Thread wake-ups and system calls per I/O, by process.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct CallsPerIo {
     /// Threads that slept and were woken.

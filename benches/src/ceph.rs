@@ -1,6 +1,6 @@
-//! Ceph as a peer: one monitor, one manager and three BlueStore OSDs on files in one directory, all on loopback and
-//! without authentication, three replicas of all. Its writes are durable when answered. Needs Debian's packages ceph-mon,
-//! ceph-mgr, ceph-osd and ceph-common, and root.
+//! Runs a Ceph cluster for comparison: one monitor, one manager and three BlueStore OSDs on files in one directory, on
+//! loopback, without authentication, and with three replicas. Writes are durable when acknowledged. Requires root, and
+//! the Debian packages ceph-mon, ceph-mgr, ceph-osd and ceph-common.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ const OSD_STARTS_MAX: u32 = 5;
 /// The image that is measured.
 const IMAGE: &str = "bench";
 
-/// A running cluster; dropping it ends its processes and removes its files.
+/// A running Ceph cluster. Dropping it stops its processes and removes its files.
 #[derive(Debug)]
 pub struct Ceph {
     // In this order: the processes end before their files go.

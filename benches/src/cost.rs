@@ -1,4 +1,4 @@
-//! What an I/O costs: busy time of the machine and of each process, and where its time goes.
+//! Measures the cost of an I/O: CPU time of the machine and of each process, and a breakdown of the latency by stage.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,10 +9,10 @@ use cairn_testkit::scrape;
 /// Ticks a second of the times in `/proc/PID/stat`: the same on every Linux.
 const TICKS_PER_S: f64 = 100.0;
 
-/// A process that is looked at, with the name under which its time is added to others'.
+/// A monitored process: the name under which its CPU time is aggregated, and its process id.
 pub type Role = (&'static str, i32);
 
-/// CPU time up to a moment.
+/// Cumulative CPU time of the machine, the monitored processes and the load generator at one point in time.
 #[derive(Debug)]
 pub struct Cpu {
     machine: Machine,
@@ -76,7 +76,7 @@ fn process_us(path: &str, skip: usize) -> f64 {
     ticks.filter_map(|field| field.parse::<f64>().ok()).sum::<f64>() * 1e6 / TICKS_PER_S
 }
 
-/// The machine's time as `/proc/stat` counts it: busy and all of it, in ticks of all CPUs.
+/// The machine's busy and total time from `/proc/stat`, in ticks summed over all CPUs.
 #[derive(Debug)]
 struct Machine {
     busy: f64,
@@ -115,7 +115,7 @@ fn processors(stat: &str) -> usize {
     lines.take_while(|line| line.starts_with("cpu")).count()
 }
 
-/// Sums and counts of the export's histograms at a moment.
+/// Sum and sample count of each of the export's latency histograms at one point in time.
 #[derive(Clone, Debug)]
 pub struct Counted(BTreeMap<&'static str, (f64, f64)>);
 
@@ -130,7 +130,8 @@ const HISTOGRAMS: [(&str, &str, &str); 7] = [
     ("flush", "cairn_client_device_stage_seconds", "stage=\"flush\""),
 ];
 
-/// Mean microseconds that an I/O spends in each part of its way, all parts together as long as the load saw it take.
+/// Mean time in microseconds that an I/O spends in each stage. The stages add up to the latency that the load generator
+/// saw.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Stages {
     /// The load's own, its socket, and the export's decoding and encoding.

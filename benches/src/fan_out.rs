@@ -1,4 +1,4 @@
-//! The least that an export must do for a large write: send it to three sockets.
+//! Measures a lower bound on an export's CPU cost for a large write: just sending the data to three sockets.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::UnixStream;

@@ -1,11 +1,16 @@
 #![doc = include_str!("../DESIGN.md")]
+//! # Reading order
 //!
-//! Reading order: [`targets`] brings up what is measured, [`ceph`] the peer that takes most of it; [`matrix`] runs the
-//! cases, [`cost`] and [`calls`] say what they cost, [`report`] makes table and JSON, [`aims`] says what was aimed at
-//! and whether it was met. [`library`] runs the cases without NBD. [`scale`] is what an idle cluster costs, and what an
-//! I/O costs as work grows. [`stall`] and [`rebuild`] are what guests feel of failures and of their repair. [`store`]
-//! is the store of one device beside the device itself; [`path`] all that is computed for an I/O, in one process and
-//! without I/O. [`size`] is a cluster with a terabyte on each device.
+//! - [`targets`] starts the systems under test, and [`ceph`] the most elaborate of the systems that Cairn is compared
+//!   with.
+//! - [`matrix`] runs the fio cases. [`cost`] and [`calls`] measure their CPU time and system calls, [`report`] prints
+//!   the table and the JSON, and [`aims`] checks the results against the performance goals.
+//! - [`library`] runs the same cases without NBD.
+//! - [`scale`] measures the cost of an idle cluster, and the cost per I/O as the cluster's workload grows.
+//! - [`stall`] and [`rebuild`] measure how failures and their repair affect guests.
+//! - [`store`] compares the store of one device with the raw device.
+//! - [`path`] measures all computation for an I/O, in one process and without real I/O.
+//! - [`size`] measures a cluster with a terabyte on each device.
 
 #![allow(clippy::disallowed_methods, reason = "this crate measures real time")]
 

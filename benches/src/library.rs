@@ -1,4 +1,5 @@
-//! A volume through the library, without NBD: the cases of the matrix in a closed loop in this process.
+//! Benchmarks a volume through the client library, without NBD, by running the matrix cases in a closed loop in this
+//! process.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ const TOUCH_EVERY: u64 = 64 << 20;
 /// How long an operation of 4 KiB may take while nothing is measured.
 const TOUCH_BOUND: Duration = Duration::from_secs(60);
 
-/// A volume that this process has opened.
+/// A volume that this process has opened through the client library.
 #[derive(Debug)]
 pub struct Library {
     volume: Arc<Volume>,
@@ -143,7 +144,7 @@ pub fn load(write: bool, random: bool, bytes: u32, depth: usize, span_bytes: u64
     }
 }
 
-/// The operations of one load.
+/// The operations in flight for one workload on a library volume.
 struct Driving<'a> {
     library: &'a Library,
     /// The byte at which the load's span begins.

@@ -1,4 +1,4 @@
-//! How exact the limits of a volume are: fio over NBD, and libblkio over vhost-user.
+//! Measures how accurately a volume's QoS limits are enforced, with fio over NBD and with libblkio over vhost-user.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

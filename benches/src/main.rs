@@ -1,4 +1,4 @@
-//! The command of the benches.
+//! Command-line entry point of the benchmarks.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

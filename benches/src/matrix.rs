@@ -1,5 +1,5 @@
-//! The fio matrix: the same cases on every target, in turn within each round, so that what drifts on the machine drifts
-//! for all of them.
+//! The fio matrix: runs the same cases on every target. The targets take turns within each round, so that drift in the
+//! machine's performance affects all of them equally.
 
 use std::fs;
 use std::io::Write;
@@ -25,7 +25,7 @@ const CASE_GRACE: Duration = Duration::from_secs(60);
 /// How long writing the whole span may take.
 const FILL_BOUND: Duration = Duration::from_secs(1800);
 
-/// What to run.
+/// Options for a run of the fio matrix.
 #[derive(Clone, Debug)]
 pub struct MatrixOptions {
     /// How often every case runs on every target.
@@ -52,7 +52,7 @@ pub struct MatrixOptions {
     pub json: Option<PathBuf>,
 }
 
-/// One case of the matrix.
+/// One workload of the fio matrix: access pattern, block size and queue depth.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Case {
     /// Its name.
@@ -102,7 +102,7 @@ impl Case {
     }
 }
 
-/// What one case gave on one target in one round.
+/// The measurements of one case on one target in one round.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Sample {
     /// Which case.

@@ -1,7 +1,8 @@
-//! What a guest feels of its live migration: between two exports over vhost-user, beside the same on a raw file.
+//! Measures how live migration affects a guest: between two exports over vhost-user, compared with the same migration
+//! on a raw file.
 //!
-//! The guest's CPUs are emulated, so QEMU itself causes much of the dip and of the pause.
-//! The run on a raw file shows how much.
+//! The guest's CPUs are emulated, so QEMU itself causes much of the throughput dip and of the pause. The run on a raw
+//! file shows how much.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -49,7 +50,7 @@ pub struct MigrateOptions {
     pub cairn: Option<PathBuf>,
 }
 
-/// What one migration gave.
+/// The throughput dip and the pause that a guest saw during one live migration.
 #[derive(Clone, Copy, Debug)]
 struct Felt {
     /// The guest's rate while its memory is copied, as a part of its rate before.

@@ -1,4 +1,5 @@
-//! How one device is shared: the real host and store on a file, with senders in the same thread instead of a network.
+//! Measures how competing volumes share one device. Runs the real `DeviceHost` and store on a file, with senders in the
+//! same thread instead of a network.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -53,7 +54,7 @@ pub struct NeighboursOptions {
     pub dir: Option<PathBuf>,
 }
 
-/// What the sender of one volume keeps in flight.
+/// The workload that one volume's sender keeps in flight.
 #[derive(Clone, Copy)]
 struct Load {
     class: Class,
@@ -183,14 +184,14 @@ fn with_floor(device: &mut Device, options: &NeighboursOptions) -> anyhow::Resul
     Ok(())
 }
 
-/// Answered requests.
+/// Latencies and block count of the completed requests.
 #[derive(Default)]
 struct Tally {
     latencies: Latencies,
     blocks: u64,
 }
 
-/// Sender `n` has connection `n` and volume `n + 1`.
+/// The device under test, with its requests in flight. Sender `n` uses connection `n` and volume `n + 1`.
 struct Device {
     host: DeviceHost,
     disk: BareDevice,

@@ -1,4 +1,5 @@
-//! What a backup to MinIO costs: in CPU time beside an export through `zstd -3`, and for the volume's guest.
+//! Measures the cost of a backup to MinIO: its CPU time compared with an export piped through `zstd -3`, and its impact
+//! on the volume's guest.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};

@@ -1,4 +1,5 @@
-//! What guests feel of a rebuild: random writes at depth 4 before a node is lost, and while its replicas are made anew.
+//! Measures how a rebuild affects guests: random writes at queue depth 4 before a node is lost, and while its replicas
+//! are rebuilt.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -23,7 +24,7 @@ const BOUND: Duration = Duration::from_secs(120);
 /// How long a rebuild may take.
 const REBUILD_BOUND: Duration = Duration::from_secs(480);
 
-/// What to measure.
+/// Options for the rebuild benchmark.
 #[derive(Clone, Debug)]
 pub struct RebuildOptions {
     /// Bytes of the volume, written in full before.

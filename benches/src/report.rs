@@ -1,4 +1,4 @@
-//! The figures as a table of ratios for people, and as JSON for programs.
+//! Formats the results of the fio matrix as a human-readable table of ratios, and as JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -1,4 +1,4 @@
-//! What an idle cluster costs, and whether the cost of an I/O stays the same as work grows: with a thousand volumes
+//! Measures the cost of an idle cluster, and whether the cost per I/O stays constant at scale: with a thousand volumes
 //! instead of one, and on a volume a hundred times as large.
 
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ const SETTLE: Duration = Duration::from_secs(5);
 /// How long anything may take.
 const BOUND: Duration = Duration::from_secs(1800);
 
-/// What to measure.
+/// Options for the scaling benchmark.
 #[derive(Clone, Debug)]
 pub struct ScaleOptions {
     /// How often each case runs on each cluster.
@@ -51,7 +51,7 @@ pub struct ScaleOptions {
     pub cairn: Option<PathBuf>,
 }
 
-/// A cluster with a volume that is written in full, and connections that hold others.
+/// A cluster with one completely written volume, and connections that keep other volumes attached.
 struct Grown {
     name: String,
     dev: Dev,
@@ -115,7 +115,7 @@ pub fn run(options: &ScaleOptions) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What random I/O gave and took in one round.
+/// Throughput and CPU cost of random I/O in one round.
 #[derive(Clone, PartialEq, Debug)]
 struct Cost {
     /// Operations a second.

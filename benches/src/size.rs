@@ -1,4 +1,5 @@
-//! A cluster at a user's size, on hollow devices: a full volume of 1 TiB beside one of 1 GiB.
+//! Benchmarks a cluster at production size, comparing a full 1 TiB volume with a 1 GiB one. Uses hollow devices: sparse
+//! files with a real index but no data.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
-//! What guests feel when something fails: the longest time that any I/O takes, over NBD, on a cluster of real
-//! processes.
+//! Measures how failures affect guests: the maximum latency of any I/O over NBD, on a cluster of real processes.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -46,7 +45,7 @@ const WRITE_BACK_EVERY: Duration = Duration::from_millis(500);
 /// How long the cluster may take to be well before the next fault.
 const WELL_BOUND: Duration = Duration::from_secs(120);
 
-/// What to measure.
+/// Options for the benchmark of I/O stalls during faults.
 #[derive(Clone, Debug)]
 pub struct StallOptions {
     /// Seconds of each run.
@@ -106,9 +105,9 @@ const FAULTS: [(&str, Act); 9] = [
 
 type Act = fn(&mut World) -> anyhow::Result<()>;
 
-/// Has what a shim keeps written to the disk evenly. The shim does not flush it, so that the kernel would write all of
-/// it when it is 30 s old, hundreds of MiB at once: everybody on the same disk then waits for as long as 300 ms, which
-/// is not what is measured here.
+/// A background thread that regularly syncs the file behind a fault-injection shim, which never flushes that file
+/// itself. Otherwise the kernel would write back hundreds of MiB at once after 30 s, stalling everything on the disk
+/// for up to 300 ms and distorting the measurement.
 struct WrittenBack {
     stop: Option<mpsc::Sender<()>>,
     thread: Option<JoinHandle<()>>,

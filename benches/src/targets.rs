@@ -1,4 +1,5 @@
-//! What is measured: each brought up on fresh files in one directory, so that all of them use the same device.
+//! Starts the systems under test. Each runs on new files in the same directory, so that all of them use the same
+//! device.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -104,7 +105,7 @@ impl Kind {
     }
 }
 
-/// One target that is up; dropping it ends its processes and removes its files.
+/// A running system under test. Dropping it stops its processes and removes its files.
 #[derive(Debug)]
 pub struct Up {
     /// Which.

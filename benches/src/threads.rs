@@ -1,4 +1,5 @@
-//! Two busy volumes on two threads of an export, beside the same on one thread. The devices are in memory.
+//! Compares two busy volumes on two threads of an export with the same volumes on one thread. The devices are in
+//! memory.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

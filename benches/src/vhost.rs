@@ -1,4 +1,5 @@
-//! A volume over vhost-user-blk, without a guest: the cases of the matrix in a closed loop in this process.
+//! Benchmarks a volume over vhost-user-blk, without a guest, by running the matrix cases in a closed loop in this
+//! process.
 
 use std::path::Path;
 use std::time::Duration;

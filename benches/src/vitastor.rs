@@ -1,7 +1,9 @@
-//! Vitastor 3 as a peer: one etcd and three OSDs on files in one directory, all on loopback, three replicas of all.
+//! Runs a Vitastor 3 cluster for comparison: one etcd and three OSDs on files in one directory, on loopback, with three
+//! replicas.
 //!
-//! It runs as on drives with power-loss protection, so it is measured on memory only. It needs `etcd`, `etcdctl` and
-//! `vitastor-osd` in `PATH`, and `libfio_vitastor.so` for exactly the installed fio where the loader finds libraries.
+//! It is configured as for drives with power-loss protection, so it is measured only on memory-backed files. It needs
+//! `etcd`, `etcdctl` and `vitastor-osd` in `PATH`, and a `libfio_vitastor.so` built for exactly the installed fio
+//! version on the library search path.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,7 +32,7 @@ const DATA_OFFSET: u64 = META_OFFSET + (256 << 20);
 /// How long all placement groups may take to be active.
 const READY_BOUND: Duration = Duration::from_secs(60);
 
-/// A running cluster; dropping it ends its processes and removes its files.
+/// A running Vitastor cluster. Dropping it stops its processes and removes its files.
 #[derive(Debug)]
 pub struct Vitastor {
     // In this order: the processes end before their files go.

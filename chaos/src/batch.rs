@@ -1,4 +1,4 @@
-//! Many seeds, on as many threads as the machine has CPUs. What one seed does stays within its thread.
+//! Runs many seeds in parallel, by default on one thread per CPU. Each seed runs entirely on one thread.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -10,7 +10,7 @@ pub const FAILURES_MAX: usize = 10;
 /// How often somebody is told how far a batch is.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What seeds to run.
+/// The range of seeds to run in a batch, with its time limit and thread count.
 #[derive(Clone, Copy, Debug)]
 pub struct Seeds {
     /// The first.
@@ -23,9 +23,9 @@ pub struct Seeds {
     pub threads: Option<usize>,
 }
 
-/// What comes of a batch: the outcomes of its seeds taken together.
+/// Accumulator for the results of a batch of seeds.
 pub trait Tally: Default {
-    /// What comes of one seed.
+    /// Result of running one seed.
     type Outcome: Send;
 
     /// Takes the outcome of one more seed.

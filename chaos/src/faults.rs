@@ -1,8 +1,9 @@
-//! The fault catalogue: what is injected, by whom, and what may be noticed. `chaos list` prints it.
+//! The fault catalogue: each fault, whether the simulator and the live tests inject it, and what a user may notice.
+//! `chaos list` prints it.
 
 use std::fmt;
 
-/// How far a fault can be injected in one of the two worlds.
+/// Whether a fault is injected in a given test environment (the simulator, or real processes).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Injected {
     /// It is.
@@ -23,7 +24,7 @@ impl fmt::Display for Injected {
     }
 }
 
-/// One fault.
+/// One entry of the fault catalogue.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
     /// Where it strikes.

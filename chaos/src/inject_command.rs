@@ -1,4 +1,5 @@
-//! `chaos proxy` and `chaos shim`: injectors as processes of their own. `chaos tell` tells them what to do.
+//! The commands `chaos proxy` and `chaos shim`, which run the network and disk fault injectors as standalone processes,
+//! and `chaos tell`, which controls them.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! `chaos live` and `chaos nightly`.
+//! Implements the commands `chaos live` and `chaos nightly`.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

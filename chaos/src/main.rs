@@ -1,4 +1,5 @@
-//! `chaos`: one command for each tool that breaks Cairn on purpose. DESIGN.md says which tool answers which question.
+//! The `chaos` command, with one subcommand for each of Cairn's fault-injection and verification tools. DESIGN.md
+//! explains when to use which tool.
 
 mod inject_command;
 mod live_command;

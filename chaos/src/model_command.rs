@@ -1,4 +1,5 @@
-//! `chaos model`: searches the model of the protocol, and leaves out its rules one by one.
+//! The `chaos model` command: runs the model checker on the protocol, and disables its rules one at a time to confirm
+//! that each is needed.
 
 #![allow(
     clippy::disallowed_methods,

@@ -1,4 +1,4 @@
-//! `chaos planted`.
+//! The `chaos planted` command, which checks that the tests with real processes detect deliberately planted bugs.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -31,7 +31,7 @@ pub(crate) struct PlantedArgs {
     place: PlaceArgs,
 }
 
-/// One line of the table.
+/// One row of the result table: a planted bug, and the outcomes of the runs with and without it.
 struct Row {
     hunt: &'static Hunt,
     /// How a run with the bug ended, and after how many seconds.

@@ -1,4 +1,4 @@
-//! The scenarios of `chaos live` that run at a user's size.
+//! The scenarios of `chaos live` that run at realistic production scale.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::live_command::{PlaceArgs, cluster_options, listen, new_dir};
 
-/// A scenario at size.
+/// Function that runs one large-scale scenario and records its measurements.
 pub(crate) type Play = fn(&SizeOptions, &mut Figures) -> Result<(), Failure>;
 
 /// Arguments of these scenarios.

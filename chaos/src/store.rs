@@ -1,10 +1,11 @@
-//! Proving the store alone: power is cut at every operation of many workloads, and of the recoveries from those cuts.
+//! Crash testing of the store in isolation: simulates a power failure at every operation of many workloads, and at
+//! every operation of the recoveries that follow.
 
 use cairn_storage_node::testing::store::crash::{CrashFailure, CrashRun, CrashTotals};
 
 use crate::batch::{Seeds, Tally, run_seeds};
 
-/// What came of them.
+/// Aggregated results of a batch of store crash tests.
 #[derive(Clone, Debug, Default)]
 pub struct StoreTotals {
     /// Seeds that ran.

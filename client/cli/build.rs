@@ -1,6 +1,8 @@
-//! Finds the commit for `cairn --version`: `CAIRN_COMMIT` names it, or else a release build asks git.
+//! Build script that finds the git commit shown by `cairn --version`. Uses `CAIRN_COMMIT` if set; otherwise a release
+//! build runs git.
 //!
-//! A debug build does not ask, so a new commit recompiles nothing there. Without git the version has no commit.
+//! A debug build does not run git, so that a new commit does not trigger a recompile. Without git, the version string
+//! has no commit.
 
 use std::env;
 use std::path::Path;
@@ -18,14 +20,15 @@ fn main() {
 }
 
 fn checked_out() -> Option<String> {
-    // An unpacked archive may lie in the repository of something else.
+    // Require our own `.git`: an unpacked source archive may sit inside an unrelated repository.
     if env::var("PROFILE").ok()? != "release" || !Path::new("../../.git").exists() {
         return None;
     }
     let branch = git(&["rev-parse", "--symbolic-full-name", "HEAD"])?;
     for name in ["HEAD", &branch] {
         let path = git(&["rev-parse", "--git-path", name])?;
-        // A packed branch gets its file with its next commit. Cargo takes a missing file for changed at each build.
+        // A branch in `packed-refs` has no ref file until its next commit. Cargo treats a missing file as changed on
+        // every build, so watch the nearest existing ancestor.
         let watched = Path::new(&path).ancestors().find(|path| path.exists())?;
         println!("cargo::rerun-if-changed={}", watched.display());
     }

@@ -1,4 +1,4 @@
-//! Generates the messages and services of `csi.proto`. It needs no `protoc`.
+//! Generates the Rust messages and gRPC services from `csi.proto`, without requiring `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=csi.proto");

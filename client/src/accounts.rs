@@ -1,26 +1,26 @@
-//! Users and groups of this host, by name.
+//! Resolves the names of this host's users and groups to numeric ids.
 
 use nix::unistd::{Group, User};
 
-/// The id of a group. A number stands for itself.
+/// Returns the id of the Unix group `name`. A numeric name is taken as the id itself.
 ///
 /// # Errors
-/// This host knows no such group. The words say what to do.
+/// This host has no such group. The message includes a hint for the user.
 pub fn group_id(name: &str) -> Result<u32, String> {
     let id = number(name).or_else(|| Some(Group::from_name(name).ok()??.gid.as_raw()));
     id.ok_or_else(|| format!("this host has no group `{name}`: `getent group` lists its groups"))
 }
 
-/// The id of a user. A number stands for itself.
+/// Returns the id of the Unix user `name`. A numeric name is taken as the id itself.
 ///
 /// # Errors
-/// This host knows no such user. The words say what to do.
+/// This host has no such user. The message includes a hint for the user.
 pub fn user_id(name: &str) -> Result<u32, String> {
     let id = number(name).or_else(|| Some(User::from_name(name).ok()??.uid.as_raw()));
     id.ok_or_else(|| format!("this host has no user `{name}`: `getent passwd` lists its users"))
 }
 
-/// The highest number is no id: to `chown` it means "change nothing".
+/// Parses a numeric user or group id. Rejects `u32::MAX`, which `chown` treats as "leave unchanged".
 fn number(text: &str) -> Option<u32> {
     text.parse().ok().filter(|id| *id != u32::MAX)
 }

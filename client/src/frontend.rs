@@ -1,15 +1,18 @@
-//! The way in for guests: NBD, vhost-user, the library, and whatever comes next.
+//! The interface for protocols through which guests reach a volume, such as NBD, vhost-user and the library.
 //!
-//! A [`Frontend`] owns one connection or one listener, and borrows the rest through its [`Context`]. It runs on a
-//! thread of the [driver](crate::driver), so it must never block. A connection goes through these steps:
+//! A [`Frontend`] owns one connection or one listener, and accesses everything else through its [`Context`]. It runs on
+//! a thread of the [driver](crate::driver), so it must never block. A connection goes through these steps:
 //!
-//! 1. [`Context::describe`] finds the volume, asks [`Frontend::may_open`], and gets the key of an encrypted volume.
+//! 1. [`Context::describe`] looks up the volume, checks [`Frontend::may_open`], and obtains the key of an encrypted
+//!    volume.
 //! 2. [`Context::open`] moves the frontend to the volume's thread, and opens the volume there.
-//! 3. [`Context::begin_session`] tells the [fencing](crate::fencing) which guest this is.
-//! 4. While [`Context::has_room`], it [submits](Context::submit). Each result comes to [`Frontend::complete`].
-//! 5. It returns [`Flow::Close`]. The driver ends its session, and closes the volume behind its last user.
+//! 3. [`Context::begin_session`] identifies the guest to the [fencing](crate::fencing) layer.
+//! 4. While [`Context::has_room`] is true, the frontend [submits](Context::submit) operations. Each result is delivered
+//!    to [`Frontend::complete`].
+//! 5. The frontend returns [`Flow::Close`]. The driver ends its session, and closes the volume if this was its last
+//!    user.
 //!
-//! `examples/toy.rs` is a whole frontend.
+//! `examples/toy.rs` is a complete frontend.
 
 use std::any::Any;
 use std::io;
@@ -27,137 +30,145 @@ pub use crate::driver::volumes::{DiskId, disk_id};
 pub use crate::fencing::api::{DeviceState, Plug};
 use crate::volume::api::{VolumeError, VolumeOp, VolumeReply};
 
-/// One connection of a guest, with at most one open volume; or a listener that [adds](Context::add) such connections.
+/// A protocol handler run by the driver: either one guest connection with at most one open volume, or a listener that
+/// [adds](Context::add) such connections.
 pub trait Frontend: Send + 'static {
-    /// Called once, before all else. The place to [watch](Context::watch) files.
+    /// Initializes the frontend, typically by [watching](Context::watch) its files. Called once, before any other
+    /// method.
     ///
     /// # Errors
-    /// The frontend is dropped, and whoever added it gets the error.
+    /// On an error the frontend is dropped, and the caller that added it receives the error.
     fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()>;
 
-    /// Acts on an event.
+    /// Handles one event from the driver, and returns how the driver should proceed.
     fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow;
 
-    /// Takes the result of an operation. A write is durable by now. [`Event::Resume`] follows a batch of results, so
-    /// that their answers can share one system call.
+    /// Receives the result of a submitted operation. A successful write is already durable. [`Event::Resume`] follows
+    /// each batch of results, so that the responses to the guest can share one system call.
     fn complete(&mut self, _tag: Tag, _result: Result<VolumeReply, VolumeError>) {}
 
-    /// Whether the guest may open this volume. If not, it is [not found](OpenError::NotFound), and no key is fetched.
+    /// Returns whether the guest may open this volume. If not, the volume is reported as [not
+    /// found](OpenError::NotFound), and no key is fetched.
     fn may_open(&self, _volume: &VolumeDescription) -> bool {
         false
     }
 
-    /// Notes what the kernel reports of a watched file. [`Event::Turn`] follows.
+    /// Records an epoll event for a watched file. [`Event::Turn`] follows.
     fn note(&mut self, _file: usize, _event: &FileEvent) {}
 
-    /// Whether it wants a turn that no file will report. Called only after [`Context::keep_polling`].
+    /// Returns whether the frontend has work that no file event will signal. Called only after
+    /// [`Context::keep_polling`].
     fn poll(&self) -> bool {
         false
     }
 
-    /// Polling ends. After one last [`poll`](Self::poll), only a file can wake the frontend.
+    /// Notifies the frontend that busy polling ends. After one last [`poll`](Self::poll), only a file event can wake
+    /// it.
     fn rest(&mut self) {}
 }
 
-/// Pairs a result with its request. The frontend chooses it.
+/// Matches a result to its request. Chosen by the frontend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tag(pub usize);
 
-/// What a frontend is told.
+/// An event that the driver delivers to a frontend.
 #[derive(Debug)]
 pub enum Event {
-    /// It may take a bounded number of new requests. Then the other frontends have their turn.
+    /// The frontend may accept a bounded number of new requests, and must then yield to the other frontends.
     Turn,
-    /// It may go on with what it has: results have come, there is room again, or the [drain](Context::is_draining) has
-    /// begun.
+    /// The frontend may continue its pending work: results have arrived, backpressure has eased, or the
+    /// [drain](Context::is_draining) before shutdown has begun.
     Resume,
-    /// Comes every [`DEADLINE_CHECK`](crate::driver::limits::DEADLINE_CHECK).
+    /// A periodic timer event, delivered every [`DEADLINE_CHECK`](crate::driver::limits::DEADLINE_CHECK).
     Tick,
-    /// The answer to [`Context::describe`].
+    /// The result of [`Context::describe`].
     Described(Result<Box<VolumeDescription>, OpenError>),
-    /// The answer to [`Context::open`].
+    /// The result of [`Context::open`].
     Opened(Result<Box<VolumeDescription>, OpenError>),
-    /// The answer to [`Context::list`]: volumes and snapshots, with the id of the volume.
+    /// The result of [`Context::list`]: the names of volumes and snapshots, each with its volume's id.
     Listed(Result<Vec<(String, VolumeId)>, MetaError>),
-    /// The answer to [`Context::list_bases`].
+    /// The result of [`Context::list_bases`].
     Bases(Tag, Result<Bases, MetaError>),
-    /// Meta has noted the handover with which the last session ended.
+    /// The metadata servers have recorded the migration handover with which the last session ended.
     HandedOver,
     /// The state of the [block device](Context::begin_device) has changed.
     Device(DeviceState),
-    /// Another thread of this process wants an operation done. Unlike a message, it costs no allocation.
+    /// Another thread of this process requests an I/O operation. Unlike `Message`, this needs no allocation.
     Request(VolumeOp, Waiter),
-    /// From [`Address::send`].
+    /// A message sent with [`Address::send`].
     Message(Box<dyn Any + Send>),
-    /// The driver closes the frontend after this event, whatever it returns.
+    /// The driver closes the frontend after this event, regardless of the `Flow` that it returns.
     Close(Cause),
 }
 
-/// Why the driver closes a frontend.
+/// The reason why the driver closes a frontend.
 #[derive(Debug)]
 pub enum Cause {
-    /// The time for the drain is over. Open requests get no answer, so that the guest repeats them.
+    /// The client is shutting down, and the drain period is over. Pending requests get no response, so that the guest
+    /// retries them.
     Shutdown,
-    /// A newer connection of the same guest has got the volume (rule D4).
+    /// A newer connection of this guest has taken over the volume (rule D4).
     Outdated,
-    /// Its files can't move to the volume's thread.
+    /// The frontend's files could not be moved to the volume's thread.
     Io(io::Error),
 }
 
-/// What a frontend wants next.
+/// A frontend's instruction to the driver after handling an event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum Flow {
-    /// Nothing until the next event.
+    /// Do nothing until the next event.
     Wait,
-    /// Another [turn](Event::Turn).
+    /// Schedule another [turn](Event::Turn), because the frontend has more work.
     Again,
-    /// It is over. Results that are still to come are dropped.
+    /// Close the frontend. Results of its operations in flight are dropped.
     Close,
 }
 
-/// How [`Context::describe`] finds a volume.
+/// The way in which [`Context::describe`] finds a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lookup {
-    /// By its name. While meta does not answer, an open volume of that name will do.
+    /// Look up by name. If the metadata servers are unreachable, fall back to an open volume of that name.
     NameOrOpen,
-    /// By its name, and only with an answer of meta.
+    /// Look up by name, and fail if the metadata servers are unreachable.
     Name,
-    /// By this id, whatever its name is now.
+    /// Look up by volume id, regardless of the volume's current name.
     Id(VolumeId),
-    /// As [`Lookup::Id`], but a volume in the trash is not found.
+    /// Like [`Lookup::Id`], but a volume in the trash counts as not found.
     LiveId(VolumeId),
-    /// The snapshot with this layer, whatever its name is now.
+    /// Look up a snapshot by volume id and layer, regardless of its current name.
     Snapshot(VolumeId, Layer),
 }
 
-/// A block device of the host as a guest (rules D7 and D8).
+/// The identity of a host block device that acts as a volume's guest (rules D7 and D8).
 #[derive(Clone, Debug)]
 pub struct BlockDevice {
-    /// Drawn when the device is made. It is never used again after the goodbye.
+    /// The guest name, chosen at random when the device is created. Never reused after the device has given up the
+    /// disk.
     pub name: GuestName,
-    /// Names one run of a VM over all its migrations.
+    /// Identifies one run of a VM across all its live migrations.
     pub family: Option<String>,
-    /// How it comes to the disk.
+    /// The policy by which the device obtains the disk.
     pub plug: Plug,
-    /// What the platform calls this host. Refusals of other devices show it.
+    /// The platform's name for this host. Shown in the error when another device is refused the disk.
     pub node: Option<String>,
 }
 
-/// How a session ends.
+/// The way in which a guest session ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Departure {
-    /// The connection is gone, and the guest may come back.
+    /// The connection was lost, and the guest may reconnect.
     Lost,
-    /// The connection goes on in another process of the export (rule D9).
+    /// The connection continues in another process of the export (rule D9).
     Carried,
-    /// The guest has given the disk up on purpose (rule D2).
+    /// The guest has deliberately given up the disk (rule D2).
     Goodbye,
-    /// The guest has stopped all its rings (rule D6).
+    /// The guest has stopped all its vhost-user rings (rule D6).
     Stopped {
-        /// Where they stand.
+        /// The position at which the guest's rings stopped.
         rings: Option<RingPosition>,
-        /// The guest is migrated, and [`Event::HandedOver`] follows. Otherwise this is a goodbye.
+        /// Whether the guest is being migrated; if so, [`Event::HandedOver`] follows. Otherwise the guest has given up
+        /// the disk.
         is_handover: bool,
     },
 }

@@ -1,4 +1,4 @@
-//! Cairn's volumes and snapshots as block devices, for programs and for exports.
+//! The Cairn client library: presents volumes and snapshots as block devices, to programs and to exports.
 //!
 //! ```no_run
 //! use cairn_client::{Client, Credential};
@@ -13,12 +13,12 @@
 //! # }
 //! ```
 //!
-//! A program needs only [`Client`] and [`Volume`]. A new protocol for guests is a [`frontend`]; this crate knows none,
-//! and `cairn-export` has those of today.
+//! A program needs only [`Client`] and [`Volume`]. A protocol for serving guests is implemented as a [`frontend`]; the
+//! existing ones (NBD and vhost-user) are in `cairn-export`, not in this crate.
 //!
-//! Reading order: [`volume`] (what a volume can do), [`core`] (attachments and device connections) and [`fencing`]
-//! (one disk, one guest), all without I/O; then [`frontend`], [`driver`] (the thread that moves the bytes) and
-//! [`repair_worker`]. `DESIGN.md` has the invariants.
+//! Reading order: [`volume`] (operations on a volume), [`core`] (attachments and device connections) and [`fencing`]
+//! (ensures that only one guest uses a disk), all without I/O; then [`frontend`], [`driver`] (the thread that performs
+//! the I/O) and [`repair_worker`]. `DESIGN.md` lists the invariants.
 
 pub mod accounts;
 pub mod core;

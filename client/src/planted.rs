@@ -1,20 +1,21 @@
-//! The planted bug of a process. A build with planted bugs serves only with the one that its environment names, or with
-//! none if it says so: the same program without any of them must pass what finds them.
+//! Selects the deliberately planted bug of a test build, which is used to check that tests detect it. Such a build runs
+//! only if an environment variable names one bug, or explicitly none: the same program without a bug must pass the
+//! tests that find the bugs.
 
 use std::sync::OnceLock;
 
 pub use cairn_proto::planted::{BUILT_IN, Planted};
 
-/// Names the planted bug of a process.
+/// The environment variable that selects the deliberately planted bug of a test build.
 pub const VARIABLE: &str = "CAIRN_PLANTED";
 
 static CHOSEN: OnceLock<Planted> = OnceLock::new();
 
-/// Chooses, for the rest of the process, what the environment names. A build without planted bugs has nothing to
-/// choose.
+/// Activates the planted bug that the environment names, for the rest of the process. Does nothing in a build without
+/// planted bugs.
 ///
 /// # Errors
-/// It names nothing, or more than one: such a process must not serve. In words.
+/// A message if the variable names no valid choice, or more than one. The process must not serve I/O then.
 pub fn choose() -> Result<(), String> {
     if !BUILT_IN {
         return Ok(());
@@ -30,7 +31,7 @@ pub fn choose() -> Result<(), String> {
     Ok(())
 }
 
-/// The bug that was chosen.
+/// Returns the planted bug that `choose` has activated; by default none.
 pub fn chosen() -> Planted {
     CHOSEN.get().copied().unwrap_or_default()
 }

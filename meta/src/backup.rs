@@ -1,6 +1,7 @@
-//! Backups of the metadata: the state and its time in one file. A backup holds no secret key.
+//! The file format of metadata backups: the replicated state and its timestamp. A backup contains no secret keys.
 //!
-//! A stream of parts with the magic `CAIRNBAK` and the Unix time in milliseconds, then the state as in a snapshot.
+//! The file is a stream of parts: a header with the magic `CAIRNBAK` and the Unix time in milliseconds, then the state,
+//! encoded as in a Raft snapshot.
 
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -12,12 +13,12 @@ use crate::state::snapshot::StateError;
 
 const HEAD: &[u8; 8] = b"CAIRNBAK";
 
-/// The state of a cluster at one time.
+/// A backup of the cluster's metadata: the replicated state at one point in time.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Backup {
-    /// When the state was true, as Unix time in milliseconds.
+    /// Time at which the backup was taken, as Unix time in milliseconds.
     pub time_ms: u64,
-    /// The state.
+    /// The replicated metadata state at `time_ms`.
     pub state: State,
 }
 
@@ -30,10 +31,10 @@ impl Backup {
         self.state.write(out)
     }
 
-    /// Reads the content of a backup file.
+    /// Decodes the content of a backup file.
     ///
     /// # Errors
-    /// It is something else, or damaged; in words.
+    /// Returns a human-readable message if `bytes` is not a backup or is damaged.
     pub fn decode(mut bytes: &[u8]) -> Result<Backup, String> {
         Backup::read(&mut bytes).map_err(explain)
     }
@@ -45,7 +46,7 @@ impl Backup {
         State::read(input).map(|state| Backup { time_ms, state })
     }
 
-    /// Whether the file begins like a backup.
+    /// Whether the file at `path` starts with the magic bytes of a metadata backup.
     pub fn is_at(path: &Path) -> bool {
         let mut head = [0; HEAD.len()];
         std::fs::File::open(path)
@@ -54,10 +55,10 @@ impl Backup {
             && head == *HEAD
     }
 
-    /// Reads a backup file.
+    /// Reads and decodes the backup file at `path`.
     ///
     /// # Errors
-    /// As [`decode`](Self::decode), or the file can't be read.
+    /// Fails in the same cases as [`decode`](Self::decode), or if the file cannot be read.
     pub fn load(path: &Path) -> Result<Backup, LogError> {
         let doing = format!("can't use {}", path.display());
         let why = match std::fs::File::open(path).map(|mut file| Backup::read(&mut file)) {

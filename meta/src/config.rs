@@ -1,4 +1,4 @@
-//! What one metadata server must be told.
+//! The startup configuration of one metadata server.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -7,27 +7,28 @@ use cairn_http::HttpPort;
 use cairn_proto::planted::Planted;
 use cairn_trust::Credential;
 
-/// One metadata server.
+/// Startup configuration of one metadata server.
 #[derive(Clone, Debug)]
 pub struct MetaConfig {
-    /// Its number in the cluster, above 0, never used again once removed. Needed only to join.
+    /// The server's Raft member id: greater than 0, and never reused after removal. Needed only to join a cluster.
     pub id: Option<u64>,
-    /// Where its log and state lie. Belongs to one process.
+    /// Directory for the Raft log and the state. Only one process may use it.
     pub dir: PathBuf,
-    /// Where its gRPC service listens.
+    /// Address on which the gRPC service listens.
     pub listen: SocketAddr,
-    /// `host:port` where the others reach it; empty for the address that it listens on.
+    /// The `host:port` at which other processes reach this server. Empty means the `listen` address.
     pub advertise: String,
-    /// The servers through which an empty directory joins the cluster. Without them an empty directory is refused.
+    /// Addresses of the metadata servers through which to join the cluster if `dir` is empty. With `None`, an empty
+    /// `dir` is an error.
     pub join: Option<Vec<String>>,
-    /// A credential with the cluster key.
+    /// The server's credential, which must contain the cluster key.
     pub credential: Credential,
-    /// The file that gets a line of JSON for each applied command.
+    /// Audit log file, to which one line of JSON is appended for each applied command.
     pub audit_log: Option<PathBuf>,
-    /// A directory that gets a copy of each backup.
+    /// Directory that receives a copy of each metadata backup.
     pub backup_to: Option<PathBuf>,
-    /// A planted bug.
+    /// A deliberately injected bug, used to check that the tests detect it.
     pub planted: Planted,
-    /// Where Prometheus metrics are served; `None` for nowhere.
+    /// Address on which Prometheus metrics are served. `None` disables the endpoint.
     pub metrics_listen: Option<HttpPort>,
 }

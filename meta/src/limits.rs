@@ -1,653 +1,702 @@
-//! Every bound of the metadata service, in one place.
+//! All limits, timeouts and intervals of the metadata service.
 
 use std::time::Duration;
 
 pub use cairn_api::limits::*;
 use cairn_proto::limits::{GROUPS_PER_VOLUME_MAX, MEMBERS_MAX, REPLICAS_MAX};
 
-/// Storage nodes of one cluster at the most.
+/// Maximum number of storage nodes in a cluster.
 pub const NODES_MAX: usize = 5000;
-/// Devices of one cluster at the most, those that were replaced or removed included.
+/// Maximum number of devices in a cluster, including replaced and removed ones.
 pub const DEVICES_MAX: usize = 65_536;
-/// Devices of one node at the most.
+/// Maximum number of devices on one node.
 pub const DEVICES_PER_NODE_MAX: usize = 64;
-/// Metadata servers at the most.
+/// Maximum number of metadata servers.
 pub const META_MEMBERS_MAX: usize = cairn_proto::limits::META_ADDRESSES_MAX;
-/// Data-plane addresses of one device at the most.
+/// Maximum number of data-plane addresses of one device.
 pub const ADDRESSES_MAX: usize = 4;
-/// Ejected members of a group that still hold data, at the most; the oldest are forgotten.
+/// Maximum number of stale members (ejected, but still holding data) recorded for a group. The oldest are dropped
+/// first.
 pub const STALE_MAX: usize = cairn_proto::limits::STALE_MAX;
-/// Bytes of a name or a level of a failure domain at the most.
+/// Maximum length in bytes of a name, or of a room, rack or host label.
 pub const NAME_BYTES_MAX: usize = 128;
-/// Bytes of an address, or of what somebody says for people, at the most.
+/// Maximum length in bytes of an address or of a human-readable text that a caller supplies.
 pub const TEXT_BYTES_MAX: usize = 256;
-/// Group changes in one command at the most.
+/// Maximum number of group changes in one command.
 pub const CHANGES_MAX: usize = GROUPS_PER_VOLUME_MAX as usize;
-/// Devices in one report at the most.
+/// Maximum number of devices in one command that reports device status.
 pub const REPORTS_MAX: usize = 1024;
-/// Items of one page of an answer at the most.
+/// Maximum number of items in one page of a list response.
 pub const PAGE_MAX: usize = 1000;
-/// Volumes that are not served, among which the last page of a list looks for those of the caller.
+/// Maximum number of volumes, found by a recovery but not yet served, that the last page of a volume list scans for
+/// those visible to the caller.
 pub const PAGE_VISITS_MAX: usize = 20_000;
-/// Groups that `explain stop` counts in search of more nodes that may stop. It names no further node then.
+/// Maximum number of groups that `explain stop` inspects while searching for more nodes that could also stop.
 pub const STOP_VISITS_MAX: usize = 50_000;
-/// Groups in one page of an inventory at the most.
+/// Maximum number of groups in one page of a device's replica inventory.
 pub const INVENTORY_PAGE_MAX: usize = 4096;
-/// Distinct replica sets that one device takes part in, as far as placement can choose.
+/// Target maximum number of distinct replica sets (copysets) that one device belongs to. Placement exceeds it only if
+/// no existing set fits.
 pub const COPYSETS_PER_DEVICE: usize = 8;
-/// A device with fewer replica sets gets a new one, even if the other members have enough.
+/// A device in fewer replica sets (copysets) than this may get a new one, even if the other members have reached their
+/// maximum.
 pub const COPYSETS_PER_DEVICE_MIN: usize = 4;
-/// Fitting devices that are compared for a new volume, or for a spare.
+/// Number of eligible devices that are compared when placing a new volume or choosing a spare.
 pub const PLACEMENT_SAMPLE: usize = 64;
-/// Replicas of a volume, unless told otherwise.
+/// Default number of replicas of a volume.
 pub const DEFAULT_REPLICAS: u8 = 3;
-/// Profiles of one cluster at the most.
+/// Maximum number of placement profiles in a cluster.
 pub const PROFILES_MAX: usize = 256;
-/// Bytes of a profile's name at the most.
+/// Maximum length in bytes of a profile's name.
 pub const PROFILE_NAME_BYTES_MAX: usize = 64;
-/// The highest weight of a device, and the default.
+/// Maximum placement weight of a device, which is also the default.
 pub const WEIGHT_MAX: u32 = 100;
-/// The part of a device's IOPS that floors may take.
+/// Percentage of a device's IOPS that may be reserved for volumes' guaranteed minimums (floors).
 pub const FLOORS_PERCENT: u64 = 60;
-/// The IOPS of a device that was not measured.
+/// IOPS assumed for a device that has not been measured.
 pub const ASSUMED_IOPS: u32 = 10_000;
-/// Volumes that one command visits after a change of default limits.
+/// Number of volumes that one command updates after the default I/O limits change.
 pub const INHERIT_PAGE: usize = 1024;
-/// From this level on a device is a problem.
+/// Fill percentage from which a device is reported as nearly full.
 pub const NEARLY_FULL_PERCENT: u64 = 80;
-/// Balancing fills a device to below this level, and empties a closed one to below it.
+/// Fill percentage below which balancing keeps its target devices, and to which it relieves a device that has reached
+/// `CLOSED_PERCENT`.
 pub const BALANCE_FILL_PERCENT: u64 = 85;
-/// From this level on a device gets no new replicas, and replicas leave it.
+/// Fill percentage from which a device gets no new replicas, and replicas are moved off it.
 pub const CLOSED_PERCENT: u64 = 90;
-/// At this level a device refuses writes that need new blocks.
+/// Fill percentage at which a device rejects writes that need new blocks.
 pub const FULL_PERCENT: u64 = cairn_proto::limits::DEVICE_FULL_PERCENT;
-/// How much of its capacity a pool may promise, unless told otherwise.
+/// Default limit on the provisioned size of a pool, in percent of its capacity.
 pub const OVERCOMMIT_PERCENT: u32 = 400;
-/// What can be told.
+/// Allowed range of the overcommit setting, in percent of a pool's capacity.
 pub const OVERCOMMIT_PERCENT_RANGE: std::ops::RangeInclusive<u32> = 10..=100_000;
-/// Days of which the state keeps each pool's use.
+/// Number of days of usage history that the state keeps for each pool.
 pub const USAGE_DAYS_KEPT: u64 = 60;
-/// The forecast looks back so many days, and a pool that is full in fewer is a problem.
+/// Number of days of history that the capacity forecast uses. A pool predicted to be full in fewer days is reported as
+/// a problem.
 pub const FORECAST_DAYS: u64 = 14;
-/// Daily growths that a forecast needs.
+/// Minimum number of daily growth samples needed for a capacity forecast.
 pub const FORECAST_SLOPES_MIN: usize = 3;
-/// Balancing begins when two devices differ by more points than the first number, and ends at the second.
+/// Differences between two devices' fill levels, in percentage points: balancing starts above the first value and stops
+/// at the second.
 pub const BALANCE_POINTS: (u64, u64) = (10, 5);
-/// Balancing moves 1 % of all groups at once, within these bounds.
+/// Lower and upper bound on the number of concurrent balancing moves, which is otherwise 1 % of all groups.
 pub const BALANCE_MOVES: (usize, usize) = (8, 256);
-/// Such moves from and to one device at once.
+/// Maximum number of concurrent balancing moves from or to one device.
 pub const BALANCE_MOVES_PER_DEVICE: usize = 2;
-/// A round compares so many of the fullest devices, of the emptiest, of the closed, and of the others.
+/// Number of devices that a balancing round samples from each category: the fullest, the emptiest, those at
+/// `CLOSED_PERCENT` or above, and the rest.
 pub const BALANCE_DEVICES: usize = 8;
-/// Replicas of one device among which a move is chosen.
+/// Maximum number of replicas on one device that balancing considers for a move.
 pub const BALANCE_REPLICAS_MAX: usize = 32;
-/// Devices for which a round searches a move in vain before it ends.
+/// Number of source devices without a possible move after which a balancing round stops searching.
 pub const BALANCE_SOURCES_MAX: usize = 4;
-/// For how long a device must have been up before it takes part.
+/// Time for which a device must have been up before it takes part in balancing.
 pub const BALANCE_STEADY_MS: u64 = 10_000;
-/// Devices whose levels are compared in a second. So a large cluster rests between two rounds.
+/// Number of devices whose fill levels balancing compares per second. A large cluster therefore pauses longer between
+/// rounds.
 pub const BALANCE_DEVICES_PER_SECOND: u32 = 4000;
-/// Groups that a round compares with their profiles.
+/// Maximum number of groups that one balancing round checks against their volume's profile.
 pub const MISFIT_GROUPS_MAX: usize = 1024;
-/// Searches in vain after which that round ends.
+/// Number of failed searches for a target device after which a round stops checking for misplaced replicas.
 pub const MISFIT_FAILURES_MAX: usize = 16;
-/// Verdicts on devices after which an explanation ends.
+/// Maximum number of candidate devices that one `cairn explain heal` request evaluates.
 pub const EXPLAIN_LOOKS_MAX: usize = 100_000;
-/// So many full groups should fit a device, so that balancing can move a few per cent of it.
+/// Number of full groups that should fit on one device, so that balancing can move a few percent of a device at a time.
 pub const GROUPS_PER_DEVICE: u64 = 32;
-/// Groups and devices up to which a build with debug assertions checks the whole state after each command.
+/// Maximum number of groups and devices for which a build with debug assertions checks the whole state after each
+/// command.
 pub const SELF_CHECK_RECORDS_MAX: usize = 1024;
 
-/// A page of volumes ends when it has this many bytes.
+/// Size in bytes at which a page of a volume list ends.
 pub const PAGE_BYTES_MAX: usize = 2 << 20;
-/// Replicas, and views, in one report of usage at the most.
+/// Maximum number of replicas, and of views, in one page of a space usage report.
 pub const USAGE_PAGE_MAX: usize = 4096;
-/// Labels of a volume at the most.
+/// Maximum number of labels on a volume.
 pub const LABELS_MAX: usize = 32;
-/// Bytes of a label's key at the most.
+/// Maximum length in bytes of a label's key.
 pub const LABEL_KEY_BYTES_MAX: usize = 64;
-/// Bytes of a volume's description at the most.
+/// Maximum length in bytes of a volume's description.
 pub const DESCRIPTION_BYTES_MAX: usize = 1024;
-/// Schedules that stand on one volume at the most.
+/// Maximum number of snapshot schedules set directly on one volume.
 pub const VOLUME_SCHEDULES_MAX: usize = 8;
-/// Schedules that stand on labels at the most.
+/// Maximum number of snapshot schedules that select volumes by label.
 pub const LABEL_SCHEDULES_MAX: usize = 64;
-/// Bytes of a schedule's name at the most.
+/// Maximum length in bytes of a schedule's name.
 pub const SCHEDULE_NAME_BYTES_MAX: usize = 32;
-/// The intervals that a schedule may have. The names of its snapshots tell minutes apart.
+/// Allowed range of a schedule's interval. The minimum is a minute, the resolution of the timestamps in snapshot names.
 pub const SCHEDULE_EVERY_MS: std::ops::RangeInclusive<u64> = 60_000..=366 * 86_400_000;
-/// Snapshots that the schedules of a volume keep together at the most.
+/// Maximum total number of snapshots that all schedules of one volume keep.
 pub const SCHEDULE_KEEP_MAX: u32 = 200;
-/// Scheduled snapshots under way at the most.
+/// Maximum number of scheduled snapshots in progress at once.
 pub const SCHEDULED_AT_ONCE_MAX: usize = 32;
-/// How long a scheduled snapshot may wait. A dead holder takes [`HOLDER_SILENCE_MS`] of that.
+/// Timeout for taking a scheduled snapshot. Detecting a dead holder uses up [`HOLDER_SILENCE_MS`] of it.
 pub const SCHEDULE_TIMEOUT_MS: u64 = 120_000;
-/// The pause after a scheduled snapshot has failed.
+/// Delay before a failed scheduled snapshot is retried.
 pub const SCHEDULE_PAUSE_MS: u64 = 60_000;
-/// Deletions that the leader proposes at a time because of age, and again because of space.
+/// Maximum number of deletions that the leader proposes at once. Applies separately to deletions by age and to those
+/// that free space.
 pub const RETENTION_COMMANDS_MAX: usize = 32;
 
-/// Backups that one schedule keeps. A series holds 1,000.
+/// Maximum number of backups that one schedule keeps. A backup series holds at most 1,000.
 pub const SCHEDULE_BACKUPS_MAX: u32 = 900;
-/// Schedules wait while a store has so many of their jobs.
+/// Number of open scheduled jobs for one backup store at which schedules stop adding more.
 pub const SCHEDULED_JOBS_MAX: usize = 256;
-/// Open jobs of one tenant, and of the schedules of one store.
+/// Maximum number of open backup jobs requested by one tenant, and separately of open scheduled jobs for one store.
 pub const JOBS_PER_SHARE_MAX: usize = 512;
-/// Open jobs that no schedule has made.
+/// Maximum number of open backup jobs that were requested manually rather than by a schedule.
 pub const ASKED_JOBS_MAX: usize = 4096;
-/// Ended jobs that the state keeps.
+/// Number of finished backup jobs that the state keeps.
 pub const ENDED_JOBS_KEPT: usize = 1024;
-/// Jobs in one answer.
+/// Maximum number of backup jobs in one page of a list response.
 pub const JOB_PAGE_MAX: usize = 500;
-/// Bytes that a series keeps of the reason for a failure.
+/// Maximum length in bytes of the failure message stored for a backup series.
 pub const SERIES_FAILURE_BYTES_MAX: usize = 512;
-/// Movers of one cluster.
+/// Maximum number of movers (backup worker processes) in a cluster.
 pub const MOVERS_MAX: usize = 64;
-/// After so long a silence, other movers get a mover's jobs.
+/// Lease timeout of a mover. After this time without a report, its backup jobs are reassigned to other movers.
 pub const MOVER_LEASE_MS: u64 = 30_000;
-/// After so long a silence, no new job and no query waits for a mover.
+/// Time without a report after which a mover is passed over for new jobs, and its queries go to other movers.
 pub const MOVER_ATTENTIVE_MS: u64 = 2000;
-/// After so long a new leader says that a store has no mover.
+/// Time that a new leader waits for movers to report before it concludes that a backup store has none.
 pub const MOVERS_KNOWN_MS: u64 = 5000;
-/// How long `Attend` waits for news.
+/// Maximum time for which a mover's long-polling `Attend` call waits for new work.
 pub const ATTEND_WAIT_MS: u64 = 1000;
-/// How often it looks for them.
+/// Interval at which a waiting `Attend` call checks for new work for its mover.
 pub const ATTEND_POLL_MS: u64 = 100;
-/// Open questions about catalogs: in all, and of one principal.
+/// Maximum number of pending queries that list a backup store: in total, and per principal.
 pub const QUERIES_MAX: (usize, usize) = (64, 8);
-/// How often a caller looks for the answer.
+/// Interval at which a request that lists backups polls for the mover's response.
 pub const QUERY_POLL_MS: u64 = 25;
-/// How long a schedule waits after a failed backup, unless its interval is shorter.
+/// Delay before a schedule retries a failed backup, unless the schedule's own interval is shorter.
 pub const BACKUP_RETRY_MS: u64 = 600_000;
-/// How long a scheduled job waits for the devices to confirm its snapshot.
+/// Timeout for the devices to confirm the snapshot of a scheduled backup job. The job then fails.
 pub const UNCONFIRMED_JOB_MS: u64 = 300_000;
-/// How long a failed backup is a problem if no schedule repeats it.
+/// Time for which a failed backup is reported as a problem if no schedule will retry it.
 pub const FAILURE_SHOWN_MS: u64 = 86_400_000;
-/// The time between two sweeps of a store, and that after a failed one.
+/// Interval between cleanup sweeps of a backup store, and the retry delay after a failed sweep.
 pub const STORE_SWEEP_MS: (u64, u64) = (86_400_000, 3_600_000);
-/// Volumes that have the metric `cairn_backup_age_seconds`.
+/// Maximum number of volumes that export the metric `cairn_backup_age_seconds`.
 pub const BACKUP_GAUGES_MAX: usize = 10_000;
 const _: () = assert!(SCHEDULED_JOBS_MAX + 2 * SCHEDULED_AT_ONCE_MAX < JOBS_PER_SHARE_MAX);
 const _: () = assert!(ATTEND_WAIT_MS < MOVER_ATTENTIVE_MS && MOVER_ATTENTIVE_MS < MOVER_LEASE_MS);
 
-/// Wall clocks of metadata servers agree if they differ by at most this.
+/// Maximum difference at which the wall clocks of two metadata servers count as agreeing.
 pub const CLOCK_TOLERANCE_MS: u64 = 60_000;
-/// What a volume has grown by counts half after this time.
+/// Half-life of the decaying counter that measures a volume's recent growth.
 pub const GROWTH_HALF_LIFE_MS: u64 = 600_000;
 
-/// For so many replicas of a device the leader remembers that they leave it. Others count as used until they are freed.
+/// Maximum number of replicas per device that the leader tracks as moving away. Further ones count as used space until
+/// they are freed.
 pub const LEAVING_REPLICAS_MAX: usize = 256;
-/// With less free space a device is full for the setting `purge-when-full`.
+/// Percentage of free space below which the setting `purge-when-full` treats a device as full.
 pub const ROOM_FREE_PERCENT: u64 = 10;
-/// The time between two such purges. Devices must free the space, and report that.
+/// Minimum interval between purges for `purge-when-full`. Gives devices time to free the space and report it.
 pub const ROOM_INTERVAL_MS: u64 = 2 * REPORT_INTERVAL_MS;
-/// How long a volume stays in the trash unless told otherwise.
+/// Default time for which a deleted volume stays in the trash.
 pub const TRASH_KEEP_MS: u64 = 86_400_000;
-/// The longest stay in the trash that can be set.
+/// Maximum configurable time for which a deleted volume stays in the trash.
 pub const TRASH_KEEP_MS_MAX: u64 = 366 * 86_400_000;
 
-/// Bytes of one encoded command at the most.
+/// Maximum size in bytes of one encoded Raft command.
 pub const COMMAND_BYTES_MAX: usize = 512 << 10;
-/// A part of an encoded state ends when it has this many bytes.
+/// Size in bytes at which one checksummed part of the encoded state ends and the next begins.
 pub const PART_BYTES: usize = 1 << 20;
-/// Bytes of a part at the most. The largest record is a volume of which all others are clones.
+/// Maximum size in bytes of one part of the encoded state. The largest possible record is a volume of which all others
+/// are clones.
 pub const PART_BYTES_MAX: usize = 64 << 20;
-/// A snapshot or a backup is flushed after this many bytes, so that a flush of the log never waits behind more.
+/// Number of bytes after which a Raft snapshot or a backup being written is synced, so that a log flush never waits
+/// behind more data.
 pub const UNSYNCED_BYTES_MAX: usize = 4 << 20;
-/// Pieces of a snapshot or a backup that wait between a thread and a connection.
+/// Maximum number of pieces of a Raft snapshot or a backup queued between the encoding or decoding thread and the
+/// connection.
 pub const PIECES_QUEUED_MAX: usize = 4;
-/// How long the sender or the receiver of such a piece waits for the other.
+/// Timeout for sending or receiving one piece of a streamed Raft snapshot or backup.
 pub const PIECE_TIMEOUT_MS: u64 = 30_000;
-/// Bytes of one Raft message at the most.
+/// Maximum size in bytes of one Raft message.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = 16 << 20;
-/// Bytes of the entries of one append message, as Raft counts them. One entry may be larger.
+/// Maximum size in bytes of the entries in one append message, as Raft counts them. A single entry may exceed it.
 pub const APPEND_BYTES_MAX: u64 = 256 << 10;
-/// Append messages to one follower without an answer at the most.
+/// Maximum number of unacknowledged append messages to one follower.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 64;
-/// Entries in one message at the most.
+/// Maximum number of log entries in one Raft message.
 pub const MESSAGE_ENTRIES_MAX: usize = 65_536;
-/// Bytes of one piece of a Raft message on the wire.
+/// Maximum size in bytes of the pieces into which a Raft message or a snapshot is split for sending.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
-/// Proposals without an answer at the most.
+/// Maximum number of Raft proposals in flight.
 pub const PROPOSALS_MAX: usize = 256;
-/// Linearizable reads without an answer at the most.
+/// Maximum number of linearizable reads in flight.
 pub const READS_MAX: usize = 1024;
-/// Bytes of proposals that are not committed yet.
+/// Maximum total size in bytes of uncommitted Raft proposals.
 pub const UNCOMMITTED_BYTES_MAX: u64 = 16 << 20;
 
-/// After this many entries since the last snapshot there is a new one.
+/// Number of log entries since the last Raft snapshot that triggers a new one.
 pub const SNAPSHOT_ENTRIES: u64 = 4096;
-/// After this many bytes of entries since the last snapshot there is a new one.
+/// Total size in bytes of log entries since the last Raft snapshot that triggers a new one.
 pub const SNAPSHOT_BYTES: u64 = 16 << 20;
-/// Entries that are kept behind a snapshot, so that a follower that is a little late needs none.
+/// Number of log entries kept before a Raft snapshot, so that a slightly lagging follower does not need the snapshot.
 pub const KEPT_ENTRIES: u64 = 1024;
-/// These three bounds count once more for each such part of the last snapshot.
+/// Snapshot size step: `SNAPSHOT_ENTRIES`, `SNAPSHOT_BYTES` and `KEPT_ENTRIES` each grow by their base value for every
+/// this many bytes of the last Raft snapshot.
 pub const SNAPSHOT_SCALE_BYTES: u64 = 128 << 20;
-/// While a follower loads a snapshot, the leader waits so many times longer with the next one.
+/// Factor by which the leader delays its next Raft snapshot while a follower is loading one.
 pub const SNAPSHOT_DELAY_FACTOR: u64 = 8;
-/// Entries that are dropped from the log in one step.
+/// Maximum number of entries removed from the Raft log in one compaction step.
 pub const COMPACTION_ENTRIES_MAX: u64 = 256;
 
-/// Ticks between two heartbeats of the leader.
+/// Interval between the Raft leader's heartbeats, in ticks.
 pub const HEARTBEAT_TICKS: usize = 2;
-/// Ticks without a leader before the quickest member asks for votes.
+/// Shortest Raft election timeout, in ticks.
 pub const ELECTION_TICKS: usize = 10;
-/// How many distinct election timeouts there are; member ids are spread over them.
+/// Number of distinct Raft election timeouts. Each member's timeout is chosen by its id.
 pub const ELECTION_SPREAD: u64 = 16;
-/// Ticks after which a snapshot that was not acknowledged is sent again.
+/// Number of ticks after which an unacknowledged Raft snapshot is sent again.
 pub const SNAPSHOT_RETRY_TICKS: u64 = 100;
-/// Ticks after which a read or a proposal without an answer is given up.
+/// Timeout for a linearizable read or a proposal, in Raft ticks.
 pub const ANSWER_TICKS: u64 = 30;
-/// Ticks that are made up for at the most after the process was held up.
+/// Maximum number of missed Raft ticks that are replayed after the process has stalled.
 pub const CATCH_UP_TICKS: u64 = 3;
 
-/// How often nodes send heartbeats.
+/// Interval at which storage nodes send heartbeats.
 pub const NODE_HEARTBEAT_MS: u32 = 1000;
-/// From so many nodes on, followers relay heartbeats.
+/// Number of storage nodes from which Raft followers relay heartbeats to the leader.
 pub const RELAY_NODES_MIN: usize = 32;
-/// How long a relay gathers heartbeats.
+/// Time for which a relaying follower collects heartbeats before it forwards the batch.
 pub const RELAY_INTERVAL_MS: u64 = 200;
-/// A batch is full with so many heartbeats, or bytes.
+/// Size at which a batch of relayed heartbeats is full: number of heartbeats, and bytes.
 pub const RELAY_BATCH_MAX: (usize, usize) = (1024, MEMBER_BYTES_MAX / 2);
-/// What one key may have of a batch.
+/// Maximum share of one caller key in a batch of relayed heartbeats: number of heartbeats, and bytes.
 pub const RELAY_SHARE_MAX: (usize, usize) = (2 * NODES_PER_PRINCIPAL_MAX, RELAY_BATCH_MAX.1 / 16);
-/// Relayed heartbeats that the leader takes without a pause.
+/// Maximum number of relayed heartbeats that the leader processes before it yields the driver thread.
 pub const RELAY_TURN_MAX: usize = 128;
-/// Records of one kind that periodic work visits at a time. It goes on behind them the next time.
+/// Maximum number of records of one kind that a periodic scan inspects at a time. The next scan resumes after them.
 pub const SWEEP_MAX: usize = 512;
-/// Up to so many troubled groups and volumes, healing and `Status` visit all of them each time.
+/// Number of unhealthy groups or volumes up to which healing and `Status` inspect all of them every time. Above it they
+/// work incrementally.
 pub const TROUBLED_MAX: usize = 1024;
-/// With more, a survey visits so many volumes at a time, and keeps so many of the worst.
+/// Number of volumes that the incremental health survey inspects per step, and the number of worst volumes that it
+/// keeps.
 pub const SURVEY_VOLUMES_MAX: usize = 256;
-/// The pause between two steps of that survey.
+/// Delay between two steps of the incremental health survey.
 pub const SURVEY_INTERVAL_MS: u64 = 50;
-/// Repair workers of the cluster, for each task that one node may have.
+/// Cluster-wide limit on repair workers, as a multiple of the number of tasks allowed on one node.
 pub const TASKS_PER_PLACE_MAX: usize = 128;
-/// Replicas a second for which the leader asks devices for inventories and usage.
+/// Maximum rate, in replicas per second, at which the leader requests inventories and usage reports from devices.
 pub const LISTED_PER_SECOND_MAX: u32 = 100_000;
-/// How far it may be ahead of that rate.
+/// Burst allowance: the time by which inventory and usage requests may run ahead of `LISTED_PER_SECOND_MAX`.
 pub const LISTED_AHEAD_MS: u64 = 20;
-/// Up to so many devices, each deletion has all inventories read again, and `Status` checks the drains that it
-/// suggests.
+/// Number of devices up to which a cluster counts as small. In a small cluster every deletion makes the leader reread
+/// all inventories, and `Status` validates the drains that it suggests.
 pub const EAGER_DEVICES_MAX: usize = 64;
-/// Replicas on full devices after which one search for something to purge takes no further device.
+/// Number of replicas on full devices after which one search for data to purge inspects no further device.
 pub const ROOM_REPLICAS_MAX: usize = 4096;
-/// After this long without a heartbeat a node no longer seems alive.
+/// Time without a heartbeat after which a storage node counts as down.
 pub const NODE_SILENCE_MS: u64 = 5000;
-/// After this long without a message a metadata server no longer seems alive.
+/// Time without a Raft message after which a metadata server counts as down.
 pub const MEMBER_SILENCE_MS: u64 = 3000;
-/// How long a host that may shut down counts as stopped. By then its node and its metadata server are silent.
+/// Time for which a host counts as stopped after its shutdown was approved. By then its node and its metadata server
+/// are detected as down.
 pub const LEAVING_MS: u64 = 30_000;
-/// How long the leader tries to connect to a host that asks for that.
+/// Timeout for the leader's test connection to a host that requests a reachability check.
 pub const CONNECT_BACK_MS: u64 = 1000;
-/// An export that has not reported for so long is down.
+/// Time without a report after which an export process counts as down.
 pub const EXPORT_SILENCE_MS: u64 = NODE_SILENCE_MS;
-/// Exports of one cluster at the most.
+/// Maximum number of export processes in a cluster.
 pub const EXPORTS_MAX: usize = 20_000;
-/// Exports of one principal at the most, so that a broken-into host can't use up [`EXPORTS_MAX`].
+/// Maximum number of exports per principal, so that a compromised host cannot use up [`EXPORTS_MAX`].
 pub const EXPORTS_PER_PRINCIPAL_MAX: usize = 256;
-/// Ids in the report of an export at the most: one for each thread, and its own.
+/// Maximum number of ids in an export's report: one for each of its threads, plus its own.
 pub const EXPORT_IDS_MAX: usize = 16;
-/// Exports in one answer at the most. Each comes with up to [`UNHEALTHY_MAX`] guests.
+/// Maximum number of exports in one page of a list response. Each includes up to [`UNHEALTHY_MAX`] guests.
 pub const EXPORT_PAGE_MAX: usize = 32;
-/// Processes whose diagnostics the leader waits for at a time.
+/// Maximum number of concurrent requests for the diagnostics of a process (for support bundles).
 pub const COLLECTIONS_MAX: usize = 64;
-/// How long a metadata server may take to answer where it says that it is, before it is added.
+/// Timeout for a metadata server to respond at its advertised address, which is checked before it is added to the
+/// cluster.
 pub const MEMBER_ANSWER_MS: u64 = 1000;
-/// How often a member that knows no leader asks the listed addresses who is there, in milliseconds.
+/// Interval at which a metadata server that knows no leader probes the configured addresses for the other members, in
+/// milliseconds.
 pub const SEARCH_INTERVAL_MS: u64 = 5000;
-/// Addresses that it asks, and other members whose address it remembers.
+/// Maximum number of addresses that a metadata server probes for other members, and of member addresses that it caches.
 pub const PLACES_MAX: usize = 4 * META_MEMBERS_MAX;
-/// Entries of the log that a member may lack and still be counted on when another one is removed.
+/// Maximum number of log entries by which a Raft member may lag and still count towards the quorum when another member
+/// is removed.
 pub const READY_ENTRIES: u64 = 1024;
-/// How often changes of usage are written to the log at the most.
+/// Minimum interval between log entries that record small changes in a device's usage.
 pub const REPORT_INTERVAL_MS: u64 = 30_000;
-/// The newest so many events are all kept.
+/// Number of most recent cluster events that are kept without gaps.
 pub const EVENTS_KEPT: usize = 4096;
-/// Older events that each ring keeps.
+/// Number of older cluster events kept in each category's ring buffer.
 pub const RING_EVENTS_KEPT: usize = 1024;
-/// The newest so many events of one caller in a ring give way only to newer ones of that sort.
+/// Number of each caller's newest events in a ring buffer that are evicted last, so that one caller's flood cannot push
+/// them out.
 pub const CALLER_EVENTS_KEPT: usize = 16;
-/// With more events than this, the rings are cut to their size.
+/// Number of stored cluster events above which the ring buffers are trimmed to their size.
 pub const EVENTS_STORED_MAX: usize = EVENTS_KEPT + 5 * RING_EVENTS_KEPT;
-/// How long a device may be down before its replicas are rebuilt elsewhere, unless told otherwise, and the shortest
-/// that can be told: below it a restart of a node would start replicas.
+/// Default and minimum time for which a device may be down before its replicas are rebuilt elsewhere. Below the
+/// minimum, a node restart would trigger rebuilds.
 pub const REBUILD_AFTER_MS: (u64, u64) = (600_000, 1000);
-/// The longest wait for a silent device that can be set.
+/// Maximum configurable time for which a device may be down before its replicas are rebuilt elsewhere.
 pub const REBUILD_AFTER_MS_MAX: u64 = 30 * 86_400_000;
-/// How often the leader writes down how long it has waited for a device. A change of leader loses at most so much.
+/// Interval at which the leader logs how long it has waited for an unresponsive device. A leader change loses at most
+/// this much of the wait.
 pub const ABSENCE_STEP_MS: u64 = 5000;
-/// How long the record of a removed or replaced device is kept.
+/// Time for which the record of a removed or replaced device is kept.
 pub const GONE_KEPT_MS: u64 = 30 * 86_400_000;
-/// How long `cairn upgrade wait` reserves a restart.
+/// Duration of the restart reservation that `cairn upgrade wait` takes.
 pub const RESTART_RESERVED_MS: u64 = 15 * 60_000;
-/// How long a node must be back before another one may restart. Holders connect and report in this time.
+/// Time for which a restarted node must be up before another may restart. Lets holders reconnect and report.
 pub const RESTART_SETTLE_MS: u64 = 3000;
-/// How many entries a metadata server may lack while another one restarts.
+/// Maximum number of log entries by which a metadata server may lag while another one restarts.
 pub const CAUGHT_UP_ENTRIES: u64 = 256;
 /// The default of the setting `finish-upgrade-after`, and its maximum.
 pub const FINISH_UPGRADE_AFTER_MS: (u64, u64) = (86_400_000, 366 * 86_400_000);
-/// Versions in a list at the most.
+/// Maximum number of software versions in a list.
 pub const VERSIONS_MAX: usize = 16;
-/// The longest maintenance of a node.
+/// Maximum duration of a node's maintenance mode.
 pub const MAINTENANCE_MS_MAX: u64 = 7 * 86_400_000;
-/// How long the slot of a device stays lit.
+/// Time for which the locator LED of a device's drive bay stays on.
 pub const LOCATE_MS: u64 = 900_000;
-/// Disks that one command describes at the most.
+/// Maximum number of disks whose hardware details one command records.
 pub const HARDWARE_NOTES_MAX: usize = 128;
-/// How long a new leader waits for the reports of holders. A holder reports every 2 s while a copy lacks blocks.
+/// Time that a new leader waits for the first reports from holders. A holder reports every 2 s while a replica lacks
+/// blocks.
 pub const FIRST_REPORTS_MS: u64 = 3000;
-/// How often the leader looks what is to be healed.
+/// Interval between the leader's healing rounds.
 pub const HEAL_INTERVAL_MS: u64 = 1000;
-/// Spares that are being filled at the same time: in the cluster, and on one device. Each begins with reading all of a
-/// copy, so more at once would make each of them late, and guests wait.
+/// Maximum number of concurrent replica rebuilds: in the cluster, and onto one device. Each starts by reading a whole
+/// replica, so more would slow all of them down and delay guest I/O.
 pub const REBUILDS_MAX: (usize, usize) = (32, 4);
-/// Replicas that move at the same time because their node is emptied.
+/// Maximum number of concurrent replica moves off draining nodes and devices.
 pub const DRAINS_MAX: usize = 16;
-/// Replicas that move at the same time because they stand too close to each other.
+/// Maximum number of concurrent moves that spread replicas over more distant failure domains.
 pub const SPREADS_MAX: usize = 2;
-/// How often it is looked whether replicas could stand further apart.
+/// Interval between scans for replicas that could be spread over more distant failure domains.
 pub const SPREAD_INTERVAL_MS: u64 = 10_000;
-/// Groups that are checked each time. The next time goes on behind them.
+/// Number of groups checked in each scan for replicas to spread. The next scan resumes after them.
 pub const SPREAD_GROUPS_MAX: usize = 2048;
-/// Searches for a better place each time, multiplied by the devices of the cluster.
+/// Work limit for each scan for replicas to spread: the number of target searches times the number of devices in the
+/// cluster.
 pub const SPREAD_LOOKS_MAX: usize = 4096;
-/// For how long all that have a part in it must have been heard of without a pause: a device that goes to and fro
-/// between two nodes moves nothing.
+/// Time for which all devices involved must have been up before a replica is moved to spread it. A device that
+/// alternates between two nodes therefore causes no moves.
 pub const SPREAD_STEADY_MS: u64 = 60_000;
-/// Replicas for which it is looked whether there is a place, each time that somebody asks how the cluster is, and each
-/// time that it is looked which replicas are to move.
+/// Maximum number of replicas for which a target device is searched, per status request and per round of move
+/// decisions.
 pub const SPARE_SEARCHES_MAX: usize = 256;
-/// Volumes that are not well in one answer about the cluster, at the most.
+/// Maximum number of unhealthy volumes listed in one status response.
 pub const UNHEALTHY_MAX: usize = 100;
-/// Problems of one code that an answer names. One more counts the others.
+/// Maximum number of problems with the same code in one response. One extra entry counts the rest.
 pub const PROBLEMS_PER_CODE_MAX: usize = 32;
-/// Mutes of a cluster.
+/// Maximum number of muted health problems in a cluster.
 pub const MUTES_MAX: usize = 64;
-/// How long a mute may last.
+/// Allowed range for the duration of a mute on a health problem.
 pub const MUTE_MS: std::ops::RangeInclusive<u64> = 1000..=366 * 86_400_000;
-/// A change that takes longer is slow.
+/// Commit latency above which a metadata change counts as slow.
 pub const SLOW_CHANGE_MS: u64 = 500;
-/// So many slow changes in a row, over so many milliseconds, are `meta-slow`. One stall is not.
+/// Threshold for the problem `meta-slow`: this many consecutive slow metadata changes, spanning at least this many
+/// milliseconds. A single stall does not trigger it.
 pub const SLOW_CHANGES_MIN: (u64, u64) = (5, 10_000);
-/// How long slow changes count when no other change follows.
+/// Time for which slow metadata changes are remembered if no further change follows.
 pub const SLOW_CHANGES_KEPT_MS: u64 = 120_000;
-/// How often the metrics about the health of volumes are derived anew.
+/// Interval at which the volume health metrics are recomputed.
 pub const CONDITION_INTERVAL_MS: u64 = 5000;
-/// After so long without any progress another volume gets the repair worker's place; where replicas are compared there is
-/// nothing to see for a while.
+/// Time without progress after which a repair task is abandoned, so that its slot goes to another volume. The second
+/// value applies while replicas are compared, which shows no progress for a while.
 pub const REPAIR_STUCK_MS: (u64, u64) = (60_000, 600_000);
-/// For how long a volume is left alone then at first, and at the most; each time in vain it is twice as long.
+/// Initial and maximum backoff before a stalled repair of a volume is retried. The delay doubles after each failed
+/// attempt.
 pub const REPAIR_PAUSE_MS: (u64, u64) = (300_000, 6 * 3_600_000);
-/// After this long without a heartbeat that a device is silent is written down, and after this long with heartbeats
-/// that it is back. So there is at most one pair of events in the sum of both.
+/// Delays before a device's state change is logged: time without heartbeats until "unresponsive", and time with
+/// heartbeats until "back". A flapping device logs at most one pair of events per sum of both.
 pub const SILENCE_NOTED_MS: (u64, u64) = (10_000, 10_000);
-/// Reports of attachments in one request at the most.
+/// Maximum number of attachment reports in one request.
 pub const ATTACHMENT_REPORTS_MAX: usize = 64;
-/// Members of a group in one report at the most.
+/// Maximum number of members of one group in a holder's report.
 pub const REPORTED_MEMBERS_MAX: usize = 16;
-/// A guest counts as waiting for so long after the last report of its wait.
+/// Time for which a guest still counts as blocked on I/O after the last report of its wait.
 pub const WAIT_SILENCE_MS: u64 = 5000;
-/// Guests whose waits get an event of their own at a time; one more event counts the others.
+/// Maximum number of blocked guests that get their own event in one batch. One extra event counts the rest.
 pub const WAIT_EVENTS_MAX: usize = 8;
-/// The shortest time between two such lots of events.
+/// Minimum interval between two batches of events about blocked guests.
 pub const WAIT_EVENTS_PAUSE_MS: u64 = 10_000;
 
-/// Samples of the load that the leader wants each second.
+/// Target total number of load samples that the leader receives per second. Determines the reporting interval.
 pub const LOAD_SAMPLES_PER_SECOND: u32 = 2000;
-/// Volumes whose last sample it keeps: under 1 KiB each.
+/// Maximum number of volumes whose latest load sample the leader keeps. Each takes under 1 KiB.
 pub const LOAD_VOLUMES_MAX: usize = 20_000;
-/// Volumes with a history.
+/// Maximum number of volumes for which the leader keeps a load history.
 pub const LOAD_VOLUME_HISTORIES_MAX: usize = 200;
-/// Devices with a history.
+/// Maximum number of devices for which the leader keeps a load history.
 pub const LOAD_DEVICE_HISTORIES_MAX: usize = 2048;
-/// One step of a history.
+/// Length of one time bucket in a load history.
 pub const LOAD_STEP_MS: u64 = 10_000;
-/// The steps of a history.
+/// Number of time buckets in a load history.
 pub const LOAD_STEPS: u64 = 360;
-/// How often old samples are dropped, at the most.
+/// Minimum interval between passes that drop old load samples.
 pub const LOAD_SWEEP_INTERVAL: Duration = Duration::from_secs(4);
-/// Loads in one answer.
+/// Maximum number of volumes or devices in one page of a load listing.
 pub const LOAD_PAGE_MAX: usize = 1000;
-/// The default of the setting `slow-after`.
+/// Default of the setting `slow-after`: the time for which a device must be slow before that is reported as a problem.
 pub const SLOW_AFTER_MS: u64 = 300_000;
-/// What it may be.
+/// Allowed range of the setting `slow-after`.
 pub const SLOW_AFTER_MS_RANGE: std::ops::RangeInclusive<u64> = 5000..=7 * 86_400_000;
-/// A device is slow above so many times its past, or the median of its medium.
+/// A device is slow if its service time exceeds this multiple of its own past, or of the median for its storage medium.
 pub const SLOW_FACTOR: f32 = 3.0;
-/// The same for the fastest quarter of its medium.
+/// A device is slow if its service time exceeds this multiple of the lower quartile for its storage medium.
 pub const SLOW_FACTOR_OF_FASTEST: f32 = 10.0;
-/// Fewer busy devices of a medium are not compared.
+/// Minimum number of busy devices of one storage medium needed to compare their speeds.
 pub const SLOW_PEERS_MIN: usize = 3;
-/// Fewer operations say nothing about a disk, unless each takes a tenth of the sample's span.
+/// Minimum number of operations in a sample to judge a disk's speed, unless each takes at least a tenth of the sample's
+/// span.
 pub const SLOW_OPERATIONS_MIN: u64 = 3;
-/// A speed counts once it was seen for so long.
+/// Minimum time for which a device's speed must have been observed before it counts.
 pub const SLOW_SEEN_MIN: Duration = Duration::from_secs(4);
-/// The past of a device is the mean of about so much busy time.
+/// Approximate amount of busy time over which a device's baseline service time is averaged.
 pub const SLOW_PAST: Duration = Duration::from_secs(86_400);
-/// How long a slow device without I/O still counts as slow.
+/// Time for which a slow device still counts as slow after its I/O has stopped.
 pub const SLOW_KEPT: Duration = Duration::from_secs(3600);
-/// Volumes that `explain slow` examines, and slow devices that `status` names.
+/// Maximum number of volumes that `explain slow` examines, and of slow devices that `status` lists.
 pub const SLOW_EXAMINED_MAX: usize = 100;
-/// Volumes that `explain slow` names.
+/// Maximum number of slow volumes that `explain slow` lists.
 pub const SLOW_NAMED_MAX: usize = 20;
-/// A shorter round trip is no cause.
+/// Minimum network round-trip time that `explain slow` reports as a cause of slowness.
 pub const SLOW_NETWORK_US: u64 = 2000;
-/// Causes of one volume.
+/// Maximum number of causes of slowness reported for one volume.
 pub const CAUSES_MAX: usize = 5;
-/// A cause takes at least one of so many parts of the time, or of the work.
+/// A cause of slowness is reported only if it accounts for at least `1 / CAUSE_PARTS` of the latency or of a device's
+/// work.
 pub const CAUSE_PARTS: u64 = 3;
-/// A thread is starved if it waits for a CPU so much of the time.
+/// Percentage of time spent waiting for a CPU from which a thread counts as starved.
 pub const STARVED_PERCENT: u32 = 50;
-/// A thread is saturated if it has work so much of the time.
+/// Percentage of busy time from which a thread counts as saturated.
 pub const SATURATED_PERCENT: u32 = 90;
-/// Others crowd a device with so much open work, in requests of 4 KiB.
+/// Amount of outstanding work from other sources, in 4 KiB requests, from which a device counts as congested.
 pub const CROWDED_BACKLOG: u64 = 8;
-/// Other guests fill a device with this part of its work.
+/// Percentage of a device's work that other volumes must cause before a noisy neighbor is blamed.
 pub const NEIGHBOURS_PERCENT: u32 = 60;
 
-/// After this long without any sign of life the holder of a volume is held for dead, so that a repair worker may take
-/// over. Nothing of a living client may be silent for so long: it reports every 10 s, and its connections show its
-/// generation to the nodes all the time.
-/// It is the default of the setting `dead-after`.
+/// Default of the setting `dead-after`: the time without any sign of life after which a volume's holder counts as dead,
+/// so that a repair worker may take over. A live client never reaches it: it reports every 10 s, and its connections
+/// continuously show its generation to the nodes.
 pub const HOLDER_SILENCE_MS: u64 = 60_000;
-/// What that setting may be.
+/// Allowed range of the setting `dead-after`.
 pub const DEAD_AFTER_MS_RANGE: std::ops::RangeInclusive<u64> = NODE_SILENCE_MS..=7 * 86_400_000;
-/// After this long without a report another repair worker may take over from a repair worker. It reports every 10 s at
-/// the least.
+/// Time without a report after which a repair worker counts as dead, so that another may take over. A live one reports
+/// at least every 10 s.
 pub const REPAIR_WORKER_SILENCE_MS: u64 = 30_000;
-/// The same for a command, such as an import. It reports every 10 s. An error only makes the command fail.
+/// Time without a report after which a CLI command that holds a volume, such as an import, counts as dead. It reports
+/// every 10 s. A false positive only makes the command fail.
 pub const COMMAND_SILENCE_MS: u64 = 15_000;
-/// How long a volume must have been given back with replicas that are not equal before a repair worker is asked: whoever
-/// gave it back, or somebody else, may attach it at once, and that makes them equal too.
+/// Delay before a repair worker is assigned to a volume that was released with possibly unequal replicas. A client may
+/// reattach it right away, which also reconciles the replicas.
 pub const UNEQUAL_REPLICAS_PAUSE_MS: u64 = 5000;
-/// Over how long the speed of a repair is measured at the least.
+/// Minimum time span over which the copy rate of a repair is measured.
 pub const RATE_SAMPLE_MS: u64 = 1500;
-/// How often a device's inventory is looked at anew at the most because replicas somewhere became superfluous.
+/// Minimum interval between rereads of a device's inventory that are triggered by replicas becoming unneeded anywhere
+/// in the cluster.
 pub const RELEASE_INTERVAL_MS: u64 = 30_000;
-/// How many such replicas at the most; the others are dropped.
+/// Maximum number of already replaced replicas that the leader tracks because they may hold lost blocks.
 pub const LATE_COPIES_MAX: usize = 4096;
 
-/// By how much a recovery raises epochs and revisions.
+/// Amount by which a metadata recovery raises epochs and revisions.
 pub const RECOVERY_STEP: u32 = 1000;
-/// A recovery raises generations by at least this, and by less than twice this.
+/// A metadata recovery raises generations by at least this amount, and by less than twice this amount.
 pub const GENERATION_STEP: u32 = 1 << 16;
-/// How far a late seal may lie above the last grant, and still be believed: four unseen recoveries.
+/// Maximum amount by which a sealed generation reported after a recovery may exceed the latest grant and still be
+/// trusted. Allows for four unseen recoveries.
 pub const LATE_GENERATIONS_MAX: u32 = 8 * GENERATION_STEP;
-/// The same for the epoch of a late configuration.
+/// Maximum amount by which the epoch of a group configuration reported after a recovery may exceed the known epoch and
+/// still be trusted.
 pub const LATE_EPOCHS_MAX: u64 = 1 << 20;
-/// For how long after its start a server grants a volume only when devices have confirmed its state.
+/// Time after startup during which a server grants an attachment only once the volume's devices have confirmed that its
+/// state is not an old copy.
 pub const START_DOUBT_MS: u64 = 60_000;
-/// The highest epoch that a report may name, so that no later one overflows.
+/// Highest epoch accepted in a report, so that later epochs cannot overflow.
 pub const EPOCH_MAX: u64 = 1 << 62;
-/// Threads that describe a recovery at the same time.
+/// Maximum number of threads that compute the overview of a metadata recovery concurrently.
 pub const OVERVIEWS_MAX: usize = 8;
-/// Missing devices that the status of a recovery lists at the most.
+/// Maximum number of missing devices listed in the status of a metadata recovery.
 pub const MISSING_LISTED_MAX: usize = 4096;
-/// Replicas of one group that a recovery remembers; the oldest go first.
+/// Maximum number of replicas of one group that a metadata recovery records. The oldest are dropped first.
 pub const FOUND_REPLICAS_MAX: usize = 64;
-/// How long a leader waits before it finishes a recovery: for any client, and for a holder that nodes still serve.
+/// Time that a leader waits before it finishes a metadata recovery: for any client to report, and for a holder that
+/// nodes still report as connected.
 pub const CLIENTS_RETURN_MS: (u64, u64) = (3000, 30_000);
-/// How long a log that is dropped waits until `sled` has released its lock.
+/// Maximum time that dropping the Raft log store waits for `sled` to release its lock.
 pub const LOG_CLOSE_MS: u64 = 30_000;
-/// Seconds between two backups.
+/// Interval between automatic metadata backups, in seconds.
 pub const BACKUP_INTERVAL_S: u64 = 3600;
-/// Seconds until the first backup, and between attempts while nobody leads.
+/// Delay in seconds before the first automatic metadata backup, and between attempts while there is no leader.
 pub const BACKUP_CHECK_S: u64 = 10;
-/// For how many seconds one backup of each hour is kept, and one of each day.
+/// Retention of automatic metadata backups, in seconds: for hourly backups, and for daily backups.
 pub const BACKUPS_KEPT_S: (u64, u64) = (2 * 86_400, 30 * 86_400);
-/// Seconds without a backup that are a problem.
+/// Time without a metadata backup, in seconds, after which the problem `backup-old` is reported.
 pub const BACKUP_OLD_S: u64 = 26 * 3600;
-/// Requests of callers that need no consensus, and wait for the driver thread.
+/// Maximum number of local (non-linearizable) read requests queued for the driver thread.
 pub const LOOKS_MAX: usize = 2048;
-/// Events that wait for that thread. Callers can't take the room of Raft's messages.
+/// Capacity of the driver thread's event queue. Exceeds the sum of the request limits, so callers cannot crowd out Raft
+/// messages.
 pub const EVENTS_MAX: usize = 1024 + LOOKS_MAX + READS_MAX + PROPOSALS_MAX;
-/// For how long the driver takes waiting requests before Raft has its turn.
+/// Time for which the driver thread processes queued requests before it runs Raft.
 pub const TURN_MS: u64 = 5;
-/// Messages to one member that wait at the most; more are dropped, and Raft sends again.
+/// Maximum number of Raft messages queued for one member. Further ones are dropped, and Raft retransmits.
 pub const OUTGOING_MAX: usize = 256;
-/// Bytes of messages to one member that wait at the most, a single larger one excepted.
+/// Maximum total size in bytes of the Raft messages queued for one member. A single larger message is allowed.
 pub const OUTGOING_BYTES_MAX: usize = 16 << 20;
-/// Bytes of one request at the most, but for those of other metadata servers. Anybody may send some, and they are kept
-/// until they are complete.
+/// Maximum size in bytes of one request, except from other metadata servers. Any caller may send requests, and they are
+/// buffered until complete.
 pub const REQUEST_BYTES_MAX: usize = 256 << 10;
-/// Bytes of one message between metadata servers at the most.
+/// Maximum size in bytes of one message between metadata servers.
 pub const MEMBER_BYTES_MAX: usize = 4 << 20;
-/// Bytes of one request that may be on their way.
+/// HTTP/2 flow-control window: the number of bytes of one request that may be in flight.
 pub const RPC_WINDOW_BYTES: u32 = 64 << 10;
-/// Connections of known peers to one server at the most.
+/// Maximum number of authenticated connections to one metadata server.
 pub const CONNECTIONS_MAX: usize = 65_536;
-/// How many of them one key may have.
+/// Maximum number of connections to one metadata server with the same caller key.
 pub const CONNECTIONS_PER_KEY_MAX: usize = 256;
-/// Bytes that the open calls of one key hold, above which it gets no further one. A call counts for
-/// [`REQUEST_BYTES_MAX`] until it is answered. Above twice as many, large answers are dropped.
+/// Memory limit in bytes for the open RPCs of one caller key, above which new ones are rejected. An RPC counts as
+/// [`REQUEST_BYTES_MAX`] until it has a response. Above twice the limit, large responses are dropped.
 pub const KEY_BYTES_MAX: usize = 32 << 20;
-/// What an answered call or a stream counts for, beside its unsent bytes.
+/// Memory charged for a stream or an RPC that has its response, in addition to its unsent bytes.
 pub const CALL_BYTES: usize = 8 << 10;
-/// How long a request may take to arrive, from its headers on.
+/// Timeout for receiving a complete request, measured from its headers.
 pub const CALL_DEADLINE_MS: u64 = 10_000;
-/// How long a request may wait for its outcome.
+/// Timeout for the driver thread to complete a request.
 pub const REQUEST_TIMEOUT_MS: u64 = 4000;
 
-/// Principals of one cluster at the most.
+/// Maximum number of principals (hosts, users and tools with a credential) in a cluster.
 pub const PRINCIPALS_MAX: usize = 65_536;
-/// Storage nodes of one principal at the most, so that a broken-into host can't use up [`NODES_MAX`].
+/// Maximum number of storage nodes per principal, so that a compromised host cannot use up [`NODES_MAX`].
 pub const NODES_PER_PRINCIPAL_MAX: usize = 32;
-/// Devices of one principal at the most, former ones included.
+/// Maximum number of devices per principal, including removed and replaced ones.
 pub const DEVICES_PER_PRINCIPAL_MAX: usize = 256;
-/// Bytes of a principal's name at the most.
+/// Maximum length in bytes of a principal's name.
 pub const PRINCIPAL_NAME_BYTES_MAX: usize = 64;
-/// Tenants, volumes and hosts of one principal at the most, each.
+/// Maximum length of each of a principal's lists of tenants, volumes and hosts.
 pub const PRINCIPAL_LIST_MAX: usize = 16;
-/// Bytes of a tenant's name at the most.
+/// Maximum length in bytes of a tenant's name.
 pub const TENANT_BYTES_MAX: usize = 64;
-/// Tenants of a cluster. Their list fits one answer.
+/// Maximum number of tenants in a cluster. The full list fits in one response.
 pub const TENANTS_MAX: usize = 10_000;
-/// Public snapshots of a cluster.
+/// Maximum number of public snapshots in a cluster.
 pub const PUBLIC_SNAPSHOTS_MAX: usize = 65_536;
-/// Volumes of full tenants that one node hears of. With all public snapshots they fit one answer.
+/// Maximum number of volumes of over-quota tenants in one node's policy. Together with all public snapshots they fit in
+/// one response.
 pub const POLICY_FULL_MAX: usize = 262_144;
-/// Groups that the leader visits each second for the policies of the nodes.
+/// Number of groups that the leader inspects per second to compute the nodes' tenant policies.
 pub const POLICY_GROUPS_MAX: usize = 8192;
-/// How long a new leader waits for the usage of all devices, before it finds that a tenant has room again.
+/// Maximum time that a new leader waits for usage reports from all devices before it may declare a tenant below its
+/// quota again.
 pub const USAGE_WAIT_MS: u64 = 600_000;
-/// The longest lock of a snapshot. Nobody can take back a slip of the finger.
+/// Maximum duration of a snapshot lock. Bounded because a lock cannot be undone, even after a typo.
 pub const LOCK_MS_MAX: u64 = 3660 * 86_400_000;
-/// The locks of a volume take at most so many entries of its descriptor.
+/// Maximum number of entries that a volume's snapshot locks take in its descriptor.
 pub const LOCK_SPANS_MAX: usize = 8;
-/// How often the leader advances the lock clock, while there is a lock.
+/// Interval at which the leader advances the logged clock that times snapshot locks, while any lock exists.
 pub const LOCK_CLOCK_STEP_MS: u64 = 5000;
-/// Entries of the list of revoked keys that rotations leave free, so that a stolen key can still be revoked.
+/// Number of entries in the list of revoked keys that key rotations must leave free, so that a stolen key can still be
+/// revoked.
 pub const REVOCATIONS_RESERVED: usize = 1024;
-/// How long the old key of a rotation stays valid after the new one was used.
+/// Time for which the old key stays valid after a rotation's new key was first used.
 pub const OLD_KEY_GRACE_MS: u64 = 3_600_000;
-/// How often the leader looks for rotations to finish.
+/// Interval at which the leader checks for key rotations to finish.
 pub const ROTATION_SCAN_MS: u64 = 10_000;
-/// How often the probes of one reader of one volume become an event at the most.
+/// Minimum interval between audit events for the same key reading the same volume or snapshot without attaching it.
 pub const PROBE_EVENT_INTERVAL_MS: u64 = 3_600_000;
-/// Pairs of reader and volume that the leader remembers for that.
+/// Maximum number of (reader, volume) pairs that the leader remembers to rate-limit audit events about reads.
 pub const PROBES_NOTED_MAX: usize = 65_536;
-/// How often the leader looks whether everybody knows a new root.
+/// Interval at which the leader checks whether all processes have learned a new root key.
 pub const ROOT_SCAN_MS: u64 = 1000;
-/// How long a new leader lets processes connect before it ends a step to a new root.
+/// Time that a new leader gives processes to reconnect before it completes a step of a root key rotation.
 pub const ROOT_RETURN_MS: u64 = 5000;
-/// Those who hold up a new root that an answer names at the most.
+/// Maximum number of processes and credentials that a response lists as blocking a root key rotation.
 pub const ROOT_MISSING_MAX: usize = 100;
-/// Bytes after which the audit log begins a new file.
+/// Size in bytes at which the audit log rotates to a new file.
 pub const AUDIT_FILE_BYTES: u64 = 16 << 20;
-/// Full files of the audit log that always stay.
+/// Number of rotated audit log files that are always kept.
 pub const AUDIT_FILES_KEPT: usize = 64;
-/// How long further files stay, so that a flood pushes nothing out.
+/// Minimum age in seconds before audit log files beyond `AUDIT_FILES_KEPT` are deleted, so that a flood cannot push out
+/// recent entries.
 pub const AUDIT_KEPT_S: u64 = 7 * 86_400;
-/// Commands a minute that a tenant's credential gets while there are such further files.
+/// Commands per minute allowed for a tenant's credential while the audit log has more than `AUDIT_FILES_KEPT` rotated
+/// files.
 pub const AUDIT_LINES_PER_MINUTE_MAX: u32 = 1000;
-/// Bytes of a line of the audit log at the most.
+/// Maximum length in bytes of one audit log line.
 pub const AUDIT_LINE_BYTES_MAX: u64 = 16 << 20;
-/// How often refusals of one caller for one reason are logged at the most.
+/// Minimum interval between log lines about rejected requests from the same caller with the same error code.
 pub const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
-/// Pairs of caller and reason that are logged in that time. The metric counts all refusals.
+/// Maximum number of (caller, error code) pairs logged per `REFUSAL_LOG_INTERVAL_MS`. The metric still counts all
+/// rejected requests.
 pub const REFUSED_CALLERS_MAX: usize = 1024;
-/// Snapshots and bookmarks of one cluster at the most.
+/// Maximum number of snapshots and bookmarks in a cluster.
 pub const SNAPSHOTS_MAX: usize = 5_000_000;
-/// Bytes of all keys and values of a snapshot's labels at the most.
+/// Maximum total size in bytes of the keys and values of a snapshot's labels.
 pub const SNAPSHOT_LABEL_BYTES_MAX: usize = 512;
-/// How much of each device of a volume must be free for a new snapshot.
+/// Minimum percentage of free space on each of a volume's devices for taking a snapshot.
 pub const SNAPSHOT_FREE_PERCENT_MIN: u64 = 5;
-/// The same for flattening. Below it the leader purges the trash of other volumes.
+/// Minimum percentage of free space on each of a clone's devices for flattening it. Below this the leader may purge
+/// other volumes from the trash.
 pub const FLATTEN_FREE_PERCENT_MIN: u64 = 10;
-/// Volumes in one request for snapshots, or in one rollback, at the most.
+/// Maximum number of volumes in one snapshot or rollback request.
 pub const VOLUMES_AT_ONCE_MAX: usize = 64;
-/// Snapshots in one deletion at the most.
+/// Maximum number of snapshots in one delete request.
 pub const DELETIONS_AT_ONCE_MAX: usize = 256;
-/// Origins of one clone at the most.
+/// Maximum length of a clone's chain of origin snapshots.
 pub const ORIGINS_MAX: usize = 16;
-/// Clones that a refusal names at the most.
+/// Maximum number of clones named in an error message.
 pub const CLONES_NAMED_MAX: usize = 10;
-/// How long the state that a rollback has undone is kept.
+/// Time for which the volume state that a rollback has replaced is kept as a snapshot.
 pub const UNDONE_KEPT_MS: u64 = 86_400_000;
-/// Requests for snapshots and rollbacks that the leader works on at the most: in all, and of one caller.
+/// Maximum number of snapshot and rollback requests in progress on the leader: in total, and per caller.
 pub const WISHES_MAX: (usize, usize) = (1024, 128);
-/// How long one call waits for such a request.
+/// Maximum time for which one RPC waits for a snapshot or rollback to complete before the caller must retry.
 pub const WISH_WAIT_MS: u64 = 3000;
-/// How long the leader works on such a request after the last call.
+/// Time for which the leader keeps working on a snapshot or rollback request after the caller last polled it.
 pub const WISH_KEPT_MS: u64 = 10_000;
-/// How long holders hold back in each attempt at one instant. Later attempts allow for slow hosts.
+/// Maximum time for which holders pause writes in each successive attempt at a consistent multi-volume snapshot. Later
+/// attempts allow for slow hosts.
 pub const HOLD_BACK_MS: [u64; 4] = [20, 60, 200, 600];
-/// After how long a task without an answer is sent again.
+/// Delay before a snapshot task is resent to a holder that has not responded.
 pub const TASK_REPEAT_MS: u64 = 200;
-/// How often a task is sent that needs no answer.
+/// Number of times that a change notification, which gets no response, is sent to a volume's holder.
 pub const REFRESHES: u8 = 3;
-/// Tasks that wait for one process at the most, and answers in one call.
+/// Maximum number of snapshot tasks queued for one client process, and of task responses in one call.
 pub const TASKS_QUEUED_MAX: usize = 1024;
-/// Tasks in one notice at the most.
+/// Maximum number of snapshot tasks in one message of the `Watch` stream.
 pub const NOTICE_TASKS_MAX: usize = 64;
-/// How long a rollback or a deletion waits for a guest or a reader that is just leaving.
+/// Grace period for which a rollback or a snapshot deletion waits for a guest or reader that is just detaching.
 pub const RELEASE_GRACE_MS: u64 = 2000;
-/// How long devices are asked for a mark after somebody has waited for it.
+/// Time for which the leader keeps querying devices about frozen snapshots after a caller last waited for the result.
 pub const MARK_WANTED_MS: u64 = 10_000;
-/// A node sends its heartbeats at this interval, for so long after a new question or answer about a mark.
+/// Shortened heartbeat interval of a node, and how long it applies after a new query or response about frozen
+/// snapshots.
 pub const MARK_HURRY_MS: (u32, u64) = (100, 2000);
-/// With more open questions about marks, no node hurries: the heartbeats would burden the leader.
+/// Number of pending queries about frozen snapshots above which no node shortens its heartbeat interval, to avoid
+/// overloading the leader.
 pub const MARKS_HURRIED_MAX: usize = 600;
-/// How often the request for a snapshot looks whether the devices have confirmed it.
+/// Interval at which a snapshot request polls whether the devices have confirmed the snapshot.
 pub const MARK_POLL_MS: u64 = 50;
-/// About how many groups for each node the leader asks at a time, for snapshots that nobody waits for.
+/// Approximate number of groups per node that the leader queries at a time to confirm snapshots for which no caller is
+/// waiting.
 pub const CONFIRMING_GROUPS_PER_NODE: usize = 32;
-/// After this time such a volume gives its place to the next one.
+/// Time for which the leader tries to confirm one volume's snapshots before it moves on to the next volume.
 pub const CONFIRMING_MS: u64 = 5000;
-/// How long a volume is first in the queue for repair workers after somebody has waited for it.
+/// Time for which a volume has top priority for a repair worker after a request has waited for it.
 pub const HOLDER_WANTED_MS: u64 = 10_000;
-/// After this long without a report the snapshots of a process count as closed.
+/// Time without a report after which the snapshots that a client process had open count as closed.
 pub const READER_SILENCE_MS: u64 = 15_000;
-/// How long an export's report of its guests counts.
+/// Time for which an export's report about its guests stays valid.
 pub const GUEST_REPORT_SILENCE_MS: u64 = 15_000;
-/// Exports of one principal that are heard, and those whose plugged and dead guests are kept.
+/// Maximum number of exports per principal whose last report time is tracked, and whose lists of plugged-in and dead
+/// guests are kept.
 pub const GUEST_REPORTS_MAX: (usize, usize) = (8192, 128);
-/// Names of volumes that an export gets in one answer, to keep sockets ready for hot-plugging.
+/// Maximum number of volume names sent to an export in one response, so that it can keep sockets ready for
+/// hot-plugging.
 pub const OFFERED_VOLUMES_MAX: usize = 2000;
-/// How long a snapshot waits for a host to freeze its guest, and again to thaw it.
+/// Timeout for a host to freeze its guest's file systems for a snapshot, and again for thawing them.
 pub const FREEZE_ANSWER_MS: u64 = 15_000;
-/// Open snapshots of one principal that the leader remembers at the most.
+/// Maximum number of open snapshots that the leader tracks per principal.
 pub const OPEN_SNAPSHOTS_MAX: usize = 4096;
 
 const _: () = assert!(RELEASE_GRACE_MS < WISH_WAIT_MS && WISH_WAIT_MS < REQUEST_TIMEOUT_MS);

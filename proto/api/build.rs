@@ -1,4 +1,6 @@
-//! Generates the messages and clients of `proto/`, and a method of `MetaClient` for each call. It needs no `protoc`.
+//! Build script: generates the messages and gRPC clients from the files in `proto/`, plus one `MetaClient` method per
+//! unary RPC. Does not need `protoc`.
+//!
 //! No servers are generated: `meta/src/api/router.rs` serves all methods with one instance of tonic.
 
 use std::error::Error;
@@ -8,7 +10,7 @@ use std::{env, fs};
 
 use prost_build::{Service, ServiceGenerator};
 
-/// What tonic generates, and the methods.
+/// Wraps tonic's service generator, and also emits one `MetaClient` method per unary RPC.
 struct Generator(Box<dyn ServiceGenerator>);
 
 impl ServiceGenerator for Generator {
@@ -17,7 +19,7 @@ impl ServiceGenerator for Generator {
         let is_unary = |method: &&prost_build::Method| !method.client_streaming && !method.server_streaming;
         for method in service.methods.iter().filter(is_unary) {
             let path = format!("/{}.{}/{}", service.package, service.proto_name, method.proto_name);
-            // Both levels that the option can name allow it.
+            // Both values of the option (`IDEMPOTENT`, `NO_SIDE_EFFECTS`) make a retry safe.
             let may_repeat = method.options.idempotency_level.is_some();
             let (name, request, response) = (&method.name, &method.input_type, &method.output_type);
             method.comments.append_with_indent(0, code);

@@ -1,4 +1,5 @@
-//! What a replica holds of a block: shared by wire, store and replication.
+//! Per-block state of a replica (content kind and version), and the rules for when a write replaces it. Shared by the
+//! wire protocol, the store and replication.
 
 use crate::checksum::Checksum;
 use crate::codec::{DecodeError, Put, Reader};
@@ -6,46 +7,45 @@ use crate::ids::{ChunkIndex, Generation, Layer, Version};
 use crate::limits::BLOCKS_PER_CHUNK;
 use crate::units::BlockRange;
 
-/// What a block of one layer is.
+/// Kind of content that a block has in one layer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Content {
-    /// Never written in this layer, or discarded: a clone's reader goes to the parent. A version above zero is that of
-    /// the discard.
+    /// Never written in this layer, or discarded; a clone reads such a block from its parent. A nonzero version is that
+    /// of the discard.
     Absent,
     /// Written as zeroes; takes no space.
     Zero,
-    /// 4096 bytes with this checksum.
+    /// 4096 bytes of data with the given checksum.
     Data(Checksum),
-    /// Acknowledged once, and can't be read any more. Never replaced by an older content.
+    /// The block was written and acknowledged, but is now unreadable. It is never replaced by older content.
     Damaged,
 }
 
 impl Content {
-    /// Whether it takes no space: absent or zeroes.
+    /// Returns true if the block takes no space: it is absent or zero.
     pub fn is_hole(self) -> bool {
         matches!(self, Content::Absent | Content::Zero)
     }
 }
 
-/// A block as a replica holds it.
+/// Content kind and version of one block on a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlockState {
-    /// What it is.
     pub content: Content,
-    /// Of which write.
+    /// Version of the write that produced the content.
     pub version: Version,
 }
 
 impl BlockState {
-    /// Never written.
+    /// State of a block that was never written.
     pub const ABSENT: BlockState = BlockState {
         content: Content::Absent,
         version: Version::ZERO,
     };
-    /// Bytes of the wire form.
+    /// Encoded size in bytes.
     pub const WIRE_BYTES: usize = 16;
 
-    /// Appends the wire form: version `u64`, checksum `u32` (zero without data), kind `u8`, three zero bytes.
+    /// Appends the wire encoding: version `u64`, checksum `u32` (zero without data), kind `u8`, three zero bytes.
     pub fn encode(&self, out: &mut impl Put) {
         out.put_u64(self.version.to_bits());
         out.put_u32(if let Content::Data(checksum) = self.content {
@@ -62,7 +62,7 @@ impl BlockState {
         out.put_bytes(&[0; 3]);
     }
 
-    /// Reads the wire form.
+    /// Decodes a block state from its wire encoding.
     pub fn decode(reader: &mut Reader<'_>) -> Result<BlockState, DecodeError> {
         let version = Version::from_bits(reader.u64()?);
         let checksum = reader.u32()?;
@@ -78,14 +78,16 @@ impl BlockState {
     }
 }
 
-/// When a write applies to a block (rules 13 and 21 of the replication protocol).
+/// Condition under which a write or copy replaces a block (rules 13 and 21 of the replication protocol).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Apply {
-    /// If its version is newer than what the block has in this layer.
+    /// Apply only if the incoming version is newer than the block's version in this layer.
     IfNewer,
-    /// If the block's generation is below this one, even when its version is higher; else only if newer.
+    /// Resync copy: replaces any version from a generation older than the given one, even a higher version. Otherwise
+    /// applies only if newer.
     Resync(Generation),
-    /// For a frozen view (rule T3): only what mends damage, and an origin's block where nothing was written.
+    /// For a frozen (immutable) snapshot, rule T3: only repairs a damaged block, or fills a never-written block from a
+    /// clone's origin.
     Mend,
 }
 
@@ -95,16 +97,16 @@ impl Apply {
         match self {
             Apply::IfNewer => incoming > held,
             Apply::Mend => held == Version::ZERO && incoming == Version::OF_ORIGIN,
-            // What a clone has copied from its origin is right, even if the source of a late replica lacked it.
+            // A block that a clone copied from its origin is correct, even if the source of a late copy lacked it.
             Apply::Resync(_) if held == Version::OF_ORIGIN => incoming > held,
-            // A version names one content: what has it already is not written again.
+            // A version identifies one content, so a block that already has it is not rewritten.
             Apply::Resync(generation) => incoming > held || (held.generation() < generation && incoming != held),
         }
     }
 
-    /// Whether a copy of a block replaces what is held of it. What can't be read here is mended by the same version. What nobody can
-    /// read any more is copied too, so that it is not taken for older content; but it never takes the place of a newer version, which may
-    /// be the last good one.
+    /// Returns true if the copied block `incoming` replaces the local block `held`. A damaged local block is repaired
+    /// by a copy of the same version. A lost block (`incoming` is damaged) is copied too, so that older content is not
+    /// served in its place; but it never replaces a newer version, which may be the last good one.
     pub fn copies(self, held: &BlockState, incoming: &BlockState) -> bool {
         if incoming.content == Content::Damaged {
             return incoming.version > held.version && self.applies(held.version, incoming.version);
@@ -114,26 +116,24 @@ impl Apply {
     }
 }
 
-/// A place in the order of a group's blocks.
+/// Position in a listing of a group's blocks, ordered by chunk, then layer, then block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Cursor {
-    /// First by chunk.
     pub chunk: ChunkIndex,
-    /// Then by layer.
     pub layer: Layer,
-    /// Then by block in the chunk.
+    /// Block offset within the chunk.
     pub block: u32,
 }
 
 impl Cursor {
-    /// Behind every block.
+    /// Position after every block.
     pub const END: Cursor = Cursor {
         chunk: ChunkIndex(u32::MAX),
         layer: Layer(u32::MAX),
         block: BLOCKS_PER_CHUNK - 1,
     };
 
-    /// The place behind a range of a layer.
+    /// Returns the position just after `range` in `layer`.
     pub fn behind(layer: Layer, range: &BlockRange) -> Cursor {
         let chunk = range.chunk();
         if range.end() < BLOCKS_PER_CHUNK {
@@ -154,14 +154,14 @@ impl Cursor {
         }
     }
 
-    /// Appends the wire form: three `u32`.
+    /// Appends the wire encoding: three `u32`.
     pub fn encode(&self, out: &mut impl Put) {
         out.put_u32(self.chunk.0);
         out.put_u32(self.layer.0);
         out.put_u32(self.block);
     }
 
-    /// Reads the wire form.
+    /// Decodes a cursor from its wire encoding.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Cursor, DecodeError> {
         let (chunk, layer, block) = (ChunkIndex(reader.u32()?), Layer(reader.u32()?), reader.u32()?);
         if block >= BLOCKS_PER_CHUNK {
@@ -171,22 +171,20 @@ impl Cursor {
     }
 }
 
-/// Blocks of one layer that follow each other and have the same version and kind.
+/// Consecutive blocks of one layer with the same version and content kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Run {
-    /// In which layer.
     pub layer: Layer,
-    /// Where.
     pub range: BlockRange,
-    /// What: `Data`'s checksum means nothing here.
+    /// Version and content kind shared by all blocks of the run. The checksum in `Data` is meaningless here.
     pub state: BlockState,
 }
 
 impl Run {
-    /// Bytes of the wire form.
+    /// Encoded size in bytes.
     pub const WIRE_BYTES: usize = 32;
 
-    /// Appends the wire form: chunk, layer, start, count as `u32`, then the state.
+    /// Appends the wire encoding: chunk, layer, start, count as `u32`, then the state.
     pub fn encode(&self, out: &mut impl Put) {
         out.put_u32(self.range.chunk().0);
         out.put_u32(self.layer.0);
@@ -195,7 +193,7 @@ impl Run {
         self.state.encode(out);
     }
 
-    /// Reads the wire form.
+    /// Decodes a run from its wire encoding.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Run, DecodeError> {
         let (chunk, layer) = (ChunkIndex(reader.u32()?), Layer(reader.u32()?));
         let range = BlockRange::new(chunk, reader.u32()?, reader.u32()?).ok_or(DecodeError::Invalid("range"))?;

@@ -1,7 +1,7 @@
-//! Memory that lies on block boundaries, so that it can go to a device opened with `O_DIRECT` as it is.
+//! Block-aligned buffers, which can be passed directly to a device opened with `O_DIRECT`.
 //!
-//! Buffers that are dropped are kept by their thread, within bounds, for the next ones: a page that comes fresh from
-//! the kernel costs a fault and is cleared, which for large requests is more than all else that is done with it.
+//! Dropped buffers go into a bounded per-thread pool for reuse. A fresh page from the kernel costs a page fault and
+//! zeroing, which for large requests exceeds all other processing.
 
 use std::cell::RefCell;
 
@@ -9,32 +9,32 @@ use bytes::Bytes;
 
 use crate::limits::BLOCK_BYTES;
 
-/// One block of memory at an address that is a multiple of its size.
+/// One block of memory, aligned to the block size.
 #[derive(Clone, Copy, bytemuck::Pod, bytemuck::Zeroable)]
 #[repr(C, align(4096))]
 struct Page([u8; BLOCK_BYTES]);
 
-/// Blocks that a thread keeps for later at the most: 16 MiB, for a few large reads of scattered blocks and what of them
-/// is still being sent.
+/// Maximum number of blocks in a thread's buffer pool: 16 MiB, enough for a few large reads of scattered blocks plus
+/// the responses still being sent.
 const KEPT_BLOCKS_MAX: usize = 4096;
-/// Larger buffers are not kept: none is needed more than now and then.
+/// Size of the largest buffer that is pooled. Larger ones are needed too rarely.
 const KEPT_BUFFER_BLOCKS_MAX: usize = 1024;
-/// Up to so many blocks sizes are powers of two, above multiples of it.
+/// Buffer size classes are powers of two up to this many blocks, and multiples of it above.
 const SIZE_STEP: usize = 16;
 
-/// What stands in memory that is to be written over, where debug assertions are on: who reads it notices.
+/// Poison byte written to uninitialized buffers in debug builds, so that reading one too early is noticed.
 const STALE: u8 = 0xa5;
 
-/// An owned buffer of whole blocks, block-aligned. Written once by its owner, then frozen into shared [`Bytes`]; slices
-/// of those at block boundaries are aligned too.
+/// An owned, block-aligned buffer of whole blocks. The owner fills it once, then freezes it into shared [`Bytes`];
+/// slices taken at block boundaries are aligned too.
 pub struct BlockBuf {
-    /// As many as its size class has.
+    /// Backing memory, rounded up to the size class, so possibly longer than `blocks`.
     pages: Vec<Page>,
     blocks: usize,
 }
 
 impl BlockBuf {
-    /// A buffer of `blocks` blocks of zeroes.
+    /// Returns a zero-filled buffer of `blocks` blocks.
     pub fn zeroed(blocks: usize) -> BlockBuf {
         match kept(blocks) {
             Some(mut buf) => {
@@ -45,7 +45,7 @@ impl BlockBuf {
         }
     }
 
-    /// A buffer of `blocks` blocks with anything in them: for who writes over all of it before it is read.
+    /// Returns a buffer of `blocks` blocks with arbitrary content. The caller must overwrite all of it before reading.
     pub fn to_be_filled(blocks: usize) -> BlockBuf {
         let mut buf = BlockBuf::with_anything(blocks);
         if cfg!(debug_assertions) {
@@ -54,7 +54,7 @@ impl BlockBuf {
         buf
     }
 
-    /// A buffer with a copy of `content`, the rest of its last block zero.
+    /// Returns a buffer with a copy of `content`, zero-padded to a whole number of blocks.
     pub fn copied_from(content: &[u8]) -> BlockBuf {
         let mut buf = BlockBuf::with_anything(content.len().div_ceil(BLOCK_BYTES));
         buf[..content.len()].copy_from_slice(content);
@@ -62,18 +62,19 @@ impl BlockBuf {
         buf
     }
 
-    /// A buffer that this module writes over at once.
+    /// Returns a buffer with arbitrary content and no debug poisoning, for callers in this module that overwrite it
+    /// immediately.
     fn with_anything(blocks: usize) -> BlockBuf {
         kept(blocks).unwrap_or_else(|| BlockBuf::fresh(blocks))
     }
 
     fn fresh(blocks: usize) -> BlockBuf {
-        // As the kernel gives it, where it does: not cleared a second time.
+        // A zeroed allocation avoids clearing fresh kernel pages a second time.
         let pages = bytemuck::zeroed_vec(size_of_class(blocks));
         BlockBuf { pages, blocks }
     }
 
-    /// Gives it up for sharing, without a copy.
+    /// Converts the buffer into immutable, shareable `Bytes` without copying.
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }
@@ -114,12 +115,12 @@ impl std::ops::DerefMut for BlockBuf {
 impl Drop for BlockBuf {
     fn drop(&mut self) {
         let pages = std::mem::take(&mut self.pages);
-        // A thread that ends keeps nothing more.
+        // The pool is unavailable while the thread exits; the memory is then simply freed.
         let _ = KEPT.try_with(|kept| kept.borrow_mut().keep(pages));
     }
 }
 
-/// Pieces of whole blocks as one; without a copy if there is one only.
+/// Concatenates `pieces`, each a whole number of blocks. A single piece is returned without copying.
 pub fn joined(pieces: impl AsRef<[Bytes]>) -> Bytes {
     let pieces = pieces.as_ref();
     if let [one] = pieces {
@@ -134,7 +135,7 @@ pub fn joined(pieces: impl AsRef<[Bytes]>) -> Bytes {
     buffer.freeze()
 }
 
-/// How many blocks a buffer for so many gets.
+/// Rounds `blocks` up to its allocation size class, in blocks.
 fn size_of_class(blocks: usize) -> usize {
     if blocks <= SIZE_STEP {
         blocks.next_power_of_two()
@@ -143,7 +144,7 @@ fn size_of_class(blocks: usize) -> usize {
     }
 }
 
-/// Buffers that nobody uses, by their size.
+/// Per-thread pool of unused buffers, keyed by size class.
 #[derive(Default)]
 struct Kept {
     by_size: std::collections::BTreeMap<usize, Vec<Vec<Page>>>,
@@ -154,7 +155,8 @@ thread_local! {
     static KEPT: RefCell<Kept> = RefCell::default();
 }
 
-/// A buffer that was kept, as it was left.
+/// Takes a buffer for `blocks` blocks from this thread's pool, without clearing it. `None` if the pool has none of that
+/// size.
 fn kept(blocks: usize) -> Option<BlockBuf> {
     let pages = KEPT.try_with(|kept| kept.borrow_mut().take(size_of_class(blocks)));
     let pages = pages.ok().flatten()?;
@@ -174,7 +176,7 @@ impl Kept {
             return;
         }
         while self.blocks + size > KEPT_BLOCKS_MAX {
-            // What there is most of goes: of sizes that nobody asks for any more, nothing stays for long.
+            // Evict from the size class that uses the most memory, so that sizes no longer in demand don't stay pooled.
             let most = self.by_size.iter().max_by_key(|(size, pages)| *size * pages.len());
             let (most, _) = most.expect("blocks are kept");
             let most = *most;
@@ -186,12 +188,12 @@ impl Kept {
     }
 }
 
-/// Whether a device opened with `O_DIRECT` can take it: whole blocks at a block boundary.
+/// Returns true if `bytes` is usable with `O_DIRECT`: address and length are multiples of the block size.
 pub fn is_aligned(bytes: &[u8]) -> bool {
     (bytes.as_ptr() as usize).is_multiple_of(BLOCK_BYTES) && bytes.len().is_multiple_of(BLOCK_BYTES)
 }
 
-/// The same content, block-aligned: itself where it is already, a copy where it is not.
+/// Returns `bytes` unchanged if it is block-aligned, otherwise an aligned copy.
 pub fn align(bytes: Bytes) -> Bytes {
     if is_aligned(&bytes) {
         bytes

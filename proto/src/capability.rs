@@ -1,10 +1,11 @@
-//! Capabilities: what meta grants for one volume to one key. A device verifies them without meta and without a secret.
+//! Capabilities: signed tokens by which meta grants one key access to one volume. A device verifies them without
+//! contacting meta and without holding a secret.
 //!
 //! | offset | size | field, little-endian |
 //! |---:|---:|---|
 //! | 0 | 8 | volume |
 //! | 8 | 4 | generation; with right 4 the layer |
-//! | 12 | 2 | rights: 1 probe, 2 write, 4 read a snapshot, 12 the same while it is public |
+//! | 12 | 2 | rights: 1 probe, 2 write, 4 read a snapshot, 12 read a snapshot while it is public |
 //! | 14 | 2 | weight |
 //! | 16 | 4 | chunks |
 //! | 20 | 4 | floor |
@@ -21,43 +22,43 @@ use crate::keys::{Fingerprint, Roots, SecretKey, Signature};
 use crate::limits::{CHUNK_BYTES, VOLUME_BYTES_MAX};
 use crate::qos::Share;
 
-/// Bytes of a capability on the wire.
+/// Encoded size of a capability in bytes.
 pub const CAPABILITY_BYTES: usize = 128;
 
-/// What the holder of a capability may do.
+/// Operations that a capability permits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Rights {
-    /// Probe: seal this generation, `Read` and `Confirm`.
+    /// Probe access, for reading without displacing the holder: allows `Seal` for this generation, `Read` and
+    /// `Confirm`.
     Read,
-    /// Read, write and coordinate.
+    /// Full access for the volume's holder: read, write and coordinate replication.
     Write,
     /// Read and list the snapshot of this layer. The grant's generation is [`Generation::NONE`].
     Snapshot(Layer),
 }
 
-/// What a capability says.
+/// The contents of a capability, without the signature.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Grant {
-    /// The volume.
     pub volume: VolumeId,
     /// The generation of the attachment.
     pub generation: Generation,
-    /// What the key's owner may do.
+    /// Operations permitted to the owner of `key`.
     pub rights: Rights,
-    /// The right to a snapshot holds only while that is public (rule N2).
+    /// If set, access to the snapshot is valid only while the snapshot is public (rule N2).
     pub while_public: bool,
-    /// Chunks of the volume. A device refuses writes beyond them.
+    /// Size of the volume in chunks. A device rejects writes beyond it.
     pub chunks: u32,
-    /// The volume's floor and weight on each device.
+    /// The volume's guaranteed IOPS (floor) and scheduling weight on each device.
     pub share: Share,
-    /// The key that may use the capability.
+    /// Fingerprint of the only key that may use the capability.
     pub key: Fingerprint,
-    /// The incarnation of the cluster that signed it.
+    /// Cluster incarnation in which the capability was signed.
     pub incarnation: ClusterIncarnation,
 }
 
 impl Grant {
-    /// A grant for a volume of the largest size, without a floor, in incarnation 0.
+    /// Creates a grant for a volume of the maximum size, with no guaranteed IOPS, in cluster incarnation 0.
     pub fn of_any_size(volume: VolumeId, generation: Generation, rights: Rights, key: Fingerprint) -> Grant {
         Grant {
             volume,
@@ -71,7 +72,7 @@ impl Grant {
         }
     }
 
-    /// Signs the grant with the cluster's root.
+    /// Signs the grant with the cluster's root key.
     pub fn sign(mut self, root: &SecretKey, cluster: ClusterId) -> Capability {
         if let Rights::Snapshot(_) = self.rights {
             self.generation = Generation::NONE;
@@ -121,18 +122,19 @@ impl Deref for Capability {
 }
 
 impl Capability {
-    /// Whether a root of this cluster signed it. The caller must still compare the key.
+    /// Returns true if a root key of this cluster signed the capability. The caller must still check that the peer owns
+    /// the key it names.
     pub fn is_valid(&self, roots: &Roots, cluster: ClusterId) -> bool {
         roots.have_signed(&self.grant.signed_bytes(cluster), &self.signature)
     }
 
-    /// Appends its wire form.
+    /// Appends the capability's wire encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.grant.encode(out);
         out.put_bytes(&self.signature.0);
     }
 
-    /// Reads its wire form, and does not verify the signature.
+    /// Decodes a capability. Does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Capability, DecodeError> {
         let (volume, number) = (VolumeId(reader.u64()?), reader.u32()?);
         let right = reader.u16()?;

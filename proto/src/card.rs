@@ -1,14 +1,16 @@
-//! Device cards: where a device is, and which keys it may show. A device connects only to what a valid card names.
+//! Device cards: signed records of a device's address and the keys it may authenticate with. A device connects to
+//! another device only as specified by a valid card.
 //!
-//! The wire form, little-endian: UUID (16 bytes), incarnation `u64`, number of keys `u32`, their fingerprints, length
-//! of the address `u32`, the address. Then comes the root's signature over `cairn-device-1`, the cluster's id and these.
+//! Wire encoding, little-endian: UUID (16 bytes), incarnation `u64`, number of keys `u32`, their fingerprints, length
+//! of the address `u32`, the address. The root's signature follows, over `cairn-device-1`, the cluster's id and the
+//! preceding fields.
 
 use crate::codec::{DecodeError, Put, Reader};
 use crate::ids::{ClusterId, DeviceId, DeviceUuid, Incarnation};
 use crate::keys::{Fingerprint, Roots, SecretKey, Signature};
 use crate::limits::{ADDRESS_BYTES_MAX, DEVICE_KEYS_MAX};
 
-/// Meta's signed word on how to reach a device.
+/// A device's address and key fingerprints, signed by meta.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeviceCard {
     device: DeviceId,
@@ -18,7 +20,8 @@ pub struct DeviceCard {
 }
 
 impl DeviceCard {
-    /// Signs a card with the cluster's root. A card without keys or without an address reaches nobody.
+    /// Creates a card signed with the cluster's root key. A card without keys or without an address can't be used to
+    /// connect.
     ///
     /// # Panics
     /// There are more than [`DEVICE_KEYS_MAX`] keys, or the address is longer than [`ADDRESS_BYTES_MAX`].
@@ -41,33 +44,32 @@ impl DeviceCard {
         card
     }
 
-    /// The device.
     pub fn device(&self) -> DeviceId {
         self.device
     }
 
-    /// The keys of the device's node: two while the node's credential is rotated.
+    /// Returns the key fingerprints of the device's node. There are two while the node's credential is being rotated.
     pub fn keys(&self) -> &[Fingerprint] {
         &self.keys
     }
 
-    /// Where the device listens, as `host:port`.
+    /// Returns the device's listen address, as `host:port`.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Whether a root of this cluster signed the card.
+    /// Returns true if a root key of this cluster signed the card.
     pub fn is_valid(&self, roots: &Roots, cluster: ClusterId) -> bool {
         roots.have_signed(&self.signed_bytes(cluster), &self.signature)
     }
 
-    /// Appends its wire form.
+    /// Appends the card's wire encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.encode_claims(out);
         out.put_bytes(&self.signature.0);
     }
 
-    /// Reads its wire form, and does not verify the signature.
+    /// Decodes a card. Does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<DeviceCard, DecodeError> {
         let device = DeviceId {
             uuid: DeviceUuid(reader.array()?),

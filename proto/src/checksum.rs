@@ -1,5 +1,5 @@
-//! Checksums of blocks: CRC-32 over (volume id, block number, content), so that the right content in the wrong place is
-//! caught by whoever reads it.
+//! Block checksums: CRC-32 over volume id, block number and content, so that a reader also detects intact content at
+//! the wrong location.
 
 use std::sync::LazyLock;
 
@@ -9,7 +9,7 @@ use crate::ids::VolumeId;
 use crate::limits::BLOCK_BYTES;
 use crate::units::BlockRange;
 
-/// How block checksums are computed. The number stands in superblocks and volume descriptions; it is never reused.
+/// Algorithm of block checksums. Its numeric id is stored in superblocks and volume descriptions, and is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum ChecksumAlgorithm {
@@ -18,7 +18,7 @@ pub enum ChecksumAlgorithm {
 }
 
 impl ChecksumAlgorithm {
-    /// `None` for a number this version does not know.
+    /// Returns the algorithm with id `number`, or `None` if this version does not know it.
     pub fn from_u8(number: u8) -> Option<ChecksumAlgorithm> {
         (number == 1).then_some(ChecksumAlgorithm::Crc32)
     }
@@ -28,17 +28,18 @@ impl ChecksumAlgorithm {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Hash)]
 pub struct Checksum(pub u32);
 
-/// The checksums of some blocks, in order. Those of a short request need no allocation.
+/// Checksums of consecutive blocks, in order. Up to four are stored inline, so small requests need no allocation.
 pub type Checksums = SmallVec<[Checksum; 4]>;
 
-/// An empty CRC-32. The CPU's features are looked up once, which costs as much as the CRC of a short message.
+/// Returns a fresh CRC-32 hasher. Clones a cached one, because CPU feature detection costs as much as hashing a short
+/// message.
 #[inline]
 pub fn crc32() -> crc32fast::Hasher {
     static EMPTY: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);
     EMPTY.clone()
 }
 
-/// The checksum of the block with this number in this volume. Panics unless `content` is one block.
+/// Computes the checksum of block number `volume_block` of `volume`. Panics unless `content` is exactly one block.
 pub fn block_checksum(volume: VolumeId, volume_block: u64, content: &[u8]) -> Checksum {
     assert_eq!(content.len(), BLOCK_BYTES, "a checksum is of one block");
     let mut hasher = crc32();
@@ -50,7 +51,7 @@ pub fn block_checksum(volume: VolumeId, volume_block: u64, content: &[u8]) -> Ch
     Checksum(hasher.finalize())
 }
 
-/// The checksums of all blocks of a range, in order.
+/// Computes the checksum of each block of `range`, in order.
 pub fn range_checksums(volume: VolumeId, range: BlockRange, content: &[u8]) -> Checksums {
     assert_eq!(content.len(), range.bytes(), "content of {range}");
     let blocks = content.chunks_exact(BLOCK_BYTES).zip(0..);
@@ -59,7 +60,8 @@ pub fn range_checksums(volume: VolumeId, range: BlockRange, content: &[u8]) -> C
         .collect()
 }
 
-/// A hash of numbers that is never 0. The wrapping sum of such marks is the digest of a set. It resists no attacker.
+/// Hashes `numbers` to a nonzero value. The wrapping sum of such hashes serves as the digest of a set. Not
+/// cryptographically secure.
 pub fn mark(numbers: impl IntoIterator<Item = u64>) -> u64 {
     let round = |hash: u64, _| (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let step = |hash: u64, number| (0..3).fold(hash.wrapping_add(number), round);

@@ -1,23 +1,23 @@
-//! Explicit little-endian reading and writing. Every format of this project goes through these two types.
+//! Explicit little-endian encoding and decoding. Every binary format of this project uses `Put` and `Reader`.
 
 const ZEROES: [u8; 256] = [0; 256];
 
 /// Appends little-endian numbers and bytes.
 pub trait Put {
-    /// One byte.
+    /// Appends one byte.
     fn put_u8(&mut self, value: u8);
-    /// Raw bytes.
+    /// Appends raw bytes, without a length prefix.
     fn put_bytes(&mut self, value: &[u8]);
 
-    /// Two bytes.
+    /// Appends a little-endian `u16`.
     fn put_u16(&mut self, value: u16) {
         self.put_bytes(&value.to_le_bytes());
     }
-    /// Four bytes.
+    /// Appends a little-endian `u32`.
     fn put_u32(&mut self, value: u32) {
         self.put_bytes(&value.to_le_bytes());
     }
-    /// Eight bytes.
+    /// Appends a little-endian `u64`.
     fn put_u64(&mut self, value: u64) {
         self.put_bytes(&value.to_le_bytes());
     }
@@ -35,26 +35,26 @@ impl Put for Vec<u8> {
     }
 }
 
-/// Why bytes could not be decoded.
+/// Error from decoding a binary format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// They end before the value does.
+    /// The input ends in the middle of a value.
     #[error("it ends too early")]
     Truncated,
-    /// They go on after the value has ended.
+    /// The given number of bytes remain after the end of the value.
     #[error("{0} bytes stand after its end")]
     TrailingBytes(usize),
     /// A field has a value that the format does not allow.
     #[error("field `{0}` has a value that is not allowed")]
     Invalid(&'static str),
-    /// A count or length is above its bound.
+    /// A count or length exceeds its limit.
     #[error("field `{field}` is {value}, at most {limit} is allowed")]
     TooLarge {
-        /// Which field.
+        /// Name of the field.
         field: &'static str,
-        /// Its value.
+        /// Value found in the input.
         value: u64,
-        /// Its bound.
+        /// Maximum allowed value.
         limit: u64,
     },
 }
@@ -66,46 +66,46 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Reads from the start of `bytes`.
+    /// Creates a reader positioned at the start of `bytes`.
     pub fn new(bytes: &'a [u8]) -> Reader<'a> {
         Reader { rest: bytes }
     }
 
-    /// The next `count` bytes.
+    /// Reads the next `count` bytes.
     pub fn bytes(&mut self, count: usize) -> Result<&'a [u8], DecodeError> {
         let (taken, rest) = self.rest.split_at_checked(count).ok_or(DecodeError::Truncated)?;
         self.rest = rest;
         Ok(taken)
     }
 
-    /// The next `N` bytes, as an array.
+    /// Reads the next `N` bytes as an array.
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let (taken, rest) = self.rest.split_first_chunk().ok_or(DecodeError::Truncated)?;
         self.rest = rest;
         Ok(*taken)
     }
 
-    /// One byte.
+    /// Reads one byte.
     pub fn u8(&mut self) -> Result<u8, DecodeError> {
         self.array().map(u8::from_le_bytes)
     }
 
-    /// Two bytes.
+    /// Reads a little-endian `u16`.
     pub fn u16(&mut self) -> Result<u16, DecodeError> {
         self.array().map(u16::from_le_bytes)
     }
 
-    /// Four bytes.
+    /// Reads a little-endian `u32`.
     pub fn u32(&mut self) -> Result<u32, DecodeError> {
         self.array().map(u32::from_le_bytes)
     }
 
-    /// Eight bytes.
+    /// Reads a little-endian `u64`.
     pub fn u64(&mut self) -> Result<u64, DecodeError> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// A byte that must be 0 or 1.
+    /// Reads a byte that must be 0 or 1. `field` names it in the error.
     pub fn bool(&mut self, field: &'static str) -> Result<bool, DecodeError> {
         match self.u8()? {
             0 => Ok(false),
@@ -114,9 +114,9 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Bytes that must be zero: reserved places, so that a later format can use them.
+    /// Skips `count` reserved bytes and checks that they are zero, so that a later format can use them.
     pub fn zeroes(&mut self, count: usize) -> Result<(), DecodeError> {
-        // In pieces, not byte by byte: most of a batch's header is such places.
+        // Compare slices rather than single bytes for speed: most of a batch header is reserved space.
         let mut pieces = self.bytes(count)?.chunks(ZEROES.len());
         if pieces.all(|piece| piece == &ZEROES[..piece.len()]) {
             Ok(())
@@ -125,7 +125,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A count that must not be above its bound: checked before anything is allocated for it.
+    /// Reads a `u32` count and checks it against `limit`, so that the caller can safely allocate for it.
     pub fn count(&mut self, field: &'static str, limit: usize) -> Result<usize, DecodeError> {
         let value = self.u32()?;
         if value as usize > limit {
@@ -138,12 +138,12 @@ impl<'a> Reader<'a> {
         Ok(value as usize)
     }
 
-    /// How many bytes are left.
+    /// Returns the number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.rest.len()
     }
 
-    /// Nothing may be left.
+    /// Checks that all input has been consumed.
     pub fn finish(self) -> Result<(), DecodeError> {
         if self.rest.is_empty() {
             Ok(())

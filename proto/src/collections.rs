@@ -1,24 +1,24 @@
-//! Collections for what every operation goes through, whose iteration order is the same in every run.
+//! Collections for the I/O hot path, with an iteration order that is deterministic across runs.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// A hash map with a fixed, cheap hasher. Not for keys that an unauthenticated peer may choose: those go into a
-/// `BTreeMap`.
+/// A hash map with a fast, deterministic hasher. Use a `BTreeMap` instead for keys that an unauthenticated peer can
+/// choose.
 #[expect(
     clippy::disallowed_types,
     reason = "with a fixed hasher its order is the same in every run"
 )]
 pub type Map<K, V> = std::collections::HashMap<K, V, BuildHasherDefault<NumberHasher>>;
 
-/// A hash set with the same hasher.
+/// A hash set with the fast, deterministic `NumberHasher`.
 #[expect(
     clippy::disallowed_types,
     reason = "with a fixed hasher its order is the same in every run"
 )]
 pub type Set<K> = std::collections::HashSet<K, BuildHasherDefault<NumberHasher>>;
 
-/// Hashes keys that consist of numbers: a multiplication for each, whose upper half is folded into the lower.
+/// Fast hasher for integer keys: one 128-bit multiplication per integer, with the upper half folded into the lower.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NumberHasher(u64);
 
@@ -43,7 +43,7 @@ impl Hasher for NumberHasher {
 
     #[inline]
     fn write_u64(&mut self, number: u64) {
-        // Fractional parts of the golden ratio and of pi: any odd numbers without a pattern do.
+        // The constants are the fractional parts of the golden ratio and of pi; any irregular odd numbers would work.
         let product = u128::from(self.0 ^ number ^ 0x243f_6a88_85a3_08d3) * 0x9e37_79b9_7f4a_7c15;
         self.0 = product as u64 ^ (product >> 64) as u64;
     }
@@ -59,11 +59,11 @@ impl Hasher for NumberHasher {
     }
 }
 
-/// Things to look at, each of them once, the least first. For a few at a time: it keeps its memory, so that one thing put in
-/// and taken out after every event costs no allocation.
+/// Small work queue without duplicates that pops the smallest item first. It retains its capacity, so inserting and
+/// popping an item after every event does not allocate.
 #[derive(Clone, Debug)]
 pub struct Todo<T> {
-    /// The greatest first.
+    /// Sorted in descending order, so that the smallest item is popped from the end.
     items: Vec<T>,
 }
 
@@ -74,21 +74,21 @@ impl<T> Default for Todo<T> {
 }
 
 impl<T: Ord> Todo<T> {
-    /// Puts one in, unless it is in.
+    /// Inserts `item` unless it is already present.
     pub fn insert(&mut self, item: T) {
         if let Err(place) = self.items.binary_search_by(|other| item.cmp(other)) {
             self.items.insert(place, item);
         }
     }
 
-    /// Takes out the least.
+    /// Removes and returns the smallest item.
     pub fn pop_first(&mut self) -> Option<T> {
         self.items.pop()
     }
 }
 
-/// Values under numbers that only grow, most of which go in about the order in which they came: a queue of which any place can
-/// be looked up and taken out.
+/// Map with increasing `u64` keys, optimized for entries that are removed in roughly insertion order. Implemented as a
+/// queue that supports lookup and removal of any entry.
 #[derive(Clone, Debug)]
 pub struct Numbered<T> {
     entries: VecDeque<(u64, T)>,
@@ -103,78 +103,77 @@ impl<T> Default for Numbered<T> {
 }
 
 impl<T> Numbered<T> {
-    /// Adds a value. Panics unless its number is above all that are there.
+    /// Appends a value. Panics unless `number` is greater than every existing key.
     pub fn insert(&mut self, number: u64, value: T) {
         let last = self.entries.back().map(|(last, _)| *last);
         assert!(last < Some(number), "{number} comes after {last:?}");
         self.entries.push_back((number, value));
     }
 
-    /// Adds a value whose number may be below others. Panics if the number is there.
+    /// Inserts a value whose `number` may be less than existing keys. Panics if the key already exists.
     pub fn insert_between(&mut self, number: u64, value: T) {
         assert!(self.place(&number).is_none(), "{number} is there already");
         let place = self.entries.partition_point(|(other, _)| *other < number);
         self.entries.insert(place, (number, value));
     }
 
-    /// The value under a number.
+    /// Returns the value with key `number`.
     pub fn get(&self, number: &u64) -> Option<&T> {
         self.place(number).map(|place| &self.entries[place].1)
     }
 
-    /// The same, to be changed.
+    /// Returns the value with key `number`, mutably.
     pub fn get_mut(&mut self, number: &u64) -> Option<&mut T> {
         self.place(number).map(|place| &mut self.entries[place].1)
     }
 
-    /// Takes a value out.
+    /// Removes and returns the value with key `number`.
     pub fn remove(&mut self, number: &u64) -> Option<T> {
         let place = self.place(number)?;
         self.entries.remove(place).map(|(_, value)| value)
     }
 
-    /// Takes out what `keep` says no to.
+    /// Removes all values for which `keep` returns false.
     pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
         self.entries.retain(|(_, value)| keep(value));
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Numbers and values, in order.
+    /// Iterates over keys and values in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&u64, &T)> {
         self.entries.iter().map(|(number, value)| (number, value))
     }
 
-    /// The numbers, in order.
+    /// Iterates over the keys in ascending order.
     pub fn keys(&self) -> impl Iterator<Item = &u64> {
         self.entries.iter().map(|(number, _)| number)
     }
 
-    /// The values, in order.
+    /// Iterates over the values in key order.
     pub fn values(&self) -> impl Iterator<Item = &T> {
         self.entries.iter().map(|(_, value)| value)
     }
 
-    /// The same, to be changed.
+    /// Iterates mutably over the values in key order.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.entries.iter_mut().map(|(_, value)| value)
     }
 
-    /// The same, taken out.
+    /// Consumes the map and yields the values in key order.
     pub fn into_values(self) -> impl Iterator<Item = T> {
         self.entries.into_iter().map(|(_, value)| value)
     }
 
     fn place(&self, number: &u64) -> Option<usize> {
-        // What stands before it is at most every number since the first, and mostly just that.
+        // The index is at most the distance from the first key, and equal to it if there are no gaps, which is the
+        // common case.
         let most = usize::try_from(number.checked_sub(self.entries.front()?.0)?).ok()?;
         if self.entries.get(most).is_some_and(|(found, _)| found == number) {
             return Some(most);

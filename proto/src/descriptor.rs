@@ -1,7 +1,7 @@
-//! Descriptors: meta's record of a volume, which devices keep for the day when the metadata is lost.
+//! Volume descriptors: meta's signed record of a volume. Devices store it so that lost metadata can be recovered.
 //!
-//! The wire form, little-endian: volume `u64`, incarnation `u64`, revision `u32`, length of the body `u32`, the body.
-//! Then comes the root's signature over `cairn-descriptor-1`, the cluster's id and these.
+//! Wire encoding, little-endian: volume `u64`, incarnation `u64`, revision `u32`, length of the body `u32`, the body.
+//! The root's signature follows, over `cairn-descriptor-1`, the cluster's id and the preceding fields.
 
 use crate::codec::{DecodeError, Put, Reader};
 use crate::ids::{ClusterId, ClusterIncarnation, Revision, VolumeId};
@@ -10,7 +10,8 @@ use crate::limits::DESCRIPTOR_BYTES_MAX;
 
 const BODY_BYTES_MAX: usize = DESCRIPTOR_BYTES_MAX - 24 - 64;
 
-/// Name, size, key and settings of a volume. Only meta reads them. The signature keeps clients from forging them.
+/// Signed record of a volume's name, size, key and settings. Only meta interprets the body. The signature prevents
+/// clients from forging it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Descriptor {
     volume: VolumeId,
@@ -21,10 +22,10 @@ pub struct Descriptor {
 }
 
 impl Descriptor {
-    /// Signs a descriptor with the cluster's root.
+    /// Creates a descriptor signed with the cluster's root key.
     ///
     /// # Panics
-    /// The wire form would be longer than [`DESCRIPTOR_BYTES_MAX`].
+    /// The encoding would be longer than [`DESCRIPTOR_BYTES_MAX`].
     pub fn sign(
         root: &SecretKey,
         cluster: ClusterId,
@@ -44,45 +45,44 @@ impl Descriptor {
         descriptor
     }
 
-    /// The volume.
     pub fn volume(&self) -> VolumeId {
         self.volume
     }
 
-    /// Of two descriptors of one volume, the one with the higher value is newer.
+    /// Returns the ordering key for descriptors of the same volume: a higher value is newer.
     pub fn age(&self) -> (ClusterIncarnation, Revision) {
         (self.incarnation, self.revision)
     }
 
-    /// Counts the changes of the record.
+    /// Returns the revision, which increases with each change of the volume's record.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Meta's record.
+    /// Returns meta's encoded record of the volume, which is opaque to clients and devices.
     pub fn body(&self) -> &[u8] {
         &self.body
     }
 
-    /// Whether a root of this cluster signed it.
+    /// Returns true if a root key of this cluster signed the descriptor.
     pub fn is_valid(&self, roots: &Roots, cluster: ClusterId) -> bool {
         roots.have_signed(&self.signed_bytes(cluster), &self.signature)
     }
 
-    /// Appends its wire form.
+    /// Appends the descriptor's wire encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.encode_claims(out);
         out.put_bytes(&self.signature.0);
     }
 
-    /// Its wire form.
+    /// Returns the descriptor's wire encoding.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
         bytes
     }
 
-    /// Reads its wire form, and does not verify the signature.
+    /// Decodes a descriptor. Does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Descriptor, DecodeError> {
         let (volume, incarnation) = (VolumeId(reader.u64()?), ClusterIncarnation(reader.u64()?));
         let revision = Revision(reader.u32()?);

@@ -1,16 +1,17 @@
-//! The seam to a device: what storage logic asks of it, and what it answers.
+//! Interface between the storage logic and a disk: the operations it submits and their completions.
 //!
-//! A [`DiskOp`] maps one to one to an operation of the node's I/O engine, and in the simulator to an entry of a heap
-//! ordered by time. The driver owns the buffers of an operation from the moment it takes it until it completes it.
-//! Operations may complete in any order; a write is durable only when a flush that was *submitted after the write had
-//! completed* has completed (or, if it was asked to be durable itself, or on a device without volatile cache, when it
-//! has completed).
+//! A [`DiskOp`] maps one to one to an operation of the node's I/O engine, or in the simulator to an entry in a
+//! time-ordered heap. The driver owns an operation's buffers from submission until completion.
+//!
+//! Operations may complete in any order. A write is durable only after the completion of a flush that was *submitted
+//! after the write had completed*. Exceptions: a write with `durable` set, and any write to a disk without a volatile
+//! cache, is durable as soon as it completes.
 
 use std::fmt;
 
 use bytes::Bytes;
 
-/// A place on a device, in blocks from its start.
+/// A block address on a disk, counted in 4 KiB blocks from its start.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct DeviceBlock(pub u64);
 
@@ -20,64 +21,65 @@ impl fmt::Display for DeviceBlock {
     }
 }
 
-/// Pairs a completion with its operation. Chosen by the storage logic, unique among its operations in flight.
+/// Id that matches a disk completion to its operation. Chosen by the storage logic; unique among its in-flight
+/// operations.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct DiskToken(pub u64);
 
-/// One operation for a device.
+/// An I/O operation to submit to a disk.
 #[derive(Clone, Debug)]
 pub enum DiskOp {
     /// Read `blocks` blocks.
     Read {
-        /// Comes back with the completion.
+        /// Id that is returned in the completion.
         token: DiskToken,
-        /// From where.
+        /// Address of the first block to read.
         at: DeviceBlock,
-        /// How many; at least one.
+        /// Number of blocks to read; at least one.
         blocks: u32,
     },
-    /// Write the buffers one after the other from `at` on, in one operation.
+    /// Write `buffers` contiguously starting at `at`, as one vectored operation.
     Write {
-        /// Comes back with the completion.
+        /// Id that is returned in the completion.
         token: DiskToken,
-        /// To where.
+        /// Address of the first block to write.
         at: DeviceBlock,
-        /// Whole, block-aligned blocks; at least one, at most [`WRITE_BUFFERS_MAX`].
+        /// Data to write: 1 to [`WRITE_BUFFERS_MAX`] buffers, each block-aligned and a whole number of blocks long.
         buffers: Vec<Bytes>,
-        /// Whether what it writes is durable when it completes. It says nothing of any other write.
+        /// If set, this write is durable when it completes. Other writes are not affected.
         durable: bool,
     },
     /// Make every write that has completed durable.
     Flush {
-        /// Comes back with the completion.
+        /// Id that is returned in the completion.
         token: DiskToken,
     },
 }
 
-/// Buffers of one write at the most (the kernel's `IOV_MAX` is 1024).
+/// Maximum number of buffers in one write (the kernel's `IOV_MAX` is 1024).
 pub const WRITE_BUFFERS_MAX: usize = 512;
 
-/// The end of a [`DiskOp`].
+/// Completion of a [`DiskOp`].
 #[derive(Clone, Debug)]
 pub struct DiskDone {
-    /// Of which operation.
+    /// Token of the completed operation.
     pub token: DiskToken,
-    /// The content for a read (block-aligned, as long as asked), empty for the others.
+    /// On success, the data of a read (block-aligned, of the requested length); empty for a write or flush.
     pub result: Result<Bytes, DiskError>,
 }
 
-/// The device refused an operation. After a failed write or flush nothing is known about what it holds of it.
+/// I/O error from a disk. After a failed write or flush, the on-disk state of the affected data is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("device error: {}", std::io::Error::from_raw_os_error(*.errno))]
 pub struct DiskError {
-    /// The operating system's error number (`EIO` where there is none better).
+    /// The operating system's error number, or `EIO` if there is no specific one.
     pub errno: i32,
 }
 
-/// What the storage logic must know of a device.
+/// Properties of a disk that the storage logic depends on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskGeometry {
-    /// Its length in whole blocks.
+    /// Capacity in whole blocks.
     pub blocks: u64,
     /// Whether completed writes are lost when power fails before a flush.
     pub volatile_cache: bool,

@@ -1,4 +1,4 @@
-//! What devices and holders tell metadata servers that are being recovered.
+//! Per-volume reports that devices and holders send to the metadata servers during a recovery of lost metadata.
 
 use crate::descriptor::Descriptor;
 use crate::ids::{ClusterId, Generation, GroupId, GroupIndex, VolumeId};
@@ -7,28 +7,28 @@ use crate::message::Holder;
 use crate::replication::GroupConfig;
 use crate::views::StampedTable;
 
-/// What a device holds of a volume, or what its holder knows.
+/// Report for a metadata recovery: the state of one volume as stored on a device or known to its holder.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FoundVolume {
-    /// The volume.
     pub volume: VolumeId,
-    /// The device's seal, or the holder's grant.
+    /// The generation that the device has sealed, or that the holder was granted.
     pub sealed: Generation,
-    /// The descriptor with the highest revision.
+    /// The volume's descriptor with the highest known revision.
     pub descriptor: Option<Descriptor>,
-    /// The newest committed configuration of each group. A device names only the groups of which it has a replica.
+    /// The newest committed configuration of each group. A device lists only the groups of which it has a replica.
     pub groups: Vec<(GroupIndex, GroupConfig)>,
-    /// The last table of views that the device took, or that the holder sent.
+    /// The last view table that the device accepted, or that the holder sent.
     pub table: Option<StampedTable>,
 }
 
 impl FoundVolume {
-    /// Leaves only what one of these roots has signed (rule M6). Returns whether that was all.
+    /// Removes every configuration, descriptor and table that is not signed by one of `roots` (rule M6). Returns true
+    /// if nothing was removed.
     pub fn retain_signed(&mut self, roots: &Roots, cluster: ClusterId) -> bool {
         let (volume, groups) = (self.volume, self.groups.len());
         self.groups
             .retain(|(index, config)| config.is_valid(roots, cluster, GroupId { volume, index: *index }));
-        // Meta's state has no signatures.
+        // Meta stores configurations without their signatures.
         self.groups.iter_mut().for_each(|(_, config)| config.proof = None);
         let descriptor = self.descriptor.take_if(|told| !told.is_valid(roots, cluster));
         let table = self.table.take_if(|told| {

@@ -1,7 +1,8 @@
-//! The frame: a fixed 64-byte header, a control part, data. Byte by byte in DESIGN.md, "Frame".
+//! Framing of the data plane: a fixed 64-byte header, a control part and a data part. DESIGN.md, "Frame", has the byte
+//! layout.
 //!
-//! A receiver reads the header, checks it with [`FrameHeader::decode`] (which bounds both lengths before anything is
-//! allocated), reads the control part, reads the data into block-aligned memory, and gives all three to
+//! A receiver reads the header and validates it with [`FrameHeader::decode`], which bounds both lengths before anything
+//! is allocated. It then reads the control part, reads the data into block-aligned memory, and passes all three to
 //! [`Envelope::decode`](crate::message::Envelope::decode).
 
 use bytes::Bytes;
@@ -15,123 +16,123 @@ use crate::limits::{
 
 /// The first four bytes of every frame.
 pub const FRAME_MAGIC: [u8; 4] = *b"CRNF";
-/// The version of the frame's layout. What messages mean is versioned by the hello.
+/// Version of the frame layout. The version of the messages is negotiated separately, in `Hello`.
 pub const FRAME_VERSION: u8 = 1;
-/// Where the CRC stands: it covers what is before it, and the control part.
+/// Offset of the CRC in the header. The CRC covers the preceding header bytes and the control part.
 const CRC_AT: usize = FRAME_HEADER_BYTES - 4;
 
-/// Where the channel stands.
+/// Byte range of the channel id in the header.
 const CHANNEL_AT: std::ops::Range<usize> = 32..36;
 
-/// A session with one device, within a connection to its node. The client counts them up.
+/// Id of a session with one device, multiplexed on a connection to the device's node. The client assigns ids in
+/// increasing order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ChannelId(pub u32);
 
 impl ChannelId {
-    /// The first of a connection, and the only one unless the connection is shared.
+    /// The first channel of a connection, and the only one unless the connection is shared.
     pub const FIRST: ChannelId = ChannelId(0);
 }
 
-/// What a frame of so many bytes takes of its channel's window.
+/// Returns the flow-control credit that a frame of `frame_bytes` bytes consumes on its channel.
 pub fn window_cost(frame_bytes: usize) -> usize {
     frame_bytes + FRAME_OVERHEAD_BYTES
 }
 
-/// What a frame is scheduled as.
+/// Traffic class of a frame, used for I/O scheduling.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[repr(u8)]
 pub enum Class {
-    /// Guest I/O and what it waits for.
+    /// Guest I/O, and any request that guest I/O waits for.
     #[default]
     Guest = 0,
     /// Copies between replicas.
     Repair = 1,
-    /// Verification in the background.
+    /// Background verification of stored data.
     Scrub = 2,
 }
 
-/// The bits of a frame that are about its answer or its handling.
+/// Flag bits in a frame header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Flags {
-    /// Every process that handles it logs what it does, under the trace id.
+    /// If set, every process that handles the frame logs its steps under the frame's trace id.
     pub trace: bool,
-    /// On an answer: the member grants the holder of the volume a time `T` to read by itself (rule 8).
+    /// In a response: the device grants the volume's holder a lease of duration `T`, during which it may read without
+    /// reconfirming its generation (rule 8).
     pub grant: bool,
 }
 
-/// The data part of a frame, in pieces of whole blocks. Nearly all have one piece or none.
+/// The data part of a frame, as buffers of whole blocks. Almost always zero or one buffer.
 pub type DataPart = SmallVec<[Bytes; 1]>;
 
 /// The header of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FrameHeader {
-    /// The type of the message.
+    /// Message type number.
     pub kind: u8,
-    /// What it is scheduled as.
+    /// Traffic class for I/O scheduling.
     pub class: Class,
-    /// About its answer and handling.
     pub flags: Flags,
-    /// Bytes of the control part.
+    /// Length of the control part in bytes.
     pub control_bytes: u32,
-    /// Bytes of the data part: whole blocks.
+    /// Length of the data part in bytes; a multiple of the block size.
     pub data_bytes: u32,
-    /// Pairs an answer with its request.
+    /// Id that matches a response to its request.
     pub correlation: Correlation,
-    /// What logs call it; zero without the trace bit.
+    /// Id under which a traced frame is logged; zero unless the trace flag is set.
     pub trace_id: u64,
-    /// The session that it belongs to.
+    /// Channel (session with one device) that the frame belongs to.
     pub channel: ChannelId,
-    /// Over the first 60 bytes of the header and the control part.
+    /// CRC-32 over the first 60 bytes of the header and the control part.
     pub crc: u32,
 }
 
-/// Bytes that are no frame of this protocol. The connection they came from is of no use any more.
+/// A received frame is malformed. The connection is unusable afterwards and must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
-    /// They do not start as a frame does.
+    /// The frame does not start with `FRAME_MAGIC`.
     #[error("not a Cairn peer: the frame starts with {0:02x?}")]
     Magic([u8; 4]),
-    /// A frame of a version that is not known here.
+    /// The frame's layout version is not supported by this program.
     #[error("frame version {0} is not known here, only {FRAME_VERSION}: upgrade the older side")]
     Version(u8),
     /// The header's CRC does not match.
     #[error("damaged on the way: CRC is {stored:08x}, content has {computed:08x}")]
     Crc {
-        /// As it stands in the header.
+        /// CRC found in the header.
         stored: u32,
-        /// As it was computed.
+        /// CRC computed over the received bytes.
         computed: u32,
     },
-    /// A type of message that is not known here.
+    /// The message type is unknown to this program.
     #[error("message type 0x{0:02x} is not known here")]
     Kind(u8),
-    /// A part is longer than allowed.
+    /// The control part or the data part exceeds its size limit.
     #[error("the {part} part is {bytes} bytes long, at most {limit} are allowed")]
     TooLong {
-        /// Which part.
+        /// Name of the part: `control` or `data`.
         part: &'static str,
-        /// Its length.
+        /// Length of the part in bytes.
         bytes: u32,
-        /// The most that is allowed.
+        /// Maximum allowed length in bytes.
         limit: u32,
     },
-    /// The data part is not whole blocks, or not what the control part says.
+    /// The data length is not a multiple of the block size, or does not match the control part.
     #[error("{0} bytes of data do not fit the message")]
     DataLength(u32),
     /// The control part can't be decoded.
     #[error("message type 0x{kind:02x}: {error}")]
     Control {
-        /// Of which type of message.
+        /// Message type number.
         kind: u8,
-        /// Why.
         error: DecodeError,
     },
-    /// A field of the header is not allowed.
+    /// A header field has an invalid value.
     #[error("frame header: {0}")]
     Header(DecodeError),
 }
 
-/// A frame ready to be sent: header and control in one piece, then the data as it lies in memory.
+/// A frame ready to be sent: header and control part in one buffer, followed by the uncopied data buffers.
 #[derive(Clone, Debug)]
 pub struct EncodedFrame {
     /// Header and control part.
@@ -141,7 +142,8 @@ pub struct EncodedFrame {
 }
 
 impl EncodedFrame {
-    /// A newly encoded frame for this channel. It shares the data, and for the first channel the head too.
+    /// Assigns a freshly encoded frame to `channel`, updating the header and its CRC. Never copies the data; for the
+    /// first channel the header is reused too.
     #[must_use]
     #[inline]
     pub fn on_channel(mut self, channel: ChannelId) -> EncodedFrame {
@@ -155,19 +157,19 @@ impl EncodedFrame {
         self
     }
 
-    /// Bytes of all of it.
+    /// Returns the total length of the frame in bytes.
     pub fn len(&self) -> usize {
         self.head.len() + self.data.iter().map(Bytes::len).sum::<usize>()
     }
 
-    /// A frame is never empty.
+    /// Always false, because every frame has a header.
     pub fn is_empty(&self) -> bool {
         false
     }
 }
 
 impl FrameHeader {
-    /// Reads a header and checks everything but the CRC, which needs the control part too.
+    /// Decodes a header and validates everything except the CRC, which also covers the control part.
     pub fn decode(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<FrameHeader, FrameError> {
         let header = FrameHeader::decode_fields(bytes)?;
         let too_long = |part, bytes, limit| Err(FrameError::TooLong { part, bytes, limit });
@@ -189,7 +191,7 @@ impl FrameHeader {
         if magic != FRAME_MAGIC {
             return Err(FrameError::Magic(magic));
         }
-        // The version stands before everything that a later version may lay out anew.
+        // Check the version first, because a later version may change the layout of all following fields.
         let version = reader.u8().map_err(FrameError::Header)?;
         if version != FRAME_VERSION {
             return Err(FrameError::Version(version));
@@ -229,10 +231,11 @@ impl FrameHeader {
         })
     }
 
-    /// Room for a frame's header, to be filled in once the control part stands behind it.
+    /// Placeholder for a frame's header, overwritten once the control part has been appended.
     pub(crate) const UNWRITTEN: [u8; FRAME_HEADER_BYTES] = [0; FRAME_HEADER_BYTES];
 
-    /// Fills in the header of a control part that begins behind its [place](Self::UNWRITTEN), with the CRC over both.
+    /// Writes the header over the [placeholder](Self::UNWRITTEN) at the start of `head`, whose remainder is the control
+    /// part. Computes the control length and the CRC over both.
     pub(crate) fn encode_before_control(mut self, head: &mut [u8]) {
         let (header, control) = head
             .split_first_chunk_mut::<FRAME_HEADER_BYTES>()
@@ -262,7 +265,7 @@ impl FrameHeader {
         header[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// Checks the CRC over the header as it came and its control part.
+    /// Verifies the CRC against the received header bytes and control part.
     pub(crate) fn check_crc(&self, head: &[u8; FRAME_HEADER_BYTES], control: &[u8]) -> Result<(), FrameError> {
         let computed = frame_crc(&head[..CRC_AT], control);
         if computed == self.crc {

@@ -1,108 +1,115 @@
-//! One disk, one guest: what an export asks meta about a guest, and what meta answers. See RULES.md, D1 to D8.
+//! Types for ensuring that only one guest uses a disk: the claim that an export sends to meta on behalf of a guest, and
+//! meta's ruling on it. See RULES.md, D1 to D8.
 
 use ring::digest::{Context, SHA256};
 
 use crate::ids::{ClaimNumber, ClientId, ExportId, Family, Generation, GuestName, GuestTurn, RingPosition};
 
-/// An export's request for one guest of a volume. Sent twice, it takes effect once.
+/// An export's request to meta for access to a volume on behalf of one guest. Idempotent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Claim {
-    /// The run of the export.
+    /// Id of the export process that sends the claim; new after each restart.
     pub run: ClientId,
-    /// Grows with each claim of this run for this volume.
+    /// Sequence number among this export process's claims for this volume.
     pub number: ClaimNumber,
-    /// Whose claim it is.
+    /// The guest on whose behalf the claim is made.
     pub guest: Guest,
-    /// What the guest wants.
+    /// The access that the guest requests.
     pub want: Want,
-    /// The turn that the export has seen. In any other turn only a goodbye counts, so a late claim takes nothing.
+    /// The volume's turn (count of grants to guests) as last seen by the export. If it is stale, only a claim that
+    /// gives up the disk takes effect, so a delayed claim can't take the disk.
     pub turn: GuestTurn,
-    /// Whether the export relies on holding the volume. If it is wrong, only a goodbye counts.
+    /// Whether the export assumes that it holds the volume. If the assumption is wrong, only a claim that gives up the
+    /// disk takes effect.
     pub holds: bool,
-    /// The run knows all that this guest has read since its claim of this number (D5).
+    /// Number of the claim since which this export process has observed all of the guest's reads (D5).
     pub known_since: ClaimNumber,
-    /// D6: where the guest's rings have begun, if not at zero. With a goodbye or a handover: where they have stopped.
+    /// Position at which the guest's vhost-user rings started, if not zero. For `Goodbye` and `Handover`: the position
+    /// at which they stopped (D6).
     pub rings: Option<RingPosition>,
-    /// The guest will ask again, so a missing handover does not refuse it yet.
+    /// If set, the guest will retry, so meta does not yet reject it for lack of a migration handover.
     pub may_wait: bool,
 }
 
-/// A guest, as its export describes it.
+/// A guest (one start of a VM or tool), as described by its export.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Guest {
-    /// Its name.
     pub name: GuestName,
-    /// The export that serves it; all zeroes for the library.
+    /// The export that serves the guest; all zeroes if the guest uses the client library directly.
     pub export: ExportId,
-    /// Its process id on the export's host, if the name is that of a process.
+    /// The guest's process id on the export's host, if the guest is identified by its process.
     pub process: Option<u32>,
-    /// Of a block device: the VM that uses it, if that VM may be migrated (D8).
+    /// For a block device: the VM that uses it, if that VM may be live-migrated (D8).
     pub family: Option<Family>,
-    /// For people; at most [`GUEST_MESSAGE_BYTES_MAX`](crate::limits::GUEST_MESSAGE_BYTES_MAX).
+    /// Human-readable description of the guest; at most
+    /// [`GUEST_MESSAGE_BYTES_MAX`](crate::limits::GUEST_MESSAGE_BYTES_MAX) bytes.
     pub words: String,
 }
 
-/// What a claim asks for. The numbers travel, and are stored.
+/// The kind of access that a claim requests. The numeric values are sent on the wire and stored, so they must not
+/// change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Want {
-    /// Take the disk from whoever has it.
+    /// Take the disk, even from another guest.
     Take = 1,
-    /// Read beside another guest of the same export. If there is none, take the disk.
+    /// Read alongside another guest of the same export. If there is none, take the disk.
     Read = 2,
-    /// Read beside the guest that this run serves.
+    /// Read alongside the guest that this export process serves.
     Beside = 3,
     /// Take the disk only if it is not in use.
     Unused = 4,
-    /// Change nothing. The answer shows that meta can commit.
+    /// Change nothing. A response proves that meta can commit.
     Look = 5,
-    /// The guest has said goodbye to this run.
+    /// The guest has disconnected cleanly from this export process.
     Goodbye = 6,
-    /// The guest's process has ended.
+    /// The guest's process has exited.
     Ended = 7,
-    /// The guest has stopped for a live migration. Its name stays, because the migration may fail (D6).
+    /// The guest has stopped for a live migration. Meta keeps its name, because the migration may fail (D6).
     Handover = 8,
-    /// A new block device. Take the disk from no living guest (D7), and follow one of the same family (D8).
+    /// Claim for a new block device. Never takes the disk from a live guest (D7); if that guest is the same migrating
+    /// VM, the device becomes its follower (D8).
     Plug = 9,
-    /// A block device that has had an answer. Keep what it has; a follower takes the disk once that is vacant.
+    /// Claim for a block device that has already received a ruling. It keeps its current access; a follower takes the
+    /// disk once no guest has it.
     Resume = 10,
-    /// A follower writes. Take the disk if nobody has had it since the followed guest (D8).
+    /// First write of a follower (a migration target). Takes the disk if no other guest has had it since the followed
+    /// guest (D8).
     Follow = 11,
 }
 
-/// What meta decides about a claim.
+/// Meta's decision on a guest's claim to a disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// The guest has the disk.
+    /// The guest now owns the disk.
     Granted,
-    /// The guest may read beside another one.
+    /// The guest may read alongside another guest.
     Beside,
-    /// The block device may read by probes, and take the disk later (D8).
+    /// The block device may read through probes, which leave the holder in place, and take the disk later (D8).
     Following,
-    /// Another guest keeps the disk (D7). The words say who.
+    /// Another guest keeps the disk (D7). The message identifies that guest.
     Busy(String),
-    /// The guest has lost the disk. The words say who took it, and when.
+    /// The guest has lost the disk. The message says who took it, and when.
     Lost(String),
-    /// The claim asked for no right, or the export's knowledge was too old.
+    /// Nothing was granted: the claim requested no access, or was based on stale state.
     Nothing,
 }
 
-/// Meta's answer to a claim, with the volume's state after it.
+/// Meta's response to a claim, with the volume's resulting state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Ruling {
-    /// The decision.
     pub verdict: Verdict,
-    /// The present turn.
+    /// The volume's current turn (count of grants to guests).
     pub turn: GuestTurn,
-    /// The grant under which the asking run holds the volume, if it does.
+    /// Generation under which the requesting export process holds the volume; `None` if it does not hold it.
     pub held: Option<Generation>,
     /// Whether all guests of one export may write.
     pub is_shared: bool,
-    /// Whether no guest has the disk.
+    /// True if no guest currently owns the disk.
     pub is_vacant: bool,
 }
 
 impl Want {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Want; 11] = [
         Want::Take,
         Want::Read,
@@ -117,27 +124,28 @@ impl Want {
         Want::Follow,
     ];
 
-    /// `None` for a number that this version does not know.
+    /// Returns the variant with this wire value, or `None` if this version does not know it.
     pub fn from_number(number: u32) -> Option<Want> {
         Want::ALL.into_iter().find(|want| *want as u32 == number)
     }
 
-    /// Whether the guest leaves. Such a claim asks for no right, and counts in any turn.
+    /// Returns true if the guest is leaving the disk. Such a claim requests no access, and takes effect even if its
+    /// turn is stale.
     pub fn is_goodbye(self) -> bool {
         matches!(self, Want::Goodbye | Want::Ended | Want::Handover)
     }
 }
 
 impl GuestName {
-    /// Stands for a guest without a name. Meta can't remember that it has lost a disk.
+    /// Placeholder for an anonymous guest. Meta can't record that such a guest has lost a disk.
     pub const NONE: GuestName = GuestName([0; 16]);
 
-    /// The name of a guest that gives this ID.
+    /// Derives the name of a guest from the explicit ID that it supplies.
     pub fn of_id(id: &str) -> GuestName {
         GuestName(hash(&[b"id", id.as_bytes()]))
     }
 
-    /// The name of a process. `start_ticks` is field 22 of `/proc/PID/stat`.
+    /// Derives the name of a guest from its process. `start_ticks` is field 22 of `/proc/PID/stat`.
     pub fn of_process(boot_id: &str, process: u32, start_ticks: u64) -> GuestName {
         let (process, start) = (process.to_le_bytes(), start_ticks.to_le_bytes());
         GuestName(hash(&[b"process", boot_id.as_bytes(), &process, &start]))
@@ -145,15 +153,15 @@ impl GuestName {
 }
 
 impl Family {
-    /// The family with this ID.
+    /// Derives a family (one run of a VM across its migrations) from an ID string.
     pub fn of_id(id: &str) -> Family {
         Family(hash(&[b"family", id.as_bytes()]))
     }
 }
 
 impl ExportId {
-    /// The export that listens at this Unix socket, until its host boots again. Containers of one kernel may use the
-    /// same path, so the device and inode of the socket's directory count too.
+    /// Derives the id of the export that listens on the Unix socket `path`; stable until the host reboots. Containers
+    /// on one kernel may use the same path, so the device and inode of the socket's `directory` are hashed too.
     pub fn of_socket(boot_id: &str, path: &[u8], directory: [u64; 2]) -> ExportId {
         let [device, inode] = directory.map(u64::to_le_bytes);
         ExportId(hash(&[b"export", boot_id.as_bytes(), path, &device, &inode]))
@@ -161,7 +169,7 @@ impl ExportId {
 }
 
 impl RingPosition {
-    /// The position of rings with these indices of their next requests, by ring number. `None` if all are zero.
+    /// Hashes `indices`, the index of the next request in each ring, ordered by ring number. `None` if all are zero.
     pub fn of(indices: &[u16]) -> Option<RingPosition> {
         let used = indices.iter().rposition(|index| *index != 0)? + 1;
         let bytes: Vec<u8> = indices[..used].iter().flat_map(|index| index.to_le_bytes()).collect();
@@ -169,7 +177,7 @@ impl RingPosition {
     }
 }
 
-/// The first half of SHA-256 over the parts, each behind its length.
+/// Returns the first 16 bytes of the SHA-256 of `parts`, each prefixed with its length.
 fn hash(parts: &[&[u8]]) -> [u8; 16] {
     let mut context = Context::new(&SHA256);
     for part in parts {

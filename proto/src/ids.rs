@@ -1,4 +1,4 @@
-//! Names of things: newtypes for every number that travels, so that no two of them can be confused.
+//! Identifiers and counters of the protocol. Each has its own newtype, so that they can't be confused.
 
 use std::fmt;
 
@@ -59,123 +59,126 @@ macro_rules! uuid {
 }
 
 uuid! {
-    /// A cluster, drawn at random when its first metadata server is initialised.
+    /// Id of a cluster, generated randomly when its first metadata server is initialised.
     ClusterId
 }
 uuid! {
-    /// A storage device, drawn at random when it is formatted. Never an address or a path.
+    /// Id of a storage device, generated randomly when it is formatted. Independent of its address and path.
     DeviceUuid
 }
 uuid! {
-    /// One run of a client process: tells two holders with the same name apart.
+    /// Id of one run of a client process. Distinguishes two holders with the same name.
     ClientId
 }
 uuid! {
-    /// A guest: one start of a VM or a tool. It stays the same when the export restarts.
+    /// Id of a guest: one start of a VM or a tool. It stays the same when the export restarts.
     GuestName
 }
 uuid! {
-    /// One run of a VM over all its migrations (D8).
+    /// Id of one run of a VM, unchanged across its live migrations (D8).
     Family
 }
 uuid! {
-    /// An export in all its runs on one host.
+    /// Id of an export on one host, unchanged across restarts of its process.
     ExportId
 }
 uuid! {
-    /// Where all vhost-user rings of a guest stand. It travels with the guest's memory, so it tells which state of the
-    /// disk that memory knows (D6).
+    /// Hash of the positions of all vhost-user rings of a guest. The positions migrate with the guest's memory, so they
+    /// identify the disk state that this memory corresponds to (D6).
     RingPosition
 }
 
 number! {
-    /// Counts the grants of one volume to guests. A recovery raises it too.
+    /// Counter of the grants of one volume to guests. A metadata recovery also increases it.
     GuestTurn(u64)
 }
 number! {
-    /// Orders the claims that one run of an export makes for one volume.
+    /// Sequence number of the claims that one export process makes for one volume.
     ClaimNumber(u64)
 }
 
 number! {
-    /// A volume. Drawn from a counter in meta, never reused. Zero is no volume.
+    /// Id of a volume, allocated from a counter in meta and never reused. Zero is invalid.
     VolumeId(u64)
 }
 number! {
-    /// A group within its volume, `0 .. group_count`.
+    /// Index of a replication group within its volume, `0 .. group_count`.
     GroupIndex(u8)
 }
 number! {
-    /// How often this device has been formatted; new at each format, so a wiped device is a different member.
+    /// Identifies one format of a device. It changes at each format, so a wiped device counts as a different member.
     Incarnation(u64)
 }
 number! {
-    /// New when a cluster is created, and at each recovery of its metadata. A later one is higher.
+    /// Identifies one lifetime of the cluster's metadata. Assigned at cluster creation, and increased by each metadata
+    /// recovery.
     ClusterIncarnation(u64)
 }
 number! {
-    /// Counts the changes of a volume's descriptor.
+    /// Revision number of a volume's descriptor, increased by each change.
     Revision(u32)
 }
 number! {
-    /// The number of a group's configuration; changed only by a Raft commit.
+    /// Version number of a group's configuration; changed only by a Raft commit.
     Epoch(u64)
 }
 number! {
-    /// Grows with each snapshot of a volume; part of the index key of every block.
+    /// Number of a layer: the data written to a volume between two snapshots. Increases with each snapshot, and is part
+    /// of every block's index key.
     Layer(u32)
 }
 number! {
-    /// Counts the changes that meta has made to a volume's table of views.
+    /// Revision number of a volume's view table, increased by each change that meta makes.
     TableRevision(u32)
 }
 number! {
-    /// Counts the tables that one holder sends. A device that keeps no table has number 0.
+    /// Sequence number of the view tables that one holder sends. A device that has no table uses 0.
     TableNumber(u32)
 }
 number! {
-    /// A 64 MiB chunk of a volume.
+    /// Index of a 64 MiB chunk within a volume.
     ChunkIndex(u32)
 }
 number! {
-    /// A node process's host, as the operator names hosts apart: assigned by meta at registration.
+    /// Id of a storage node's host, assigned by meta at registration.
     NodeId(u64)
 }
 number! {
-    /// Counts durable commits of one device. It never goes back unless the device has forgotten something.
+    /// Counter of one device's durable commits. It decreases only if the device has lost committed writes.
     CommitSeq(u64)
 }
 number! {
-    /// Pairs an answer with its request on one connection.
+    /// Id that matches a response to its request on one connection.
     Correlation(u64)
 }
 
 impl Layer {
-    /// In a read: the head, as the device knows it. No view has this number.
+    /// Special layer in a read that selects the device's current head (the writable view). No real view has this
+    /// number.
     pub const HEAD: Layer = Layer(u32::MAX);
 }
 
-/// The number of a grant of the right to write a volume. Only grows; granted through Raft. At most 2²⁴ − 1.
+/// Fencing token of an attachment: the number of a grant of the right to write a volume. Granted through Raft, and only
+/// increases. At most 2²⁴ − 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Generation(u32);
 
 impl Generation {
-    /// No grant yet: what an unsealed device holds.
+    /// Value before any grant, as on a device that was never sealed.
     pub const NONE: Generation = Generation(0);
-    /// The last generation that exists: it must fit beside [`Seq`] in a [`Version`].
+    /// The highest possible generation, limited by having to fit beside [`Seq`] in a [`Version`].
     pub const MAX: Generation = Generation((1 << (VERSION_BITS - SEQ_BITS)) - 1);
 
-    /// `None` when the number does not fit.
+    /// Returns `None` if `number` exceeds `Generation::MAX`.
     pub fn new(number: u32) -> Option<Generation> {
         (number <= Self::MAX.0).then_some(Generation(number))
     }
 
-    /// The number.
     pub fn get(self) -> u32 {
         self.0
     }
 
-    /// The next grant; `None` when the volume has used up all of them.
+    /// Returns the next generation, or `None` if the volume has exhausted them.
     pub fn next(self) -> Option<Generation> {
         Self::new(self.0 + 1)
     }
@@ -193,71 +196,71 @@ impl fmt::Display for Generation {
     }
 }
 
-/// A group's write number within one generation. At most 2³⁶ − 1: long before that the holder goes on under
-/// another generation.
+/// Sequence number of a write to a group within one generation. At most 2³⁶ − 1; the holder switches to a new
+/// generation long before reaching that.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Seq(u64);
 
 impl Seq {
-    /// The last write number that exists.
+    /// The highest possible write number.
     pub const MAX: Seq = Seq((1 << SEQ_BITS) - 1);
 
-    /// `None` when the number does not fit.
+    /// Returns `None` if `number` exceeds `Seq::MAX`.
     pub fn new(number: u64) -> Option<Seq> {
         (number <= Self::MAX.0).then_some(Seq(number))
     }
 
-    /// The number.
     pub const fn get(self) -> u64 {
         self.0
     }
 }
 
-/// `(g, s)`: generation and write number, packed so that the order of the numbers is the order of the versions.
-/// Stored with every block; on wire and disk a little-endian `u64` with `s` in the lowest 36 bits, and `g` in
-/// the next 24.
+/// Version of a block: generation `g` and write number `s`, packed so that integer order equals version order. Stored
+/// with every block. On wire and disk it is a little-endian `u64` with `s` in the lowest 36 bits and `g` in the
+/// next 24.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version(u64);
 
 impl Version {
-    /// Older than every write: the version of what was never written.
+    /// Version of a block that was never written; older than every write.
     pub const ZERO: Version = Version(0);
     /// The version of a block that flattening has copied from a clone's origin. It is older than every write.
     pub const OF_ORIGIN: Version = Version(1);
-    /// The cut of the head.
+    /// Greater than every other version. Used as the cut (upper version bound) of the head, which is still open.
     pub const MAX: Version = Version(u64::MAX);
 
-    /// The cut behind all writes of a generation.
+    /// Returns the highest version of `generation`, usable as a cut that includes all its writes.
     pub fn end_of(generation: Generation) -> Version {
         Version::new(generation, Seq::MAX)
     }
 
-    /// Packs the two.
+    /// Packs a generation and a write number into a version.
     pub fn new(generation: Generation, seq: Seq) -> Version {
         Version((u64::from(generation.0) << SEQ_BITS) | seq.0)
     }
 
-    /// From its packed form. Every `u64` is a cut; not every one [is storable](Version::is_storable).
+    /// Creates a version from its packed form. Every `u64` is valid as a cut, but not every one [is
+    /// storable](Version::is_storable).
     pub fn from_bits(bits: u64) -> Version {
         Version(bits)
     }
 
-    /// The packed form.
+    /// Returns the packed form.
     pub fn to_bits(self) -> u64 {
         self.0
     }
 
-    /// Whether a block can have it: it is made of a generation and a write number.
+    /// Returns true if this can be a block's version, that is, it uses only the bits of generation and write number.
     pub fn is_storable(self) -> bool {
         self.0 >> VERSION_BITS == 0
     }
 
-    /// The grant under which it was written; the last one for a cut that no block can have.
+    /// Returns the generation of the write. Saturates at `Generation::MAX` for a cut that is not storable.
     pub fn generation(self) -> Generation {
         Generation((self.0 >> SEQ_BITS) as u32).min(Generation::MAX)
     }
 
-    /// The write number within that grant.
+    /// Returns the write number within the generation.
     pub fn seq(self) -> Seq {
         Seq(self.0 & Seq::MAX.0)
     }
@@ -275,12 +278,11 @@ impl fmt::Display for Version {
     }
 }
 
-/// A device as a member of a group: its UUID and the format it was given. A reformatted device is another member.
+/// Identity of a device as a group member: its UUID and incarnation. A reformatted device is a different member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct DeviceId {
-    /// Which device.
     pub uuid: DeviceUuid,
-    /// Which format of it.
+    /// Changes each time the device is formatted.
     pub incarnation: Incarnation,
 }
 
@@ -290,12 +292,10 @@ impl fmt::Display for DeviceId {
     }
 }
 
-/// One group of one volume: the unit of placement and configuration.
+/// Id of one replication group of one volume. A group is the unit of placement and configuration.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct GroupId {
-    /// The volume.
     pub volume: VolumeId,
-    /// Which of its groups.
     pub index: GroupIndex,
 }
 

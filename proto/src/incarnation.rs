@@ -1,32 +1,35 @@
-//! Incarnation cards: which metadata servers speak for the cluster now (rule M1).
+//! Incarnation cards: signed records of the cluster's current incarnation and its metadata servers. After a metadata
+//! recovery, they identify the authoritative servers (rule M1).
 //!
-//! The wire form, little-endian: incarnation `u64`, number of addresses `u32`, and each address after its length `u32`.
-//! Then comes the root's signature over `cairn-incarnation-1`, the cluster's id and these.
+//! Wire encoding, little-endian: incarnation `u64`, number of addresses `u32`, and each address prefixed with its
+//! length `u32`. The root's signature follows, over `cairn-incarnation-1`, the cluster's id and the preceding fields.
 
 use crate::codec::{DecodeError, Put, Reader};
 use crate::ids::{ClusterId, ClusterIncarnation};
 use crate::keys::{Roots, SecretKey, Signature};
 use crate::limits::{ADDRESS_BYTES_MAX, META_ADDRESSES_MAX};
 
-/// Bytes of a card on the wire at the most.
+/// Maximum encoded size of an incarnation card.
 pub const INCARNATION_CARD_BYTES_MAX: usize = 12 + META_ADDRESSES_MAX * (4 + ADDRESS_BYTES_MAX) + 64;
 
-/// The low bits of an incarnation, which are drawn at random.
+/// Number of random low bits in a cluster incarnation. The remaining bits hold the Unix time.
 const RANDOM_BITS: u32 = 20;
 
 impl ClusterIncarnation {
-    /// The incarnation that begins at this Unix time in seconds. It is below 2⁵³, so JSON keeps it exact.
+    /// Builds the incarnation that starts at Unix time `unix_s`, in seconds. The value is below 2⁵³, so JSON represents
+    /// it exactly.
     pub fn at(unix_s: u64, random: u32) -> ClusterIncarnation {
         ClusterIncarnation(unix_s << RANDOM_BITS | u64::from(random) & ((1 << RANDOM_BITS) - 1))
     }
 
-    /// When it began, as Unix time in seconds.
+    /// Returns the Unix time, in seconds, at which the incarnation started.
     pub fn unix_s(self) -> u64 {
         self.0 >> RANDOM_BITS
     }
 }
 
-/// An incarnation with the root's signature. Without it a broken-into node could stop all metadata servers.
+/// A cluster incarnation and its metadata servers' addresses, signed by the root key. Without the signature, a
+/// compromised node could stop all metadata servers by announcing a higher incarnation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IncarnationCard {
     incarnation: ClusterIncarnation,
@@ -35,7 +38,8 @@ pub struct IncarnationCard {
 }
 
 impl IncarnationCard {
-    /// Signs a card with the cluster's root. Addresses beyond the bounds are left out.
+    /// Creates a card signed with the cluster's root key. Addresses that are too long or exceed the maximum count are
+    /// omitted.
     pub fn sign(
         root: &SecretKey,
         cluster: ClusterId,
@@ -52,22 +56,22 @@ impl IncarnationCard {
         card
     }
 
-    /// The incarnation.
     pub fn incarnation(&self) -> ClusterIncarnation {
         self.incarnation
     }
 
-    /// `host:port` of its metadata servers when the card was signed.
+    /// Returns the `host:port` addresses of the metadata servers at the time the card was signed.
     pub fn addresses(&self) -> &[String] {
         &self.addresses
     }
 
-    /// Whether a root of this cluster signed the card.
+    /// Returns true if a root key of this cluster signed the card.
     pub fn is_valid(&self, roots: &Roots, cluster: ClusterId) -> bool {
         roots.have_signed(&self.signed_bytes(cluster), &self.signature)
     }
 
-    /// Whether a process takes this card for the one that it knows: it is higher, or a new root has signed it anew.
+    /// Returns true if this card should replace `known`: it is validly signed and has a higher incarnation, or it is
+    /// the same incarnation re-signed by a new root key.
     pub fn replaces(&self, known: Option<&IncarnationCard>, roots: &Roots, cluster: ClusterId) -> bool {
         let is_new = |card: &IncarnationCard| card.is_valid(&roots.newest().into(), cluster);
         match known.filter(|known| known.incarnation >= self.incarnation) {
@@ -76,20 +80,20 @@ impl IncarnationCard {
         }
     }
 
-    /// Appends its wire form.
+    /// Appends the card's wire encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.encode_claims(out);
         out.put_bytes(&self.signature.0);
     }
 
-    /// Its wire form.
+    /// Returns the card's wire encoding.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
         bytes
     }
 
-    /// Reads its wire form, and does not verify the signature.
+    /// Decodes a card. Does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<IncarnationCard, DecodeError> {
         let incarnation = ClusterIncarnation(reader.u64()?);
         let addresses = (0..reader.count("addresses", META_ADDRESSES_MAX)?).map(|_| {
@@ -103,7 +107,7 @@ impl IncarnationCard {
         })
     }
 
-    /// As [`decode`](Self::decode), for a field that may be empty. `None` if it holds no card.
+    /// Like [`decode`](Self::decode), for a message field that may be empty. `None` if `bytes` is empty or malformed.
     pub fn from_bytes(bytes: &[u8]) -> Option<IncarnationCard> {
         IncarnationCard::decode(&mut Reader::new(bytes)).ok()
     }

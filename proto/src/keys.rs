@@ -1,4 +1,5 @@
-//! Ed25519 keys (RFC 8032), their fingerprints, and the cluster key. Nothing here draws random numbers or does I/O.
+//! Ed25519 keys (RFC 8032), their fingerprints, and the cluster key. This module generates no random numbers and does
+//! no I/O.
 //!
 //! Certificates, credential files and TLS are in the crate `cairn-trust`.
 
@@ -9,19 +10,19 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use ring::{digest, hkdf};
 use zeroize::{Zeroize as _, Zeroizing};
 
-/// Keys that a cluster can revoke at the most.
+/// Maximum number of revoked keys in a cluster.
 pub const REVOKED_KEYS_MAX: usize = 16_384;
 
 /// The DER bytes before the key in an Ed25519 `SubjectPublicKeyInfo` (RFC 8410, section 4).
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
-/// The secret of the metadata servers. Its owner can do everything in the cluster.
+/// The cluster's master secret, held by the metadata servers. It gives full control of the cluster.
 #[derive(Clone)]
 pub struct ClusterKey(pub [u8; 32]);
 
 impl ClusterKey {
-    /// The root: the key that signs certificates, capabilities and device cards. Its seed is HKDF-SHA-256 (RFC 5869) of
-    /// the cluster key, without salt, with info `cairn-root-1`.
+    /// Derives the root key, which signs certificates, capabilities and device cards. Its seed is HKDF-SHA-256
+    /// (RFC 5869) of the cluster key, without salt, with info `cairn-root-1`.
     pub fn root(&self) -> SecretKey {
         let mut seed = Zeroizing::new([0; 32]);
         hkdf::Salt::new(hkdf::HKDF_SHA256, &[])
@@ -45,7 +46,7 @@ impl fmt::Debug for ClusterKey {
     }
 }
 
-/// The private part of a key pair.
+/// An Ed25519 private key.
 #[derive(Clone)]
 pub struct SecretKey {
     seed: Zeroizing<[u8; 32]>,
@@ -53,7 +54,7 @@ pub struct SecretKey {
 }
 
 impl SecretKey {
-    /// The key of a seed. The seed must be random, except in tests.
+    /// Derives a key from `seed`, which must be random except in tests.
     pub fn from_seed(seed: &[u8; 32]) -> SecretKey {
         let public = pair(seed).public_key().as_ref().try_into();
         SecretKey {
@@ -62,12 +63,12 @@ impl SecretKey {
         }
     }
 
-    /// The secret itself, for a credential file.
+    /// Returns the secret seed, for storing in a credential file.
     pub fn seed(&self) -> &[u8; 32] {
         &self.seed
     }
 
-    /// The public part.
+    /// Returns the matching public key.
     pub fn public(&self) -> PublicKey {
         self.public
     }
@@ -85,7 +86,7 @@ impl fmt::Debug for SecretKey {
     }
 }
 
-/// The SHA-256 of some bytes.
+/// Computes the SHA-256 of `bytes`.
 pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     let hash = digest::digest(&digest::SHA256, bytes);
     hash.as_ref().try_into().expect("SHA-256 gives 32 bytes")
@@ -99,47 +100,47 @@ fn pair(seed: &[u8; 32]) -> Ed25519KeyPair {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Signature(pub [u8; 64]);
 
-/// The public part of a key pair.
+/// An Ed25519 public key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PublicKey(pub [u8; 32]);
 
 impl PublicKey {
-    /// Reads a DER `SubjectPublicKeyInfo`. `None` for another algorithm.
+    /// Parses a DER `SubjectPublicKeyInfo`. `None` if it is not an Ed25519 key.
     pub fn from_spki(der: &[u8]) -> Option<PublicKey> {
         der.strip_prefix(&SPKI_PREFIX)?.try_into().ok().map(PublicKey)
     }
 
-    /// The key as a DER `SubjectPublicKeyInfo`.
+    /// Encodes the key as a DER `SubjectPublicKeyInfo`.
     pub fn spki(&self) -> Vec<u8> {
         [&SPKI_PREFIX[..], &self.0].concat()
     }
 
-    /// The name of the key.
+    /// Returns the SHA-256 fingerprint that identifies this key.
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint(sha256(&self.spki()))
     }
 
-    /// Whether this key signed the message.
+    /// Returns true if `signature` is this key's valid signature of `message`.
     pub fn has_signed(&self, message: &[u8], signature: &Signature) -> bool {
         let key = UnparsedPublicKey::new(&ED25519, &self.0);
         key.verify(message, &signature.0).is_ok()
     }
 }
 
-/// The public keys of a cluster's root. While it is replaced there are two, the old one first.
+/// The cluster's trusted root public keys. During a root rotation there are two, the old one first.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Roots(pub Vec<PublicKey>);
 
 impl Roots {
-    /// The root that stays.
+    /// Returns the newest root key, which remains after a rotation.
     ///
     /// # Panics
-    /// The list is empty. That of a whole credential is not.
+    /// The list is empty, which never happens for a complete credential.
     pub fn newest(&self) -> PublicKey {
         *self.0.last().expect("a cluster has a root")
     }
 
-    /// Reads keys of 32 bytes each. Others are left out.
+    /// Parses a list of 32-byte public keys. Entries of another length are skipped.
     pub fn from_bytes(keys: &[Vec<u8>]) -> Roots {
         Roots(
             keys.iter()
@@ -149,12 +150,12 @@ impl Roots {
         )
     }
 
-    /// The keys as a field of a message.
+    /// Returns the keys as byte strings, for a protobuf field.
     pub fn to_bytes(&self) -> Vec<Vec<u8>> {
         self.0.iter().map(|key| key.0.to_vec()).collect()
     }
 
-    /// Whether one of the roots signed the message.
+    /// Returns true if one of the root keys signed `message`.
     pub fn have_signed(&self, message: &[u8], signature: &Signature) -> bool {
         self.0.iter().any(|root| root.has_signed(message, signature))
     }
@@ -166,12 +167,12 @@ impl From<PublicKey> for Roots {
     }
 }
 
-/// The SHA-256 of a public key's `SubjectPublicKeyInfo`. People see `ck1-` and the first 130 bits in base32.
+/// The SHA-256 of a public key's `SubjectPublicKeyInfo`. Displayed as `ck1-` followed by the first 130 bits in base32.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint(pub [u8; 32]);
 
 impl Fingerprint {
-    /// `None` unless there are 32 bytes.
+    /// Returns `None` unless `bytes` is exactly 32 bytes long.
     pub fn from_slice(bytes: &[u8]) -> Option<Fingerprint> {
         bytes.try_into().ok().map(Fingerprint)
     }
@@ -194,7 +195,7 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// The keys that a process refuses.
+/// Fingerprints of the revoked keys, which a process must reject.
 pub type RevokedKeys = BTreeSet<Fingerprint>;
 
 #[cfg(test)]

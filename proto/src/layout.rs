@@ -1,11 +1,11 @@
-//! Which chunk of a volume is in which group.
+//! Mapping from a volume's chunks to its replication groups.
 //!
-//! A layout is chosen at creation, and covers every size that the volume can ever have. So a chunk never changes its
-//! group, and the number of groups follows from the largest size so far. Nobody can have an outdated layout, and many
-//! small growths give the same groups as one large growth.
+//! A layout is chosen at creation and covers every size that the volume can ever have. A chunk therefore never changes
+//! its group, and the number of groups depends only on the largest size so far. A layout can never be outdated, and
+//! many small resizes give the same groups as one large resize.
 //!
-//! The chunks form ranges. Each range is striped over groups of its own:
-//! 1. The first range has the groups of the new volume.
+//! The chunks are divided into ranges. Each range is striped over its own groups:
+//! 1. The first range uses the groups that the volume was created with.
 //! 2. Ranges of one group each follow, up to [`EVEN_GROUPS`] groups. All groups so far have the same size.
 //! 3. Each further range doubles the volume. These ranges share the remaining group indexes equally.
 
@@ -19,14 +19,14 @@ const CHUNKS_MAX: u32 = (VOLUME_BYTES_MAX / CHUNK_BYTES) as u32;
 const _: () = assert!(EVEN_GROUPS <= STRIPES_MAX && CHUNKS_MAX.checked_mul(STRIPES_MAX as u32).is_some());
 const _: () = assert!((GROUPS_PER_VOLUME_MAX - STRIPES_MAX) as u32 >= CHUNKS_MAX.ilog2());
 
-/// The groups of a volume at all of its sizes.
+/// Mapping from chunks to replication groups, valid for every size the volume may grow to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Layout {
     stripes: u8,
     group_chunks: u32,
 }
 
-/// The chunks `start..end`, dealt in turn to `groups` groups from `first_group` on.
+/// The chunks `start..end`, assigned round-robin to `groups` groups starting at `first_group`.
 struct Range {
     start: u32,
     end: u32,
@@ -35,8 +35,8 @@ struct Range {
 }
 
 impl Layout {
-    /// The layout that begins with so many groups of this size. `None` unless they are 1 to [`STRIPES_MAX`], and the
-    /// size is a whole number of chunks that a volume can have.
+    /// Creates a layout that starts with `stripes` groups of `group_bytes` each. `None` unless `stripes` is 1 to
+    /// [`STRIPES_MAX`] and `group_bytes` is a nonzero whole number of chunks within the maximum volume size.
     pub fn new(stripes: u32, group_bytes: u64) -> Option<Layout> {
         let is_valid = (1..=STRIPES_MAX.into()).contains(&stripes)
             && (1..=VOLUME_BYTES_MAX).contains(&group_bytes)
@@ -47,15 +47,16 @@ impl Layout {
         })
     }
 
-    /// So many groups at every size.
+    /// Creates a layout with exactly `groups` groups at every volume size.
     ///
     /// # Panics
-    /// They are not 1 to [`STRIPES_MAX`].
+    /// `groups` is not in 1 to [`STRIPES_MAX`].
     pub fn fixed(groups: u8) -> Layout {
         Layout::new(groups.into(), VOLUME_BYTES_MAX).expect("a possible number of groups")
     }
 
-    /// The layout of a new volume whose groups should have `wanted_bytes`. They are larger if they would be too many.
+    /// Chooses the layout for a new volume, aiming for groups of `wanted_bytes`. Uses larger groups if there would
+    /// otherwise be too many.
     pub fn choose(size_bytes: u64, wanted_bytes: u64) -> Layout {
         let chunks = chunks_of(size_bytes);
         let wanted = chunks_of(wanted_bytes - wanted_bytes % CHUNK_BYTES);
@@ -67,25 +68,25 @@ impl Layout {
         }
     }
 
-    /// The groups of the first range. The volume has them from its creation on.
+    /// Returns the number of groups that the volume is created with. Its first range of chunks is striped over them.
     pub fn stripes(self) -> u8 {
         self.stripes
     }
 
-    /// Bytes to which each of these groups can grow.
+    /// Returns the size to which each of the volume's initial groups can grow.
     pub fn group_bytes(self) -> u64 {
         u64::from(self.group_chunks) * CHUNK_BYTES
     }
 
-    /// The group of a chunk.
+    /// Returns the group that stores `chunk`.
     pub fn group_of(self, chunk: ChunkIndex) -> GroupIndex {
-        // A peer may name any chunk.
+        // Clamp the index, because a peer may send any value.
         let chunk = chunk.0.min(CHUNKS_MAX - 1);
         let range = self.range_of_chunk(chunk);
         GroupIndex((range.first_group + (chunk - range.start) % range.groups) as u8)
     }
 
-    /// How many groups a volume of this size needs.
+    /// Returns the number of groups in a volume of `size_bytes`.
     pub fn group_count(self, size_bytes: u64) -> u8 {
         let chunks = chunks_of(size_bytes);
         let last = self.range_of_chunk(chunks - 1);
@@ -93,19 +94,19 @@ impl Layout {
             .max((last.first_group + last.groups.min(chunks - last.start)) as u8)
     }
 
-    /// How far apart the chunks of one group are around this chunk.
+    /// Returns the distance, in chunks, between consecutive chunks of the group that contains `chunk`.
     pub fn stride_at(self, chunk: ChunkIndex) -> u32 {
         self.range_of_chunk(chunk.0.min(CHUNKS_MAX - 1)).groups
     }
 
-    /// The chunks of a group in a volume of this size, in order. `len` and `nth` take constant time.
+    /// Iterates in order over the chunks of `group` in a volume of `size_bytes`. `len` and `nth` take constant time.
     pub fn chunks(self, group: GroupIndex, size_bytes: u64) -> impl ExactSizeIterator<Item = u32> {
         let range = self.range_of_group(group.0.into());
         let first = range.start + u32::from(group.0) - range.first_group;
         (first..range.end.min(chunks_of(size_bytes))).step_by(range.groups as usize)
     }
 
-    /// Bytes of a group in a volume of this size.
+    /// Returns the number of bytes that belong to `group` in a volume of `size_bytes`.
     pub fn bytes_of(self, group: GroupIndex, size_bytes: u64) -> u64 {
         let (all, bytes) = (
             chunks_of(size_bytes),

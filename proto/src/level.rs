@@ -1,11 +1,13 @@
-//! Feature levels: which formats a program reads, and which a cluster writes (rules U1 to U5).
+//! Feature levels, for rolling upgrades: they determine which formats a program can read and which a cluster writes
+//! (rules U1 to U5).
 
 use std::fmt;
 
-/// The level of this program. Each change of a shared format raises it, at most once in a release.
+/// Feature level of this program. A change to any shared format raises it, at most once per release.
 pub const FEATURE_LEVEL: Level = Level(2);
 
-/// A set of formats: commands, state, records on devices, messages and backups. The default, 0, is "not told".
+/// A feature level: one version of all shared formats (commands, state, on-device records, messages and backups). The
+/// default, 0, means "not reported".
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Level(pub u32);
 
@@ -13,13 +15,13 @@ impl Level {
     /// The lowest level.
     pub const FIRST: Level = Level(1);
 
-    /// The oldest level that a program of this level works with.
+    /// Returns the oldest level that a program of this level is compatible with.
     #[must_use]
     pub const fn previous(self) -> Level {
         if self.0 > 1 { Level(self.0 - 1) } else { Level::FIRST }
     }
 
-    /// The level after this one.
+    /// Returns the next higher level.
     #[must_use]
     pub const fn next(self) -> Level {
         Level(self.0.saturating_add(1))
@@ -47,14 +49,14 @@ impl fmt::Display for Level {
     }
 }
 
-/// A program is too old or too new for something.
+/// Error: the program's feature level is too old or too new for a cluster or stored data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LevelError {
-    /// The level of the program.
+    /// Feature level of the program.
     pub program: Level,
-    /// The level of the subject.
+    /// Feature level of `subject`.
     pub found: Level,
-    /// For people, as `the cluster`.
+    /// Human-readable name of the incompatible object, for example `the cluster`.
     pub subject: String,
 }
 

@@ -1,99 +1,104 @@
-//! Every bound of the protocol, in one place, with the relations between them checked by the compiler.
+//! All limits of the protocol, with compile-time checks of the relations between them.
 
-/// Bytes of a block: the unit of allocation, checksum and version.
+/// Size of a block: the unit of allocation, checksums and versions.
 pub const BLOCK_BYTES: usize = 4096;
-/// Bytes of a chunk: the unit of the store's bookkeeping.
+/// Size of a chunk: the unit of the store's bookkeeping.
 pub const CHUNK_BYTES: u64 = 64 << 20;
-/// Blocks of a chunk.
+/// Number of blocks in a chunk.
 pub const BLOCKS_PER_CHUNK: u32 = (CHUNK_BYTES / BLOCK_BYTES as u64) as u32;
-/// Bytes of a sector as guests address it.
+/// Size of a sector, the unit in which guests address a disk.
 pub const SECTOR_BYTES: usize = 512;
 
-/// Groups of one volume at the most. All their configurations must fit one request to the metadata servers.
+/// Maximum number of groups per volume. All their configurations must fit in one request to the metadata servers.
 pub const GROUPS_PER_VOLUME_MAX: u8 = 192;
-/// Groups of a new volume at the most. The other indexes are left for its growth.
+/// Maximum number of groups in a newly created volume. The remaining group indexes are reserved for growth.
 pub const STRIPES_MAX: u8 = 128;
-/// Up to so many groups of a volume have the size that suits the devices.
+/// Number of groups up to which all groups of a volume have the same size, chosen to suit the devices. Later groups are
+/// larger.
 pub const EVEN_GROUPS: u8 = 32;
-/// A new volume gets more than [`EVEN_GROUPS`] only if each has this size. So a thin one on small devices stays cheap.
+/// Minimum group size for a new volume to get more than [`EVEN_GROUPS`] groups. Keeps a thin-provisioned volume on
+/// small devices cheap.
 pub const LARGE_GROUP_BYTES: u64 = 64 << 30;
-/// The largest volume: 256 TiB, so that a chunk index fits 22 bits.
+/// Maximum volume size: 256 TiB, so that a chunk index fits in 22 bits.
 pub const VOLUME_BYTES_MAX: u64 = 256 << 40;
-/// The longest name of a volume, in bytes.
+/// Maximum length of a volume name.
 pub const VOLUME_NAME_BYTES_MAX: usize = 128;
-/// Guests of one volume that meta remembers as having lost it.
+/// Maximum number of displaced guests that meta remembers per volume, in order to reject them if they return.
 pub const LOST_GUESTS_MAX: usize = 64;
-/// Bytes that describe a guest to people.
+/// Maximum length of a guest's human-readable description.
 pub const GUEST_MESSAGE_BYTES_MAX: usize = 128;
-/// The longest name of a key-encryption key, in bytes.
+/// Maximum length of the name of a key-encryption key.
 pub const KEK_NAME_BYTES_MAX: usize = 64;
-/// Bytes of a volume's wrapped key at the most.
+/// Maximum size of a volume's wrapped encryption key.
 pub const WRAPPED_KEY_BYTES_MAX: usize = 1024;
-/// Copies of a group at the most.
+/// Maximum replication factor of a group.
 pub const REPLICAS_MAX: usize = 5;
-/// Members of a configuration at the most: the in-sync and the joining set together.
+/// Maximum number of members in a group configuration, in-sync and joining combined.
 pub const MEMBERS_MAX: usize = 8;
-/// Stale members of a configuration at the most.
+/// Maximum number of stale (ejected) members listed in a group configuration.
 pub const STALE_MAX: usize = 16;
-/// Bytes of a volume's signed descriptor at the most.
+/// Maximum encoded size of a volume's signed descriptor.
 pub const DESCRIPTOR_BYTES_MAX: usize = 3 << 10;
-/// Addresses of metadata servers on an incarnation card at the most.
+/// Maximum number of metadata server addresses on an incarnation card.
 pub const META_ADDRESSES_MAX: usize = 7;
-/// Volumes in one page of a device's report to a recovered cluster at the most.
+/// Maximum number of volumes per page of a device's report for a metadata recovery.
 pub const FOUND_PAGE_MAX: usize = 256;
 
-/// Marks that the leader asks of a node with one heartbeat at the most.
+/// Maximum number of snapshot status queries (`Mark`) that the leader sends to a node in one heartbeat response.
 pub const MARKS_MAX: usize = 1024;
-/// Snapshots and bookmarks of one volume at the most.
+/// Maximum number of snapshots and bookmarks per volume.
 pub const SNAPSHOTS_PER_VOLUME_MAX: usize = 256;
-/// Views of a table at the most: the snapshots, as many hidden ones, one that is not committed, and the head.
+/// Maximum number of views in a view table: the snapshots, an equal number of hidden views, one uncommitted snapshot,
+/// and the head.
 pub const VIEWS_MAX: usize = 2 * SNAPSHOTS_PER_VOLUME_MAX + 2;
-/// Spans of a table at the most.
+/// Maximum number of spans (ranges of layers and versions) in a view table.
 pub const SPANS_MAX: usize = 1024;
-/// A table in which so many spans belong to no view takes no rollback. That leaves room for snapshots.
+/// Number of dead spans (belonging to no view) at which a view table rejects further rollbacks. This reserves spans for
+/// snapshots.
 pub const DEAD_SPANS_MAX: usize = (SPANS_MAX - VIEWS_MAX) / 2;
 
-/// Bits of a version that hold the write number.
+/// Number of bits in a version that hold the write number.
 pub const SEQ_BITS: u32 = 36;
-/// Bits of a version: generation and write number. An index entry of the store needs the other four for its place.
+/// Number of bits in a version, for generation and write number. The store's index entries use the other four for the
+/// block address.
 pub const VERSION_BITS: u32 = 60;
 
-/// A device refuses guests' new data while so many percent of the capacity that it reports are used.
+/// Usage, in percent of reported capacity, at which a device rejects new guest data.
 pub const DEVICE_FULL_PERCENT: u64 = 95;
 
-/// Bytes of a frame's header.
+/// Size of a frame header.
 pub const FRAME_HEADER_BYTES: usize = 64;
-/// Bytes of a frame's control part at the most.
+/// Maximum size of a frame's control part.
 pub const FRAME_CONTROL_BYTES_MAX: usize = 64 << 10;
-/// Bytes of a frame's data part at the most.
+/// Maximum size of a frame's data part.
 pub const FRAME_DATA_BYTES_MAX: usize = 1 << 20;
-/// Blocks of data in one frame at the most.
+/// Maximum number of data blocks in one frame.
 pub const FRAME_BLOCKS_MAX: u32 = (FRAME_DATA_BYTES_MAX / BLOCK_BYTES) as u32;
-/// Runs of versions in one `Collect` answer at the most.
+/// Maximum number of block runs in one response to `Collect`.
 pub const COLLECT_RUNS_MAX: usize = 1920;
-/// Runs of damaged blocks that a device tells at a time at the most.
+/// Maximum number of block runs in one `Damaged` message.
 pub const DAMAGED_RUNS_MAX: usize = 256;
-/// Bytes of the address of a device at the most, where a message carries one.
+/// Maximum length of a network address in a message.
 pub const ADDRESS_BYTES_MAX: usize = 255;
-/// Keys that a device may show at the most: two while its node's credential is rotated.
+/// Maximum number of valid keys per device: two while its node's credential is being rotated.
 pub const DEVICE_KEYS_MAX: usize = 2;
-/// Requests without an answer on one connection at the most. A peer that sends more is disconnected.
+/// Maximum number of in-flight requests on one connection. A peer that sends more is disconnected.
 pub const REQUESTS_IN_FLIGHT_MAX: u32 = 1024;
-/// Bytes of data in requests without an answer on one connection at the most.
+/// Maximum total data bytes of the in-flight requests on one connection.
 pub const REQUEST_BYTES_IN_FLIGHT_MAX: u64 = 64 << 20;
 
-/// Channels of one connection at the most.
+/// Maximum number of open channels on one connection.
 pub const CHANNELS_MAX: usize = 256;
-/// A client begins no frame on a channel while frames of this cost have no credit yet.
+/// Flow-control window of a channel. A client starts no new frame while this many bytes await credit from the device.
 pub const CHANNEL_WINDOW_BYTES: usize = 2 << 20;
-/// What a frame costs of the window besides its bytes: the memory of its decoded form.
+/// Flow-control cost of a frame in addition to its length, covering the memory of its decoded form.
 pub const FRAME_OVERHEAD_BYTES: usize = 512;
 
-/// How long a member's read grant lasts, in milliseconds (rule 8's `T`).
+/// Duration of a read grant: the lease that a member gives the holder for reading (`T` in rule 8).
 pub const READ_GRANT_MS: u64 = 1000;
-/// The part of the grant that its holder trusts, in milliseconds: 0.8 `T`.
+/// Part of a read grant's duration that the holder relies on: 0.8 `T`, leaving a safety margin.
 pub const READ_GRANT_TRUSTED_MS: u64 = 800;
-/// How often a connection without traffic is pinged, in milliseconds.
+/// Interval between pings on an idle connection.
 pub const PING_INTERVAL_MS: u64 = 250;
 
 const _: () = assert!(BLOCKS_PER_CHUNK == 16384);

@@ -1,6 +1,8 @@
-//! What the leader asks devices about their snapshots, so that it need not believe a holder (rules T2 and T3).
+//! Queries by which the leader checks the state of snapshots directly with the devices, so that it need not trust a
+//! holder (rules T2 and T3).
 //!
-//! Questions come with the answers to heartbeats, and are repeated. Each heartbeat answers the last questions.
+//! The leader sends queries in heartbeat responses and repeats them. Each heartbeat carries the results of the previous
+//! queries.
 
 use ring::digest;
 
@@ -8,43 +10,44 @@ use crate::block::{Content, Run};
 use crate::ids::{GroupId, Version};
 use crate::units::BlockRange;
 
-/// A SHA-256.
+/// A SHA-256 digest.
 pub type Digest = [u8; 32];
 
-/// The versions that a digest covers.
+/// The range of block versions that a replica's digest covers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Walk {
-    /// Only higher ones.
+    /// Lower bound of the versions, exclusive.
     pub above: Version,
-    /// Up to the cut of a committed view.
+    /// Upper bound of the versions, inclusive: the cut of a committed view.
     pub cut: Version,
 }
 
-/// A question about a replica, or its answer.
+/// The leader's query about the snapshots on one replica, or the device's response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Mark {
-    /// Which replica.
+    /// Group whose replica is queried.
     pub group: GroupId,
-    /// The versions of which a digest is wanted.
+    /// Version range for which a digest is requested, if any.
     pub walk: Option<Walk>,
-    /// In an answer: the highest cut of a view that is frozen there.
+    /// In a response: the highest cut of any view that is frozen (complete and immutable) on the replica.
     pub frozen: Version,
-    /// In an answer: the replica's digest, once it is known. In a question: that of a frozen member. A replica with the
-    /// same one is whole up to the cut.
+    /// In a response: the replica's digest, once computed. In a query: the digest of a member that has the view frozen;
+    /// a replica with the same digest is synced through the cut.
     pub digest: Option<Digest>,
 }
 
-/// The digest of a list of blocks. It depends neither on how the list is split into runs, nor on damage.
+/// Computes the digest of a replica's block list. The result depends neither on how the list is split into runs, nor on
+/// which blocks are damaged.
 #[derive(Clone)]
 pub struct ListDigest {
     walk: Walk,
     hash: digest::Context,
-    /// The next run may continue this one.
+    /// The most recent run, not yet hashed because the next run may extend it.
     last: Option<Run>,
 }
 
 impl ListDigest {
-    /// Of an empty list.
+    /// Starts an empty digest over the version range `walk`.
     pub fn new(walk: Walk) -> ListDigest {
         ListDigest {
             walk,
@@ -53,7 +56,8 @@ impl ListDigest {
         }
     }
 
-    /// Adds the next run, if the walk covers it. A hole of the origin reads like a block that was never written.
+    /// Adds the next run, unless its version is outside the digest's range. Holes copied from a clone's origin are
+    /// skipped, because they read like never-written blocks.
     pub fn add(&mut self, mut run: Run) {
         let (version, is_hole) = (run.state.version, run.state.content.is_hole());
         if version <= self.walk.above || version > self.walk.cut || (is_hole && version == Version::OF_ORIGIN) {
@@ -77,7 +81,7 @@ impl ListDigest {
         self.last = Some(run);
     }
 
-    /// The digest of all that was added.
+    /// Returns the digest of all added runs.
     pub fn finish(mut self) -> Digest {
         self.hash_last();
         self.hash.finish().as_ref().try_into().expect("SHA-256 gives 32 bytes")

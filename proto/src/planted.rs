@@ -1,16 +1,16 @@
-//! Planted bugs, one at a time: each must be found by the tests and checkers, or those prove nothing.
+//! Deliberately planted bugs, enabled one at a time to validate the tests and checkers: each bug must be detected.
 //!
-//! Where a bug sits the code asks [`Planted::is`]. That is always false without the feature `canary`, and the compiler
-//! leaves the bug out.
+//! The code at each bug's location calls [`Planted::is`]. Without the feature `canary` that is always false, and the
+//! compiler removes the bug.
 
 use std::fmt;
 
-/// Whether this build has planted bugs. Such a build is for tests, never for data.
+/// True if this build contains the planted bugs. Such a build is only for tests, never for real data.
 pub const BUILT_IN: bool = cfg!(feature = "canary");
 
 macro_rules! planted {
     ($($(#[$doc:meta])* $name:ident = ($words:literal, $where:literal),)*) => {
-        /// A planted bug, or none.
+        /// Selects the deliberately planted bug to enable, if any.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
         pub enum Planted {
             /// No bug.
@@ -20,10 +20,10 @@ macro_rules! planted {
         }
 
         impl Planted {
-            /// Every bug.
+            /// All planted bugs, excluding `Nothing`.
             pub const ALL: &'static [Planted] = &[$(Planted::$name,)*];
 
-            /// What commands call it.
+            /// Returns the bug's name as used on the command line.
             pub const fn name(self) -> &'static str {
                 match self {
                     Planted::Nothing => "none",
@@ -31,7 +31,7 @@ macro_rules! planted {
                 }
             }
 
-            /// Whose bug it would be.
+            /// Returns the name of the component that contains the bug.
             pub const fn component(self) -> &'static str {
                 match self {
                     Planted::Nothing => "",
@@ -43,243 +43,254 @@ macro_rules! planted {
 }
 
 planted! {
-    /// A write is answered when it is written, not when it is flushed.
+    /// Planted bug: a write is acknowledged before it is flushed.
     AckBeforeFlush = ("ack-before-flush", "store"),
-    /// Recovery believes the last record without looking at its data.
+    /// Planted bug: crash recovery accepts the last log record without verifying its data checksums.
     SkipDataChecksum = ("skip-data-checksum", "store"),
-    /// Blocks are free for others as soon as what supersedes them is being written.
+    /// Planted bug: blocks are reused while the write that supersedes them is still in flight.
     ReuseTooEarly = ("reuse-too-early", "store"),
-    /// A discard leaves no version behind.
+    /// Planted bug: a discard does not keep its version as a tombstone.
     ForgetTombstones = ("forget-tombstones", "store"),
-    /// A block is moved although it was written since it was read.
+    /// Planted bug: compaction moves a block even though it was overwritten after being read.
     MoveUnchecked = ("move-unchecked", "store"),
-    /// A page of the free-space map leaves memory before the checkpoint that writes it is durable.
+    /// Planted bug: a page of the free-space map is evicted from memory before the checkpoint that writes it is
+    /// durable.
     MapPageLeavesEarly = ("map-page-leaves-early", "store"),
-    /// Blocks leave the journal of the free-space map before every page was restated.
+    /// Planted bug: blocks of the free-space map's journal are dropped before every page has been rewritten.
     MapJournalCutShort = ("map-journal-cut-short", "store"),
-    /// A batch in one write takes care of itself alone, whatever else is not flushed.
+    /// Planted bug: a batch submitted as one write makes only itself durable, ignoring other unflushed writes.
     FlushNothingElse = ("flush-nothing-else", "store"),
-    /// Changes leave the list of recent changes, and it claims to reach as far as before.
+    /// Planted bug: entries are dropped from the list of recent changes, but the list still claims to reach as far
+    /// back.
     RecentKeepsFloor = ("recent-keeps-floor", "store"),
-    /// A copy that replaces a higher version leaves that version in the list of recent changes.
+    /// Planted bug: a copy that replaces a higher version leaves that version in the list of recent changes.
     RecentTrustsReplicas = ("recent-trusts-copies", "store"),
-    /// Writes and copies of lower generations are applied.
+    /// Planted bug: a device applies writes and copies from older generations.
     GenerationIgnored = ("generation-ignored", "host"),
-    /// A seal is answered before it is durable.
+    /// Planted bug: a device acknowledges a seal before it is durable.
     SealNotDurable = ("seal-not-durable", "host"),
-    /// A seal is answered although an older holder's read grant has not run out.
+    /// Planted bug: a device acknowledges a seal before an older holder's read grant has expired.
     GrantIgnored = ("grant-ignored", "host"),
-    /// A seal is answered although writes of an older holder are under way.
+    /// Planted bug: a device acknowledges a seal while writes of an older holder are in flight.
     WritesOvertakeSeal = ("writes-overtake-seal", "host"),
-    /// The checksums of incoming blocks are not verified.
+    /// Planted bug: a device does not verify the checksums of incoming blocks.
     ChecksumUnverified = ("checksum-unverified", "host"),
-    /// What was fetched from another node is written though its holder was fenced meanwhile.
+    /// Planted bug: blocks fetched from another node are written even if the holder was fenced in the meantime.
     FetchIgnoresGeneration = ("fetch-ignores-generation", "host"),
-    /// What is fetched from another node is called durable before it is written.
+    /// Planted bug: blocks fetched from another node are reported as durable before they are written.
     FetchAckedEarly = ("fetch-acked-early", "host"),
-    /// A device reserves nothing for a floor (rule Q2).
+    /// Planted bug: a device ignores a volume's guaranteed IOPS (rule Q2).
     FloorIgnored = ("floor-ignored", "host"),
-    /// A device gives all volumes the same weight (rule Q3).
+    /// Planted bug: a device gives all volumes the same scheduling weight (rule Q3).
     WeightIgnored = ("weight-ignored", "host"),
-    /// A capability is accepted from any key.
+    /// Planted bug: a device accepts a capability from a key other than the one it names.
     FingerprintIgnored = ("fingerprint-not-compared", "host"),
-/// A device takes a configuration that the root has not signed (rule T1).
+/// Planted bug: a device accepts a group configuration that the root has not signed (rule T1).
 UnsignedConfigTaken = ("unsigned-config-taken", "host"),
-/// A device takes a table that the root has not signed (rule T2).
+/// Planted bug: a device accepts a view table that the root has not signed (rule T2).
 UnsignedTableTaken = ("unsigned-table-taken", "host"),
-/// A replica takes holes into a snapshot that it has whole (rule T3).
+/// Planted bug: a replica accepts hole copies into a fully synced snapshot, which should be immutable (rule T3).
 FrozenViewChanged = ("frozen-view-changed", "host"),
-    /// A device takes a new configuration or descriptor of an older incarnation.
+    /// Planted bug: a device accepts a new configuration or descriptor from an older cluster incarnation.
     OldConfigTaken = ("old-configuration-taken", "host"),
-    /// A device takes a new generation from a capability of an older incarnation.
+    /// Planted bug: a device seals a new generation with a capability from an older cluster incarnation.
     OldCapabilityTaken = ("old-capability-taken", "host"),
-    /// A node gives up its devices when servers of another cluster answer.
+    /// Planted bug: a node abandons its devices when metadata servers of another cluster respond.
     NodesObeyEmptyServer = ("nodes-obey-empty-server", "node"),
-    /// Members hear of a configuration only when they connect, and their answers count all the same.
+    /// Planted bug: members receive a group configuration only on connect, yet still count towards quorums.
     AnswerWithoutConfig = ("answer-without-config", "coordinator"),
-    /// Members get a changed descriptor only when they connect.
+    /// Planted bug: members receive a changed volume descriptor only on connect.
     WriteBeforeDescribe = ("write-before-describe", "coordinator"),
-    /// A group that a growth adds numbers its writes from 1, below the cut of a snapshot.
+    /// Planted bug: a group added by a resize numbers its writes from 1, below the cut of an existing snapshot.
     NewGroupBelowCut = ("new-group-below-cut", "coordinator"),
-    /// A group that a growth adds is written before an older group has the descriptor.
+    /// Planted bug: a group added by a resize is written before an older group has stored the new descriptor.
     NewGroupUnannounced = ("new-group-unannounced", "coordinator"),
-    /// A write is acknowledged when one replica is durable.
+    /// Planted bug: a write is acknowledged as soon as it is durable on one replica.
     AckAtOneCopy = ("ack-at-one-copy", "coordinator"),
-    /// Members are read that are known to lack blocks of the range.
+    /// Planted bug: reads go to members that are known to lack blocks of the range.
     ReadFromLagging = ("read-from-lagging", "coordinator"),
-    /// A group is served without comparing its members.
+    /// Planted bug: a group is served without first comparing its replicas.
     SkipReconcile = ("skip-reconcile", "coordinator"),
-    /// The coordinator goes on when a newer generation was seen.
+    /// Planted bug: the coordinator continues after seeing a newer generation.
     IgnoreFenced = ("ignore-fenced", "coordinator"),
-    /// Members are ejected without asking meta.
+    /// Planted bug: members are ejected without meta committing the change.
     EjectWithoutCommit = ("eject-without-commit", "coordinator"),
-    /// Copies to joining members apply only where they are newer.
+    /// Planted bug: copies to joining members apply only where they are newer.
     ResyncByHighest = ("resync-by-highest-version", "coordinator"),
-    /// Joining members count for the write quorum.
+    /// Planted bug: joining members count towards the write quorum.
     JoinerCounted = ("joiner-counted-in-quorum", "coordinator"),
-    /// The ejection of members is proposed before the repairs among the others are durable.
+    /// Planted bug: an ejection is proposed before the repair copies among the remaining members are durable.
     ProposeBeforeRepair = ("propose-before-repair", "coordinator"),
-    /// Reads are returned though nobody vouches for them.
+    /// Planted bug: reads complete without members confirming that the holder is still current.
     StaleReadAfterTakeOver = ("stale-read-after-take-over", "coordinator"),
-    /// What members answer is believed, whatever its checksums say.
+    /// Planted bug: the coordinator does not verify the checksums in read responses.
     AnswerUnverified = ("answer-unverified", "coordinator"),
-    /// A block that one member can't read counts as lost, whatever the others have.
+    /// Planted bug: a block that one member can't read is declared lost, even if other members have it.
     LostTooEarly = ("lost-too-early", "coordinator"),
-    /// A block stays lost though a comparison has copied good content of it.
+    /// Planted bug: a block stays marked as lost after a replica comparison has copied good content for it.
     FoundStaysLost = ("found-stays-lost", "coordinator"),
-    /// A move ejects the old device even if the new one has the only replica then.
+    /// Planted bug: a replica move ejects the old device even if that leaves the new one with the only replica.
     OnlyCopySwapped = ("only-copy-swapped", "coordinator"),
-    /// Blocks that were found blank count as blank after a write too.
+    /// Planted bug: blocks once found blank (absent or zero) are still treated as blank after a write.
     BlankAfterWrite = ("blank-after-write", "coordinator"),
-    /// Members are told that they hold what they may not have yet.
+    /// Planted bug: the stable watermark sent to members covers writes that they may not have yet.
     StableTooEarly = ("stable-too-early", "coordinator"),
-    /// Members that were ignored while a device was to stand in for them are never listened to again.
+    /// Planted bug: members that were ignored while another device was replacing them stay ignored after they return.
     ReturnedIgnored = ("returned-ignored", "coordinator"),
-    /// Members are compared anew without the source of a repair copy that may still arrive.
+    /// Planted bug: a replica comparison restarts without the source of a repair copy that may still arrive.
     LateRepairIgnored = ("late-repair-ignored", "coordinator"),
-    /// Guests wait for the whole comparison.
+    /// Planted bug: guest I/O waits until the replica comparison has finished.
     NoEarlyIo = ("no-early-io", "coordinator"),
-    /// An early read returns what members disagree on, and does not write it back.
+    /// Planted bug: a read during the replica comparison returns a block on which members disagree, without writing it
+    /// back.
     NoWriteBack = ("no-write-back", "coordinator"),
-    /// An early read is content with the answer of one member.
+    /// Planted bug: a read during the replica comparison completes with the response of a single member.
     EarlyReadOfOne = ("early-read-of-one", "coordinator"),
-    /// A comparison passes over blocks that an open write has reached on some member.
+    /// Planted bug: a replica comparison skips blocks that an in-flight write has reached on some member.
     OpenWriteNotCompared = ("open-write-not-compared", "coordinator"),
-    /// Members that are being filled are told the stable watermark too.
+    /// Planted bug: the stable watermark is also sent to members that are still being filled.
     JoinerToldStable = ("joiner-told-stable", "coordinator"),
-    /// A member that returns is compared above its watermark, though older blocks have changed since.
+    /// Planted bug: a returning member is compared only above its watermark, even though older blocks have changed
+    /// since.
     OldWatermarkTrusted = ("old-watermark-trusted", "coordinator"),
-    /// A member that returns lists all that it holds.
+    /// Planted bug: a returning member lists all its blocks instead of only those above its watermark.
     WholeRejoin = ("whole-rejoin", "coordinator"),
-    /// Members are judged by the time to their answer, not by their progress, and also while the holder does not run.
+    /// Planted bug: members are judged by response time instead of progress, including time in which the holder itself
+    /// was paused.
     Impatient = ("impatient", "coordinator"),
-    /// Who gives a volume back says that all its replicas are equal, whether they are or not.
+    /// Planted bug: a client that releases a volume always reports that all its replicas are equal.
     SettledUnseen = ("settled-unseen", "client"),
-    /// A holder does not keep the limits of its volume (rule Q1).
+    /// Planted bug: a holder does not enforce its volume's rate limits (rule Q1).
     LimitIgnored = ("limit-ignored", "client"),
-    /// A guest gets a new name whenever its export restarts.
+    /// Planted bug: a guest gets a new name whenever its export restarts.
     NameOfRun = ("name-of-run", "client"),
-    /// Each end of a connection counts as the guest's goodbye.
+    /// Planted bug: every closed connection is treated as the guest's clean, final disconnect.
     ReleaseIsGoodbye = ("release-is-goodbye", "client"),
-    /// The target of a migration is taken for a guest that has just started.
+    /// Planted bug: the target of a live migration is treated as a freshly started guest.
     HandoverIgnored = ("handover-ignored", "client"),
-    /// A new block device takes the disk from a living guest (rule D7).
+    /// Planted bug: a new block device takes the disk from a live guest (rule D7).
     DeviceTakesAtOnce = ("device-takes-at-once", "client"),
-    /// A block device follows a guest of any family (rule D8).
+    /// Planted bug: a block device may follow any guest, not only one of the same migrating VM (rule D8).
     FamilyIgnored = ("family-ignored", "client"),
-    /// A follower takes the disk before it writes (rule D8).
+    /// Planted bug: a follower (migration target) takes the disk before its first write (rule D8).
     FollowerTakesEarly = ("follower-takes-early", "client"),
-    /// Blocks that were read ahead are kept when they are written.
+    /// Planted bug: a write does not invalidate blocks in the read-ahead cache.
     AheadAfterWrite = ("ahead-after-write", "client"),
-    /// Blocks that were read ahead are returned although no member confirms the holder.
+    /// Planted bug: read-ahead blocks are returned without any member confirming that the holder is still current.
     AheadUnconfirmed = ("ahead-unconfirmed", "client"),
-    /// A volume that was given back with unequal replicas, or whose holder has died, gets no repair worker.
+    /// Planted bug: no repair worker is assigned to a volume that was released with unequal replicas, or whose holder
+    /// died.
     LeftUnsettled = ("left-unsettled", "meta"),
-    /// A guest counts as dead as soon as its export has released the volume (rule D7).
+    /// Planted bug: a guest is considered dead as soon as its export releases the volume (rule D7).
     ReleaseIsDeath = ("release-is-death", "meta"),
-    /// Copies that stand too close to each other stay there.
+    /// Planted bug: replicas that are placed too close together (in one failure domain) are not moved apart.
     LeftClose = ("left-close", "meta"),
-    /// A node that is to hold nothing keeps its replicas.
+    /// Planted bug: a node that is being drained keeps its replicas.
     LeftOnDrained = ("left-on-drained", "meta"),
-    /// Balancing moves a replica closer to the others (rule L1).
+    /// Planted bug: balancing moves a replica closer to the group's other replicas (rule L1).
     BalanceCloser = ("balance-closer", "meta"),
-    /// Balancing moves a replica that is too large for the difference of the levels (rule L3).
+    /// Planted bug: balancing moves a replica that is too large for the difference in fill level between the devices
+    /// (rule L3).
     BalanceOvershoots = ("balance-overshoots", "meta"),
-    /// Emptier devices get no replicas of fuller ones.
+    /// Planted bug: replicas are never moved from fuller devices to emptier ones.
     LeftUnbalanced = ("left-unbalanced", "meta"),
-    /// Nobody takes the place of a lost replica without which nothing can be written.
+    /// Planted bug: a lost replica that is needed for the write quorum is never replaced.
     LeftLost = ("left-lost", "meta"),
-    /// A copy that can be neither compared nor ejected gets no spare.
+    /// Planted bug: no spare is assigned for a replica that can be neither compared nor ejected.
     LeftRefusing = ("left-refusing", "meta"),
-    /// The leader takes the changes in a heartbeat for all that a node holds, whatever the digest says.
+    /// Planted bug: the leader treats the changes in a heartbeat as a node's complete attachment list, ignoring the
+    /// digest.
     DigestUnchecked = ("digest-unchecked", "meta"),
-    /// A command of the next feature level is proposed before the cluster has that level (rule U1).
+    /// Planted bug: a command of the next feature level is proposed before the cluster has reached that level (rule
+    /// U1).
     EarlyCommand = ("early-command", "meta"),
-    /// After a recovery, new volumes get the ids that follow the highest known one.
+    /// Planted bug: after a metadata recovery, new volume ids continue directly from the highest known one.
     IdsNotRaised = ("ids-not-raised", "meta"),
-    /// After a recovery, the next grant follows the highest known one.
+    /// Planted bug: after a metadata recovery, generations continue directly from the highest known one.
     GenerationsNotRaised = ("generations-not-raised", "meta"),
-    /// A block that goes into a view does not go into its descendants (rule V1).
+    /// Planted bug: a block written into a view is not propagated to its descendants (rule V1).
     RepairSkipsDescendants = ("repair-skips-descendants", "store"),
-    /// An overwritten block is freed although a snapshot shows it (rule V2).
+    /// Planted bug: an overwritten block is freed although a snapshot still references it (rule V2).
     SharedBlockFreed = ("shared-block-freed", "store"),
-    /// A page changes before the pages of deleted views are removed (rule V5).
+    /// Planted bug: an index page is modified before the pages of deleted views are removed (rule V5).
     ChangeBeforeRemove = ("change-before-remove", "store"),
-    /// A write is buffered although its chunk has a newer one (rule B1).
+    /// Planted bug: a write is buffered although its chunk already has a newer write (rule B1).
     LateWriteBuffered = ("late-write-buffered", "store"),
-    /// A merge frees a replaced block although a snapshot shows it (rule B3).
+    /// Planted bug: a merge frees a replaced block although a snapshot still references it (rule B3).
     MergeFreesInherited = ("merge-frees-inherited", "store"),
-    /// A device goes back to an older table (rule V8).
+    /// Planted bug: a device reverts to an older view table (rule V8).
     OlderTableTaken = ("older-table-taken", "host"),
-    /// A device takes lists and copies whatever table they name (rule V16).
+    /// Planted bug: a device accepts list and copy requests regardless of their table number (rule V16).
     CopyAcrossMerge = ("copy-across-merge", "host"),
-    /// A device reads a snapshot by the cut of its own table, not by the reader's.
+    /// Planted bug: a device reads a snapshot using the cut in its own view table instead of the reader's.
     ReadWithoutCut = ("read-without-cut", "host"),
-    /// Writes above a cut reach a device before the table, and it takes them (rule V8).
+    /// Planted bug: writes above a snapshot's cut reach a device before the new view table, and are accepted (rule V8).
     LateTable = ("late-table", "coordinator"),
-    /// A holder is ready for a snapshot while writes below the cut are open (rule V9).
+    /// Planted bug: a holder reports a snapshot as ready while writes below the cut are in flight (rule V9).
     EarlyProposal = ("early-proposal", "coordinator"),
-    /// A member is read although it lacks the block in an older layer (rule V12).
+    /// Planted bug: a read goes to a member that lacks the block in an older layer (rule V12).
     HoldersOfOneLayer = ("holders-of-one-layer", "coordinator"),
-    /// Writes above the cut are acknowledged before all volumes have closed their heads.
+    /// Planted bug: in a multi-volume snapshot, writes above the cut are acknowledged before all volumes have closed
+    /// their heads.
     AckBeforeAllClosed = ("ack-before-all-closed", "coordinator"),
-    /// A discard on a clone leaves the block absent, so the origin shows again.
+    /// Planted bug: a discard on a clone marks the block absent, so the origin's data reappears.
     CloneDiscardsAsAbsence = ("clone-discards-as-absence", "client"),
-    /// A clone's origin ends before each member has all its blocks.
+    /// Planted bug: a clone is detached from its origin before every member has all the origin's blocks.
     OriginEndedEarly = ("origin-ended-early", "client"),
-    /// A run puts its catalog before its manifest (rule BK1).
+    /// Planted bug: a backup run uploads its catalog before its manifest (rule BK1).
     CatalogFirst = ("catalog-first", "backup"),
-    /// A run chooses its parent before it begins (rule BK2).
+    /// Planted bug: a backup run chooses its parent before it begins (rule BK2).
     ParentBeforeBegin = ("parent-before-begin", "backup"),
-    /// A run reports success although a higher one has begun (rule BK2).
+    /// Planted bug: a backup run reports success although a higher-numbered run has begun (rule BK2).
     RunUnconfirmed = ("run-unconfirmed", "backup"),
-    /// Two runs can have one name (rule BK3).
+    /// Planted bug: two backup runs can have the same name (rule BK3).
     RunNameReused = ("run-name-reused", "backup"),
-    /// A backup builds on a manifest that it finds in the store (rule BK4).
+    /// Planted bug: a backup builds on a manifest found in the store instead of one from its parent (rule BK4).
     BaseNotFromParent = ("base-not-from-parent", "backup"),
-    /// An increment starts from any bookmark that the volume has (rule BK5).
+    /// Planted bug: an incremental backup starts from an arbitrary bookmark of the volume (rule BK5).
     BaseByAnyBookmark = ("base-by-any-bookmark", "backup"),
-    /// A backup keeps the old data of a discarded block (rule BK6).
+    /// Planted bug: a backup keeps the old data of a discarded block (rule BK6).
     DiscardNotBackedUp = ("discard-not-backed-up", "backup"),
-    /// An unfinished backup resumes with a newer snapshot (rule BK7).
+    /// Planted bug: an unfinished backup resumes from a newer snapshot (rule BK7).
     ResumeNewerSnapshot = ("resume-newer-snapshot", "backup"),
-    /// The sweep runs although the highest run has no catalog (rule BK8).
+    /// Planted bug: the backup sweep (garbage collection) runs although the highest run has no catalog (rule BK8).
     SweepUnsettled = ("sweep-unsettled", "backup"),
-    /// The sweep deletes objects of higher runs (rule BK8).
+    /// Planted bug: the backup sweep (garbage collection) deletes objects of higher-numbered runs (rule BK8).
     SweepHigherRuns = ("sweep-higher-runs", "backup"),
-    /// The sweep goes on without a manifest that it can't read (rule BK9).
+    /// Planted bug: the backup sweep (garbage collection) continues despite an unreadable manifest (rule BK9).
     SweepFailsOpen = ("sweep-fails-open", "backup"),
-    /// A run goes on from a log that is behind meta's (rule BK9).
+    /// Planted bug: a backup run continues from a log that is behind the one recorded by meta (rule BK9).
     LogBehindAccepted = ("log-behind-accepted", "backup"),
-    /// The sweep keeps only what the highest catalog names (rule BK10).
+    /// Planted bug: the backup sweep (garbage collection) keeps only objects referenced by the highest catalog (rule
+    /// BK10).
     SweepWithoutGrace = ("sweep-without-grace", "backup"),
-    /// A former owner still adds backups to a series (rule BK14).
+    /// Planted bug: a former owner of a backup series can still add backups to it (rule BK14).
     OwnerNotChecked = ("owner-not-checked", "backup"),
-    /// A layer number is given out twice (rule V11).
+    /// Planted bug: meta allocates the same layer number twice (rule V11).
     ReusedNumber = ("reused-number", "meta"),
-    /// Holders are told to go on before all volumes have closed their heads.
+    /// Planted bug: in a multi-volume snapshot, meta lets holders resume before all volumes have closed their heads.
     GoOnEarly = ("go-on-early", "meta"),
-    /// A volume whose devices lack its table gets no repair worker.
+    /// Planted bug: no repair worker is assigned to a volume whose devices lack its current view table.
     LeftUntold = ("left-untold", "meta"),
-    /// One member's word confirms a snapshot (rule T2).
+    /// Planted bug: meta confirms a snapshot on the report of a single member (rule T2).
     ConfirmedByOne = ("confirmed-by-one", "meta"),
-    /// The holder's word admits a joining member (rule T3).
+    /// Planted bug: meta admits a joining member on the holder's report alone (rule T3).
     AdmittedUnconfirmed = ("admitted-unconfirmed", "meta"),
-    /// Anybody may attach as a repair worker (rule T4).
+    /// Planted bug: any client may attach as a repair worker, even without a repair task (rule T4).
     RepairWithoutTask = ("repair-without-task", "meta"),
 }
 
 impl Planted {
-    /// Whether it is this bug that was planted.
+    /// Returns true if `bug` is the enabled planted bug. Always false without the feature `canary`.
     #[inline]
     pub fn is(self, bug: Planted) -> bool {
         BUILT_IN && self == bug
     }
 
-    /// The bug of this name, or [`Planted::Nothing`] for `none`.
+    /// Looks up a bug by name. `none` gives [`Planted::Nothing`].
     ///
     /// # Errors
-    /// There is none, in words that name all.
+    /// No bug has this name. The message lists all valid names.
     pub fn named(name: &str) -> Result<Planted, String> {
         let mut all = [Planted::Nothing].iter().chain(Planted::ALL);
         all.find(|planted| planted.name() == name).copied().ok_or_else(|| {

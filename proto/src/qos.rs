@@ -1,49 +1,50 @@
-//! What a volume may use, and what it is promised (rules Q1 to Q3). In all of these, 0 means "not set".
+//! Quality-of-service settings of a volume: rate limits, guaranteed IOPS and weight (rules Q1 to Q3). In every field, 0
+//! means "not set".
 
 use std::fmt;
 
-/// The weight of a volume that has none set.
+/// Scheduling weight of a volume for which none is set.
 pub const WEIGHT_DEFAULT: u16 = 100;
-/// The highest weight.
+/// Maximum scheduling weight.
 pub const WEIGHT_MAX: u16 = 1000;
-/// The longest burst.
+/// Maximum configurable duration of a burst.
 pub const BURST_SECONDS_MAX: u32 = 86_400;
 
-/// A sustained rate, and a higher one for a while.
+/// A rate limit: a sustained rate, plus a higher rate allowed for short bursts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Rate {
-    /// The sustained rate.
+    /// Sustained rate, in units per second.
     pub per_second: u32,
-    /// The rate of a burst.
+    /// Rate during a burst, in units per second.
     pub burst: u32,
-    /// How long a burst lasts after a long pause.
+    /// Duration for which the burst rate is available after a long idle period.
     pub burst_seconds: u32,
 }
 
-/// The upper bounds. The holder enforces them.
+/// A volume's rate limits, enforced by its holder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Rates {
-    /// Operations.
+    /// Limit on operations per second.
     pub iops: Rate,
-    /// MiB that are read or written.
+    /// Limit on MiB read or written per second.
     pub mib: Rate,
 }
 
-/// A volume's part of a busy device. The device enforces it.
+/// A volume's share of a busy device, enforced by the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Share {
-    /// Requests of one block that go before all others, each second.
+    /// Guaranteed IOPS: the number of single-block requests per second that are scheduled ahead of all others.
     pub floor_iops: u32,
-    /// Its part of what the floors leave, relative to other volumes.
+    /// Relative share of the capacity that remains after all volumes' guaranteed IOPS.
     pub weight: u16,
 }
 
-/// Both.
+/// All quality-of-service settings of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Qos {
-    /// For the holder.
+    /// Rate limits, enforced by the holder.
     pub rates: Rates,
-    /// For the devices.
+    /// Guaranteed IOPS and weight, enforced by the devices.
     pub share: Share,
 }
 
@@ -52,14 +53,14 @@ fn or<T: Default + PartialEq>(own: T, default: T) -> T {
 }
 
 impl Share {
-    /// The weight that counts.
+    /// Returns the effective weight: `WEIGHT_DEFAULT` if none is set.
     pub fn weight(self) -> u16 {
         or(self.weight, WEIGHT_DEFAULT)
     }
 }
 
 impl Qos {
-    /// Takes what is not set from `default`. A rate and its burst go together.
+    /// Fills unset values from `default`. A rate and its burst are taken together, never mixed.
     #[must_use]
     pub fn or(self, default: Qos) -> Qos {
         Qos {
@@ -74,10 +75,10 @@ impl Qos {
         }
     }
 
-    /// Checks that the numbers fit together.
+    /// Validates that the settings are consistent.
     ///
     /// # Errors
-    /// What to change, for people.
+    /// A human-readable message that says what to change.
     pub fn check(self) -> Result<(), String> {
         for (rate, unit) in self.with_units() {
             if (rate.burst, rate.burst_seconds) == (0, 0) {
@@ -111,7 +112,7 @@ impl Qos {
 }
 
 impl fmt::Display for Qos {
-    /// As "3000 IOPS (10000 for 30 s), 250 MiB/s, floor 500 IOPS, weight 200", or "none".
+    /// Formats like "3000 IOPS (10000 for 30 s), 250 MiB/s, floor 500 IOPS, weight 200", or "none".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rates = self.with_units().into_iter().filter(|(rate, _)| rate.per_second > 0);
         let mut parts = Vec::from_iter(rates.map(|(rate, unit)| match rate.burst {

@@ -1,30 +1,29 @@
-//! How many copies of a group each step of the protocol needs.
+//! Quorum sizes: the number of a group's replicas that each step of the protocol needs.
 
-/// What a volume says about the copies of its groups, and the quorums that follow from it for an in-sync set of some
-/// size.
+/// A volume's quorum settings, from which the quorum sizes for an in-sync set of a given size are derived.
 ///
-/// Any [`seal`](Self::seal) members and any [`write`](Self::write) members of one in-sync set have a member in common.
-/// So have any `seal` members and any [`confirm`](Self::confirm) members.
+/// Within one in-sync set, any [`seal`](Self::seal) quorum intersects any [`write`](Self::write) quorum and any
+/// [`confirm`](Self::confirm) quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quorums {
-    /// `W`: copies that a write needs to be acknowledged.
+    /// `W`: number of replicas that must have a write before it is acknowledged.
     pub write_quorum: u8,
-    /// Whether writes go on with a single in-sync replica.
+    /// Whether writes may continue with a single in-sync replica.
     pub allow_single_replica: bool,
 }
 
 impl Quorums {
-    /// `S(I)`: how many members must be sealed for the attachment of the group to be complete (rule 6).
+    /// `S(I)`: number of members that must be sealed to complete the attachment of a group (rule 6).
     pub fn seal(self, in_sync: usize) -> usize {
         (in_sync + 1).saturating_sub(self.w()).max(1)
     }
 
-    /// `C(I)`: how many members must confirm a read (rule 17).
+    /// `C(I)`: number of members that must confirm the holder's generation before a read is returned (rule 17).
     pub fn confirm(self, in_sync: usize) -> usize {
         self.w().min(in_sync)
     }
 
-    /// `q(I)`: how many members must have a write durably before it is acknowledged (rule 12).
+    /// `q(I)`: number of members that must have a write durably before it is acknowledged (rule 12).
     pub fn write(self, in_sync: usize) -> usize {
         match self.allow_single_replica {
             true => self.w().min(in_sync).max(1),
@@ -32,12 +31,13 @@ impl Quorums {
         }
     }
 
-    /// On how many members of a proposed in-sync set everything acknowledged must be known to be durable (rule 19).
+    /// Number of members of a proposed in-sync set that must be known to hold every acknowledged write durably (rule
+    /// 19).
     pub fn propose(self, in_sync: usize) -> usize {
         self.w().min(in_sync)
     }
 
-    /// How few members an ejection may leave in sync (rule 20).
+    /// Minimum number of in-sync members that must remain after an ejection (rule 20).
     pub fn in_sync_min(self) -> usize {
         match self.allow_single_replica {
             true => 1,

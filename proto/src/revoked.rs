@@ -1,43 +1,44 @@
-//! The list of revoked keys in signed pages, which devices keep for the day when the metadata is lost (rule M9).
+//! The list of revoked keys, as signed pages. Devices store it so that it survives a loss of the metadata (rule M9).
 //!
-//! A page is its fingerprints, then the root's signature over `cairn-revoked-1`, the cluster's id and these. It names
-//! no place and no time: a revocation is final, so every page stays true.
+//! A page consists of key fingerprints, followed by the root's signature over `cairn-revoked-1`, the cluster's id and
+//! the fingerprints. It carries no page number or timestamp: a revocation is permanent, so every page stays valid.
 
 use bytes::Bytes;
 
 use crate::ids::{ClusterId, ClusterIncarnation, Revision};
 use crate::keys::{Fingerprint, REVOKED_KEYS_MAX, Roots, SecretKey, Signature};
 
-/// Keys on one page at the most.
+/// Maximum number of revoked keys on one page.
 pub const PAGE_KEYS_MAX: usize = 120;
-/// Bytes of one page at the most.
+/// Maximum size of one page, including its signature.
 pub const PAGE_BYTES_MAX: usize = 32 * PAGE_KEYS_MAX + 64;
-/// Pages of the whole list at the most.
+/// Maximum number of pages in the complete revocation list.
 pub const PAGES_MAX: u8 = REVOKED_KEYS_MAX.div_ceil(PAGE_KEYS_MAX) as u8;
-/// Pages in one message at the most.
+/// Maximum number of pages in one message.
 pub const PAGES_PER_CALL_MAX: usize = 32;
 
 const _: () = assert!(PAGES_MAX as usize * PAGE_KEYS_MAX >= REVOKED_KEYS_MAX);
 
-/// The whole list, as a node hands it to a device.
+/// The complete list of revoked keys, as a node passes it to a device for storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RevokedPages {
-    /// Whose list it is.
+    /// Cluster incarnation that issued the list.
     pub incarnation: ClusterIncarnation,
-    /// Rises with each key. So servers that run on an old copy of their directories take no key from a device.
+    /// Increases with each revoked key, so that metadata servers running on an old copy of their state can't remove
+    /// keys from a device's list.
     pub revision: Revision,
     /// The signed pages.
     pub pages: Vec<Bytes>,
 }
 
-/// The page with these keys, of which there are at most [`PAGE_KEYS_MAX`].
+/// Encodes and signs a page with `keys`, of which there must be at most [`PAGE_KEYS_MAX`].
 pub fn sign(keys: &[Fingerprint], root: &SecretKey, cluster: ClusterId) -> Vec<u8> {
     let mut page = Vec::from_iter(keys.iter().flat_map(|key| key.0));
     page.extend(root.sign(&signed_bytes(&page, cluster)).0);
     page
 }
 
-/// The keys on a page; none unless a root of this cluster signed it.
+/// Returns the revoked keys on `page`; empty unless a root key of this cluster signed it.
 pub fn keys_on(page: &[u8], roots: &Roots, cluster: ClusterId) -> Vec<Fingerprint> {
     match page.split_last_chunk() {
         Some((keys, signature)) if roots.have_signed(&signed_bytes(keys, cluster), &Signature(*signature)) => {
@@ -47,7 +48,7 @@ pub fn keys_on(page: &[u8], roots: &Roots, cluster: ClusterId) -> Vec<Fingerprin
     }
 }
 
-/// How many keys a page has.
+/// Returns the number of keys on `page`, without verifying its signature.
 pub fn key_count(page: &[u8]) -> usize {
     page.len().saturating_sub(64) / 32
 }

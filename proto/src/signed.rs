@@ -1,7 +1,8 @@
-//! The root's signatures of configurations and tables (rules T1 and T2).
+//! Root key signatures of group configurations and view tables, which stop a compromised holder from forging them
+//! (rules T1 and T2).
 //!
-//! Meta signs when it hands them out, so its state has no signatures. A device verifies what is new to it, and never
-//! what it has stored. So a new root leaves the devices as they are.
+//! Meta signs them when handing them out, so its state contains no signatures. A device verifies only newly received
+//! ones, never those it has stored, so rotating the root key requires no change on the devices.
 
 use crate::codec::{DecodeError, Put, Reader};
 use crate::ids::{ClusterId, GroupId, Layer};
@@ -12,21 +13,22 @@ use crate::replication::GroupConfig;
 use crate::tasks::VolumeViews;
 use crate::views::ViewTable;
 
-/// What a device must know of a group's volume, and the root's signature over that and the configuration.
+/// Volume properties that a device needs in order to join a group, with the root's signature over them and the group's
+/// configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigProof {
-    /// Which chunk is in which group.
+    /// Mapping from chunks to groups.
     pub layout: Layout,
-    /// Whether the volume has had snapshots. Then no device joins without a table.
+    /// True if the volume has had snapshots, in which case no device may join without a view table.
     pub has_table: bool,
     signature: Signature,
 }
 
 impl ConfigProof {
-    /// Bytes of the wire form.
+    /// Encoded size in bytes.
     pub const BYTES: usize = 4 + 8 + 1 + 64;
 
-    /// Appends stripes `u32`, bytes of a group `u64`, `has_table` `u8`, and the signature.
+    /// Appends the wire encoding: stripes `u32`, group size in bytes `u64`, `has_table` `u8`, and the signature.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32(self.layout.stripes().into());
         out.put_u64(self.layout.group_bytes());
@@ -34,7 +36,7 @@ impl ConfigProof {
         out.put_bytes(&self.signature.0);
     }
 
-    /// Reads its wire form, and does not verify the signature.
+    /// Decodes a proof. Does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Box<ConfigProof>, DecodeError> {
         Ok(Box::new(ConfigProof {
             layout: Layout::new(reader.u32()?, reader.u64()?).ok_or(DecodeError::Invalid("layout"))?,
@@ -45,7 +47,7 @@ impl ConfigProof {
 }
 
 impl GroupConfig {
-    /// Signs it with the cluster's root, as the configuration of this group.
+    /// Signs this configuration for `group` with the cluster's root key, and stores the result in `proof`.
     #[must_use]
     pub fn sign(
         mut self,
@@ -67,14 +69,14 @@ impl GroupConfig {
         self
     }
 
-    /// Whether a root of this cluster signed it for this group.
+    /// Returns true if a root key of this cluster signed this configuration for `group`.
     pub fn is_valid(&self, roots: &Roots, cluster: ClusterId, group: GroupId) -> bool {
         self.proof
             .as_ref()
             .is_some_and(|proof| roots.have_signed(&self.signed_bytes(cluster, group), &proof.signature))
     }
 
-    /// The same without its proof.
+    /// Returns a copy of this configuration without its proof.
     #[must_use]
     pub fn unsigned(&self) -> GroupConfig {
         GroupConfig {
@@ -92,29 +94,30 @@ impl GroupConfig {
     }
 }
 
-/// Whether a volume reads from an origin. A clone goes through these in order.
+/// A volume's dependence on an origin snapshot. A clone passes through these states in order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[repr(u8)]
 pub enum OriginUse {
-    /// It is a clone. A device assumes this until it is shown otherwise.
+    /// The volume is a clone that reads from its origin. A device assumes this until it sees a proof to the contrary.
     #[default]
     Reads = 0,
-    /// Its holder copies the origin's blocks into the oldest view.
+    /// The clone is being flattened: its holder copies the origin's blocks into the oldest view.
     Flattens = 1,
-    /// It has no origin.
+    /// The volume has no origin.
     None = 2,
 }
 
-/// What one holder may do with a committed table, and the root's signature over both.
+/// Limits on what one holder may do with a committed view table, with the root's signature over the limits and the
+/// table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableProof {
-    /// No attempt has a higher number.
+    /// Highest layer number that a snapshot attempt may use.
     pub last_number: Layer,
-    /// Lower generations were granted before the last recovery of the metadata.
+    /// Generations below this one were granted before the last metadata recovery.
     pub generation_floor: u32,
-    /// Whether the holder may bring blocks of an origin.
+    /// The volume's clone state, which determines whether the holder may write blocks copied from an origin.
     pub origin: OriginUse,
-    /// Zeroes until [`VolumeViews::sign`].
+    /// The root's signature; all zeroes until set by [`VolumeViews::sign`].
     pub signature: Signature,
 }
 
@@ -130,10 +133,11 @@ impl Default for TableProof {
 }
 
 impl TableProof {
-    /// Bytes of the wire form.
+    /// Encoded size in bytes.
     pub const BYTES: usize = 4 + 4 + 1 + 64;
 
-    /// Whether a root of this cluster signed the table for this holder, who may have added one attempt.
+    /// Returns true if a root key of this cluster signed `table` for `holder`. The holder may have added one
+    /// uncommitted snapshot attempt to it.
     pub fn allows(&self, roots: &Roots, cluster: ClusterId, holder: Holder, table: &ViewTable) -> bool {
         let committed = table.give_up();
         let is_own = table.uncommitted().is_none_or(|closed| {
@@ -144,7 +148,7 @@ impl TableProof {
         is_own && roots.have_signed(&self.signed_bytes(cluster, holder, &committed), &self.signature)
     }
 
-    /// Its fields in order, little-endian.
+    /// Returns the wire encoding: the fields in order, little-endian.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_u32(self.last_number.0);
@@ -154,7 +158,7 @@ impl TableProof {
         out
     }
 
-    /// Reads its wire form, and does not verify the signature.
+    /// Decodes a proof. Does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Box<TableProof>, DecodeError> {
         Ok(Box::new(TableProof {
             last_number: Layer(reader.u32()?),
@@ -180,7 +184,8 @@ impl TableProof {
 }
 
 impl VolumeViews {
-    /// Signs the table with the cluster's root, for one attachment. So no later holder can show it again.
+    /// Signs the view table with the cluster's root key. The signature is bound to one attachment, so a later holder
+    /// can't replay it.
     #[must_use]
     pub fn sign(mut self, root: &SecretKey, cluster: ClusterId, holder: Holder) -> VolumeViews {
         self.proof.signature = root.sign(&self.proof.signed_bytes(cluster, holder, &self.table));
@@ -188,7 +193,7 @@ impl VolumeViews {
     }
 }
 
-/// A wire form ends with its signature.
+/// Strips the trailing signature from a wire encoding, leaving the bytes that are signed.
 fn without_signature(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.truncate(bytes.len() - size_of::<Signature>());
     bytes

@@ -1,18 +1,18 @@
-//! A list whose places have a type of their own, so that a number for one list can't be used for another.
+//! An append-only list indexed by a dedicated key type, so that an index into one list can't be used for another.
 
 use std::marker::PhantomData;
 use std::ops::{Index, IndexMut};
 
-/// The number of an entry of a [`Table`].
+/// A typed index into a [`Table`].
 pub trait Key: Copy {
-    /// The key of the entry at this place. Panics if there can't be so many.
+    /// Creates the key for index `place`. Panics if the index is out of range for this key type.
     fn at(place: usize) -> Self;
 
-    /// The place of the entry.
+    /// Returns the index that this key stands for.
     fn place(self) -> usize;
 }
 
-/// Values by the order in which they were added. None is ever taken out.
+/// An append-only list of values in insertion order, indexed by keys of type `K`.
 #[derive(Clone, Debug)]
 pub struct Table<K, T> {
     entries: Vec<T>,
@@ -29,38 +29,36 @@ impl<K, T> Default for Table<K, T> {
 }
 
 impl<K: Key, T> Table<K, T> {
-    /// Adds an entry. Its key.
+    /// Appends an entry and returns its key.
     pub fn push(&mut self, entry: T) -> K {
         self.entries.push(entry);
         K::at(self.entries.len() - 1)
     }
 
-    /// How many entries there are.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// The keys of all entries, which may change meanwhile.
+    /// Iterates over all keys without borrowing the table, so entries can be modified meanwhile.
     pub fn keys(&self) -> impl Iterator<Item = K> + use<K, T> {
         (0..self.entries.len()).map(K::at)
     }
 
-    /// The entries.
+    /// Iterates over the entries in insertion order.
     pub fn values(&self) -> std::slice::Iter<'_, T> {
         self.entries.iter()
     }
 
-    /// The entries, to be changed.
+    /// Iterates mutably over the entries in insertion order.
     pub fn values_mut(&mut self) -> std::slice::IterMut<'_, T> {
         self.entries.iter_mut()
     }
 
-    /// The entries with their keys.
+    /// Iterates over the entries with their keys.
     pub fn iter(&self) -> impl Iterator<Item = (K, &T)> {
         self.keys().zip(&self.entries)
     }

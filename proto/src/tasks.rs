@@ -1,7 +1,8 @@
-//! What meta's leader tells the holder of a volume about snapshots, and what the holder answers.
+//! Snapshot tasks that meta's leader sends to the holder of a volume, and the holder's replies.
 //!
-//! A task says how things stand. Tasks may be lost, late or repeated, and the leader repeats each one until it has its
-//! answer. So a holder answers a repeated task again, and ignores a task whose views are older than its own.
+//! Each task carries the complete current state. Tasks may be lost, delayed or duplicated, and the leader resends each
+//! one until it gets a reply. A holder therefore replies to duplicates again, and ignores a task whose views are older
+//! than its own.
 
 use std::time::Duration;
 
@@ -9,105 +10,107 @@ use crate::ids::{Generation, GroupIndex, Layer, Revision, Version, VolumeId};
 use crate::signed::TableProof;
 use crate::views::ViewTable;
 
-/// What meta has committed about the views of a volume.
+/// The state of a volume's views (snapshots and head), as committed by meta.
 ///
-/// The attempt with number `n` is committed if the table's head is `n`. It can never be committed any more if
+/// The snapshot attempt with layer number `n` is committed if the table's head is `n`. It can never be committed once
 /// `last_number` is above `n`. Nothing else ends an attempt after [`Reply::Ready`] (rule V17).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct VolumeViews {
-    /// The table.
     pub table: ViewTable,
-    /// The last layer number that was given out.
+    /// The last layer number that meta has allocated.
     pub last_number: Layer,
-    /// No view has data beyond this offset. After a rollback it may be above the size of the volume.
+    /// Offset beyond which no view has data. After a rollback it may exceed the size of the volume.
     pub extent_bytes: u64,
-    /// Whether the devices lack something that only a holder can tell them. Readers of snapshots may wait for that.
+    /// True if the devices lack view state that only a holder can send them. Snapshot readers may be waiting for it.
     pub is_untold: bool,
-    /// The last generation in which blocks changed without getting a newer version: by flattening, by the closing of
-    /// dead spans, or by a recovery. A watermark up to it says nothing of a device that was away then (rule 72).
+    /// The last generation in which blocks changed without getting a newer version: through flattening, the closing of
+    /// dead spans, or a metadata recovery. A watermark up to this generation can't be trusted for a device that was
+    /// offline then (rule 72).
     pub rewritten: Generation,
-    /// What the holder shows devices with the table.
+    /// The signed proof that the holder sends to devices along with the table.
     pub proof: Box<TableProof>,
 }
 
-/// The snapshot from which a clone reads what it has not written.
+/// The origin of a clone: the snapshot from which it reads the blocks it has not written itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CloneOrigin {
-    /// The snapshot's volume.
+    /// Volume that the snapshot belongs to.
     pub volume: VolumeId,
-    /// Its view.
+    /// Layer number that identifies the snapshot's view.
     pub layer: Layer,
-    /// Its cut.
+    /// The snapshot's cut: the highest version that it contains.
     pub cut: Version,
-    /// Its size.
+    /// Size of the snapshot.
     pub size_bytes: u64,
 }
 
-/// A message from the leader to the holder of a volume.
+/// A snapshot-related instruction from meta's leader to the holder of a volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Task {
-    /// The volume.
     pub volume: VolumeId,
-    /// The holder's grant. A holder with another one ignores the task.
+    /// Generation of the addressed holder. A holder with a different generation ignores the task.
     pub generation: Generation,
-    /// Of the volume's descriptor. A holder with an older one asks for the groups, without delaying the step.
+    /// Current revision of the volume's descriptor. A holder with an older one queries meta for the groups, without
+    /// delaying the step.
     pub revision: Revision,
-    /// The holder takes these first.
+    /// The committed views, which the holder adopts before executing `step`.
     pub views: VolumeViews,
-    /// What it does then.
+    /// Action for the holder to take after adopting `views`.
     pub step: Step,
 }
 
-/// What a holder shall do. The number of the attempt is [`VolumeViews::last_number`].
+/// Action that a task requests from a holder. The layer number of the snapshot attempt is [`VolumeViews::last_number`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Nothing more, and no answer.
+    /// Only adopt the task's views. No reply is expected.
     Refresh,
-    /// Answer [`Reply::Prepared`] if you could close the head now.
+    /// Reply with [`Reply::Prepared`] if the head could be closed now.
     Prepare,
-    /// Close the head, once for each number.
+    /// Close the head for a snapshot, at most once per layer number.
     Close {
-        /// For how long at most to hold back acknowledgements and reads above the cut.
+        /// For a multi-volume snapshot: the maximum time to hold back acknowledgements and reads of writes above the
+        /// cut.
         hold: Option<Duration>,
     },
-    /// All holders have closed their heads: let go what you hold back.
+    /// Release the held-back acknowledgements, because all holders have closed their heads.
     GoOn,
-    /// For a repair worker: release the volume as soon as its in-sync replicas are equal. A rollback waits for that.
+    /// For a repair worker: release the volume as soon as its in-sync replicas are equal. A rollback is waiting for
+    /// that.
     Settle,
 }
 
-/// A message from the holder of a volume to the leader.
+/// A holder's reply to a `Task` from meta's leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TaskAnswer {
-    /// The volume.
     pub volume: VolumeId,
-    /// The holder's grant.
+    /// Generation of the replying holder.
     pub generation: Generation,
-    /// The [`VolumeViews::last_number`] of the task.
+    /// The [`VolumeViews::last_number`] of the task, which identifies the snapshot attempt.
     pub number: Layer,
-    /// How far the holder is.
+    /// The holder's progress with the snapshot attempt.
     pub reply: Reply,
 }
 
-/// How far a holder is with an attempt.
+/// A holder's progress with a snapshot attempt, as reported to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reply {
-    /// It could close the head now.
+    /// The holder could close the head now.
     Prepared,
-    /// It has closed the head, and holds back.
+    /// The holder has closed the head, and is holding back write acknowledgements.
     Closed,
-    /// Each write below the cut has ended (rule V9). If it held back, it let go because of [`Step::GoOn`].
+    /// Every write below the cut has finished, so meta may commit the snapshot (rule V9). Any held-back
+    /// acknowledgements were released only after [`Step::GoOn`].
     Ready {
-        /// The cut.
+        /// The snapshot's cut: the highest version that it contains.
         cut: Version,
         /// The size of the volume at the cut.
         size_bytes: u64,
     },
-    /// It has let go before it was told to, and has given the attempt up.
+    /// The holder released its held-back acknowledgements before the leader allowed it, and has aborted the attempt.
     LetGo,
-    /// It has given the attempt up.
+    /// The holder has aborted the attempt.
     GivenUp {
-        /// The group that was not ready in time. Without one, the leader tries again.
+        /// The group that was not ready in time. If `None`, the leader starts another attempt.
         group: Option<GroupIndex>,
     },
 }

@@ -1,31 +1,31 @@
-//! Time as the cores see it: an argument, never read from a clock.
+//! The time type of the state machines. They receive the time as an argument and never read a clock.
 
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub};
 use std::time::Duration;
 
-/// Nanoseconds since an origin that the driver chose (a clock that does not stop in suspend), or virtual nanoseconds in
-/// the simulator.
+/// A monotonic timestamp: nanoseconds since an origin chosen by the driver, from a clock that keeps running during
+/// suspend. In the simulator, virtual nanoseconds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Time(u64);
 
 impl Time {
-    /// The origin.
+    /// The clock's origin, the earliest possible time.
     pub const ZERO: Time = Time(0);
-    /// Later than everything.
+    /// A time later than every other.
     pub const MAX: Time = Time(u64::MAX);
 
-    /// From nanoseconds since the origin.
+    /// Creates a timestamp from nanoseconds since the clock's origin.
     pub const fn from_nanos(nanos: u64) -> Time {
         Time(nanos)
     }
 
-    /// Nanoseconds since the origin.
+    /// Returns the nanoseconds since the clock's origin.
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// How long after `earlier`; zero if it is not after it.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub fn saturating_since(self, earlier: Time) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -51,7 +51,7 @@ impl AddAssign<Duration> for Time {
 impl Sub<Time> for Time {
     type Output = Duration;
 
-    /// Panics when `earlier` is later: a clock that goes back is a bug of the driver.
+    /// Panics if `earlier` is later than `self`: a clock that goes backwards is a bug in the driver.
     fn sub(self, earlier: Time) -> Duration {
         assert!(self >= earlier, "time went back from {earlier:?} to {self:?}");
         Duration::from_nanos(self.0 - earlier.0)
@@ -64,7 +64,7 @@ impl fmt::Debug for Time {
     }
 }
 
-/// The earliest of some times; `None` if there is none.
+/// Returns the earliest of `times`, ignoring `None` entries; `None` if all are `None`.
 #[inline]
 pub fn earliest<const N: usize>(times: [Option<Time>; N]) -> Option<Time> {
     times.into_iter().fold(None, |a, b| match (a, b) {

@@ -1,13 +1,13 @@
-//! Timers by key: a state machine asks once for its next wake-up, however many things wait in it.
+//! Keyed timers, which let a state machine request a single next wake-up however many timeouts it has pending.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::time::Time;
 
-/// At most one timer for each key.
+/// A set of timers, with at most one per key.
 ///
-/// Timers end in the order of their times, and those of the same time in the order of their keys, so every run is the
-/// same. The table never has more entries than there are keys: whoever bounds the keys bounds the table.
+/// Timers expire in time order, with ties broken by key, so every run is deterministic. There is at most one entry per
+/// key, so bounding the keys bounds the memory.
 ///
 /// With `n` timers, setting, cancelling and popping cost `O(log n)`, and [`next_at`](Self::next_at) does not allocate.
 #[derive(Clone, Debug)]
@@ -26,7 +26,7 @@ impl<K> Default for Timers<K> {
 }
 
 impl<K: Copy + Ord> Timers<K> {
-    /// Sets the timer of `key`. It replaces the one that the key had, whether that was earlier or later.
+    /// Sets the timer of `key` to expire at `at`, replacing any existing one, whether earlier or later.
     pub fn set(&mut self, key: K, at: Time) {
         let before = self.by_key.insert(key, at);
         if before == Some(at) {
@@ -39,14 +39,14 @@ impl<K: Copy + Ord> Timers<K> {
         }
     }
 
-    /// Sets the timer of `key`, unless the key has one that ends at `at` or earlier.
+    /// Sets the timer of `key`, unless it is already set to expire at `at` or earlier.
     pub fn set_if_earlier(&mut self, key: K, at: Time) {
         if self.get(key).is_none_or(|before| at < before) {
             self.set(key, at);
         }
     }
 
-    /// Sets the timer of `key`, or cancels it if there is no time: for a key whose owner computes its next time anew.
+    /// Sets the timer of `key`, or cancels it if `at` is `None`. For callers that recompute the deadline each time.
     pub fn update(&mut self, key: K, at: Option<Time>) {
         match at {
             Some(at) => self.set(key, at),
@@ -67,18 +67,18 @@ impl<K: Copy + Ord> Timers<K> {
         self.by_key.clear();
     }
 
-    /// When the timer of `key` ends, if it has one.
+    /// Returns the expiry time of the timer of `key`, if it is set.
     pub fn get(&self, key: K) -> Option<Time> {
         self.by_key.get(&key).copied()
     }
 
-    /// When the earliest timer ends.
+    /// Returns the expiry time of the earliest timer.
     pub fn next_at(&self) -> Option<Time> {
         self.by_time.first().map(|(at, _)| *at)
     }
 
-    /// Removes the earliest timer and returns its key, if it has ended by `now`. A loop over this ends only if its body
-    /// sets no timer that has ended already.
+    /// Removes the earliest timer and returns its key, if it has expired by `now`. A loop over this terminates only if
+    /// its body sets no timer that has already expired.
     pub fn pop_due(&mut self, now: Time) -> Option<K> {
         let (_, key) = self.by_time.first().copied().filter(|(at, _)| *at <= now)?;
         self.cancel(key);

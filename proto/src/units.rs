@@ -1,4 +1,4 @@
-//! Places and lengths: blocks within a chunk, byte sizes as people write them.
+//! Block ranges within a chunk, and human-readable byte sizes and timestamps.
 
 use std::fmt;
 
@@ -9,7 +9,8 @@ pub use parse::{ParseByteSizeError, nearest_sizes};
 use crate::ids::ChunkIndex;
 use crate::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES};
 
-/// A run of blocks within one chunk: never empty, never past the chunk's end. Ordered by chunk, then place.
+/// A run of consecutive blocks within one chunk; never empty and never past the chunk's end. Ordered by chunk, then
+/// start.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BlockRange {
     chunk: ChunkIndex,
@@ -18,13 +19,13 @@ pub struct BlockRange {
 }
 
 impl BlockRange {
-    /// `None` when empty or past the end of the chunk.
+    /// Creates a range of `count` blocks from `start`. `None` if it is empty or extends past the end of the chunk.
     pub fn new(chunk: ChunkIndex, start: u32, count: u32) -> Option<BlockRange> {
         let end = start.checked_add(count)?;
         (count > 0 && end <= BLOCKS_PER_CHUNK).then_some(BlockRange { chunk, start, count })
     }
 
-    /// All of a chunk.
+    /// Returns the range that covers an entire chunk.
     pub fn whole(chunk: ChunkIndex) -> BlockRange {
         BlockRange {
             chunk,
@@ -33,44 +34,45 @@ impl BlockRange {
         }
     }
 
-    /// The chunk, counted from the start of the volume.
+    /// Returns the chunk's index within the volume.
     pub fn chunk(&self) -> ChunkIndex {
         self.chunk
     }
 
-    /// The first block, counted from the start of the chunk.
+    /// Returns the offset of the first block within the chunk.
     pub fn start(&self) -> u32 {
         self.start
     }
 
-    /// How many blocks; at least one.
+    /// Returns the number of blocks; at least one.
     pub fn count(&self) -> u32 {
         self.count
     }
 
-    /// The first block after it, counted from the start of the chunk.
+    /// Returns the exclusive end offset within the chunk.
     pub fn end(&self) -> u32 {
         self.start + self.count
     }
 
-    /// Bytes of its content.
+    /// Returns the size of the range in bytes.
     pub fn bytes(&self) -> usize {
         self.count as usize * BLOCK_BYTES
     }
 
-    /// The block's number counted from the start of the volume: what its checksum is computed over.
+    /// Returns the volume-wide block number of the range's block `index`, as used in its checksum. Panics if `index` is
+    /// outside the range.
     pub fn volume_block(&self, index: u32) -> u64 {
         assert!(index < self.count, "block {index} of a run of {}", self.count);
         u64::from(self.chunk.0) * u64::from(BLOCKS_PER_CHUNK) + u64::from(self.start + index)
     }
 
-    /// Whether the two share a block.
+    /// Returns true if the two ranges have a block in common.
     #[inline]
     pub fn overlaps(&self, other: &BlockRange) -> bool {
         self.chunk == other.chunk && self.start < other.end() && other.start < self.end()
     }
 
-    /// The blocks that both have.
+    /// Returns the blocks that are in both ranges, if any.
     pub fn intersection(&self, other: &BlockRange) -> Option<BlockRange> {
         if !self.overlaps(other) {
             return None;
@@ -86,13 +88,13 @@ impl fmt::Display for BlockRange {
     }
 }
 
-/// A number of bytes as people write and read it: `512M`, `1Gi`, `1.5GiB`, `4096`, `1e9`. All units are powers of
-/// 1024. Reading never rounds.
+/// A byte count with a human-readable text form: `512M`, `1Gi`, `1.5GiB`, `4096`, `1e9`. All units are powers of 1024.
+/// Parsing never rounds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ByteSize(pub u64);
 
 impl ByteSize {
-    /// Chunks that a volume of this size has.
+    /// Returns the number of chunks in a volume of this size.
     pub fn chunks(self) -> u64 {
         self.0.div_ceil(CHUNK_BYTES)
     }
@@ -115,9 +117,9 @@ impl fmt::Display for ByteSize {
     }
 }
 
-/// A point in time as people read it, to the second: `2026-11-21 16:04:25Z`.
+/// Formats a Unix time in milliseconds as UTC, to the second: `2026-11-21 16:04:25Z`.
 pub fn utc(unix_ms: u64) -> String {
-    // RFC 3339 ends with the year 9999, and a wrong clock may say anything.
+    // Clamp, because RFC 3339 ends with the year 9999 and a wrong clock may give any value.
     let seconds = (unix_ms / 1000).min(253_402_300_799);
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
     humantime::format_rfc3339_seconds(time).to_string().replace('T', " ")

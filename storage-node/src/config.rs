@@ -1,4 +1,4 @@
-//! What one storage node must be told.
+//! Configuration of a storage node.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,49 +15,50 @@ use crate::host::limits::HostLimits;
 use crate::process::memory;
 use crate::store::StoreLimits;
 
-/// Devices of one node at the most.
+/// Maximum number of devices per node.
 pub const DEVICES_MAX: usize = 64;
 
-/// One storage node.
+/// Configuration of one storage node.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// As the operator names hosts apart; 1 to 128 of letters, digits, `-`, `_`, `.`. No two nodes have the same.
+    /// Unique name of the node, chosen by the operator: 1 to 128 letters, digits, `-`, `_` or `.`.
     pub name: String,
-    /// Its devices: 1 to 64.
+    /// The 1 to 64 devices that the node serves.
     pub devices: Vec<DeviceConfig>,
-    /// Where clients connect, for all devices. With port 0 the system chooses, and it may choose another one at the
-    /// next start.
+    /// Listening address for clients, shared by all devices. With port 0 the OS picks a port, which may differ at each
+    /// start.
     pub listen: SocketAddr,
-    /// `host:port` where clients reach it; empty for where it listens.
+    /// The `host:port` at which clients reach the node. Empty means the listening address.
     pub advertise: String,
-    /// The metadata servers, and who the node is. Its principal needs role `node`.
+    /// Client of the metadata servers, which also holds the node's identity. Its principal needs role `node`.
     pub meta: MetaClient,
-    /// Where it stands.
+    /// Physical location of the node: room, rack and host.
     pub domain: FailureDomain,
-    /// Where Prometheus metrics are served; `None` for nowhere.
+    /// HTTP port for Prometheus metrics. `None` disables the endpoint.
     pub metrics_listen: Option<HttpPort>,
-    /// What its devices do when nobody asks. The wall clock is the machine's, whatever it says here.
+    /// Settings for the devices' background work (scrub and compaction). The wall-clock time given here is ignored in
+    /// favour of the machine's clock.
     pub background: BackgroundConfig,
-    /// For the indexes and the lists of recent changes of all its devices: see [`memory`].
+    /// Total memory for the indexes and the lists of recent changes of all the node's devices: see [`memory`].
     pub memory: ByteSize,
-    /// Bounds, for tests and unusual machines.
+    /// Limits that only tests and unusual machines need to change.
     pub limits: NodeLimits,
 }
 
-/// One device of a node.
+/// Configuration of one device of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeviceConfig {
-    /// A block device or a file.
+    /// Path of a block device or a regular file.
     pub path: PathBuf,
-    /// A file that does not exist yet is made with this size; without it a missing file is an error.
+    /// Size with which to create the file if it does not exist. With `None`, a missing file is an error.
     pub create_size: Option<ByteSize>,
-    /// Whether completed writes are lost when power fails before a flush; `None` to find out. To say no to a device
-    /// that has a volatile cache loses data.
+    /// Whether the device has a volatile write cache, which loses unflushed writes on power failure. `None` means
+    /// detect it. Setting `false` for a device with a volatile cache loses data.
     pub volatile_cache: Option<bool>,
 }
 
 impl DeviceConfig {
-    /// A device at this path, that must exist.
+    /// Creates the default configuration for an existing device at `path`.
     pub fn new(path: impl Into<PathBuf>) -> DeviceConfig {
         DeviceConfig {
             path: path.into(),
@@ -67,10 +68,11 @@ impl DeviceConfig {
     }
 }
 
-/// Where a node stands, from the outside in. Empty means not told apart.
+/// Physical location of a node, from the largest failure domain to the smallest. An empty string means that the level
+/// is not distinguished.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FailureDomain {
-    /// The room.
+    /// Name of the room that the node is in.
     pub room: String,
     /// The rack within the room.
     pub rack: String,
@@ -78,18 +80,18 @@ pub struct FailureDomain {
     pub host: String,
 }
 
-/// Bounds of a node.
+/// Limits and timeouts of a node.
 #[derive(Clone, Debug)]
 pub struct NodeLimits {
-    /// How often a device is tried again that could not be used when the node was started, and how long one is left
-    /// alone at first that has failed since.
+    /// Interval between attempts to open a device that was unusable when the node started. Also the initial delay
+    /// before reopening a device that fails later.
     pub retry_interval: Duration,
-    /// Of each device's host.
+    /// Limits of each device's `DeviceHost`.
     pub host: HostLimits,
-    /// Of each device's store. Its memory comes from [`NodeConfig::memory`]. `takes_room` and `zero_ahead` are set for
-    /// files and cleared for block devices.
+    /// Limits of each device's store. The memory limits are derived from [`NodeConfig::memory`]. `takes_room` and
+    /// `zero_ahead` are set for files and cleared for block devices.
     pub store: StoreLimits,
-    /// Of each device's driver.
+    /// Limits of each device's I/O driver.
     pub driver: DriverLimits,
 }
 
@@ -108,7 +110,8 @@ impl Default for NodeLimits {
 }
 
 impl NodeConfig {
-    /// For one of its devices, until the node shares its memory by how busy they are.
+    /// Returns the initial store limits of one device. It gets an equal share of the memory until the node
+    /// redistributes memory by load.
     pub(crate) fn store_limits(&self, is_block_device: bool) -> StoreLimits {
         let mut limits = StoreLimits {
             takes_room: !is_block_device,

@@ -1,6 +1,6 @@
-//! Which disk a device is, and the light of its slot. Both come from `/sys`.
+//! Identifies the physical disk behind a device, and controls the locator LED of its slot. Both go through `/sys`.
 //!
-//! A dying disk can block any of these calls, so they run on threads of their own. Heartbeats never wait for them.
+//! A failing disk can block any of these calls, so they run on separate threads. Heartbeats never wait for them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,12 +13,12 @@ use cairn_proto::ids::DeviceId;
 
 use crate::config::DEVICES_MAX;
 
-/// The unit of `size` in `/sys/block`.
+/// Unit of the `size` file in `/sys/block`.
 const SECTOR_BYTES: u64 = 512;
-/// Bytes before the serial number in the SCSI page "Unit Serial Number".
+/// Number of header bytes before the serial number in the SCSI VPD page "Unit Serial Number".
 const VPD_HEADER_BYTES: usize = 4;
 
-/// A result that a thread brings later.
+/// A result that a background thread fills in when it finishes.
 type Later<T> = Arc<OnceLock<T>>;
 
 fn later<T: Send + Sync + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Later<T> {
@@ -33,18 +33,18 @@ fn later<T: Send + Sync + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
 #[derive(Debug, Default)]
 struct Disk {
     hardware: internal::Hardware,
-    /// The file that switches the light of its slot. It outlasts the disk.
+    /// The sysfs file that controls the locator LED of the disk's slot. It remains usable after the disk is gone.
     light: Option<PathBuf>,
 }
 
-/// The last switching of a light.
+/// The most recent request to switch a locator LED, and its result.
 #[derive(Debug)]
 struct Switch {
     on: bool,
     outcome: Later<Result<(), String>>,
 }
 
-/// The disks of the devices that this process has served.
+/// Hardware information and locator LED state for each device that this process has served.
 #[derive(Debug, Default)]
 pub(crate) struct Disks {
     disks: BTreeMap<DeviceId, Later<Disk>>,
@@ -52,7 +52,7 @@ pub(crate) struct Disks {
 }
 
 impl Disks {
-    /// Begins to find out which disk a device is.
+    /// Starts reading the hardware information of a device on a background thread.
     pub(crate) fn examine(&mut self, id: DeviceId, path: &Path, iops: u32) {
         if self.disks.get(&id).is_none_or(|disk| disk.get().is_some()) {
             let path = path.to_path_buf();
@@ -60,12 +60,12 @@ impl Disks {
         }
     }
 
-    /// `None` until it is found out.
+    /// Returns the hardware information of a device, or `None` until it has been read.
     pub(crate) fn hardware(&self, id: &DeviceId) -> Option<internal::Hardware> {
         Some(self.disks.get(id)?.get()?.hardware.clone())
     }
 
-    /// Lights the slots of these devices, and switches off those that it lit before.
+    /// Turns on the locator LEDs of the devices in `wanted`, and turns off all others that were turned on earlier.
     pub(crate) fn light(&mut self, wanted: &[internal::DeviceId]) {
         let wanted: Vec<DeviceId> = wanted
             .iter()
@@ -76,7 +76,7 @@ impl Disks {
         let all: Vec<DeviceId> = self.switches.keys().chain(&wanted).copied().collect();
         for id in all {
             let on = wanted.contains(&id);
-            // One thread for each light at a time, so that on and off keep their order.
+            // Run only one thread per LED at a time, so that on and off are not reordered.
             if self
                 .switches
                 .get(&id)
@@ -89,7 +89,7 @@ impl Disks {
         }
     }
 
-    /// What became of the lights that shall be on.
+    /// Returns, for each locator LED that should be on, whether switching it on succeeded.
     pub(crate) fn lights(&self) -> Vec<internal::SlotLight> {
         let answer = |(id, last): (&DeviceId, &Switch)| {
             let trouble = last
@@ -132,7 +132,7 @@ fn examine(path: &Path, iops: u32) -> Disk {
     disk
 }
 
-/// Reads the directory of a disk or a partition.
+/// Reads the hardware information from the sysfs directory of a disk or partition.
 fn from_sys(block: &Path) -> Disk {
     let whole = block.join(if block.join("partition").exists() { ".." } else { "." });
     let whole = fs::canonicalize(&whole).unwrap_or(whole);
@@ -143,7 +143,7 @@ fn from_sys(block: &Path) -> Disk {
         Some(_) => "hdd",
         None => "",
     };
-    // NVMe, virtio, and SCSI or SATA.
+    // The serial number is in different places for NVMe, virtio, and SCSI or SATA, in that order.
     let serial = read("device/serial")
         .or_else(|| read("serial"))
         .or_else(|| text(&whole.join("device/vpd_pg80"), VPD_HEADER_BYTES));
@@ -160,7 +160,7 @@ fn from_sys(block: &Path) -> Disk {
     }
 }
 
-/// The light in a SCSI enclosure (SES), or that of a PCIe slot (NPEM).
+/// Finds the control file of a disk's locator LED, in a SCSI enclosure (SES) or a PCIe slot (NPEM).
 fn light_of(device: &Path) -> Option<PathBuf> {
     if let Some(slot) = entries(device).find(|entry| name_of(entry).starts_with("enclosure_device:")) {
         return fs::canonicalize(slot.join("locate")).ok();
@@ -169,7 +169,7 @@ fn light_of(device: &Path) -> Option<PathBuf> {
     let controllers = entries(device)
         .filter(|entry| name_of(entry).starts_with("nvme"))
         .chain([device.to_path_buf()]);
-    // The light belongs to the controller's PCI function, or to the port above it.
+    // The LED belongs to the controller's PCI function, or to its upstream port.
     let dirs = controllers.flat_map(|controller| ["device/leds", "device/../leds"].map(|dir| controller.join(dir)));
     let led = dirs
         .flat_map(|dir| entries(&dir))

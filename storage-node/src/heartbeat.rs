@@ -1,4 +1,5 @@
-//! What a node tells meta: who it is, how its devices are, and what they hold.
+//! The node's reports to the metadata service: registration, heartbeats with the status of each device, and inventories
+//! of replicas. Also carries out the instructions in the responses.
 
 mod load;
 mod policy;
@@ -26,51 +27,54 @@ use crate::host::{HeldReplica, HostStatus, ScrubStatus};
 use crate::process::RepairTasks;
 use crate::process::device::{Device, Phase, random};
 
-/// How often a node speaks until meta says how often.
+/// Heartbeat interval used until the metadata service sets one.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest and the longest interval that meta can ask for.
+/// Minimum and maximum heartbeat interval that the metadata service may set.
 const INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
-/// How long a node that stops tries to say so.
+/// Deadline for sending the shutdown notice to the metadata service.
 const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
-/// Groups on one page of an inventory.
+/// Maximum number of groups per page of an inventory report.
 const INVENTORY_PAGE: usize = 4096;
-/// Volumes that meta can have a node repair.
+/// Maximum number of volumes that the metadata service can assign to one node for repair.
 const REPAIR_TASKS_MAX: usize = 4;
-/// Bytes of words about what is wrong.
+/// Maximum length in bytes of a device's error message in a heartbeat.
 const TROUBLE_BYTES_MAX: usize = 256;
-/// How long the thread of a device may be silent before the device counts as failed, until it speaks again.
+/// Time after which an unresponsive device thread makes its device count as failed, until the thread responds again.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to wait before registering again after meta has said that another process has this node's name.
+/// Delay before registering again after learning that another process has registered under this node's name.
 const SUPERSEDED_PAUSE: Duration = Duration::from_secs(10);
 
-/// Speaks to meta. It never fails: what serves data does not depend on it.
+/// Registers the node with the metadata service and sends its heartbeats. Errors are logged and retried but never
+/// fatal, because serving data does not depend on these calls.
 pub(crate) struct Reporter {
     meta: MetaClient,
     name: String,
-    /// Where clients reach all its devices.
+    /// Address at which clients reach the node's devices.
     advertised: String,
     domain: admin::Location,
     run: [u8; 16],
-    /// As registered, and with which devices.
+    /// The node id and the devices of the current registration. `None` if the node must register.
     registered: Option<(u64, Vec<DeviceId>)>,
-    /// The devices of which meta has said that they lost commits. The next registration confirms that.
+    /// Devices that the metadata service has found to have lost acknowledged commits. The next registration confirms
+    /// the loss.
     forgetful: Vec<DeviceId>,
     interval: Duration,
     disks: Disks,
     load: load::LoadReporter,
     usage: BTreeMap<DeviceId, usage::Reported>,
     heartbeats: Heartbeats,
-    /// The last one, with its digest.
+    /// The most recently fetched tenant policy, with its digest.
     policy: (u64, crate::host::Policy),
-    /// The list of revoked keys as far as it was fetched, and its signed pages.
+    /// The part of the list of revoked keys that has been fetched so far, and its signed pages.
     revoked: (internal::RevokedList, Vec<bytes::Bytes>),
-    /// The leader's last questions.
+    /// Queries about frozen views and replica digests from the last heartbeat response, to be answered in the next
+    /// heartbeat.
     asked_marks: Vec<internal::Mark>,
-    /// Where what meta wants to be repaired is told.
+    /// Publishes the volumes that the metadata service wants this node to repair.
     repair_tasks: watch::Sender<RepairTasks>,
-    /// Whether the last call failed: said once.
+    /// Whether the last call to the metadata service failed. Used to log an outage only once.
     silent: bool,
-    /// Whether servers of another cluster answered the last call.
+    /// Whether the last call was answered by the servers of a different cluster.
     is_wrong_cluster: bool,
     planted: Planted,
 }
@@ -87,7 +91,7 @@ impl Reporter {
                 rack: config.domain.rack.clone(),
                 host: config.domain.host.clone(),
             },
-            // Without randomness it would not have come this far.
+            // The fallback is not expected to be used: without randomness, the process would have failed earlier.
             run: random().unwrap_or([1; 16]),
             registered: None,
             forgetful: Vec::new(),
@@ -105,7 +109,7 @@ impl Reporter {
         }
     }
 
-    /// Tells meta that this run stops. Without that, meta finds it out after 5 s.
+    /// Sends the metadata service a shutdown notice. Without it, the service detects the shutdown only after 5 s.
     pub(crate) async fn goodbye(self) {
         let Some((node_id, _)) = self.registered else { return };
         let goodbye = internal::HeartbeatRequest {
@@ -119,17 +123,18 @@ impl Reporter {
         }
     }
 
-    /// The next report registers the node again, because a device may have another port.
+    /// Makes the next report register the node again, because a device's port may have changed.
     pub(crate) fn register_anew(&mut self) {
         self.registered = None;
     }
 
-    /// How long to wait before the next report.
+    /// Returns the delay before the next report to the metadata service.
     pub(crate) fn interval(&self) -> Duration {
         self.interval
     }
 
-    /// Registers what is not registered, else sends a heartbeat and what meta asks for.
+    /// Runs one reporting round. Registers the node if it is unregistered or its set of devices has changed, then sends
+    /// a heartbeat and any reports that the response requests.
     pub(crate) async fn report(&mut self, devices: &mut [Device]) {
         let served: Vec<DeviceId> = devices
             .iter()
@@ -145,7 +150,7 @@ impl Reporter {
         let outcome = if known {
             self.heartbeat(devices).await
         } else {
-            // A metadata server that has just started grants nothing until it has the inventories.
+            // Send a heartbeat at once: a freshly started metadata server grants nothing until it has the inventories.
             match self.register(devices).await {
                 Ok(()) if self.registered.is_some() => self.heartbeat(devices).await,
                 other => other,
@@ -280,7 +285,7 @@ impl Reporter {
         for wanted in &answer.scrub {
             let is_wanted = |device: &&Device| id_of(device).map(internal::DeviceId::from).as_ref() == Some(wanted);
             if let Some(Phase::Running(thread)) = devices.iter().find(is_wanted).map(|device| &device.phase) {
-                // A thread that is stuck is told again with the next heartbeat.
+                // If the thread is stuck, the next heartbeat retries.
                 thread.scrub();
             }
         }
@@ -306,7 +311,7 @@ impl Reporter {
     }
 
     fn tell_repair_tasks(&self, node_id: u64, tasks: &[internal::RepairTask]) {
-        // A generation that can't be is none that was granted.
+        // Skip a task with an invalid generation, which cannot have been granted.
         let task =
             |task: &internal::RepairTask| Some((VolumeId(task.volume_id), Generation::new(task.generation_seen)?));
         let volumes = tasks.iter().take(REPAIR_TASKS_MAX).filter_map(task).collect();
@@ -318,7 +323,7 @@ impl Reporter {
         });
     }
 
-    /// Tells what a device holds, and drops what meta says that nobody needs.
+    /// Reports the replicas that a device holds, and drops those that the metadata service says are no longer needed.
     async fn inventory(
         &self,
         node_id: u64,
@@ -348,7 +353,8 @@ impl Reporter {
                 table_generation: kept.map_or(0, |kept| kept.stamp.generation.get()),
             }
         };
-        // Of a set that has changed since the digest was told: the next heartbeat's differs, and meta asks again.
+        // If the replicas have changed since this digest was computed, the next heartbeat has a different digest, and
+        // the metadata service requests the inventory again.
         let digest = status.inventory_digest;
         let pages = replicas.len().div_ceil(INVENTORY_PAGE).max(1);
         for page in 0..pages {
@@ -384,12 +390,13 @@ impl Reporter {
     }
 }
 
-/// The id of a device that is, or was, served.
+/// Returns the id of a device, or `None` if it has never been opened.
 fn id_of(device: &Device) -> Option<DeviceId> {
     device.opened.map(|opened| opened.identity.device)
 }
 
-/// Learns how the devices are: from all at once, or a few that are stuck would have the whole node taken for dead.
+/// Refreshes the status of all devices. They are queried concurrently, because waiting for stuck devices one by one
+/// could delay the heartbeat until the whole node is considered dead.
 async fn ask(devices: &mut [Device]) {
     let answer = |device: &Device| match &device.phase {
         Phase::Running(thread) => thread.status(),
@@ -412,7 +419,7 @@ async fn ask(devices: &mut [Device]) {
     }
 }
 
-/// What the devices answer to the leader's questions.
+/// Collects the devices' responses to the metadata leader's queries about frozen views and replica digests.
 async fn marks(devices: &[Device], asked: &[internal::Mark]) -> Vec<internal::Mark> {
     let asked = Vec::from_iter(asked.iter().filter_map(internal::Mark::read));
     let (end, mut answers) = (Instant::now() + INTERVAL, Vec::new());
@@ -430,7 +437,8 @@ async fn marks(devices: &[Device], asked: &[internal::Mark]) -> Vec<internal::Ma
     answers
 }
 
-/// Leaves what is still true of what a device has said that does not answer any more.
+/// Updates the last known status of an unresponsive device: clears its live attachments, and marks it as failed if
+/// there is an error in `trouble` or `silence` has reached `THREAD_TIMEOUT`.
 fn outdate(last: &mut HostStatus, trouble: Option<&str>, silence: Duration) {
     last.held.clear();
     if let Some(trouble) = trouble {
@@ -441,7 +449,7 @@ fn outdate(last: &mut HostStatus, trouble: Option<&str>, silence: Duration) {
     }
 }
 
-/// How a device is that is, or was, served.
+/// Builds the heartbeat entry of a device. Returns `None` if the device has never reported a status.
 fn report_of(device: &Device, disks: &Disks) -> Option<internal::DeviceHeartbeat> {
     let status = device.last_status.as_ref()?;
     let mut report = internal::DeviceHeartbeat {
@@ -471,14 +479,14 @@ fn report_of(device: &Device, disks: &Disks) -> Option<internal::DeviceHeartbeat
     Some(report)
 }
 
-/// Attachments that are alive on any of the devices.
+/// Returns the attachments whose holder is connected to any of the devices.
 fn held(devices: &[Device]) -> BTreeSet<Holder> {
     let statuses = devices.iter().filter_map(|device| device.last_status.as_ref());
     statuses.flat_map(|status| status.held.iter().copied()).collect()
 }
 
-/// Volumes of which any of the devices has damaged blocks. One that has failed can't have them mended: its replicas are
-/// made elsewhere.
+/// Returns the volumes with damaged blocks on any of the devices. Failed devices are skipped: they cannot be repaired
+/// in place, and their replicas are rebuilt elsewhere.
 fn damaged(devices: &[Device]) -> Vec<u64> {
     let statuses = devices.iter().filter_map(|device| device.last_status.as_ref());
     let statuses = statuses.filter(|status| status.failed.is_none());

@@ -1,5 +1,5 @@
-//! The process of a storage node: it opens its devices, serves each on a thread of its own, and tells meta about them.
-//! What serves data needs no meta.
+//! The main loop of a storage node. It opens the devices, serves each on its own thread, and reports on them to the
+//! metadata service. Serving data does not depend on that service.
 
 pub(crate) mod device;
 mod error;
@@ -26,30 +26,31 @@ use crate::config::{DEVICES_MAX, NodeConfig};
 use crate::driver::Port;
 use crate::heartbeat::Reporter;
 
-/// How often the node looks at a device that is being opened.
+/// Interval at which the node polls a device that is being opened.
 const OPENING_PAUSE: Duration = Duration::from_millis(200);
-/// How long one call of meta may take.
+/// Deadline for one call to the metadata service.
 const CALL_DEADLINE: Duration = Duration::from_secs(5);
-/// How long the threads may take to end.
+/// Timeout for the device threads to exit at shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// What meta wants a node to repair, as it said last.
+/// The latest repair assignments that the metadata service has given to this node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RepairTasks {
-    /// The node, as meta calls it; 0 before it is registered.
+    /// Id that the metadata service assigned to the node, or 0 before registration.
     pub node_id: u64,
-    /// Volumes, each with the last generation that was granted when it was given; at most 4.
+    /// Up to 4 volumes to repair, each with the last generation that had been granted when the task was assigned.
     pub volumes: Vec<(VolumeId, Generation)>,
 }
 
-/// A storage node that has its devices and its port, and serves nothing yet.
+/// A storage node that has locked its devices and bound its port, but serves nothing until `run` is called.
 #[derive(Debug)]
 pub struct Node {
     config: NodeConfig,
     meta: MetaClient,
     devices: Vec<Device>,
     port: Port,
-    /// Where devices come that could not be used at the start or not be opened, or have failed.
+    /// Receives devices once they become usable, after being unusable at startup, failing to open, or failing in
+    /// service.
     late: mpsc::Receiver<Device>,
     found: mpsc::Sender<Device>,
     changes: reload::Changes,
@@ -57,20 +58,20 @@ pub struct Node {
     repair_tasks: watch::Sender<RepairTasks>,
 }
 
-/// Runs a storage node until `shutdown` ends.
+/// Runs a storage node until the `shutdown` future completes.
 ///
 /// # Errors
-/// It can't start, or no device is left that it may serve; in words that say what to do.
+/// The node cannot start, or has no device left to serve. The error message tells the operator what to do.
 pub async fn run(config: NodeConfig, shutdown: impl Future<Output = ()>) -> Result<(), NodeError> {
     Node::start(config).await?.run(shutdown).await
 }
 
 impl Node {
-    /// Opens the devices and binds the port. Connections wait until [`run`](Self::run). A device that can't be used is
-    /// tried again while the others are served.
+    /// Opens the devices and binds the port. Connections wait until [`run`](Self::run) is called. An unusable device is
+    /// retried while the others are served.
     ///
     /// # Errors
-    /// No device can be used, one is a copy of another, an address is taken, the configuration is invalid, or its I/O
+    /// No device is usable, one is a copy of another, an address is in use, the configuration is invalid, or its I/O
     /// engine is not available. In the last two cases no device was opened.
     pub async fn start(mut config: NodeConfig) -> Result<Node, NodeError> {
         check(&config)?;
@@ -105,25 +106,26 @@ impl Node {
         })
     }
 
-    /// Where it listens.
+    /// Returns the node's listening address.
     pub fn address(&self) -> SocketAddr {
         self.port.address()
     }
 
-    /// What meta wants this node to repair. Whoever has a client for that does it: a node only serves devices.
+    /// Subscribes to the repair tasks assigned to this node. The caller performs them with its own volume client,
+    /// because the node itself only serves devices.
     pub fn repair_tasks(&self) -> watch::Receiver<RepairTasks> {
         self.repair_tasks.subscribe()
     }
 
-    /// Where metrics are served, if anywhere.
+    /// Returns the address of the metrics endpoint, if it is enabled.
     pub fn metrics_address(&self) -> Option<SocketAddr> {
         self.metrics.as_ref().map(MetricsServer::local_addr)
     }
 
-    /// Serves until `shutdown` ends, then lets what is in flight end.
+    /// Serves the devices until the `shutdown` future completes, then lets the requests in flight finish.
     ///
     /// # Errors
-    /// No device is left that it may serve.
+    /// The node has no device left to serve.
     pub async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), NodeError> {
         let meta = self.meta.clone();
         let mut reporter = Reporter::new(&self.config, self.meta.clone(), self.repair_tasks.clone());
@@ -137,7 +139,7 @@ impl Node {
         outcome
     }
 
-    /// Ends only when nothing is left to serve.
+    /// Supervises the devices and sends heartbeats. Returns only when no device is left to serve.
     async fn serve(&mut self, reporter: &mut Reporter) -> NodeError {
         loop {
             self.take_in_late();
@@ -168,11 +170,11 @@ impl Node {
         }
     }
 
-    /// Devices that can be used only now are served from now on.
+    /// Adds the devices that have become usable since the last call.
     fn take_in_late(&mut self) {
         while let Ok(device) = self.late.try_recv() {
             tracing::info!(path = %device.path.display(), "the device can be used now");
-            // It takes the place of what has failed.
+            // Replace the failed entry for this configuration slot.
             self.devices.retain(|known| known.index != device.index);
             self.devices.push(device);
             if let Err(error) = device::check_together(&self.devices) {
@@ -182,7 +184,7 @@ impl Node {
         }
     }
 
-    /// Devices that have failed while they were served are opened anew. Until then meta hears of them that they have
+    /// Schedules the reopening of devices that failed in service. Until they are reopened, heartbeats report them as
     /// failed.
     fn open_failed(&mut self) {
         for device in self.devices.iter_mut().filter(|device| device.has_failed_in_use()) {
@@ -191,7 +193,7 @@ impl Node {
         }
     }
 
-    /// Devices that could not be opened, or that meta has refused, are tried again while the others are served.
+    /// Removes the devices that failed to open or that the metadata service rejected, and schedules a retry for each.
     fn set_aside_failed(&mut self) {
         for device in self.devices.extract_if(.., |device| device.has_failed_to_open()) {
             late::open_again(&self.config, &device, &self.found);

@@ -1,4 +1,5 @@
-//! The same nodes with few volumes and with many, on three real servers; then faults at the large size.
+//! Benchmarks three real metadata servers with the same storage nodes, first with few volumes and then with many. Then
+//! injects faults at the large size.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -30,7 +31,7 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// How long the bench waits for one thing.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// A cluster that runs.
+/// A running benchmark cluster: three metadata servers, and the client that drives them.
 struct Rig {
     runtime: Runtime,
     servers: Servers,

@@ -1,5 +1,5 @@
-//! What the metadata servers compute in a large cluster. `live.rs` runs real servers. This file runs the state machine
-//! and healing alone, without Raft and network.
+//! Measures the computation of the metadata servers in a large cluster. This file runs only the state machine and the
+//! healing logic, without Raft or a network; `live.rs` runs real servers.
 
 mod live;
 mod servers;

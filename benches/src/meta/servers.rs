@@ -1,4 +1,4 @@
-//! Three real metadata servers that begin with a large state.
+//! Runs three real metadata servers, bootstrapped with a large state.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

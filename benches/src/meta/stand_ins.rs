@@ -1,6 +1,6 @@
-//! Storage nodes and hypervisors that make real calls, and have no data.
+//! Simulated storage nodes and hypervisors that make real RPCs to the metadata servers, but have no data.
 //!
-//! Those of one rack share a credential and its connections. Inventories and reports of usage are empty.
+//! All stand-ins in one rack share a credential and its connections. Their inventories and usage reports are empty.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What the bench and the stand-ins tell each other.
+/// Flags and counters shared between the benchmark and its simulated nodes and hypervisors.
 #[derive(Default)]
 pub(super) struct Shared {
     pub(super) is_rack_lost: AtomicBool,

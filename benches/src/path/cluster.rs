@@ -1,4 +1,4 @@
-//! A client and three nodes without sockets, and metadata that never change.
+//! An in-process cluster of one client and three nodes, without sockets and with fixed metadata.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -43,7 +43,7 @@ struct Node {
     disk: NullDevice,
 }
 
-/// A client and three nodes.
+/// One client core and three storage nodes, connected in memory.
 pub struct Cluster {
     core: ClientCore,
     nodes: Vec<Node>,

@@ -1,5 +1,5 @@
-//! Instructions and allocations per I/O, counted by valgrind: no load of the machine moves them. Each case runs twice,
-//! with so many operations and with three times as many, so that what is done once falls out.
+//! Counts instructions and allocations per I/O with valgrind, so the results do not depend on the machine's load. Each
+//! case runs twice, the second time with three times as many operations, so that one-time costs cancel out.
 
 use std::process::{Command, Stdio};
 
@@ -22,7 +22,7 @@ const CASES: [(&str, bool, usize, u32); 6] = [
     ("read 1M", false, 8, 256),
 ];
 
-/// What one run took in all.
+/// Total instructions, allocations and allocated bytes of one run.
 #[derive(Clone, Copy, Debug)]
 struct Taken {
     instructions: f64,

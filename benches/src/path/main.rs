@@ -1,4 +1,4 @@
-//! The command `cairn-path`. It is a program of its own, because valgrind sees only the system's allocator.
+//! The `cairn-path` command. It is a separate binary because valgrind can only track the system allocator.
 
 use std::process::ExitCode;
 

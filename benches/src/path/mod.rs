@@ -1,8 +1,8 @@
-//! All that is computed for an I/O, in one process: the client's core, the hosts and stores of three nodes, and every
-//! frame between them encoded and decoded, on devices that do nothing. What is left out is what the kernel does, and
-//! the drivers' loops.
+//! Measures all computation for an I/O in one process: the client core, the hosts and stores of three nodes, and the
+//! encoding and decoding of every frame between them, on no-op devices. The kernel's work and the drivers' event loops
+//! are excluded.
 //!
-//! Reading order: [`cluster`] puts the parts together, [`count`] runs them under valgrind.
+//! Reading order: [`cluster`] connects the parts, and [`count`] runs them under valgrind.
 
 pub mod cluster;
 pub mod count;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use self::cluster::Cluster;
 use crate::store::work::{self, Load, Stop};
 
-/// What to do.
+/// Workload options for the in-process I/O path benchmark.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct PathOptions {
     /// Write, or write all of the span once and then read.

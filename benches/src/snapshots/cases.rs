@@ -1,4 +1,4 @@
-//! The cases. The two sides of a figure take turns at being measured first.
+//! The snapshot and clone benchmark cases. The two sides of each comparison take turns at being measured first.
 
 use std::time::Duration;
 

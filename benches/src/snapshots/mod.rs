@@ -1,4 +1,5 @@
-//! What snapshots and clones cost, beside their aims. Each case has a new cluster, and uses the client library.
+//! Measures the cost of snapshots and clones, and compares it with the performance goals. Each case gets a new cluster,
+//! and uses the client library.
 
 mod cases;
 mod rig;
@@ -49,7 +50,7 @@ pub struct SnapshotsOptions {
     cairn: Option<PathBuf>,
 }
 
-/// The bound that the median of a figure should keep.
+/// A performance goal: an upper or lower bound for the median of a measurement.
 #[derive(Clone, Copy)]
 enum Aim {
     AtMost(f64),

@@ -1,4 +1,4 @@
-//! A cluster, and what the cases do with it.
+//! A test cluster for the snapshot benchmarks, with helpers to create, fill, snapshot and clone volumes.
 
 use std::fmt::Display;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The cases of one round, on a store and a raw file that are fresh and written in full.
+//! The cases of one round of the store benchmark, run on a new, completely written store and raw file.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ const AGED_PERCENT: u64 = 86;
 /// How many times smaller than the index its memory is in the case that says so.
 const SMALL_INDEX: u64 = 10;
 
-/// What a case is compared with.
+/// The target that a case runs on: the store, or the raw device as a baseline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Side {
     /// The store. A write is durable when answered.
@@ -53,7 +53,7 @@ impl Side {
 const WRITES: [Side; 3] = [Side::Store, Side::RawFlush, Side::Raw];
 const READS: [Side; 2] = [Side::Store, Side::Raw];
 
-/// What does not change between rounds.
+/// Benchmark settings that are the same in all rounds.
 #[derive(Clone, Debug)]
 pub struct Setup {
     /// Where the files lie.
@@ -66,7 +66,7 @@ pub struct Setup {
     pub only: Vec<String>,
 }
 
-/// One round: both devices and what was found.
+/// One round of the store benchmark: the store, the raw device, and the results so far.
 pub struct Round<'a> {
     setup: &'a Setup,
     number: u32,

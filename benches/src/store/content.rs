@@ -1,11 +1,11 @@
-//! What is written: incompressible bytes from a small pool, so that making them costs nothing.
+//! Data for benchmark writes: incompressible bytes taken from a small pool, so that generating them costs nothing.
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_BLOCKS_MAX};
 use cairn_storage_node::testing::Prng;
 
-/// A pool of content.
+/// A pool of pregenerated data for benchmark writes.
 #[derive(Debug)]
 pub struct Content {
     pool: Bytes,

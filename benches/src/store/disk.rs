@@ -1,5 +1,5 @@
-//! Devices: a real one behind the production ring, and one that answers at once and keeps nothing, for counting
-//! instructions.
+//! Devices for the store benchmark: a real one behind the production io_uring code, and a no-op one that completes
+//! immediately and stores nothing, for counting instructions.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use cairn_storage_node::driver::BareDevice;
 /// How long an operation may take before the run is given up.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A device.
+/// A block device with asynchronous submission and completion, as the benchmarks use it.
 pub trait Disk {
     /// Takes an operation.
     fn submit(&mut self, op: DiskOp);
@@ -59,7 +59,8 @@ impl Disk for BareDevice {
     }
 }
 
-/// A device that does nothing, at once, and reads as zeroes: what is left is the cost of the store itself.
+/// A no-op device that completes every operation immediately and reads as zeroes, so that only the store's own cost is
+/// measured.
 #[derive(Debug)]
 pub struct NullDevice {
     geometry: DiskGeometry,

@@ -1,4 +1,5 @@
-//! The production store on a device, driven as the device's thread does it: completions in, actions out, one submit.
+//! Drives the production store on a device in the same way as the device thread: feed in completions, take out actions,
+//! and submit once.
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -45,7 +46,7 @@ pub fn format_params() -> FormatParams {
     }
 }
 
-/// A store on a device.
+/// A production `Store` together with the device that it runs on, driven by the benchmark.
 pub struct Driven<D> {
     /// The device.
     pub disk: D,

@@ -1,5 +1,6 @@
-//! What the index of a large, dense volume costs: its size, the bytes for each random write, the reads for each read,
-//! and opening. The store runs alone on a device in memory that drops the data, so all figures are counts.
+//! Measures the cost of the index of a large, densely written volume: its size, the bytes written per random write, the
+//! device reads per read, and the cost of opening. The store runs alone on an in-memory device that discards the data,
+//! so all results are counts.
 
 use std::time::{Duration, Instant};
 
@@ -39,7 +40,7 @@ pub struct IndexOptions {
     pub scale: u64,
 }
 
-/// The figures so far.
+/// Prints measurements, and collects the names of those that exceeded their bound.
 #[derive(Default)]
 struct Figures {
     missed: Vec<&'static str>,

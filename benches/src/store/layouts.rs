@@ -1,4 +1,5 @@
-//! Ways to commit a batch, on the device itself: where the record lies beside the data, and how both are flushed.
+//! Compares ways to commit a batch on the raw device: where the log record is placed relative to the data, and how both
+//! are flushed.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -22,7 +23,7 @@ const BATCHES: [u32; 2] = [1, 64];
 const SLICE: Duration = Duration::from_millis(20);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where the record goes.
+/// Placement of a batch's log record relative to its data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Layout {
     /// One write of record and data.
@@ -33,7 +34,7 @@ enum Layout {
     Scattered,
 }
 
-/// How it becomes durable.
+/// Method by which a batch of writes is made durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Flush {
     /// A flush in the ring when all is written.
@@ -96,7 +97,7 @@ pub fn run(rounds: u32, runtime: Duration, size: ByteSize, dir: Option<&Path>) -
     Ok(())
 }
 
-/// Of one way in one round.
+/// Median and mean commit latency of one commit method in one round.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 struct Figures {
     p50_us: f64,

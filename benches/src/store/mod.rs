@@ -1,4 +1,5 @@
-//! The store of one device beside the device itself: the same ring, files of the same kind, in alternation.
+//! Compares the store of one device with the raw device. Both use the same io_uring code and the same kind of file, and
+//! are measured alternately.
 
 pub mod cases;
 pub mod content;
@@ -25,7 +26,7 @@ use spin::SpinOptions;
 /// The smallest device on which the cases mean something.
 const SIZE_MIN: u64 = 64 << 20;
 
-/// What to run.
+/// Options for the store benchmark.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
     /// How often every case runs.

@@ -1,4 +1,4 @@
-//! The device itself, through the same ring as the store's.
+//! The baseline for the store benchmark: the raw device, accessed through the same io_uring code as the store.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::content::Content;
 use super::disk::{Disk, written};
 use super::work::{Target, Work};
 
-/// When a raw write counts as done.
+/// The point at which a write to the raw device counts as complete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Durability {
     /// When it is written: lost if power fails.
@@ -18,7 +18,7 @@ pub enum Durability {
     FlushPerBatch,
 }
 
-/// A device as a target. Operations go to the place that they name, from `first` on.
+/// A raw device as a benchmark target. Each operation goes directly to its block number, offset by `first`.
 pub struct Raw<'a, D> {
     disk: &'a mut D,
     first: u64,

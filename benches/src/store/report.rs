@@ -1,4 +1,4 @@
-//! The figures of the store as a table for people, and as JSON for programs.
+//! Formats the results of the store benchmark as a human-readable table, and as JSON.
 
 use std::fmt::Write as _;
 
@@ -8,7 +8,7 @@ use super::cases::Side;
 use super::stats::Spread;
 use super::work::Figures;
 
-/// What one case gave on one side in one round.
+/// The measurements of one case on one side (store or raw device) in one round.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Sample {
     /// Which case.
@@ -21,7 +21,7 @@ pub struct Sample {
     pub figures: Figures,
 }
 
-/// A single figure of a round.
+/// A single named measurement from one round.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Fact {
     /// What, with its unit.
@@ -32,7 +32,7 @@ pub struct Fact {
     pub value: f64,
 }
 
-/// All that was found.
+/// All results of the store benchmark.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Outcome {
     /// Of cases.

@@ -1,4 +1,4 @@
-//! The store on a device that does nothing: what it costs itself, in CPU time, instructions and memory.
+//! Runs the store on a no-op device, to measure its own cost in CPU time, instructions and memory.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::driven;
 use super::work::{self, Load, Stop};
 
-/// What to do.
+/// Workload options for running the store on a no-op device.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct SpinOptions {
     /// Write, or write all of the span once and then read.

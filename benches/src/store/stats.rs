@@ -1,4 +1,4 @@
-//! Latencies of one run, and the spread of figures over the rounds.
+//! Statistics for the benchmarks: the latencies of one run, and the spread of a measurement over the rounds.
 
 use std::time::Duration;
 
@@ -67,7 +67,7 @@ impl Latencies {
     }
 }
 
-/// Lowest, middle and highest of the rounds.
+/// Minimum, median and maximum of a measurement over all rounds.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Spread {
     /// The lowest.

@@ -1,5 +1,5 @@
-//! What is done to a target, and the closed loop that does it: so many operations in flight, each replaced when it
-//! ends.
+//! Workload definitions, and the closed loop that runs them on a target: it keeps a fixed number of operations in
+//! flight, replacing each as it completes.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use cairn_storage_node::testing::Prng;
 
 use super::stats::Latencies;
 
-/// One operation on blocks of the span.
+/// One read or write of consecutive blocks within the workload's span.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Work {
     /// Whether it writes.
@@ -18,7 +18,7 @@ pub struct Work {
     pub blocks: u32,
 }
 
-/// Something that takes operations.
+/// A benchmark target that executes reads and writes asynchronously.
 pub trait Target {
     /// Takes one; `id` is less than the depth and comes back once.
     fn submit(&mut self, id: usize, work: Work);
@@ -31,7 +31,7 @@ pub trait Target {
     fn device_bytes(&self) -> u64;
 }
 
-/// What one case does.
+/// The workload of one benchmark case.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Load {
     /// Whether it writes.
@@ -48,7 +48,7 @@ pub struct Load {
     pub stop: Stop,
 }
 
-/// When a load ends.
+/// The condition that ends a workload.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Stop {
     /// After so much time.
@@ -59,7 +59,7 @@ pub enum Stop {
     Once,
 }
 
-/// What a load gave.
+/// Results of running a workload: throughput, latency, CPU cost and write amplification.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Figures {
     /// Operations done.
@@ -161,7 +161,7 @@ pub fn cpu() -> Duration {
 /// The kernel tells times in hundredths of a second (`USER_HZ`), whatever it counts in itself.
 const MILLIS_PER_TICK: u64 = 10;
 
-/// Gives one operation after the other.
+/// Generator of a workload's operations.
 struct Source {
     load: Load,
     prng: Prng,

@@ -1,4 +1,5 @@
-//! All that clients asked of volumes, with the answers, and what must be true of it as a whole.
+//! Records every client operation on the volumes with its result, and checks the consistency guarantees over the
+//! complete history.
 
 pub mod images;
 
@@ -13,13 +14,13 @@ use cairn_proto::time::Time;
 use super::linear::{self, BlockContent, BlockOp, Effect, Instant, Sectors, Verdict};
 use super::pattern::{SECTORS_PER_BLOCK, Writer, ZEROES, writer_in};
 
-/// The number of an operation, from one on.
+/// Sequence number of a client operation in the history, starting at 1.
 pub type OpNumber = Writer;
 
 /// Longer operations count only for blocks that shorter ones touch too.
 const LONG_BLOCKS: u64 = 1024;
 
-/// What an operation asks for.
+/// The kind of a client operation, as far as the checker is concerned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpKind {
     /// Read.
@@ -32,7 +33,7 @@ pub enum OpKind {
     Other,
 }
 
-/// How an operation ended.
+/// Outcome of a client operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum End {
     /// As asked, under this generation.
@@ -41,7 +42,7 @@ pub enum End {
     Error(String),
 }
 
-/// One operation.
+/// One client operation in the history, with its invocation and its result.
 #[derive(Clone, Debug)]
 pub struct Op {
     /// Its number.
@@ -123,7 +124,7 @@ impl fmt::Display for Op {
     }
 }
 
-/// Something that must not be.
+/// A violation of one of Cairn's guarantees (*promises*), with the evidence for it.
 #[derive(Clone, Debug)]
 pub struct Broken {
     /// Which promise: stable words.
@@ -136,7 +137,7 @@ pub struct Broken {
     pub story: Vec<String>,
 }
 
-/// The history of one world.
+/// The history of all client operations in one test run.
 #[derive(Default)]
 pub struct History {
     /// Operations that were settled before: numbers up to this one are of an earlier part.
@@ -151,7 +152,7 @@ pub struct History {
     images: images::Images,
 }
 
-/// The attachments that a session has had.
+/// Generations of the first and the latest attachment of a client session.
 #[derive(Clone, Copy)]
 struct Attachments {
     first: Generation,
@@ -553,7 +554,7 @@ fn groups_of(op: &Op, group_of: &dyn Fn(VolumeId, u64) -> u8) -> Vec<u8> {
     groups
 }
 
-/// What was looked at.
+/// Statistics of a history check that found no violation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Checked {
     /// Blocks with a history.

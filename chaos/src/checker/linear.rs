@@ -1,29 +1,31 @@
-//! Is the history of one block one that a register could have? A block is eight sectors; an operation reads or writes
-//! some of them at one instant between its call and its answer.
+//! Checks that the history of one block is linearizable. A block is a register of eight sectors, and each operation
+//! reads or writes some of them atomically between its invocation and its response.
 //!
-//! The method is just-in-time linearization (Lowe, "Testing for linearizability", 2017): walk over calls and answers in
-//! order and keep every state the register may be in, with the operations that have taken effect in it. At an answer,
-//! only those states survive that can be brought to one in which its operation has taken effect. A read takes effect as
-//! soon as a state fits it, where that restricts nothing.
+//! The algorithm is just-in-time linearization (Lowe, "Testing for linearizability", 2017). It processes invocations
+//! and responses in order, tracking every state that the register may be in and the operations that have taken effect
+//! in it. At a response, a state survives only if it can be extended to one in which that operation has taken effect. A
+//! read takes effect as soon as a state matches it, provided that this rules nothing out.
 //!
-//! A write without an answer may take effect at any time or never; a bound on when (its `closes`) makes the check
-//! stricter. Since contents are unique, one that nobody has read is as good as never done, and is left out.
+//! A write without a response may take effect at any time, or never; a bound on that time (its `closes`) makes the
+//! check stricter. Since all written contents are unique, such a write that no read has observed is equivalent to one
+//! that never happened, and is omitted.
 //!
-//! Stricter than a register, too: attachments follow each other. Once an operation of a newer generation has taken
-//! effect, no write of an older one does. A holder may follow its own attachment by another one, though, and an
-//! operation that was begun under the first and answered under the second may have taken effect under either.
+//! The check is stricter than plain linearizability in that attachments are ordered: once an operation of a newer
+//! generation has taken effect, no write of an older generation may. However, a holder may replace its own attachment
+//! with a new one, and an operation that started under the first and completed under the second may have taken effect
+//! under either.
 
 use std::collections::BTreeSet;
 
 use super::pattern::{SECTORS_PER_BLOCK, Writer, ZEROES};
 
-/// A point in the order of all calls and answers of one world.
+/// Logical timestamp: a position in the total order of all invocations and responses in one test run.
 pub type Instant = u64;
 
-/// The sectors of a block, bit by bit.
+/// Bit set of the eight sectors of a block.
 pub type Sectors = u8;
 
-/// Who wrote each sector of a block.
+/// Content of a block, represented by the operation that wrote each sector.
 pub type BlockContent = [Writer; SECTORS_PER_BLOCK];
 
 /// States that the check keeps at the most before it gives up.
@@ -32,7 +34,7 @@ const STATES_MAX: usize = 200_000;
 /// Operations in flight on one block at the most.
 const SLOTS_MAX: usize = 64;
 
-/// What an operation does to a block.
+/// The effect of an operation on one block: what it writes, or what it has read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
     /// These sectors become this writer's (or zeroes).
@@ -53,7 +55,7 @@ pub enum Effect {
     },
 }
 
-/// One operation on one block.
+/// One operation in the history of a single block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlockOp {
     /// The operation's number.
@@ -72,7 +74,7 @@ pub struct BlockOp {
     pub since: u32,
 }
 
-/// Why a history is none of a register.
+/// Evidence that a block's history is not linearizable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
     /// The operation whose answer no order explains.
@@ -83,7 +85,7 @@ pub struct Violation {
     pub words: String,
 }
 
-/// What the check found.
+/// Result of the linearizability check for one block.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
     /// An order exists.

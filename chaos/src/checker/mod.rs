@@ -1,4 +1,5 @@
-//! The checker: knows what the clients asked and were answered, and nothing of how the cluster works.
+//! The black-box consistency checker. It sees only the clients' requests and responses, and knows nothing about how the
+//! cluster works.
 
 pub mod history;
 pub mod linear;

@@ -1,7 +1,8 @@
-//! Content that says of itself where it belongs and who wrote it. The unit is the sector of 512 bytes, so that writes
-//! of parts of a block can be told apart:
+//! Self-describing test data, which records where it belongs and which operation wrote it. The unit is the 512-byte
+//! sector, so that partial-block writes can be distinguished.
 //!
-//! volume `u64`, sector `u64`, operation `u64`, then 61 times a check word made of the three.
+//! Each sector holds the volume (`u64`), the sector number (`u64`) and the operation (`u64`), followed by 61 copies of
+//! a check word computed from these three.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +15,11 @@ use cairn_testkit::rng::mix;
 /// Sectors of a block.
 pub const SECTORS_PER_BLOCK: usize = BLOCK_BYTES / SECTOR_BYTES;
 
-/// Who wrote a sector: the number of an operation, unique in its world. Zero stands for zeroes, however they came
-/// about.
+/// Number of the operation that wrote a sector, unique within a test run. Zero means that the sector contains zeroes,
+/// for whatever reason.
 pub type Writer = u32;
 
-/// A block of some volume.
+/// A decoded block of test data: where it belongs, and which operations wrote its sectors.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Content {
     /// Which volume.

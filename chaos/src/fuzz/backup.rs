@@ -1,4 +1,4 @@
-//! The objects of a backup store.
+//! Fuzz targets for the objects of a backup store.
 
 use cairn_offsite::testing::fuzz;
 

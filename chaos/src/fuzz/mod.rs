@@ -1,7 +1,8 @@
-//! Fuzzing of everything that decodes bytes from outside: well-formed inputs, broken by seed, given to the decoder.
+//! Fuzzing of every decoder of external input. Well-formed inputs are mutated according to a seed and passed to the
+//! decoder.
 //!
-//! A target fails by panicking: on the decoder's own assertions, or on what the target asserts of its answer. One seed
-//! gives the same inputs in every run, so `chaos fuzz --target T --seed N` replays a failure.
+//! A target fails by panicking, either in the decoder's own assertions or in the target's checks of the result. A seed
+//! always produces the same inputs, so `chaos fuzz --target T --seed N` reproduces a failure.
 
 mod backup;
 mod mutate;
@@ -28,7 +29,7 @@ pub fn targets() -> impl Iterator<Item = &'static Target> {
 
 use cairn_testkit::rng::Rng;
 
-/// Something that decodes bytes from outside.
+/// A fuzz target: a decoder of external input, with its seed corpus.
 pub struct Target {
     /// What it is called.
     pub name: &'static str,
@@ -44,7 +45,7 @@ pub struct Target {
     run: fn(&[u8]),
 }
 
-/// An input that a target did not survive.
+/// A fuzz input that made a target panic.
 #[derive(Debug)]
 pub struct Failure {
     /// Which target.

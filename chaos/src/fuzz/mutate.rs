@@ -1,4 +1,4 @@
-//! Breaking an input: the mutations that decoders trip over.
+//! Input mutations for the fuzzer, chosen to expose typical decoder bugs.
 
 use cairn_testkit::rng::Rng;
 

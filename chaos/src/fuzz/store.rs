@@ -1,7 +1,8 @@
-//! What stands on a device, broken one structure at a time. See [`cairn_storage_node::testing::store::image`].
+//! Fuzz target for the on-disk format, which corrupts one structure of a device image at a time. See
+//! [`cairn_storage_node::testing::store::image`].
 //!
-//! An input is a byte whose lowest bit says whether CRCs are made right, the number of an image, that of a structure of
-//! it in two bytes, and what is put in the structure's place.
+//! An input consists of a byte whose lowest bit says whether to recompute the CRCs, the image number, a two-byte
+//! structure number, and the bytes that replace that structure.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,4 @@
-//! What is fuzzed.
+//! Fuzz targets for input from connections and command lines, such as data plane frames, NBD messages and sizes.
 
 use bytes::Bytes;
 use cairn_client::volume::api::{VolumeError, VolumeOp};

@@ -1,4 +1,4 @@
-//! Targets for keys and TLS. Nothing that was changed may be accepted.
+//! Fuzz targets for keys and TLS. No modified input may be accepted.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,4 @@
-//! What a hypervisor says over vhost-user, and what its guest puts into the rings.
+//! Fuzz targets for a hypervisor's vhost-user control messages and for the contents of its guest's virtqueues.
 
 use cairn_client::volume::api::{OP_BYTES_MAX, VolumeError, VolumeOp, VolumeReply};
 use cairn_export::vhost::protocol::limits::{HELD_BYTES_MAX, REQUESTS_MAX};

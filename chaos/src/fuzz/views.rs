@@ -1,4 +1,4 @@
-//! Tables of views.
+//! Fuzz target for view tables, which list a volume's snapshots and their layers.
 
 use cairn_proto::ids::Layer;
 use cairn_proto::views::ViewTable;

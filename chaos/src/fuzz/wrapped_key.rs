@@ -1,4 +1,4 @@
-//! The wrapped key of an encrypted volume.
+//! Fuzz target for the wrapped key of an encrypted volume.
 
 use cairn_crypt::{Kek, Owner, VolumeKey, Wrapping};
 use cairn_proto::ids::{ClusterId, VolumeId};

@@ -1,5 +1,5 @@
-//! Everything that does not belong on a socket, on every socket that the cluster listens on, while guests work. Memory
-//! of every process is watched, and nobody may notice.
+//! Sends garbage to every socket that the cluster listens on while guests are running. The memory of every process is
+//! monitored, and no guest may be affected.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! A guest's connection to an export, over either protocol. Requests and replies have NBD's form.
+//! A test guest's connection to an export, over NBD or vhost-user-blk. Requests and replies use the NBD types for both
+//! protocols.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,8 +1,8 @@
-//! What guests do with their disks: reads, writes of whole and partial blocks with and without FUA, trims, zeroes and
-//! flushes on a few hot blocks, several at a time on several connections. Every sector that they write names the
-//! operation.
+//! The guest workload: reads, writes of whole and partial blocks with and without FUA, trims, write-zeroes and flushes
+//! on a few hot blocks, issued concurrently on several connections. Every written sector identifies the operation that
+//! wrote it.
 //!
-//! A guest uses NBD or vhost-user. When its connection breaks it makes a new one and goes on, as a hypervisor does.
+//! A guest uses NBD or vhost-user. When its connection breaks it reconnects and continues, as a hypervisor does.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,7 +37,7 @@ const SWEEP_BLOCKS: u64 = 64;
 /// Blocks of the region that long operations go to: longer than a frame may be.
 const LONG_REGION: u64 = REQUEST_BLOCKS_MAX;
 
-/// A volume as guests see it.
+/// A volume under test, with the block regions that the guests use.
 #[derive(Clone, Debug)]
 pub struct Disk {
     /// For the history.
@@ -67,7 +67,7 @@ impl Disk {
     }
 }
 
-/// Where a disk is reached just now.
+/// The export socket and attachment through which a volume is currently reached.
 #[derive(Clone, Debug)]
 pub struct Place {
     /// The export's socket.
@@ -83,7 +83,7 @@ impl Place {
     }
 }
 
-/// What guests are to do.
+/// Command to a guest thread: run, pause or stop.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 enum Phase {
@@ -92,7 +92,7 @@ enum Phase {
     Stop,
 }
 
-/// What is shared with a guest's thread.
+/// State shared between a `Guest` handle and its thread.
 struct Shared {
     disk: Disk,
     frontend: Frontend,
@@ -122,7 +122,7 @@ impl Shared {
     }
 }
 
-/// One connection's worth of load. Its thread ends when it is dropped.
+/// A thread that generates I/O on one connection. Dropping the handle stops the thread.
 pub struct Guest {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -367,7 +367,7 @@ impl Worker {
     }
 }
 
-/// One operation to do.
+/// An I/O operation that a guest is about to issue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Plan {
     kind: OpKind,
@@ -423,7 +423,7 @@ impl Plan {
     }
 }
 
-/// What blocks of volumes held.
+/// Content observed in each block, by volume and block number.
 pub type Held = BTreeMap<(VolumeId, u64), BlockContent>;
 
 /// Reads all that guests use of a disk, into the ledger and `held`; how long it took to the first answer.

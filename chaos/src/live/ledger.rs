@@ -1,4 +1,4 @@
-//! What all guests of a run asked and were told, in one order, and what is counted of it.
+//! Records the requests and responses of all guests of a run in one total order, and keeps statistics on them.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,7 +19,7 @@ const OVERLAP_MAX: u32 = 4;
 /// Errors of which the words are kept.
 const WORDS_MAX: usize = 20;
 
-/// What is counted of a part of a run.
+/// Operation counts and worst-case latencies for one part of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     /// Operations that were called.
@@ -65,13 +65,13 @@ struct Inner {
     tally: Tally,
 }
 
-/// The one order of all calls and answers.
+/// The totally ordered history of all guest requests and responses in a run.
 pub struct Ledger {
     origin: Instant,
     inner: Mutex<Inner>,
 }
 
-/// Where an operation is: the first sector, and how many.
+/// The range of an operation: first sector and number of sectors.
 pub type Sectors = (u64, u64);
 
 fn blocks((sector, sectors): Sectors) -> std::ops::Range<u64> {

@@ -1,8 +1,8 @@
-//! `chaos live`: faults on real processes, built on `cairn-testkit`.
+//! `chaos live`: fault injection on a cluster of real processes, built on `cairn-testkit`.
 //!
-//! Reading order: [`guest`] and [`ledger`] (load whose every sector says who wrote it, and what is known of it),
-//! [`run`] (faults, and what must be true after each), [`steps`] and [`scenarios`] (the faults), [`scenario`],
-//! [`operators`], [`report`], [`stop`]. [`size`] has the scenarios at a user's size.
+//! Reading order: [`guest`] and [`ledger`] (a workload in which every sector identifies its writer, and the history of
+//! its operations), [`run`] (injects faults and checks the invariants after each), [`steps`] and [`scenarios`] (the
+//! faults), [`scenario`], [`operators`], [`report`], [`stop`]. [`size`] has the scenarios at production scale.
 
 #![allow(
     clippy::disallowed_methods,

@@ -1,10 +1,11 @@
-//! Random walks of what operators do, against a model of what must be true: volumes are created, grown, deleted,
-//! written, read, servers are killed and come back, exports begin anew; and what is wrong is asked for too, and must be
-//! refused with the right exit code. Metadata servers are added and removed. After each step the cluster lists exactly
-//! the volumes and the metadata servers of the model.
+//! Model-based test with random sequences of operator actions. Volumes are created, grown, deleted, written and read;
+//! servers are killed and restarted; exports restart; metadata servers are added and removed. Invalid commands are
+//! issued too, and must fail with the right exit code. After each step the cluster must list exactly the volumes and
+//! metadata servers of the model.
 //!
-//! A walk is a list of steps, and what a step does depends on it and the model alone, so a failing walk is shrunk:
-//! parts of it are left out and the rest is walked on a new cluster, as long as that fails in the same way.
+//! A *walk* is a list of steps, and the effect of a step depends only on the step and the model. A failing walk can
+//! therefore be shrunk: parts are removed and the rest is replayed on a new cluster, as long as it fails in the same
+//! way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -52,7 +53,7 @@ const UNREACHABLE: i32 = 5;
 const REFUSED: i32 = 6;
 const USAGE: i32 = 2;
 
-/// What an operator does. Volumes are meant by number, servers by theirs.
+/// One operator action in a random test sequence. Volumes and servers are identified by number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
     /// `cairn volume create`, of so many times 32 MiB.
@@ -115,7 +116,7 @@ pub fn walk(seed: u64, length: usize) -> Vec<Step> {
     (0..length).map(step).collect()
 }
 
-/// What must be true of a volume.
+/// The model's expected state of one volume.
 #[derive(Clone, Debug)]
 struct Volume {
     bytes: u64,
@@ -125,7 +126,7 @@ struct Volume {
     blocks: BTreeMap<u64, u32>,
 }
 
-/// A cluster, and what must be true of it.
+/// A cluster under test, and the model of its expected state.
 struct World {
     cluster: Cluster,
     volumes: BTreeMap<u64, Volume>,

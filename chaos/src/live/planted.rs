@@ -1,6 +1,6 @@
-//! Planted bugs that real processes are tried with: the scenario that must find each within a bounded time, and must
-//! find nothing in a sound program. The program is a build with the feature `canary`, told by its environment which bug
-//! it has, or that it has none.
+//! Validates the live tests with deliberately planted bugs. Each bug has a scenario that must detect it within a time
+//! limit, and that must find nothing in a correct program. The program is built with the feature `canary`, and its
+//! environment selects which bug is enabled, if any.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use cairn_proto::planted::Planted;
 use super::report::FailureKind;
 use super::scenario::{Plan, Scenario};
 
-/// A bug, and what finds it.
+/// A deliberately planted bug, the faults that should expose it, and the failures that it may cause.
 #[derive(Clone, Copy, Debug)]
 pub struct Hunt {
     /// The bug.

@@ -1,8 +1,8 @@
-//! The scenario `recover`: all metadata is lost under load, and comes back in each of the three ways.
+//! The scenario `recover`: all metadata is lost under load, and is recovered in each of the three supported ways.
 //!
-//! Each round takes a backup, grows a volume, makes an encrypted one, a snapshot and a clone, and kills all of meta.
-//! One server is recovered. Its two peers then return with their old directories, and must stop serving. Guests must
-//! see no error, and each volume must have its id, name, size, key and content.
+//! Each round takes a backup, grows a volume, creates an encrypted volume, a snapshot and a clone, and kills all
+//! metadata servers. One server is recovered. Its two peers then return with their old directories, and must stop
+//! serving. Guests must see no error, and each volume must keep its id, name, size, key and content.
 
 use std::time::{Duration, Instant};
 

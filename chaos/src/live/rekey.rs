@@ -1,7 +1,7 @@
 //! The scenario `rekey`: all volumes are encrypted, and their key-encryption key (KEK) is replaced under load.
 //!
-//! Each round destroys the old KEK. Guests then move to an export that has run since before the new KEK existed, and
-//! get an export that was started anew. They must see no error, and read all that they wrote.
+//! Each round destroys the old KEK. Guests then move to an export that has been running since before the new KEK
+//! existed, and to a restarted export. They must see no error, and must read back everything that they wrote.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What a run tells: its timeline, the table of faults, and how it failed.
+//! The report of a run: its timeline, the table of injected faults, and the failure, if any.
 
 use std::fmt;
 use std::fs::File;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::ledger::Tally;
 
-/// What kind of promise was broken. Each has an exit code of its own.
+/// The kind of guarantee that a run found violated. Each kind has its own exit code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FailureKind {
     /// A guest read what it must not have read, or was acknowledged what it must not have been.
@@ -69,7 +69,7 @@ impl FailureKind {
     }
 }
 
-/// Why a run failed.
+/// Description of why a run failed.
 #[derive(Clone, Debug)]
 pub struct Failure {
     /// Which promise.
@@ -103,7 +103,7 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// What happened when, in a file and for whoever watches.
+/// Timestamped log of a run's events, written to a file and optionally to standard error.
 pub struct Timeline {
     begun: Instant,
     file: Option<File>,
@@ -138,7 +138,7 @@ impl Timeline {
     }
 }
 
-/// One line of the table: a fault.
+/// Results for one kind of fault: one row of a run's summary table.
 #[derive(Clone, Debug)]
 pub struct Row {
     /// Its name.
@@ -155,7 +155,7 @@ pub struct Row {
     pub failed: Option<FailureKind>,
 }
 
-/// All faults of a run.
+/// Summary table of all faults injected in a run.
 #[derive(Clone, Debug, Default)]
 pub struct Table {
     rows: Vec<Row>,

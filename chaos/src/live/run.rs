@@ -1,5 +1,5 @@
-//! A run: a cluster, its volumes and guests; faults are injected one after another, and after each all must be well
-//! again.
+//! A test run with its cluster, volumes and guests. Faults are injected one at a time, and the cluster must return to
+//! health after each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -37,7 +37,7 @@ const GUESTS_PER_DISK: usize = 2;
 /// How often it is looked at whether everything is as it should be.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A volume of a run.
+/// Settings of one volume in a test run.
 #[derive(Clone, Debug)]
 pub struct VolumeOptions {
     /// Its name.
@@ -50,7 +50,7 @@ pub struct VolumeOptions {
     pub kek: Option<String>,
 }
 
-/// What a run begins with.
+/// Initial setup of a test run: its cluster, volumes and fault injectors.
 #[derive(Clone, Debug)]
 pub struct RunOptions {
     /// The cluster.
@@ -78,7 +78,7 @@ pub struct RunOptions {
     pub is_told: bool,
 }
 
-/// How long things took after a fault.
+/// Recovery times measured after a fault.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Recovery {
     /// Until every guest was answered again.
@@ -87,7 +87,7 @@ pub struct Recovery {
     pub well: Duration,
 }
 
-/// A cluster with load.
+/// A running test: a cluster of real processes, the guests that load it, and the fault injectors.
 pub struct Run {
     /// The processes.
     pub cluster: Cluster,

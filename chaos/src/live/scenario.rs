@@ -1,4 +1,4 @@
-//! What a run does from beginning to end.
+//! Runs a scenario from start to finish, and collects its outcome.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ const LONG: &[&str] = &[
     "device-replaced",
 ];
 
-/// Which story.
+/// The scenarios that `chaos live` can run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Scenario {
     /// Every fault in turn, again and again until the time is over; at least once.
@@ -50,7 +50,7 @@ pub enum Scenario {
     Nightly,
 }
 
-/// How it is told and bounded.
+/// The scenario to run, with its fault filter and duration.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The story.
@@ -61,7 +61,7 @@ pub struct Plan {
     pub span: Option<Duration>,
 }
 
-/// What came of a run.
+/// Result of a test run.
 #[derive(Debug)]
 pub struct Outcome {
     /// The faults, and what guests saw.

@@ -1,5 +1,5 @@
-//! The faults that `chaos live` injects, each a short story with real processes. `FAULTS` lists them; every one ends
-//! with what it broke being whole again, and [`Run::step`] verifies.
+//! The faults that `chaos live` injects, each a short script that acts on real processes. `FAULTS` lists them. Every
+//! fault ends by restoring what it broke, and [`Run::step`] then verifies the cluster.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const LEADER_BOUND: Duration = Duration::from_secs(30);
 /// How often a process is killed again before it is up, in a restart loop.
 const RESTARTS: u64 = 6;
 
-/// A fault, by name.
+/// A named fault that can be injected into a run.
 #[derive(Clone, Copy)]
 pub struct Fault {
     /// What the command calls it.
@@ -36,7 +36,7 @@ pub struct Fault {
     needs: Needs,
 }
 
-/// What a run must have for a fault.
+/// The cluster setup that a fault requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Needs {
     /// What its layer needs.

@@ -1,4 +1,4 @@
-//! What a signal that asks a run to stop means for the run's verdict.
+//! Determines the verdict of a run that a signal has asked to stop.
 
 use cairn_testkit::signals::asked;
 

@@ -1,8 +1,8 @@
-//! A virtual machine of QEMU with an ext4 file system on a volume of its own: it writes files and says each when
-//! `fsync` has returned, until its power goes; then another one looks for all of them, and checks the file system. And
-//! so on.
+//! A QEMU virtual machine with an ext4 file system on its own volume. It writes files, and reports each one after
+//! `fsync` returns, until it is powered off. The next boot verifies all reported files and checks the file system, and
+//! the cycle repeats.
 //!
-//! Its kernel must never complain: no I/O error, no read-only remount, no task that hangs.
+//! Its kernel must never log an I/O error, a read-only remount or a hung task.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -70,7 +70,7 @@ enum Stage {
     Checks(Instant),
 }
 
-/// Machines, one after the other.
+/// A test VM that is repeatedly booted and powered off, with the files that it must find after each boot.
 pub struct Vm {
     guest: Guest,
     drive: String,

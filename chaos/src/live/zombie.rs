@@ -1,11 +1,12 @@
-//! Two exports, one volume: the first is frozen in mid-write, a second one takes the volume over, the first goes on.
-//! Nothing that it does from then on may be acknowledged or visible, and what its guests read must be current or an
-//! error.
+//! Fencing test with two exports and one volume. The first export is frozen in mid-write, a second one takes over the
+//! volume, and the first resumes. Nothing that the first does from then on may be acknowledged or become visible, and
+//! its guests' reads must return current data or an error.
 //!
-//! The checker's rule "one writer at a time" finds an acknowledgement, its order of attachments finds content that
-//! comes up late, and a read of an older attachment must fit the one history of the volume like any other.
+//! The checker's rule "one writer at a time" detects an acknowledgement, and its ordering of attachments detects
+//! content that appears late. A read through an older attachment must fit the volume's single history like any other
+//! read.
 //!
-//! At last the first export restarts. Its guest connects again, and must get nothing (rule D1).
+//! Finally the first export restarts. Its guest reconnects, and must not be served (rule D1).
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! For each rule a search that must find what goes wrong without it. A model that does not notice a missing rule proves
-//! nothing about it.
+//! Defines, for each protocol rule, a search that must find a violation when that rule is disabled. A model that does
+//! not notice a missing rule proves nothing about it.
 
 use std::ops::ControlFlow;
 
@@ -19,7 +19,7 @@ const C: u8 = 2;
 /// Device d, the spare.
 const D: u8 = 3;
 
-/// How a rule's absence is found.
+/// The search that is expected to find a violation when one protocol rule is disabled.
 pub struct Canary {
     /// Which one is left out.
     pub rule: Rule,

@@ -1,4 +1,5 @@
-//! What a holder concludes from what it hears: rules 6, 9 to 12, 16, 17, 19 and 21 to 24.
+//! The holder's logic in the replication model: what it concludes from the responses that it receives (rules 6, 9 to
+//! 12, 16, 17, 19 and 21 to 24).
 
 use super::message::{End, Message};
 use super::promises::Broken;

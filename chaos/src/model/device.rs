@@ -1,10 +1,10 @@
-//! What a device does with a request: rules 3, 4, 13, 21 and 24.
+//! How a device handles a request in the replication model (rules 3, 4, 13, 21 and 24).
 
 use super::message::Message;
 use super::rules::{Rule, Rules};
 use super::state::{BLOCKS, Cell, Device, Version};
 
-/// What became of a request.
+/// Outcome of a request at a modelled device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Received {
     /// The device has seen a higher generation.

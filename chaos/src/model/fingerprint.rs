@@ -1,4 +1,4 @@
-//! A quick hash of good quality for states. It need not resist anybody.
+//! A fast, well-mixing, non-cryptographic hash for model states.
 
 use std::hash::Hasher;
 
@@ -7,7 +7,7 @@ use cairn_testkit::rng::mix;
 /// An odd number without a pattern: the golden ratio.
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// A hash under way.
+/// Incremental hasher that computes a model state's fingerprint.
 #[derive(Clone, Copy)]
 pub struct Fingerprint {
     sum: u64,

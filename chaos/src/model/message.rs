@@ -1,4 +1,4 @@
-//! Messages, and the network that loses, duplicates and reorders them.
+//! Messages of the replication model, and its network, which loses, duplicates and reorders them.
 
 use std::hash::Hasher;
 
@@ -8,7 +8,8 @@ use super::state::{BLOCKS, Cell, DEVICES, Set, Version};
 /// Messages that may arrive at one time, at the most.
 const ROOM: usize = 48;
 
-/// A message. `holder` is the generation of the holder that sends it or, in an answer, that had asked.
+/// A message in the replication model. `holder` is the generation of the holder that sent the request, or that a
+/// response is addressed to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Message {
     /// A seal (rules 3, 6 and 9): adopt this generation, and say what you hold.
@@ -115,7 +116,7 @@ pub enum Message {
     },
 }
 
-/// The other end of a message: a device or meta.
+/// The endpoint of a message that is not the holder: a device or the metadata servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
     /// A request to a device.
@@ -218,8 +219,8 @@ impl Message {
     }
 }
 
-/// The network: a set of messages. One that was sent stays and may arrive at any time, in any order, and again, or
-/// never: so it loses, duplicates, delays and reorders without a step of its own for any of these.
+/// The modelled network: a set of messages. A sent message stays in the set and may be delivered at any time, in any
+/// order, repeatedly, or never. Loss, duplication, delay and reordering therefore need no transitions of their own.
 #[derive(Clone, Debug)]
 pub struct Net {
     len: u8,

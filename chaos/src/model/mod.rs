@@ -1,20 +1,21 @@
-//! The replication protocol as an executable model: one group on three devices and a spare, a few starts of a
-//! coordinator, a network that does its worst, and an onlooker who judges the promises in every state that can come
-//! about.
+//! An executable model of the replication protocol, with a model checker. It has one group on three devices plus a
+//! spare, a few successive holders (coordinators), an adversarial network, and an observer that checks the guarantees
+//! (*promises*) in every reachable state.
 //!
-//! It is written to be read. `proto/RULES.md` has the rules in words; here they are in code:
-//! - [`state`]: what meta, devices and holders know;
-//! - [`device`]: what a device does with a request;
-//! - [`coordinator`]: what a holder concludes from answers, and when it may propose something;
-//! - [`message`]: what is said, and the network;
-//! - [`step`]: what can happen at all;
-//! - [`promises`]: what must be true whatever happens;
-//! - [`rules`]: the rules as switches. `chaos model --without RULE` tells what happens without one.
+//! The model is meant to be read. `proto/RULES.md` states the rules in prose, and these modules state them in code:
+//! - [`state`]: the state of the metadata servers, devices and holders;
+//! - [`device`]: how a device handles a request;
+//! - [`coordinator`]: what a holder concludes from responses, and when it may propose a configuration change;
+//! - [`message`]: the messages and the network;
+//! - [`step`]: all possible transitions;
+//! - [`promises`]: the invariants;
+//! - [`rules`]: a switch for each rule. `chaos model --without RULE` shows what happens without it.
 //!
-//! The rest searches: [`search`] breadth first with [`visited`] and [`fingerprint`], [`walk`] at random; [`scope`] says
-//! within which bounds, [`canary`] and [`script`] where a missing rule shows, [`story`] tells it.
+//! The other modules explore the model. [`search`] is a breadth-first search that uses [`visited`] and [`fingerprint`],
+//! and [`walk`] takes random walks. [`scope`] sets the bounds, [`canary`] and [`script`] say where to look for the
+//! effect of a disabled rule, and [`story`] prints counterexamples.
 //!
-//! DESIGN.md, "The model", says what is left out, why that is no loss, and how to add a rule.
+//! "The model" in DESIGN.md explains what is omitted, why that is sound, and how to add a rule.
 
 pub mod canary;
 pub mod coordinator;

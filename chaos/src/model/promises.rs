@@ -1,10 +1,10 @@
-//! The promises, judged by an onlooker who sees everything.
+//! The invariants (*promises*) of the replication model, checked by an observer that sees the entire state.
 
 use std::fmt;
 
 use super::state::{Cell, Device, Op, Phase, Set, State, Version, WRITE_QUORUM};
 
-/// A promise that was broken.
+/// A violation of one of the replication protocol's guarantees.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Broken {
     /// Promise 1: an acknowledged write is not on a quorum of the members.

@@ -1,11 +1,11 @@
-//! The rules of the protocol as switches. With all of them the promises hold; each can be left out, to see what it is
-//! for.
+//! A switch for each rule of the replication protocol. With all rules enabled the invariants hold; each can be disabled
+//! to show why it is needed.
 
 use std::fmt;
 
 macro_rules! rules {
     ($($(#[$doc:meta])* $rule:ident = ($name:literal, $left_out:literal),)*) => {
-        /// A rule that can be left out. Numbers are those of `proto/RULES.md`.
+        /// A replication rule that the model can disable. The numbers refer to `proto/RULES.md`.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         #[repr(u8)]
         pub enum Rule {
@@ -131,7 +131,7 @@ impl fmt::Display for Rule {
     }
 }
 
-/// The rules that are obeyed.
+/// The set of enabled rules: all of them, or all but one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rules {
     left_out: Option<Rule>,

@@ -1,8 +1,9 @@
-//! What a search covers: bounds, and kinds of action that happen at all. Small worlds are searched whole.
+//! Search scopes of the replication model: numeric bounds, and the kinds of action that are enabled. Small scopes are
+//! searched exhaustively.
 
 use super::state::{Config, Device, HOLDERS, Holder, Phase, Set, State};
 
-/// How reads are allowed to answer (rules 8 and 17).
+/// The way in which reads are validated in a search scope, if there are any (rules 8 and 17).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reads {
     /// There are none.
@@ -13,7 +14,7 @@ pub enum Reads {
     Granted,
 }
 
-/// A search's bounds.
+/// The bounds and enabled actions of one model search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Scope {
     /// What the command calls it.

@@ -1,10 +1,11 @@
-//! Beginnings that are told step by step, for what lies too deep to be found from the start.
+//! Scripted step sequences that bring the model into a starting state, for violations that are too deep to find from
+//! the initial state.
 
 use super::message::{End, Message};
 use super::state::{Set, State};
 use super::step::{Action, Fate, Model};
 
-/// A beginning that is being told.
+/// Builder for a scripted sequence of model steps, from whose end a search starts.
 pub struct Script {
     model: Model,
     state: State,

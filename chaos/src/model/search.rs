@@ -1,4 +1,4 @@
-//! Breadth first through all states, so that what is found is shortest.
+//! Breadth-first search over all states of the replication model, so that counterexamples are as short as possible.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use super::visited::Visited;
 /// States of a layer that a thread takes at a time.
 const PIECE: usize = 64;
 
-/// Bounds of a search.
+/// Resource limits of a breadth-first search.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     /// Steps from the start.
@@ -22,7 +22,7 @@ pub struct Bounds {
     pub threads: usize,
 }
 
-/// How a search ended.
+/// Reason why a search ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
     /// There is no state that it has not seen.
@@ -37,7 +37,7 @@ pub enum End {
     Broken,
 }
 
-/// What a search has found.
+/// Result of a breadth-first search: statistics and any counterexample.
 #[derive(Debug)]
 pub struct Found {
     /// How it ended.
@@ -54,7 +54,7 @@ pub struct Found {
     pub broken: Option<(Broken, Vec<Action>)>,
 }
 
-/// A state at rest: without its empty places.
+/// Compact form of a model state for storage in the search frontier, without unused holder and message slots.
 struct Packed {
     rest: Rest,
     holders: Box<[Holder]>,
@@ -98,7 +98,7 @@ impl Packed {
     }
 }
 
-/// One thread's part of the next layer.
+/// One thread's share of the next level of the breadth-first search.
 #[derive(Default)]
 struct Part {
     next: Vec<Packed>,

@@ -1,4 +1,4 @@
-//! What a state of the model is made of. Everything is small and flat, so that millions of states fit into memory.
+//! State of the replication model. All types are small and flat, so that millions of states fit in memory.
 
 use std::hash::Hasher;
 
@@ -16,7 +16,7 @@ pub const WRITE_QUORUM: usize = 2;
 /// Writes of one holder at the most: the two low bits of a version.
 pub const WRITES: u8 = 3;
 
-/// A set of devices.
+/// A bit set of devices.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Set(pub u8);
 
@@ -83,7 +83,8 @@ impl Set {
     }
 }
 
-/// A version `(g, s)` in one number that orders as versions do; zero is older than every write.
+/// A version `(generation, sequence number)`, packed into one byte that sorts in version order. Zero is older than
+/// every write.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Version(pub u8);
 
@@ -108,7 +109,7 @@ impl Version {
     }
 }
 
-/// What a device holds for a block: a version, and whether its content is absence (a discard's tombstone).
+/// A device's state for one block: a version, and whether it is the tombstone of a discard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Cell(u8);
 
@@ -162,7 +163,7 @@ impl Cell {
     }
 }
 
-/// A group's configuration, as meta keeps it and as a holder has read it.
+/// A group's membership configuration, as stored by the metadata servers or as last read by a holder.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Config {
     /// Number of the configuration.
@@ -180,7 +181,7 @@ impl Config {
     }
 }
 
-/// The metadata servers, as one atomic state machine.
+/// The metadata servers, modelled as one atomic state machine.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Meta {
     /// The last generation that was granted.
@@ -191,7 +192,7 @@ pub struct Meta {
     pub proposer: u8,
 }
 
-/// A device. All of it is durable, but for what says otherwise.
+/// State of a modelled device. All fields are durable unless documented otherwise.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Device {
     /// The highest generation of the volume that it has seen.
@@ -210,7 +211,7 @@ pub struct Device {
     pub cells_on_disk: [Cell; BLOCKS],
 }
 
-/// How far a holder is.
+/// Lifecycle phase of a modelled holder.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Phase {
     /// Not started.
@@ -230,7 +231,8 @@ pub enum Phase {
     Fenced,
 }
 
-/// The one operation that a holder has under way on a block: others that overlap it wait (rule 15).
+/// The operation that a holder has in flight on one block. There is at most one, because overlapping operations wait
+/// (rule 15).
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Op {
     /// None.
@@ -256,7 +258,7 @@ pub enum Op {
     },
 }
 
-/// A change that was proposed and whose outcome is not known.
+/// A proposed configuration change whose outcome the holder does not know yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Proposal {
     /// `I′`
@@ -265,7 +267,8 @@ pub struct Proposal {
     pub joining: Set,
 }
 
-/// A start of a coordinator: its memory. Its generation is its place in [`State::holders`], counted from one.
+/// In-memory state of one holder (one run of a coordinator). Its generation is its position in [`State::holders`],
+/// counted from 1.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Holder {
     /// How far it is.
@@ -329,7 +332,7 @@ impl Holder {
     }
 }
 
-/// What an onlooker who sees everything notes, to judge the promises by. No rule may look at it.
+/// History recorded by an omniscient observer in order to check the invariants. No protocol rule may read it.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Watch {
     /// Per block the newest version that was acknowledged.
@@ -342,7 +345,7 @@ pub struct Watch {
     pub discards: [u32; BLOCKS],
 }
 
-/// The state of the whole world.
+/// The complete state of the replication model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct State {
     /// The metadata servers.

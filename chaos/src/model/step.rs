@@ -1,4 +1,4 @@
-//! Everything that can happen next, and what becomes of the state.
+//! The transition relation of the replication model: the actions enabled in a state, and their effects.
 
 use super::coordinator::seal_quorum;
 use super::device::Received;
@@ -8,7 +8,7 @@ use super::rules::{Rule, Rules};
 use super::scope::{Reads, Scope};
 use super::state::{BLOCKS, Cell, Config, DEVICES, Op, Phase, Set, State, Version, WRITES};
 
-/// What becomes of a device's answer.
+/// Whether a device's response is delivered immediately, delayed, or lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fate {
     /// It is heard at once.
@@ -19,7 +19,7 @@ pub enum Fate {
     Lost,
 }
 
-/// One thing that happens.
+/// One transition of the replication model.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
     /// Meta grants the next generation to this holder.
@@ -160,7 +160,7 @@ pub enum Action {
     Crash(u8),
 }
 
-/// The protocol under these rules, within these bounds.
+/// The replication model, parameterized by the enabled rules and the search scope.
 #[derive(Clone, Copy, Debug)]
 pub struct Model {
     /// Which rules are obeyed.
@@ -169,7 +169,7 @@ pub struct Model {
     pub scope: Scope,
 }
 
-/// A state and what it breaks.
+/// Result of a transition: the new state, and any invariant that it violated.
 pub struct Step {
     /// The state.
     pub state: State,

@@ -1,4 +1,4 @@
-//! A way through the model, told in words.
+//! Formats a sequence of model actions, such as a counterexample, as readable text.
 
 use super::message::Message;
 use super::promises::{Broken, device_name};

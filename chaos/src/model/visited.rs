@@ -1,4 +1,5 @@
-//! The states that a search has met: of each a 64-bit fingerprint, and that of the state it was first reached from.
+//! The set of states that a search has visited. For each state it stores a 64-bit fingerprint, and the fingerprint of
+//! the state from which it was first reached.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -7,7 +8,8 @@ const SHARDS: usize = 256;
 /// Places of an empty part.
 const FIRST_PLACES: usize = 64;
 
-/// Fingerprints and where they came from. 16 bytes for each place; at most three places of four are taken.
+/// Sharded hash table from the fingerprint of each visited state to that of its predecessor. Uses 16 bytes per slot,
+/// with a load factor of at most 3/4.
 pub struct Visited {
     shards: Vec<Mutex<Shard>>,
 }

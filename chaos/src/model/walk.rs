@@ -1,5 +1,6 @@
-//! Random walks: far beyond the depth that a search sees whole, with everything that the model knows going on at once.
-//! Each ends with a member dead for good and all else well: then operations must complete (promise 4).
+//! Random walks through the replication model, which go far deeper than an exhaustive search and have all features
+//! enabled at once. Each walk ends with one member permanently dead and everything else healthy; operations must then
+//! complete (promise 4).
 
 use cairn_testkit::rng::Rng;
 
@@ -37,7 +38,7 @@ pub const WIDE: Scope = Scope {
     ..Scope::plain("walk")
 };
 
-/// How a walk went.
+/// Result of one random walk: statistics and any violation.
 #[derive(Clone, Debug, Default)]
 pub struct Walk {
     /// Steps that were made.

@@ -1,15 +1,15 @@
-//! The stable watermark of a member that leaves and returns (rules 30 and 72).
+//! Model of the stable watermark of a member that leaves a group and rejoins it (rules 30 and 72).
 //!
-//! One device stands for all members that stay. Another one is ejected at any moment, joins again, and is compared
-//! block by block above its own watermark. Holders come and go, leave open writes behind, and flatten the volume. When
-//! the device is admitted, it must have exactly the versions of the others.
+//! One device represents all members that stay. Another is ejected at an arbitrary moment, rejoins, and is compared
+//! block by block above its own watermark. Holders come and go, leave incomplete writes behind, and flatten the volume.
+//! When the device is readmitted, it must have exactly the same versions as the others.
 
 use cairn_testkit::rng::Rng;
 
 const BLOCKS: usize = 3;
 const STEPS: usize = 60;
 
-/// Generation and write number.
+/// Version of a write: its generation and its sequence number.
 type Version = (u32, u32);
 
 /// Never written.
@@ -17,7 +17,7 @@ const NOTHING: Version = (0, 0);
 /// What flattening copies into a hole.
 const OF_ORIGIN: Version = (0, 1);
 
-/// A rule that can be left out.
+/// A watermark rule that the model can disable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rule {
     /// Rule 30: a joining member is not told the watermark.

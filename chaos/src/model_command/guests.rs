@@ -1,4 +1,4 @@
-//! The part of `chaos model` about "one disk, one guest".
+//! The part of `chaos model` that runs the guest fencing model ("one disk, one guest").
 
 use cairn_chaos::model::guests::{Found, RULES, Rule, search};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! The part of `chaos model` about the recovery of lost metadata.
+//! The part of `chaos model` that runs the model of recovery from lost metadata.
 
 use cairn_chaos::model::recovery::rules::Rule;
 use cairn_chaos::model::recovery::{play, tell, walk};

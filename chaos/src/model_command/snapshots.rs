@@ -1,4 +1,4 @@
-//! The part of `chaos model` about snapshots, rollbacks and clones.
+//! The part of `chaos model` that runs the model of snapshots, rollbacks and clones.
 
 use cairn_chaos::model::snapshots::rules::RULES;
 use cairn_chaos::model::snapshots::{show, walk};

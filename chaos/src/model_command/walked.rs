@@ -1,4 +1,4 @@
-//! The part of `chaos model` about the small models that only take random walks.
+//! The part of `chaos model` that runs the small models that are explored only by random walks.
 
 use std::ops::Range;
 
@@ -10,10 +10,11 @@ use super::ModelArgs;
 /// Walks in which a missing rule must show.
 const HUNT_WALKS: u64 = 1000;
 
-/// Takes a walk for each seed, perhaps without a rule. Returns the first seed that does harm, and the harm.
+/// Function that runs one random walk per seed, optionally with one rule disabled. Returns the first seed that causes a
+/// violation, and its description.
 type Search<R> = fn(Range<u64>, Option<R>) -> Option<(u64, String)>;
 
-/// Such a model, with rules of type `R`.
+/// A model that is explored only by random walks. `R` is the type of its rules.
 pub(super) struct Walked<R: 'static> {
     /// Its name for `--scope`.
     pub(super) scope: &'static str,

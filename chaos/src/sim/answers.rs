@@ -1,4 +1,4 @@
-//! What guests ask of their volumes, and whether what they are answered is allowed.
+//! Submits the simulated guests' operations, and checks that each result is allowed.
 
 use std::time::Duration;
 

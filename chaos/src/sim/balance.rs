@@ -1,7 +1,8 @@
-//! Seeds about space: devices of unequal size are added, weighted, drained and filled among the seed's other faults.
+//! Seeds that test space balancing: devices of unequal size are added, reweighted, drained and filled while the seed's
+//! other faults occur.
 //!
-//! Guests write far too little to fill a device. So nodes report each replica that they hold with a size that the seed
-//! has drawn, and a capacity to match. The moves themselves copy the real blocks.
+//! Guests write far too little to fill a device, so nodes report a randomly chosen size for each replica and a matching
+//! capacity. The moves themselves copy the real blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,7 +29,7 @@ const QUIET_WITH_RACKS: Duration = Duration::from_secs(80);
 pub(super) const SIZED_GROUPS: u8 = 3;
 const UNIT_BYTES: u64 = 1 << 20;
 
-/// The sizes of one seed.
+/// Parameters from which a seed's fictitious replica sizes and device capacities are derived.
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
     pub(super) seed: u64,

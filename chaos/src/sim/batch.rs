@@ -1,4 +1,4 @@
-//! Many worlds: what came of them, taken together.
+//! Runs the simulator for many seeds and aggregates the results.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use super::run::{Given, Report, run_seed_with};
 use super::trace::Keep;
 use crate::batch::{Seeds, Tally, run_seeds};
 
-/// What came of them.
+/// Aggregated results of a batch of simulator seeds.
 #[derive(Clone, Debug, Default)]
 pub struct Totals {
     /// Seeds that ran.

@@ -1,7 +1,9 @@
-//! Groups that nobody can serve any more: of the `I` that meta knows fewer than `W` devices are left, for good, and no
-//! other device, of the group or one that meta could give to it, could stand in. A write quorum is out of reach, so I/O
-//! waits for an operator (rule 20). That is found by counting devices, and excuses nothing but waiting: what was
-//! acknowledged must be on whoever is left.
+//! Detects groups that can no longer be served. In such a group fewer than `W` (the write quorum) devices of the
+//! in-sync set `I` known to the metadata servers are left, permanently, and no other device could stand in, whether a
+//! member or one that could be assigned. I/O then waits for an operator (rule 20).
+//!
+//! These groups are found by counting devices. Only the waiting is excused: acknowledged writes must still be on the
+//! remaining devices.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Asks the metadata servers as everybody does: finds the leader, tries again, gives up in time.
+//! The metadata client that simulated processes use: finds the leader, retries, and times out.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +30,7 @@ struct Pending {
     paused: bool,
 }
 
-/// The calls of one process.
+/// One simulated process's pending requests to the metadata servers.
 pub struct Caller {
     members: u8,
     next_id: u64,
@@ -38,7 +38,7 @@ pub struct Caller {
     pending: BTreeMap<u64, Pending>,
 }
 
-/// How a call ended: its answer, or `None` when nobody gave one.
+/// Id and outcome of a finished metadata request: the response, or `None` if no server responded in time.
 pub type Ended = (u64, Option<Answer>);
 
 impl Caller {

@@ -1,4 +1,5 @@
-//! Planted bugs: each must be found by some seed, or the checkers prove nothing.
+//! Runs the simulator with deliberately planted bugs. Each bug must be detected by some seed; otherwise the checkers
+//! prove nothing.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use super::options::{Ending, Focus, Options, Plot, VolumeOptions};
 use super::run;
 use super::trace::Keep;
 
-/// How a hunt for one bug ended.
+/// Result of searching for a seed that exposes one planted bug.
 #[derive(Clone, Debug)]
 pub struct Found {
     /// The seed that has shown it; `None` if none has.

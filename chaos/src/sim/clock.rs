@@ -1,11 +1,11 @@
-//! The clock of one process: it never stops, not in a freeze either, but runs a little fast or slow, and may jump
-//! forward.
+//! The clock of a simulated process. It never stops, even while the process is frozen, but it drifts slightly and may
+//! jump forward.
 
 use std::time::Duration;
 
 use cairn_proto::time::Time;
 
-/// How a process sees virtual time.
+/// Mapping from the simulator's virtual time to one process's local time.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     origin_nanos: u64,

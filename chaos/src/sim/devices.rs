@@ -1,6 +1,7 @@
-//! Guests that are block devices (D7, D8). A platform starts them beside living guests, migrates and evicts them.
+//! Simulated guests that are block devices (D7, D8). A virtualization platform starts them while other guests are still
+//! running, migrates them, and evicts them.
 //!
-//! The checkers compare each change of a volume's guest in meta with what the guests have really done.
+//! The checkers compare every change of a volume's guest in the metadata with what the guests have actually done.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,7 +30,7 @@ const SILENCE_MIN: Duration = Duration::from_secs(2);
 /// How long a migration copies memory, and how long its source stays afterwards, at the most.
 const MIGRATION_STEP: Duration = Duration::from_millis(2500);
 
-/// A guest is known by its first session.
+/// State of a guest that is a block device. The guest is identified by its first session.
 struct Device {
     /// `Resumed` once the kernel has the device.
     plug: Plug,
@@ -48,7 +49,7 @@ struct Migration {
     close_at: Time,
 }
 
-/// The guests of a volume, as meta has committed them last.
+/// A volume's guest record, as last committed by the metadata servers.
 #[derive(Default)]
 struct Seen {
     record: Guests,

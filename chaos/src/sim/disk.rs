@@ -1,4 +1,4 @@
-//! The device of a node: a device in memory, whose operations take their time.
+//! A node's simulated disk: in-memory storage with latency and injectable faults.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use cairn_testkit::rng::Rng;
 use super::options::DiskOptions;
 use crate::checker::pattern::{Content, content_of};
 
-/// How often operations fail: per thousand.
+/// Failure rates of a simulated disk, per thousand operations.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct DiskErrors {
     /// Reads.
@@ -21,7 +21,7 @@ pub struct DiskErrors {
     pub writes: u32,
 }
 
-/// How a device lies about a write.
+/// A way in which a simulated disk silently mishandles a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lie {
     /// It writes nothing.
@@ -30,7 +30,7 @@ pub enum Lie {
     Misdirected(u64),
 }
 
-/// A device, its timing, and what is wrong with it now. It outlives the processes that use it.
+/// A simulated disk, with its timing and current faults. It survives restarts of the process that uses it.
 pub struct Disk {
     /// What is stored.
     pub device: MemoryDevice,

@@ -1,4 +1,5 @@
-//! How a seed ends: what becomes of its volumes, and what must come right then, whether anybody holds them or not.
+//! The final phase of a seed: decides what happens to the volumes, and checks that the cluster converges to full
+//! redundancy, whether or not any client still holds them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,7 +31,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// How long nodes that came back are there before it is looked again.
 const AFTER_RETURN: Duration = Duration::from_secs(12);
 
-/// What must come right.
+/// A convergence condition that the cluster must reach at the end of a seed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Goal {
     /// Every group has all its members in sync, by meta. What each of them holds is known to who holds the volume.

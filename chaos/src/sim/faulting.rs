@@ -1,4 +1,4 @@
-//! How faults strike the world, and how they end.
+//! Injects faults into the simulated cluster, and ends them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +26,7 @@ const RESTART_PAUSE: Duration = Duration::from_millis(50);
 /// A volume with more regions than this does not grow any more.
 const GROWN_REGIONS_MAX: usize = 7;
 
-/// An entry of the schedule about faults.
+/// A scheduled event that starts or ends a fault.
 #[derive(Clone, Debug)]
 pub(super) enum Strike {
     /// The next fault.
@@ -66,7 +66,7 @@ pub(super) enum Strike {
     Upgrade,
 }
 
-/// Where the faults of a world come from.
+/// The fault generator of one simulation.
 pub(super) struct Faulting {
     pub(super) active: bool,
     pub(super) rng: Rng,

@@ -1,4 +1,4 @@
-//! What a guest does with its disk: the load on one volume, as one client runs it.
+//! The workload generator of a simulated guest: the I/O that one client issues to one volume.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ const OVERLAP_MAX: u32 = 4;
 /// A scan ends after so many blocks: in a large region it would meet few writes.
 const SCAN_BLOCKS_MAX: u64 = 64;
 
-/// One operation to do.
+/// One operation that a simulated guest is about to submit.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     /// For the history.
@@ -94,7 +94,8 @@ impl Plan {
     }
 }
 
-/// What a play about few blocks lets a guest do, in place of what its volume's load says.
+/// A workload focused on a few blocks, which a scripted fault scenario (*play*) substitutes for the volume's normal
+/// workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Aim {
     /// First block and count.
@@ -103,7 +104,7 @@ pub struct Aim {
     pub mix: [u32; 7],
 }
 
-/// A client's use of one volume, from opening it to closing it or to the client's end.
+/// Workload state of one client's use of one volume, from the open until the close or the client's death.
 pub struct Guest {
     /// Told apart in the history.
     pub session: u32,

@@ -1,5 +1,5 @@
-//! Devices that lie: what was acknowledged is not there, or not what was written. On one device only, the same for the
-//! whole run: nobody may ever read anything wrong, and what the others hold is copied there again.
+//! Silent data corruption: acknowledged data is missing or differs from what was written. Only one device per run is
+//! affected. No client may ever read wrong data, and the damaged blocks must be repaired from the other replicas.
 
 use std::ops::Range;
 

@@ -1,5 +1,5 @@
-//! Looks at what lies on a device, as it would be found after a restart: opens a copy of it with production's store and
-//! reads everything of a group.
+//! Inspects a device's contents as they would be found after a restart: opens a copy of the device with the production
+//! store, and reads all of a group's data.
 
 use std::cell::RefCell;
 use std::cmp::Ordering;
@@ -26,7 +26,7 @@ use super::model_store::Kept;
 /// Runs asked for at once.
 const RUNS_MAX: usize = 512;
 
-/// A device that was opened to be looked at.
+/// A device opened for inspection.
 pub enum Inspected {
     /// A copy of the device, under production's store.
     Device(Box<Opened>),
@@ -34,14 +34,15 @@ pub enum Inspected {
     Model(Rc<RefCell<Kept>>),
 }
 
-/// A device under production's store.
+/// A copy of a device, opened with the production store.
 pub struct Opened {
     device: MemoryDevice,
     store: Store,
     next_ticket: u64,
 }
 
-/// What a group's replica holds: by chunk, layer and block, the state and, for data, a digest of the content.
+/// Contents of a group's replica, keyed by chunk, layer and block: each block's state and, for data, a digest of its
+/// content.
 pub type Held = BTreeMap<(u32, Layer, u32), (BlockState, u32)>;
 
 impl Inspected {

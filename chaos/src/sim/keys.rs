@@ -1,6 +1,7 @@
-//! The keys of a world: real signatures of the root, a fingerprint for each process, and a thief of capabilities.
+//! Keys in the simulator: real signatures by the root key, a key fingerprint for each process, and an attacker that
+//! replays stolen capabilities.
 //!
-//! TLS is not simulated. A node learns from the network who has connected, as it would from a handshake.
+//! TLS is not simulated. A node learns the peer's identity from the simulated network, as it would from a handshake.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -27,7 +28,8 @@ use cairn_testkit::rng::Rng;
 use super::actors::node_at;
 use super::process::Process;
 
-/// Signs what meta's service would sign. It seldom signs twice, because signatures take long.
+/// Signs the capabilities and records that the metadata service would sign. Results are cached, because signing is
+/// slow.
 #[derive(Debug)]
 pub struct Signer {
     root: SecretKey,

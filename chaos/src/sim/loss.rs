@@ -1,5 +1,5 @@
-//! Devices that are lost for good, that come back empty, elsewhere, or when nobody waits for them any more: their
-//! replicas must be made anew wherever there is room for them, by whoever holds the volume, or by a repair worker.
+//! Faults in which a device is lost permanently, or returns empty, in another node, or after it has been replaced. Its
+//! replicas must be rebuilt wherever there is free space, by the volume's holder or by a repair worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +24,7 @@ const RACE_LOOK: Duration = Duration::from_millis(5);
 /// How many times.
 const RACE_LOOKS_MAX: u32 = 2000;
 
-/// Nodes that do not run, and are not started when everything heals.
+/// The nodes that are down and are not restarted when all other faults are healed.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
     /// For good.

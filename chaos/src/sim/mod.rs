@@ -1,4 +1,7 @@
-//! The simulator. Reading order: `options` (what a seed chooses), `world`, `run` (a seed from start to verdict).
+//! The deterministic simulator, which runs an entire cluster on one thread in virtual time and injects faults.
+//!
+//! Reading order: `options` (the configuration derived from a seed), `world` (the event loop), `run` (one seed from
+//! start to verdict).
 
 pub mod actors;
 mod answers;

@@ -1,5 +1,6 @@
-//! A store that is as simple as can be: what the protocol may expect of a device, without production's formats. Some
-//! seeds run on it, cheaply; one that fails on production's store and not on this one points at the store.
+//! A minimal reference store, which implements what the protocol may expect of a device without the production on-disk
+//! formats. Some seeds use it because it is cheap. A seed that fails with the production store but not with this one
+//! indicates a bug in the store.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -25,7 +26,7 @@ type Place = (GroupId, ChunkIndex, Layer, u32);
 /// promises forbids that, so whoever needs a seal to be durable after older writes must wait for these.
 const LANES: usize = 2;
 
-/// What outlives the process.
+/// The durable state of the model store, which survives process restarts.
 #[derive(Debug, Default)]
 pub struct Kept {
     seals: BTreeMap<VolumeId, Generation>,
@@ -42,14 +43,14 @@ pub struct Kept {
     under_way: [Vec<StoreRequest>; LANES],
 }
 
-/// Requests that become durable together, one batch after the other.
+/// A queue of requests that are made durable in batches, one batch at a time.
 #[derive(Default)]
 struct Lane {
     queue: Vec<(Ticket, StoreRequest)>,
     batch: Option<(DiskToken, Vec<Ticket>, bool)>,
 }
 
-/// The store of one run of a node.
+/// The model store of one node process, from its start to its exit.
 pub struct ModelStore {
     kept: Rc<RefCell<Kept>>,
     recovered: u64,

@@ -1,5 +1,6 @@
-//! What travels outside the data plane: Raft messages between metadata servers, and the control plane's questions and
-//! answers in the terms of the state machine. (The gRPC service that turns calls into these is not simulated.)
+//! Simulated messages outside the data plane: Raft messages between metadata servers, and control plane requests and
+//! responses, expressed in the state machine's own types. The gRPC service that translates calls into these is not
+//! simulated.
 
 use std::rc::Rc;
 
@@ -17,7 +18,7 @@ use cairn_proto::message::Holder;
 use cairn_proto::tasks;
 use cairn_storage_node::host::HeldReplica;
 
-/// A message between processes.
+/// A control plane or Raft message between simulated processes.
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant, reason = "few messages are under way")]
 pub enum Msg {
@@ -45,7 +46,7 @@ pub enum Msg {
     },
 }
 
-/// What is asked of meta.
+/// A request to the simulated metadata servers.
 #[derive(Clone, Debug)]
 pub enum Request {
     /// Change the state.
@@ -68,7 +69,7 @@ pub enum Request {
     RepairTasks(String),
 }
 
-/// What a node says of itself.
+/// A node's periodic status report to the metadata leader.
 #[derive(Clone, Debug)]
 pub struct Heartbeat {
     /// As it was registered.
@@ -89,7 +90,7 @@ pub struct Heartbeat {
     pub marks: Vec<Mark>,
 }
 
-/// What meta answered.
+/// A response from a simulated metadata server.
 #[derive(Clone, Debug)]
 pub enum Answer {
     /// It is done.

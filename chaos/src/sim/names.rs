@@ -1,4 +1,5 @@
-//! Guests with names. They connect again after their client has restarted, and a zombie must get nothing then.
+//! Simulated guests that have names, and are therefore subject to guest fencing. They reconnect after their client
+//! restarts, and a guest that has lost its disk in the meantime must not be served.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +20,7 @@ const RESTART_PAUSE: Duration = Duration::from_millis(50);
 /// Only guests of so many last sessions come back: meta forgets its oldest losers.
 const RECENT_SESSIONS: usize = LOST_GUESTS_MAX / 4;
 
-/// The guest of a session.
+/// Identity of the named guest behind a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Named {
     /// Its volume.

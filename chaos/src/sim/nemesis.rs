@@ -1,9 +1,9 @@
-//! What goes wrong: the kinds of fault that the simulator draws from. When one strikes and when it ends is drawn from
-//! the seed; what it does to the world stands in `world`.
+//! The kinds of fault that the simulator can inject. The seed determines when each starts and ends; `faulting`
+//! implements their effects.
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = ($words:literal, $weight:literal),)*) => {
-        /// A kind of fault.
+        /// A kind of fault that the simulator can inject.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum FaultKind {
             $($(#[$doc])* $name,)*

@@ -1,10 +1,12 @@
-//! The network: connections that keep the order of their frames, and messages that do not even arrive for certain.
+//! The simulated network, which offers ordered connections and unreliable messages.
 //!
-//! A connection is a byte stream between two processes. Frames of one direction arrive in order, each after a delay of
-//! its own; nothing is lost but by the end of the connection, which takes along whatever was under way. While the way
-//! is blocked, frames wait as a kernel's retransmission would have them wait, and so does the news of the end: a
-//! connection whose peer has vanished is half-open until somebody gives up. Messages (those of Raft and of the control
-//! plane, whose transport keeps no promise that the receiver may build on) are lost, doubled and reordered.
+//! A connection is a byte stream between two processes. Frames in each direction arrive in order, each with its own
+//! delay. Frames are lost only when the connection ends, which drops everything in flight. While the path is blocked,
+//! frames wait as they would under TCP retransmission, and so does the notification of a close: a connection whose peer
+//! has vanished stays half-open until one side abandons it.
+//!
+//! Messages are used for Raft and the control plane, whose transport gives no guarantees that a receiver may rely on.
+//! They can be lost, duplicated and reordered.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -23,11 +25,11 @@ const COLLECTED: u8 = 0x27;
 /// Bytes of a list without runs, and of each run.
 const LIST_BYTES: (usize, usize) = (96, 32);
 
-/// A connection.
+/// Id of a simulated connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Link(pub u64);
 
-/// The two ends of a connection.
+/// One of the two ends of a simulated connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Side {
     /// Who connected.
@@ -45,7 +47,7 @@ impl Side {
     }
 }
 
-/// How bad the network is.
+/// Latency and fault rates of the simulated network.
 #[derive(Clone, Copy, Debug)]
 pub struct NetworkOptions {
     /// Usual time on the way.
@@ -62,7 +64,7 @@ pub struct NetworkOptions {
     pub late_permille: u32,
 }
 
-/// An entry of the schedule that belongs to the network.
+/// A scheduled event of the simulated network.
 #[derive(Clone, Debug)]
 pub enum NetEvent<M> {
     /// The next thing of a direction of a connection has arrived.
@@ -83,7 +85,7 @@ pub enum NetEvent<M> {
     },
 }
 
-/// What the network hands to a process.
+/// A network event delivered to a simulated process.
 #[derive(Clone, Debug)]
 pub enum Delivery<M> {
     /// Somebody has connected.
@@ -150,7 +152,7 @@ struct Connection {
     silent: bool,
 }
 
-/// The network of one world.
+/// The simulated network of one simulation. `M` is the type of its connectionless messages.
 pub struct Network<M> {
     options: NetworkOptions,
     rng: Rng,
@@ -184,7 +186,7 @@ impl NetworkOptions {
     }
 }
 
-/// What the network did.
+/// Traffic and fault counters of the simulated network.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct NetworkCounts {
     /// Frames that arrived.

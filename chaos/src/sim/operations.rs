@@ -1,5 +1,5 @@
-//! What operators do to nodes while guests work and other things go wrong: they empty one, think better of it, add one.
-//! Whom they ask is meta, which decides as in production (`cairn_meta::heal`).
+//! Operator actions on nodes during load and faults: draining a node, cancelling the drain, and adding a node. The
+//! requests go to the metadata servers, which decide as in production (`cairn_meta::heal`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What a seed chooses: the cluster, the load, and how much goes wrong.
+//! Derives a simulation's configuration from its seed: the cluster, the workload, and the faults.
 
 use std::fmt;
 use std::time::Duration;
@@ -39,7 +39,7 @@ const SNAPSHOTS_PERMILLE: u32 = 600;
 /// Blocks of volumes whose devices may be full: so many that some are always written for the first time.
 pub(super) const UNWRITTEN: (u64, u64) = (1000, 2000);
 
-/// One volume.
+/// Configuration and workload of one simulated volume.
 #[derive(Clone, Debug)]
 pub struct VolumeOptions {
     /// Its size in bytes: it decides how many groups there are.
@@ -87,7 +87,7 @@ impl VolumeOptions {
     }
 }
 
-/// How disks behave.
+/// Size and timing of the simulated disks.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskOptions {
     /// Usual time of a read or write.
@@ -102,7 +102,7 @@ pub struct DiskOptions {
     pub bytes: u64,
 }
 
-/// What goes wrong in the first phase.
+/// Frequency, duration and mix of the faults injected during the load phase.
 #[derive(Clone, Copy, Debug)]
 pub struct FaultOptions {
     /// Time from one fault to the next; none at all if zero.
@@ -113,7 +113,7 @@ pub struct FaultOptions {
     pub weights: [u32; FaultKind::COUNT],
 }
 
-/// What becomes of the volumes when everything has been read: whoever holds them, all replicas must be there again.
+/// The fate of the volumes after the final read. In every case the cluster must restore all replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ending {
     /// Their holders keep them.
@@ -124,7 +124,8 @@ pub enum Ending {
     Abandoned,
 }
 
-/// What users of snapshots do most. With a focus, volumes are small and guests use few blocks.
+/// The snapshot operations that a seed concentrates on. With a focus other than `Mixed`, volumes are small and guests
+/// use few blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Focus {
     /// No focus: any mix of all deeds.
@@ -139,7 +140,8 @@ pub enum Focus {
     Rollbacks,
 }
 
-/// A kind of play of split holders that a seed can have alone: its order of events is too rare among other faults.
+/// A scripted scenario with competing holders that a seed can run as its only fault, because its order of events is too
+/// rare under random faults.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Plot {
     /// A holder ends about when it has a member ejected, and the next one hears a member that lags.
@@ -152,7 +154,7 @@ pub enum Plot {
     LostStandIn,
 }
 
-/// All of it.
+/// The complete configuration of one simulation, derived from its seed.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// From which it all follows.

@@ -1,4 +1,5 @@
-//! Right after a write was acknowledged: would enough devices still have it if all power failed now?
+//! Durability check right after a write is acknowledged: verifies that enough devices would still have the write if all
+//! power failed at that moment.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
-//! The processes of a world, by name.
+//! Identifiers of the simulated processes.
 
 use std::fmt;
 
-/// A process: the same one after each of its restarts.
+/// Identity of a simulated process, which stays the same across its restarts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Process {
     /// A metadata server.

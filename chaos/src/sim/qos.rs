@@ -1,5 +1,5 @@
-//! Seeds about limits, floors and weights (rules Q1 to Q3). In some, four guests saturate one device, and their
-//! answers are counted. In others, volumes have limits while the usual faults come.
+//! Seeds that test quality of service: limits, floors and weights (rules Q1 to Q3). In some, four guests saturate one
+//! device and their throughput is measured. In others, volumes have limits while the usual faults occur.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const DEPTHS: [usize; 4] = [64, 96, 160, 12];
 const WARM_UP: Duration = Duration::from_secs(4);
 const MEASURED: Duration = Duration::from_secs(4);
 
-/// What a seed does with limits.
+/// The kind of quality-of-service test that a seed runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QosLoad {
     /// Guests saturate one device.

@@ -1,4 +1,4 @@
-//! Devices without room: what goes on all the same, and what may wait for them.
+//! Simulation of full devices: decides which I/O must continue regardless, and which may wait for free space.
 
 use super::world::{Session, World};
 use crate::checker::history::{Broken, OpKind};

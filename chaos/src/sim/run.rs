@@ -1,4 +1,5 @@
-//! One seed from start to verdict: set up, load with faults, heal, and then everything must come right.
+//! Runs one seed from start to verdict: sets up the cluster, applies load with faults, ends all faults, and checks that
+//! the cluster recovers and the history is consistent.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ const LINK_BYTES_MAX: usize = 80 << 20;
 /// Entries of the schedule at the most.
 const SCHEDULE_MAX: usize = 200_000;
 
-/// What came of a seed.
+/// Result of running one seed.
 #[derive(Clone, Debug)]
 pub struct Report {
     /// Which seed.
@@ -52,7 +53,7 @@ pub struct Report {
 /// How long a fetch may take to end, once all are well.
 const FETCHES_BOUND: Duration = Duration::from_secs(10);
 
-/// How much a world did.
+/// Statistics of one simulation.
 #[derive(Clone, Debug, Default)]
 pub struct Stats {
     /// Events.
@@ -113,7 +114,7 @@ pub fn install_panic_hook() {
     });
 }
 
-/// Which store nodes run on.
+/// The store implementation that simulated nodes use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StoreKind {
     /// Production's.
@@ -122,7 +123,7 @@ pub enum StoreKind {
     Model,
 }
 
-/// What is so whatever a seed chooses.
+/// Overrides that force certain options, regardless of what the seed would choose.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Given {
     /// The store that nodes run on.

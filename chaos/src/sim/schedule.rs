@@ -1,4 +1,4 @@
-//! Virtual time: what is to happen, in order of time and then of insertion.
+//! The simulator's event queue and virtual clock. Events are ordered by time, then by insertion order.
 
 use std::collections::BinaryHeap;
 
@@ -31,7 +31,7 @@ impl<E> Ord for Entry<E> {
     }
 }
 
-/// The events to come. Time stands still between them.
+/// Queue of future events. Virtual time jumps from one event to the next.
 pub struct Schedule<E> {
     now: Time,
     order: u64,

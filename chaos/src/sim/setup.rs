@@ -1,4 +1,4 @@
-//! What the processes of a world begin with, and what is left of them when they end.
+//! Constructs the simulated processes, and keeps the state that survives when they exit.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +44,7 @@ use super::options::Options;
 use super::process::Process;
 use super::qos::{GREEDY, QosLoad};
 
-/// What outlives processes, but for the disks.
+/// Process configuration, and all state other than disks that survives process restarts.
 pub(super) struct Setup {
     seed: u64,
     metas: u8,

@@ -1,6 +1,6 @@
-//! Seeds about size (promises 6 to 8). The volume has hundreds of times more index than its devices have memory for,
-//! and far more writes than their lists of changes reach. One fault comes at a time, so that its costs can be counted:
-//! in frames and in reads of devices, never in time.
+//! Seeds that test behaviour at scale (promises 6 to 8). The volume's index is hundreds of times larger than its
+//! devices' memory, and it has far more writes than their change lists can hold. Faults occur one at a time so that the
+//! cost of each can be measured, in frames and device reads, never in time.
 
 use std::time::Duration;
 

@@ -1,11 +1,14 @@
-//! Split holders: short plays in which an older and a newer holder of one group reach different members of it.
+//! Split holders: short scripted scenarios (*plays*) in which an older and a newer holder of one group can reach
+//! different members of it.
 //!
-//! Most rules about attachments and configurations are only needed when a write lies on one member, its holder ends,
-//! the next one hears the others, and one after that hears other members again. Random faults seldom come in that
-//! order. A play has a cast (one group, its members in a random order, and clients in the order in which they come to
-//! hold the volume) and steps that are put together by the seed: who is cut off from whom, what the guests do, when the
-//! next holder comes, and for what is waited in between. Whatever a play does can happen; it only makes it happen more
-//! often.
+//! Most rules about attachments and configurations matter only if a write has reached just one member, its holder dies,
+//! the next holder hears from the other members, and the holder after that hears from yet another subset. Random faults
+//! rarely occur in that order.
+//!
+//! A play has a cast: one group, its members in random order, and clients in the order in which they will hold the
+//! volume. The seed assembles its steps: which links are cut, what the guests do, when the next holder attaches, and
+//! what to wait for in between. A play does nothing that could not happen anyway; it only makes these sequences more
+//! likely.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -27,7 +30,7 @@ use crate::checker::history::Broken;
 /// How often it is looked whether what a play waits for has come.
 const LOOK_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Members of the group, by their place in the cast, one bit each.
+/// Bit set of a group's members, indexed by their position in the scenario's member list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Members(u8);
 
@@ -37,10 +40,10 @@ const B: Members = Members(2);
 const C: Members = Members(4);
 const A_AND_B: Members = Members(3);
 
-/// Who holds the volume, in the order in which they come: 0 is the one who holds it when the play begins.
+/// Index of a holder in the order in which they attach. 0 is the client that holds the volume when the scenario starts.
 type Holder = usize;
 
-/// Which direction is cut.
+/// The direction in which traffic between a holder and a member is blocked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Way {
     /// Requests do not arrive.
@@ -51,7 +54,7 @@ enum Way {
     Both,
 }
 
-/// What guests do on the few blocks that a play is about.
+/// The workload that guests run on the few blocks that a scenario targets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Load {
     Reads,
@@ -61,7 +64,7 @@ enum Load {
     Status,
 }
 
-/// One step of a play.
+/// One step of a split-holder scenario.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     /// The guest of a holder does this from now on.
@@ -91,7 +94,7 @@ enum Step {
     Expect(Until, Duration),
 }
 
-/// What is waited for, at the most as long as the step says.
+/// A condition that a scenario step waits for, up to the step's timeout.
 #[derive(Clone, Copy, Debug)]
 enum Until {
     /// Nothing but time.
@@ -108,7 +111,7 @@ enum Until {
     Stranded,
 }
 
-/// What a play is waiting for.
+/// State of a scenario's current wait.
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
     until: Until,
@@ -118,7 +121,7 @@ struct Waiting {
     done: u64,
 }
 
-/// A play that is under way.
+/// A split-holder scenario in progress.
 pub(super) struct Play {
     volume: usize,
     group: GroupId,

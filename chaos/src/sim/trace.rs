@@ -1,4 +1,4 @@
-//! What happened, as a hash chain that costs little, and as text where somebody reads it.
+//! The event trace of a simulation: always a cheap hash chain for checking determinism, and optionally readable text.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Write as _};
@@ -6,7 +6,7 @@ use std::fmt::{self, Write as _};
 use cairn_proto::time::Time;
 use cairn_testkit::rng::mix;
 
-/// How much of the trace is kept as text.
+/// The amount of the trace to keep as text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Keep {
     /// The hash chain alone.
@@ -19,7 +19,7 @@ pub enum Keep {
     Print,
 }
 
-/// The trace of one run.
+/// The event trace of one simulation.
 #[derive(Debug)]
 pub struct Trace {
     keep: Keep,

@@ -1,6 +1,7 @@
-//! Seeds that mix feature levels (rules U1 to U4).
+//! Seeds that simulate a rolling upgrade by mixing feature levels (rules U1 to U4).
 //!
-//! All processes run this code. An old one tells the older level, and fails when it meets a format of the new one.
+//! All processes run the current code. An "old" process reports the older level, and fails the seed if it encounters a
+//! format of the newer one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -42,7 +43,7 @@ impl Mixing {
     }
 }
 
-/// Which program runs where.
+/// The feature level that each simulated process runs, and the remaining upgrade plan.
 pub struct Levels {
     /// Whether this seed mixes levels.
     pub is_mixed: bool,

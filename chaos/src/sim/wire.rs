@@ -1,5 +1,4 @@
-//! Frames as bytes: what one process encodes, another decodes with the same codec that production uses, and a line in
-//! between may flip a bit.
+//! Encodes and decodes simulated frames with the production codec, and can flip a bit in transit.
 
 use cairn_proto::buffer::{BlockBuf, joined};
 use cairn_proto::frame::{EncodedFrame, FrameError, FrameHeader};

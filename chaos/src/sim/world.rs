@@ -1,5 +1,5 @@
-//! The world of one seed: processes, network, disks and guests on virtual time. What happens next is decided by the
-//! schedule and the seed alone.
+//! The simulator's event loop and state for one seed: processes, network, disks and guests in virtual time. Execution
+//! is fully determined by the seed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub(super) const GROWN_BLOCKS: u64 = 6;
 /// After this time a process that has ended by itself is started again.
 const EXIT_PAUSE: Duration = Duration::from_millis(500);
 
-/// An entry of the schedule.
+/// An event in the simulator's schedule.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "most events are of the large kind")]
 pub(super) enum Event {
@@ -69,7 +69,7 @@ pub(super) enum Event {
     Users(super::snapshots::Turn),
 }
 
-/// One process and what surrounds it.
+/// The simulator's state for one process: its actor if it is running, its clock, timer and freeze state.
 pub(super) struct Slot {
     pub(super) actor: Option<Actor>,
     pub(super) clock: Clock,
@@ -82,12 +82,12 @@ pub(super) struct Slot {
     timers_at_once: (Time, u32),
 }
 
-/// One volume as the world knows it.
+/// The simulator's record of one volume.
 pub(super) struct VolumeState {
     pub(super) created: Created,
 }
 
-/// How a session is.
+/// Lifecycle phase of a session, which is one client's use of one volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SessionPhase {
     Opening,
@@ -116,7 +116,36 @@ pub(super) struct Session {
     pub(super) seal_probed: Option<Generation>,
 }
 
-/// A world.
+/// One deterministic simulation of an entire cluster, on one thread in virtual time.
+///
+/// The world owns:
+/// - the `schedule` of future events, which also defines the virtual clock;
+/// - one `Slot` per process (metadata servers, nodes, repair workers, clients, operator), whose `Actor` wraps
+///   production code;
+/// - the simulated network and disks, and the `Setup` state that survives restarts;
+/// - the guests' `sessions`, and the `history` of their operations for the checker;
+/// - the fault and scenario generators, with random streams derived from the seed, and the `trace`.
+///
+/// `step` takes the next `Event`: a network arrival, a disk completion, a timer, a guest's turn, or a fault or user
+/// action. Events for a process reach its actor as an `Input`; a frozen process queues them and a dead one drops them.
+/// The actor sends through the network and returns `Output`s, such as disk operations and results. The world turns
+/// these into new events or checks them. A violated guarantee ends the run with a `Broken`.
+///
+/// `run` creates the world and calls `live`, whose phases advance it with `run_until`:
+/// 1. `set_up` starts the processes and creates the volumes.
+/// 2. `load` runs the guests while faults are injected.
+/// 3. `heal` ends the faults, and `complete` waits for all I/O to finish.
+/// 4. `read_everything` reads back all blocks in use.
+/// 5. The cluster must restore all replicas and converge, and finally the history is checked.
+///
+/// A guest's write proceeds as follows:
+/// 1. On `Event::Guest`, the guest picks an operation. The world records its invocation and delivers it to the client.
+/// 2. The client sends frames, each of which reaches a node through `Event::Net`.
+/// 3. Each node emits `Output::Disk`. After the simulated latency, `Event::Disk` completes the operation, and the node
+///    responds once the write is durable.
+/// 4. When a quorum has responded, the client emits `Output::Reply`, and the world records the result in the history.
+///
+/// The other files of `sim` add `impl World` blocks for individual faults, scenarios and checks.
 pub struct World {
     pub(super) options: Options,
     pub(super) setup: Setup,

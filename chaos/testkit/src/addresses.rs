@@ -1,8 +1,8 @@
-//! Addresses that no other test uses, whichever process it runs in.
+//! Reserves network addresses that no other test uses, even in another process.
 //!
-//! Asking the kernel for a free port is not enough: 1. A test kills a node. 2. Another test gets the node's port.
-//! 3. The node can't start again. Or its peers reach the other test's server, and trust it if the tests share a key.
-//! So each range has a lock file, and belongs to whoever holds the lock.
+//! Asking the kernel for a free port is not enough: 1. A test kills a node. 2. Another test gets the node's port. 3.
+//! The node cannot restart. Or its peers reach the other test's server, and trust it if the tests share a key. So each
+//! address range has a lock file, and belongs to the holder of the lock.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -30,7 +30,7 @@ fn lease(kind: &str, count: u32) -> (u32, File) {
     leased.unwrap_or_else(|| panic!("all {count} ranges of {kind} are locked in {}", dir.display()))
 }
 
-/// Ports on 127.0.0.1 for one `cairn dev`, until this is dropped.
+/// A range of ports on 127.0.0.1, reserved for one `cairn dev` cluster until the value is dropped.
 #[derive(Debug)]
 pub struct DevPorts {
     first: u32,
@@ -56,7 +56,7 @@ impl DevPorts {
     }
 }
 
-/// A /24 of the loopback network, until this is dropped.
+/// A /24 subnet of the loopback network, reserved until the value is dropped.
 #[derive(Debug)]
 pub struct Loopback {
     number: u32,

@@ -1,4 +1,4 @@
-//! A `cairn dev` cluster as a child process, in a directory of its own, of which nothing stays behind.
+//! Runs a `cairn dev` cluster as a child process, in a temporary directory that is removed afterwards.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
@@ -26,7 +26,7 @@ const DIR_BYTES_MAX: usize = 72;
 /// Lines of each log that are shown when a test fails.
 const LOG_TAIL_LINES: usize = 40;
 
-/// What to start.
+/// Options for starting a `cairn dev` cluster.
 #[derive(Clone, Debug)]
 pub struct DevOptions {
     /// The `cairn` program.
@@ -89,7 +89,7 @@ impl DevOptions {
     }
 }
 
-/// A cluster did not come up.
+/// Error from a `cairn dev` cluster that failed to start.
 #[derive(Debug)]
 pub struct StartError {
     /// What went wrong.
@@ -112,7 +112,8 @@ impl fmt::Display for StartError {
 
 impl std::error::Error for StartError {}
 
-/// A directory for one cluster, removed with all processes that run in it. When the owner panics, the logs are shown.
+/// Temporary directory of one cluster. Dropping it kills the cluster's processes and removes it. If the test is
+/// panicking, the logs are printed.
 #[derive(Debug)]
 pub struct DevDir {
     path: PathBuf,
@@ -217,7 +218,7 @@ fn program(options: &DevOptions) -> Command {
     command
 }
 
-/// A running cluster. Dropping it kills everything.
+/// A running `cairn dev` cluster. Dropping it kills all its processes.
 #[derive(Debug)]
 pub struct Dev {
     options: DevOptions,

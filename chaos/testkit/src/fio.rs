@@ -1,4 +1,4 @@
-//! Runs of fio, and what it reports.
+//! Runs fio and parses its report.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::process::Guarded;
 use super::tools;
 
-/// Where fio sends its I/O.
+/// The target of a fio run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Target {
     /// An NBD export, by its URI.
@@ -71,7 +71,7 @@ impl Target {
     }
 }
 
-/// One direction's figures.
+/// fio's throughput and latency results for one I/O direction.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Figures {
     /// Operations per second.
@@ -92,7 +92,7 @@ pub struct Figures {
     pub ios: u64,
 }
 
-/// What one run of fio gave.
+/// Results of one fio run.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Report {
     /// The first error number of any job; zero when all I/O succeeded and every verification matched.
@@ -113,7 +113,7 @@ pub struct FioError {
     output: String,
 }
 
-/// A run in the background.
+/// A fio process running in the background.
 #[derive(Debug)]
 pub struct Running {
     child: Guarded,

@@ -1,7 +1,8 @@
-//! Golden files: what each feature level wrote, kept in `level-N/FORMAT.txt` for all later versions to read.
+//! Golden files: samples of the encodings written at each feature level, kept in `level-N/FORMAT.txt`. All later
+//! versions must be able to read them.
 //!
-//! A file has the name of each sample, and under it indented lines of hexadecimal bytes. `*N` repeats a line. A sample
-//! without bytes states a fact, such as the number of a variant.
+//! A file lists the name of each sample, followed by indented lines of hexadecimal bytes. `*N` repeats a line. A sample
+//! without bytes records a fact, such as the number of an enum variant.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use cairn_proto::level::{FEATURE_LEVEL, Level};
 
-/// Bytes by name.
+/// Encoded samples of a format, by sample name.
 pub type Samples = BTreeMap<String, Vec<u8>>;
 
 /// A sample whose name ends so may change or go with the next level.
@@ -18,7 +19,7 @@ pub const OF_THIS_LEVEL: &str = " (this level)";
 const LINE_BYTES: usize = 48;
 const WRITE: &str = "CAIRN_REWRITE=1 cargo test --test golden";
 
-/// The golden files in a directory. Each method panics with what to do.
+/// The golden files in one directory. On a mismatch, each method panics with instructions for fixing it.
 #[derive(Clone, Debug)]
 pub struct Golden {
     /// Where they are.

@@ -1,13 +1,13 @@
-//! What Cairn's tests, `chaos live` and the benches share. It drives programs from outside, and links none of the
-//! product's servers or clients.
+//! Test utilities shared by Cairn's tests, `chaos live` and the benchmarks. The crate drives programs from outside, and
+//! links none of the product's servers or clients.
 //!
-//! | for | modules |
+//! | purpose | modules |
 //! |---|---|
 //! | any test | [`seeds`], [`rng`], [`wait`], [`tools`] |
 //! | processes | [`process`], [`addresses`], [`scrape`], [`signals`] |
 //! | clusters | [`dev`] runs `cairn dev`; [`cluster`] starts each process by its own command line |
 //! | guests | [`nbd`], [`vhost`], [`tls`], [`stamped`], [`fio`], [`machine`] and [`linux`] (QEMU) |
-//! | stores of backups | [`s3`] |
+//! | backup stores | [`s3`] |
 //! | formats | [`golden`], [`samples`] |
 //! | faults | [`inject`], [`meta_disk`], [`seccomp`] |
 

@@ -1,9 +1,9 @@
-//! A disk for a metadata server: a file behind a shim, as a loop device with ext4 on it. A power cut takes from it what
-//! was not flushed, as it does from a whole machine's disk; then the file system is mounted anew and recovers from its
-//! journal.
+//! A disk with simulated power cuts for a metadata server: ext4 on a loop device, over a file behind the
+//! fault-injecting shim. A power cut loses unflushed writes, as on a real machine's disk. The file system is then
+//! remounted and recovers from its journal.
 //!
-//! It needs root, loop devices, and the programs losetup, mount and umount of package mount, and mkfs.ext4 of
-//! e2fsprogs.
+//! Requires root, loop devices, the programs losetup, mount and umount (package mount), and mkfs.ext4 (package
+//! e2fsprogs).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use super::tools::run;
 /// Bytes of it; it takes space only as it is written.
 const BYTES: u64 = 256 << 20;
 
-/// A mounted disk. Dropping it unmounts it.
+/// A mounted ext4 disk for a metadata server, with simulated power cuts. Dropping it unmounts it.
 pub struct MetaDisk {
     shim: Shim,
     mount: PathBuf,

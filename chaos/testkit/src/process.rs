@@ -1,4 +1,5 @@
-//! Any process, by its id: kill, freeze, look at its memory, start it again as it was started.
+//! Controls arbitrary processes by pid: kills or freezes them, reads their memory use, and restarts them with their
+//! original command line.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -18,7 +19,7 @@ pub const PROGRAM_BOUND: Duration = Duration::from_secs(120);
 /// How long a process may take to be gone after SIGKILL.
 const KILL_BOUND: Duration = Duration::from_secs(20);
 
-/// How a process was started: enough to start it again.
+/// The arguments, working directory and environment of a process, sufficient to restart it.
 #[derive(Clone, Debug)]
 pub struct CommandLine {
     /// The program and its arguments.
@@ -127,7 +128,7 @@ pub fn resume(pid: i32) {
     assert!(signal(pid, Signal::CONT), "no process {pid} to resume");
 }
 
-/// What a process has in memory, in bytes.
+/// Current and peak resident memory of a process, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Resident {
     /// Now.
@@ -189,7 +190,7 @@ pub fn of_dir(dir: &Path) -> Vec<i32> {
         .collect()
 }
 
-/// A child that does not outlive its owner.
+/// A child process that is killed when the value is dropped.
 #[derive(Debug)]
 pub struct Guarded(Child);
 
@@ -223,7 +224,7 @@ impl Drop for Guarded {
     }
 }
 
-/// What a program gave: its status, and all it printed.
+/// Exit status and output of a program that has finished.
 #[derive(Debug)]
 pub struct Ran {
     /// How it ended.

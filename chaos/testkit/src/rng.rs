@@ -1,9 +1,9 @@
-//! Seeded randomness of the simulator's own: xoshiro256** (Blackman and Vigna), its state filled by SplitMix64. Part of
-//! what makes a seed replayable: it never changes, whatever crates are updated.
+//! The simulator's own seeded random number generator: xoshiro256** (Blackman and Vigna), with its state initialized by
+//! SplitMix64. It is implemented here so that seeds stay replayable when dependencies are updated.
 
 use std::time::Duration;
 
-/// A stream of numbers that depends on its seed alone.
+/// A deterministic random number generator whose output depends only on its seed.
 #[derive(Clone, Debug)]
 pub struct Rng {
     state: [u64; 4],

@@ -1,4 +1,5 @@
-//! Real S3 servers. Requests from here go through `curl`, so they share no code with Cairn's.
+//! Runs real S3 servers for tests. Requests from this module go through `curl`, so they share no code with Cairn's S3
+//! client.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -19,7 +20,7 @@ pub const SECRET: &str = "5ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e7
 
 const REGION: &str = "us-east-1";
 
-/// A server on the loopback network. Dropping it deletes all that it has.
+/// An S3 server on the loopback network. Dropping it deletes all its data.
 #[derive(Debug)]
 pub struct Server {
     process: Option<Guarded>,

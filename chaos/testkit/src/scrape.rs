@@ -1,4 +1,4 @@
-//! Metrics of a running process, as its endpoint shows them.
+//! Scrapes the Prometheus metrics of a running process.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs};

@@ -1,7 +1,8 @@
-//! The signals that ask a run to stop: it ends all that it has started, unmounts, removes its namespaces, and says so.
+//! Handles the signals that ask a test run to stop. The run then stops all its processes, unmounts its file systems,
+//! removes its namespaces, and reports that it was stopped.
 //!
-//! Children are in process groups of their own, so that a terminal's Ctrl-C reaches this program alone: what it has
-//! started must not end before it knows why.
+//! Children run in their own process groups, so that Ctrl-C in a terminal reaches only this program. They must not exit
+//! before it knows the reason.
 
 use std::sync::OnceLock;
 

@@ -1,5 +1,5 @@
-//! A part of a volume of which it is known what each block may hold: every block says its own number and the number of
-//! the write that it is from, so that a lost, stale, torn or misplaced block shows.
+//! A self-checking region of a volume. Every block contains its own number and the number of the write that produced
+//! it, so that a lost, stale, torn or misplaced block is detected.
 
 use std::io;
 
@@ -13,7 +13,7 @@ pub const SPAN_MAX: u64 = 16;
 /// The stamp of a block that reads as zeroes.
 const ZERO: u64 = 0;
 
-/// Consecutive blocks, and what they may hold.
+/// A range of consecutive blocks under test, with the writes that each block may legitimately contain.
 pub struct Stamped {
     first: u64,
     blocks: Vec<Known>,
@@ -21,7 +21,7 @@ pub struct Stamped {
     random: Rng,
 }
 
-/// What is known of one block.
+/// The writes that one block may legitimately contain.
 #[derive(Clone)]
 struct Known {
     /// The last write that was acknowledged, or seen.

@@ -10,7 +10,7 @@ use cairn_trust::rustls::{ClientConnection, StreamOwned};
 use cairn_trust::tls::{Expect, client_config, distrust_in, server_name};
 use cairn_trust::{Distrust, Identity};
 
-/// A connection whose handshake is over.
+/// A blocking client TLS connection whose handshake is complete.
 pub type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
 /// Connects to a server with one of these keys. No read waits for longer than `bound`.

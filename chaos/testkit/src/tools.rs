@@ -1,4 +1,4 @@
-//! Programs that are not part of this project and may be absent.
+//! Finds and runs external programs, which may not be installed.
 
 use std::io::Write as _;
 use std::path::PathBuf;

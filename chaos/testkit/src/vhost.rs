@@ -1,4 +1,4 @@
-//! A vhost-user-blk client without a guest: libblkio, as QEMU's tools use it.
+//! A vhost-user-blk client that needs no VM. It is built on libblkio, which QEMU's tools also use.
 
 use std::mem::MaybeUninit;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use blkio::{Blkio, Blkioq, MemoryRegion, ReqFlags};
 
-/// What to ask. The data of reads and writes is in the buffer of the request's slot.
+/// Type of a vhost-user-blk request. The data of a read or write is in the buffer of the request's slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs, reason = "the names say it")]
 pub enum Request {
@@ -16,8 +16,8 @@ pub enum Request {
     WriteZeroes,
 }
 
-/// A connection with queues, and one buffer for each *slot*. A slot has one request at a time. Dropping it closes the
-/// socket without a goodbye.
+/// A vhost-user-blk connection with its queues and one buffer per *slot*. A slot carries one request at a time.
+/// Dropping the client closes the socket without a clean shutdown.
 pub struct Client {
     queues: Vec<Blkioq>,
     blkio: Blkio,

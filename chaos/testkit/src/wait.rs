@@ -1,4 +1,4 @@
-//! Waiting for a condition, never longer than a bound.
+//! Waits for a condition, with a timeout.
 
 use std::time::{Duration, Instant};
 

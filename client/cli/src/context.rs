@@ -1,4 +1,5 @@
-//! Which cluster a command is about, and who asks. The command line goes before the environment, and that before files.
+//! Determines which cluster a command addresses and with which credential. Command-line flags take precedence over
+//! environment variables, which take precedence over files.
 
 use std::path::{Path, PathBuf};
 
@@ -11,14 +12,15 @@ use cairn_trust::{Credential, Distrust, Role};
 use crate::args::Global;
 use crate::limits::META_DEADLINE;
 
-/// Names a configuration file.
+/// Environment variable that holds the path of the configuration file.
 pub(crate) const CONFIG_VARIABLE: &str = "CAIRN_CONFIG";
-/// Names a credential file.
+/// Environment variable that holds the path of the credential file.
 pub(crate) const CREDENTIAL_VARIABLE: &str = "CAIRN_CREDENTIAL";
 
-/// Where a configuration file is looked for when none is named: what `cairn dev` makes, then the machine's.
+/// Paths searched, in order, when no configuration file is specified: the file that `cairn dev` creates, then the
+/// system-wide file.
 const DEFAULT_FILES: [&str; 2] = ["cairn-data/cairn.toml", "/etc/cairn/cairn.toml"];
-/// Where a credential is looked for when none is named, after `~/.config/cairn/credential`.
+/// Paths searched, in order, when no credential file is specified and `~/.config/cairn/credential` is not readable.
 const HOST_CREDENTIALS: [&str; 4] = [
     "/etc/cairn/meta.cairn",
     "/etc/cairn/credential",
@@ -40,41 +42,48 @@ fn load_config(path: Option<PathBuf>) -> Result<Config, Failure> {
     Ok(path.map(|path| Config::load(&path)).transpose()?.unwrap_or_default())
 }
 
-/// The configuration of a process. A process takes no file that nobody named.
+/// Loads the configuration file given by `--config` or `CAIRN_CONFIG`, or returns defaults. For server processes, which
+/// never search the default locations.
 pub(crate) fn named_config(global: &Global) -> Result<Config, Failure> {
     load_config(config_path(global))
 }
 
-/// The configuration of a command: the one that was named, else the one that is found.
+/// Loads the configuration for an administration command: the file given by `--config` or `CAIRN_CONFIG`, otherwise the
+/// first of `DEFAULT_FILES` that exists.
 pub(crate) fn command_config(global: &Global) -> Result<Config, Failure> {
     if let Some(path) = config_path(global) {
         return load_config(Some(path));
     }
     let mut found = load_config(DEFAULT_FILES.iter().map(PathBuf::from).find(|path| path.exists()))?;
-    // The file that happens to lie here may be about another cluster than the credential.
+    // A file found by searching may describe a different cluster than the explicitly given credential, so ignore its
+    // server addresses.
     if credential_path(global, &Config::default()).is_some() {
         found.cluster.meta.clear();
     }
     Ok(found)
 }
 
-/// The credential file that was named, if any.
+/// Returns the credential path given by `--credential`, `CAIRN_CREDENTIAL` or the configuration, in that order of
+/// precedence.
 pub(crate) fn credential_path(global: &Global, config: &Config) -> Option<PathBuf> {
     let named = global.credential.clone().or_else(|| variable(CREDENTIAL_VARIABLE));
     named.or_else(|| config.cluster.credential.clone())
 }
 
-/// A credential, and where it was found.
+/// A loaded credential together with the path of its file.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {
     pub(crate) path: PathBuf,
-    /// With the addresses of `--meta` or the configuration, if these name any.
+    /// The loaded credential. Its metadata server addresses are overridden by `--meta` or the configuration, if either
+    /// lists any.
     pub(crate) credential: Credential,
-    /// Whether the addresses are those of the file.
+    /// True if the metadata server addresses in `credential` come from the credential file, and not from `--meta`, the
+    /// configuration or the state directory.
     pub(crate) has_own_addresses: bool,
 }
 
-/// Finds and reads the credential.
+/// Locates and loads the credential file, and applies any override of the metadata server addresses. Fails if no
+/// address is known.
 pub(crate) fn credential(global: &Global, config: &Config) -> Result<Found, Failure> {
     let (path, mut credential) = match credential_path(global, config) {
         Some(path) => (path.clone(), Credential::load(path)?),
@@ -113,24 +122,28 @@ fn first_readable<'a>(paths: impl Iterator<Item = &'a Path>) -> Result<(PathBuf,
         .hint("`cairn dev` starts a cluster here, which --config DIR/cairn.toml names. `cairn meta init` creates one."))
 }
 
-/// A client for a command. The owner of the cluster key acts as an operator.
+/// Creates a metadata client for an administration command. If `credential` contains the cluster key, the client
+/// authenticates with a self-issued operator certificate.
 pub(crate) fn client_of(credential: &Credential) -> MetaClient {
     MetaClient::of(credential.self_made(Role::Operator).as_ref().unwrap_or(credential))
 }
 
-/// A client of the cluster that a command is about, with a timeout.
+/// Creates a metadata client for the cluster selected by the global options, with `META_DEADLINE` as its request
+/// deadline.
 pub(crate) fn meta_client(global: &Global) -> Result<MetaClient, Failure> {
     let found = credential(global, &command_config(global)?)?;
     Ok(client_of(&found.credential).with_deadline(META_DEADLINE))
 }
 
-/// What the jobs of a command need.
+/// Builds the `Ops` context (metadata client, credential, keys and progress reporting) for volume operations such as
+/// copy, import and snapshot.
 pub(crate) fn ops(global: &Global) -> Result<Ops, Failure> {
     let config = command_config(global)?;
     let credential = credential(global, &config)?.credential;
     Ok(Ops {
         meta: client_of(&credential).with_deadline(META_DEADLINE),
-        // The own key of a metadata host may have no role that attaches volumes.
+        // A metadata host's own credential may lack a role that can attach volumes, so use a self-issued operator
+        // certificate if possible.
         credential: credential.self_made(Role::Operator).unwrap_or(credential),
         keys: config.keks(),
         host: crate::serve::host_name(),

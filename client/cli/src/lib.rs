@@ -1,3 +1,4 @@
-//! The configuration file of the `cairn` command, for the command itself and for tools that write such files.
+//! Library that exposes the configuration file format of the `cairn` command, for the command itself and for tools that
+//! generate such files.
 
 pub mod config;

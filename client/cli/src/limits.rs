@@ -1,4 +1,4 @@
-//! Every bound of the command, in one place.
+//! All timeouts, polling intervals and size limits of the `cairn` command.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use cairn_client::driver::limits::{DRAIN_DEADLINE, RELEASE_DEADLINE};
 use cairn_meta::limits::{FIRST_REPORTS_MS, MEMBER_SILENCE_MS, MOVERS_KNOWN_MS, NODE_SILENCE_MS};
 use cairn_proto::units::ByteSize;
 
-/// How long a command waits for the metadata servers in all.
+/// Total time that a command waits for a response from the metadata servers, including retries.
 pub(crate) const META_DEADLINE: Duration = Duration::from_secs(7);
-// A new leader answers "try again" until it knows who is there, and a command must outlast that. Its last attempt may
-// come a second before its deadline.
+// A new leader responds "try again" until it has learned which processes are alive, and a command's deadline must
+// outlast that period. The command's last attempt may come a second before its deadline.
 const _: () = {
     let last_attempt_ms = META_DEADLINE.as_millis() as u64 - 1000;
     assert!(last_attempt_ms > MOVERS_KNOWN_MS);
@@ -17,149 +17,165 @@ const _: () = {
     assert!(last_attempt_ms > FIRST_REPORTS_MS);
     assert!(last_attempt_ms > MEMBER_SILENCE_MS);
 };
-/// How long a command waits for a mover to read a page of a store.
+/// Time that a command waits for a mover to read one page of a backup store's listing.
 pub(crate) const STORE_DEADLINE: Duration = Duration::from_secs(120);
-/// How long `backup create` waits for its snapshots.
+/// Time that `cairn backup create` waits for the snapshots that the backup needs.
 pub(crate) const BACKUP_SNAPSHOT_BOUND: Duration = Duration::from_secs(120);
-/// How often a command asks how its job is.
+/// Interval at which a command polls the status of a backup job.
 pub(crate) const JOB_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long it goes on asking while the metadata servers are away.
+/// Time for which a command that watches a backup job keeps retrying while the metadata servers are unreachable.
 pub(crate) const JOB_WATCH_DEADLINE: Duration = Duration::from_secs(300);
-/// How long it waits for a mover without a word.
+/// Time that a command waits for a mover before it prints why its backup job is waiting. Also limits the wait for the
+/// mover to detach a restored volume.
 pub(crate) const JOB_QUIET_BOUND: Duration = Duration::from_secs(10);
-/// How long an export waits for the answer to a report. It must find a new leader before that takes it for down.
+/// Timeout for an export's heartbeat report to the metadata leader. Short, so that the export finds a new leader before
+/// that leader marks it as down.
 pub(crate) const EXPORT_REPORT_DEADLINE: Duration = Duration::from_secs(2);
-/// How long `cairn serve export --replace` waits for the last volume. `TimeoutStartSec` of the units is longer.
+/// Time that `cairn serve export --replace` waits for all volumes to be handed over to the new process. The systemd
+/// units' `TimeoutStartSec` is longer.
 pub(crate) const REPLACE_BOUND: Duration = Duration::from_secs(300);
-/// The `WatchdogSec` that the new export assumes. systemd tells the real one only to a service's first process.
+/// systemd `WatchdogSec` value that a replacement export process assumes. systemd passes the real value only to a
+/// service's first process.
 pub(crate) const REPLACE_WATCHDOG: Duration = Duration::from_secs(5);
-/// How long `cairn support-bundle` waits for one server.
+/// Time that `cairn support-bundle` waits for one server's diagnostics.
 pub(crate) const DIAGNOSTICS_DEADLINE: Duration = Duration::from_millis(2 * cairn_api::limits::DIAGNOSTICS_WAIT_MS);
-/// Servers that it asks at a time.
+/// Maximum number of servers that `cairn support-bundle` queries concurrently.
 pub(crate) const COLLECTED_AT_ONCE_MAX: usize = 32;
-/// Bytes that it takes from one server, unpacked.
+/// Maximum uncompressed size of one server's diagnostics in a support bundle, in bytes.
 pub(crate) const DIAGNOSTICS_UNPACKED_BYTES_MAX: u64 = 16 << 20;
-/// Bytes of its log that a server keeps for that.
+/// Maximum number of bytes of recent log output that a server keeps in memory for support bundles.
 pub(crate) const RECENT_LOG_BYTES_MAX: usize = 256 << 10;
-/// How long a command waits while the cluster's health is not known yet: an election, and the new leader's 5 s.
+/// Time that a command waits for the cluster's health to become known. Covers a leader election plus the 5 s that a new
+/// leader needs to collect reports.
 pub(crate) const KNOWN_BOUND: Duration = Duration::from_secs(12);
-/// How long `cairn device locate` waits for the node's answer. That takes two heartbeats.
+/// Time that `cairn device locate` waits for the storage node to respond, which takes two heartbeats.
 pub(crate) const LOCATE_BOUND: Duration = Duration::from_secs(10);
-/// How often these commands ask again.
+/// Polling interval of commands that wait for the cluster, such as `cairn status --check`, `cairn device locate` and
+/// `cairn setup`.
 pub(crate) const ASK_INTERVAL: Duration = Duration::from_millis(250);
-/// The lowest rate of background work, in bytes a second, beside none.
+/// Lowest nonzero rate allowed for scrubbing and compaction, in bytes per second. A rate of 0 disables the work.
 pub(crate) const RATE_MIN: ByteSize = ByteSize(64 << 10);
-/// The longest time between two scrubs of a device.
+/// Maximum allowed value of `scrub_interval`, the time between two scrubs of a device.
 pub(crate) const SCRUB_INTERVAL_MAX: Duration = Duration::from_secs(3650 * 86_400);
-/// The longest `busy_poll`.
+/// Upper limit for the `busy_poll` setting, the time that a thread spins for new work before it sleeps.
 pub(crate) const BUSY_POLL_MAX: Duration = Duration::from_millis(65);
-/// Storage nodes that `cairn dev` starts at the most.
+/// Maximum number of storage nodes that `cairn dev` starts.
 pub(crate) const DEV_NODES_MAX: i64 = 32;
-/// The `memory` of all nodes of `cairn dev` together, unless told otherwise.
+/// Default memory budget (`memory` setting) of all storage nodes of `cairn dev` combined.
 pub(crate) const DEV_MEMORY: ByteSize = ByteSize(512 << 20);
-/// Metadata servers that `cairn dev` starts at the most.
+/// Maximum number of metadata servers that `cairn dev` starts.
 pub(crate) const DEV_METAS_MAX: u32 = 5;
-/// How long a process may take to stop in good order. `cairn dev` waits longer than this before it kills.
+/// Time that a server process may take to shut down gracefully. `cairn dev` waits longer than this before it kills a
+/// process.
 pub(crate) const SHUTDOWN_BOUND: Duration = Duration::from_secs(8);
-/// How often `cairn upgrade wait` asks.
+/// Interval at which `cairn upgrade wait` retries reserving a host's restart.
 pub(crate) const RESTART_POLL: Duration = Duration::from_millis(500);
-/// Connections that wait until the CSI plugin accepts them.
+/// Listen backlog of the CSI plugin's Unix socket.
 pub(crate) const CSI_BACKLOG: u32 = 1024;
-/// How often a server looks at its threads within the time of systemd's watchdog.
+/// Number of times per systemd watchdog period that a server checks that its threads are making progress.
 pub(crate) const WATCHDOG_LOOKS: u32 = 8;
-/// How long a host that shuts down looks for a leader.
+/// Time for which a host that is shutting down tries to reach a metadata leader before concluding that the cluster has
+/// stopped.
 pub(crate) const LINGER_LEADERLESS: Duration = Duration::from_secs(15);
-/// The shortest and the longest pause before it asks the leader again.
+/// Minimum and maximum delay between the requests in which `cairn serve linger` asks the metadata leader whether this
+/// host may stop.
 pub(crate) const LINGER_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
-/// The pause is so many times as long as the answer took, so that many hosts do not keep the leader busy.
+/// `cairn serve linger` waits this multiple of the last response time between requests, so that many hosts together do
+/// not overload the metadata leader.
 pub(crate) const LINGER_PAUSE_FACTOR: u32 = 10;
-/// What is read of a file with the addresses of the metadata servers.
+/// Maximum number of bytes read from a `members` file, which caches the metadata servers' addresses.
 pub(crate) const MEMBERS_FILE_BYTES_MAX: u64 = 4096;
-/// How long `cairn setup` waits until the cluster hears the host.
+/// Time that `cairn setup` waits for the cluster to report the host's services as up.
 pub(crate) const SETUP_BOUND: Duration = Duration::from_secs(120);
-/// The longest name of a host. With `-export` it must be the name of a credential.
+/// Maximum length of a host name, in bytes. With the suffix `-export`, the name must still be a valid credential name.
 pub(crate) const HOST_NAME_BYTES_MAX: usize = 57;
-/// How far the clock of a host may be off.
+/// Maximum clock difference between a host and the cluster that `cairn setup` and `cairn doctor` accept, in
+/// milliseconds.
 pub(crate) const CLOCK_OFF_MS_MAX: u64 = 1000;
-/// What a host needs free for metadata, backups and logs.
+/// Minimum free disk space that a host needs for metadata, metadata backups and logs.
 pub(crate) const STATE_FREE_MIN: ByteSize = ByteSize(2 << 30);
-/// A tenth of the index of a TiB that was written in large requests.
+/// Minimum index memory per TiB of device capacity that `cairn setup` requires: a tenth of the index size of one TiB
+/// written in large requests.
 pub(crate) const INDEX_MIN_PER_TIB: ByteSize = ByteSize(150 << 20);
-/// What a node needs beside its indexes: once, and for each device.
+/// Memory that a storage node needs in addition to its indexes, as (fixed amount, amount per device).
 pub(crate) const NODE_MEMORY_BESIDE: (ByteSize, ByteSize) = (ByteSize(64 << 20), ByteSize(192 << 20));
-/// Threads of a process's control plane. The data paths have threads of their own.
+/// Number of Tokio worker threads for a server's control plane. The data paths have their own threads.
 pub(crate) const WORKER_THREADS: usize = 2;
-/// How long `cairn dev` waits for processes that it asked to stop before it kills them.
+/// Time that `cairn dev` waits after SIGTERM before it kills a child process.
 pub(crate) const STOP_BOUND: Duration = Duration::from_secs(9);
-/// How long `cairn dev` waits for its mover, once the volumes are ready.
+/// Time that `cairn dev` waits for its mover to come up, once the volumes are ready.
 pub(crate) const MOVER_START_BOUND: Duration = Duration::from_secs(20);
-/// How long `cairn doctor` waits for a store.
+/// Time that `cairn doctor` waits for a backup store to open.
 pub(crate) const STORE_CHECK_BOUND: Duration = Duration::from_secs(20);
-/// How long a killed process may take to be gone.
+/// Time to wait for a process to exit after SIGKILL.
 pub(crate) const KILL_BOUND: Duration = Duration::from_secs(5);
-/// How long a cluster may take from its start until its volumes can be used.
+/// Time that a `cairn dev` cluster may take from its start until its volumes are usable.
 pub(crate) const START_BOUND: Duration = Duration::from_secs(60);
-/// How often `cairn dev` looks whether what it waits for has come.
+/// General polling interval for short local waits, such as `cairn dev` waiting for the cluster to start or stop.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long `meta recover` waits for each old server to say that it still leads.
+/// Time that `cairn meta recover` waits for each old metadata server when checking whether the cluster still has a
+/// leader.
 pub(crate) const RECOVERY_ASK_DEADLINE: Duration = Duration::from_secs(2);
-/// The pause between two looks at a recovery.
+/// Interval between polls of a metadata recovery's status.
 pub(crate) const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a server may take to go through all volumes of a recovery.
+/// Time to wait for a metadata server that is busy processing all volumes of a recovery.
 pub(crate) const RECOVERY_PATIENCE: Duration = Duration::from_secs(600);
-/// The pause before a process that died is started again: the first, and the longest.
+/// Initial and maximum backoff delay before `cairn dev` restarts a process that has died.
 pub(crate) const RESTART_PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
-/// A process that ran this long before it died is started again without a longer pause.
+/// Uptime after which `cairn dev` resets a process's restart backoff to the initial delay.
 pub(crate) const RESTART_CALM: Duration = Duration::from_secs(60);
-/// The longest directory in which `cairn dev` keeps its sockets. A socket's path has at most 107 bytes, so this leaves
-/// room for `/vhost/NAME.sock` with a name of 20 bytes.
+/// Maximum length, in bytes, of the directory path in which `cairn dev` keeps its sockets. A Unix socket path has at
+/// most 107 bytes, so this leaves space for `/vhost/NAME.sock` with a 20-byte name.
 pub(crate) const SOCKET_DIR_BYTES_MAX: usize = 75;
-/// Ports that `cairn dev` chooses from.
+/// Range of TCP ports from which `cairn dev` picks ports for its processes.
 pub(crate) const PORTS: std::ops::Range<u16> = 20_000..32_000;
-/// Ports that are tried before one is found.
+/// Maximum number of ports that `cairn dev` tries when looking for a free one.
 pub(crate) const PORT_ATTEMPTS_MAX: u32 = 2000;
-/// A log that is longer than this at the start of its process is put aside as `*.log.old`.
+/// Size above which `cairn dev` rotates a process's log to `*.log.old` when it starts the process.
 pub(crate) const LOG_BYTES_MAX: u64 = 64 << 20;
-/// Lines of a log that are shown when its process dies during the start.
+/// Number of trailing log lines that `cairn dev` shows when a process dies during startup.
 pub(crate) const LOG_TAIL_LINES: usize = 8;
-/// Bytes at the end of a log that those lines are looked for in.
+/// Number of bytes read from the end of a log file to find its last `LOG_TAIL_LINES` lines.
 pub(crate) const LOG_TAIL_BYTES: u64 = 16 << 10;
 
 const _: () = assert!(SHUTDOWN_BOUND.as_millis() < STOP_BOUND.as_millis());
-// An operation that never ends does not keep an export from releasing its other volumes, whose next holders would else
-// wait until the read grants have run out.
+// A stuck operation must not keep an export from releasing its other volumes at shutdown. Otherwise their next holders
+// would have to wait for the read grants to expire.
 const _: () = assert!(DRAIN_DEADLINE.as_millis() + RELEASE_DEADLINE.as_millis() < SHUTDOWN_BOUND.as_millis());
-/// Volumes whose first read is under way at the same time. After a crash each waits a second for read grants to end.
+/// Maximum number of volumes that `cairn dev` test-reads concurrently at startup. After a crash, each read waits a
+/// second for old read grants to expire.
 pub(crate) const PROBES_MAX: usize = 256;
-/// How often `cairn dev --foreground-logs` looks for new lines.
+/// Interval at which `cairn dev --foreground-logs` polls the log files for new lines.
 pub(crate) const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
-/// How often `cairn dev` looks for a request to add nodes.
+/// Interval at which a running `cairn dev` checks for a request to add storage nodes.
 pub(crate) const GROWTH_INTERVAL: Duration = Duration::from_millis(250);
-/// How often `cairn events --follow` asks.
+/// Interval at which `cairn events --follow` polls for new events.
 pub(crate) const EVENTS_INTERVAL: Duration = Duration::from_secs(1);
-/// Events that are shown unless told otherwise.
+/// Default number of events that `cairn events` shows.
 pub(crate) const EVENTS_SHOWN: u32 = 50;
-/// Clients that `cairn status` shows to people at the most.
+/// Maximum number of clients listed in the text output of `cairn status`.
 pub(crate) const CLIENTS_SHOWN_MAX: usize = 16;
-/// Repairs that `cairn status` shows to people at the most.
+/// Maximum number of repairs listed in the text output of `cairn status`.
 pub(crate) const REPAIRS_SHOWN_MAX: usize = 20;
-/// How often `cairn top` asks.
+/// Refresh interval of `cairn top`.
 pub(crate) const TOP_INTERVAL: Duration = Duration::from_secs(1);
-/// How often it looks for a key.
+/// Interval at which `cairn top` polls for key presses.
 pub(crate) const TOP_KEY_INTERVAL: Duration = Duration::from_millis(50);
-/// How often `cairn dev` says what it waits for.
+/// Interval at which `cairn dev` reports what it is waiting for during startup.
 pub(crate) const TIMEOUT_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a command waits for a device or volume that is in use. Its user may just be ending.
+/// Time that a command waits for a local device that is in use, since the process that holds it may be about to exit.
 pub(crate) const IN_USE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a long command says how far it is, if there is no terminal.
+/// Interval between the progress lines of a long-running command when stderr is not a terminal.
 pub(crate) const PROGRESS_INTERVAL_LOG: Duration = Duration::from_secs(10);
 
-/// How often a process reads its credential file.
+/// Interval at which a server process re-reads its credential file.
 pub(crate) const CREDENTIAL_INTERVAL: Duration = Duration::from_secs(5);
-/// How often `cairn access rotate-root --finish` asks who is missing.
+/// Interval at which `cairn access rotate-root --finish` polls for the principals that the rotation is still waiting
+/// for.
 pub(crate) const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The shortest and the longest pause between two looks of `cairn dev` for volumes without a vhost-user socket.
+/// Minimum and maximum delay between the scans in which `cairn dev` looks for volumes without a vhost-user socket.
 pub(crate) const SOCKETS_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
-/// The pause is so many times as long as the last look took, so that many volumes keep no CPU busy.
+/// `cairn dev` waits this multiple of the last volume listing's duration before the next listing, to limit CPU use when
+/// there are many volumes.
 pub(crate) const SOCKETS_PAUSE_FACTOR: u32 = 50;

@@ -1,7 +1,8 @@
-//! The `cairn` command: every process of a cluster, and everything that asks about one, in one program.
+//! The `cairn` binary, which contains every server process of a cluster and all administration commands.
 //!
-//! Reading order: `args` (what can be written), `output` (what comes back), `context` (which cluster is
-//! meant), `commands` (asking), `serve` (running one part), `dev` (running all of it).
+//! Suggested reading order: `args` (command-line syntax), `output` (results and errors), `context` (selecting the
+//! cluster and credential), `commands` (administration commands), `serve` (running one server process), `dev` (running
+//! a whole development cluster).
 #![allow(
     clippy::disallowed_methods,
     reason = "the program is the edge: clocks and waiting are its business, the cores below take time as an argument"
@@ -27,7 +28,7 @@ use cairn_ops::Failure;
 use clap::Parser as _;
 use serve::args::ServeCommand;
 
-/// What `--version` prints. A build with planted bugs says so.
+/// Version string printed by `--version`. Marked `CANARY` in test builds that contain deliberately planted bugs.
 pub(crate) const VERSION: &str = if cairn_client::planted::BUILT_IN {
     concat!(
         env!("CAIRN_VERSION"),
@@ -38,7 +39,8 @@ pub(crate) const VERSION: &str = if cairn_client::planted::BUILT_IN {
 };
 
 fn main() -> ExitCode {
-    // Usage errors end here, with code 2. A server needs its flags again at each SIGHUP.
+    // On a usage error, `parse` exits with code 2. The result is leaked because servers need their flags again on every
+    // SIGHUP.
     let cli: &'static Cli = Box::leak(Box::new(Cli::parse()));
     hide_memory();
     let program = cairn_api::Program {
@@ -61,10 +63,11 @@ fn main() -> ExitCode {
     }
 }
 
-/// Keeps keys out of core files, and away from debuggers of the same user.
+/// Marks the process as non-dumpable, to keep keys out of core files and away from debuggers run by the same user.
+/// `CAIRN_DUMPABLE=1` disables this.
 fn hide_memory() {
     if std::env::var_os("CAIRN_DUMPABLE").is_none_or(|value| value != "1") {
-        // Only a sandbox refuses this, and then the sandbox decides.
+        // This call fails only in a sandbox, in which case the sandbox's policy applies.
         let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
     }
 }

@@ -1,7 +1,10 @@
-//! Where servers have last seen the metadata servers: the files `SERVICE/members` below `state_dir`.
+//! Caches the last known addresses of the metadata servers in the files `SERVICE/members` under `state_dir`.
 //!
-//! *Why:* 1. The first host's credentials list only its own metadata server, and its services can't change these files.
-//! 2. That server breaks. 3. Node and export restart, and find no cluster. An address is only a hint: TLS checks it.
+//! The cache prevents this failure: 1. The first host's credential files list only its own metadata server, and its
+//! services cannot modify these files. 2. That server breaks. 3. The node and the export restart and cannot find the
+//! cluster.
+//!
+//! A cached address is only a hint: TLS still authenticates the server.
 
 use std::io::{self, Read as _};
 use std::path::Path;
@@ -14,7 +17,8 @@ use rustix::fs::{Mode, OFlags};
 use crate::args::host_port;
 use crate::limits::MEMBERS_FILE_BYTES_MAX;
 
-/// Root reads what a service has written, so this follows no link and waits for no pipe.
+/// Reads a `members` file without following symbolic links or blocking on a pipe, because root may be reading a file
+/// that an unprivileged service wrote.
 fn read(path: &Path) -> io::Result<String> {
     let file = rustix::fs::open(
         path,
@@ -24,7 +28,7 @@ fn read(path: &Path) -> io::Result<String> {
     io::read_to_string(std::fs::File::from(file).take(MEMBERS_FILE_BYTES_MAX))
 }
 
-/// Writes the client's addresses, if they have changed.
+/// Saves the metadata server addresses known to `client` in the `members` file of `service`, if they have changed.
 pub(crate) fn remember(state_dir: &Path, service: &str, client: &MetaClient) -> io::Result<()> {
     let (path, mut addresses) = (state_dir.join(service).join("members"), client.endpoints());
     addresses.sort();
@@ -35,7 +39,8 @@ pub(crate) fn remember(state_dir: &Path, service: &str, client: &MetaClient) -> 
     }
 }
 
-/// Adds the addresses of all such files that this user can read.
+/// Adds the cached metadata server addresses from every readable `members` file under `state_dir` to `credential`.
+/// Ignores files of other clusters.
 pub(crate) fn recall(state_dir: &Path, credential: &mut Credential) {
     for service in ["meta", "node", "export", "block", "mover"] {
         let text = read(&state_dir.join(service).join("members")).unwrap_or_default();

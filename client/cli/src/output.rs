@@ -1,6 +1,6 @@
-//! Standard output: tables for people, JSON for programs. Standard error: what is said beside that.
+//! Output helpers: text tables or JSON on stdout, and status messages and prompts on stderr.
 //!
-//! All of it is escaped here, because a tenant, a node or a file may have chosen a part of any text.
+//! All output is escaped here, because any text may contain parts chosen by a tenant, a node or a file.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write as _};
@@ -9,18 +9,18 @@ use cairn_api::FreeText;
 use cairn_ops::Failure;
 use serde::Serialize;
 
-/// Columns of text, as wide as their longest entry.
+/// Text table in which each column is as wide as its longest cell.
 #[derive(Clone, Debug)]
 pub(crate) struct Table {
     rows: Vec<Vec<String>>,
     right: Vec<usize>,
 }
 
-/// Between two columns.
+/// Number of spaces between two table columns.
 const GAP: usize = 2;
 
 impl Table {
-    /// A table with these headings.
+    /// Creates a table whose first row is `headings`.
     pub(crate) fn new(headings: &[&str]) -> Table {
         Table {
             rows: vec![headings.iter().map(ToString::to_string).collect()],
@@ -28,7 +28,7 @@ impl Table {
         }
     }
 
-    /// Pairs of a name and a value, without headings.
+    /// Creates a table without a heading row, for name/value pairs.
     pub(crate) fn pairs() -> Table {
         Table {
             rows: Vec::new(),
@@ -36,19 +36,19 @@ impl Table {
         }
     }
 
-    /// Numbers are easier to compare when they end at the same place.
+    /// Right-aligns the columns with the given indexes, which makes numbers easier to compare.
     pub(crate) fn right(mut self, columns: &[usize]) -> Table {
         self.right = columns.to_vec();
         self
     }
 
-    /// Adds a row.
+    /// Appends a row, escaping control characters in its cells.
     pub(crate) fn row<I: IntoIterator<Item = S>, S: Into<String>>(&mut self, cells: I) {
         self.rows
             .push(cells.into_iter().map(|cell| FreeText(&cell.into()).escaped()).collect());
     }
 
-    /// The text, each line ended.
+    /// Renders the table as text, with a newline after every row.
     pub(crate) fn render(&self) -> String {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let width = |column: usize| {
@@ -77,7 +77,7 @@ impl Table {
     }
 }
 
-/// Writes to standard output at once. A reader that has gone away (`| head`) is no failure.
+/// Writes escaped `text` to stdout and flushes. A broken pipe (as with `| head`) is not an error.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out
@@ -91,18 +91,18 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Writes a line to standard error. Whether anybody listens does not matter.
+/// Writes an escaped line to stderr, ignoring write errors.
 pub(crate) fn say(line: impl Display) {
     let _ = writeln!(io::stderr(), "{}", FreeText(&line.to_string()).escaped());
 }
 
-/// Writes it as JSON, in one document.
+/// Prints `value` to stdout as one pretty-printed JSON document.
 pub(crate) fn print_json<T: Serialize>(value: &T) -> Result<(), Failure> {
     let text = serde_json::to_string_pretty(value).expect("what is printed has string keys only");
     print(&format!("{text}\n"))
 }
 
-/// A message of the API, and some keys that only the command knows.
+/// JSON output that merges an API response (`message`) and extra keys supplied by the command (`more`) into one object.
 #[derive(Serialize)]
 pub(crate) struct With<M> {
     #[serde(flatten)]
@@ -111,7 +111,7 @@ pub(crate) struct With<M> {
     pub(crate) more: serde_json::Value,
 }
 
-/// The keys of a document, one line for each object.
+/// Test helper that lists the JSON keys of `value`, with one line per nested object.
 #[cfg(test)]
 pub(crate) fn keys(value: &impl Serialize) -> String {
     let value = serde_json::to_value(value).expect("it is JSON");
@@ -123,12 +123,13 @@ pub(crate) fn keys(value: &impl Serialize) -> String {
     format!("{own}\n{}", String::from_iter(object.values().map(keys)))
 }
 
-/// Either, as the caller asked.
+/// Prints `value` as JSON if `json` is set, otherwise the human-readable result of `text`.
 pub(crate) fn show<T: Serialize>(json: bool, value: &T, text: impl FnOnce() -> String) -> Result<(), Failure> {
     if json { print_json(value) } else { print(&text()) }
 }
 
-/// Asks before something that can't be undone. `yes` is the flag that answers in advance.
+/// Prompts the user to confirm an irreversible action, unless `yes` (`--yes`) is set. Fails if the user declines or
+/// stdin is not a terminal.
 pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     use cairn_ops::Kind;
     if yes {
@@ -150,7 +151,7 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     }
 }
 
-/// `1 node`, `2 nodes`.
+/// Formats `number` with the noun `one`, pluralised as needed: `1 node`, `2 nodes`.
 pub(crate) fn count(number: u64, one: &str) -> String {
     if number == 1 {
         format!("1 {one}")

@@ -1,4 +1,5 @@
-//! Who gets in. All of this runs within the bounds of an unauthenticated peer.
+//! Authentication for the console: sign-in, sessions, and `Host` and `Origin` checks. All of this runs under the
+//! resource limits that apply to unauthenticated peers.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -18,21 +19,21 @@ use crate::limits::{ANSWER_TIMEOUT, SESSION_LIFETIME, SESSIONS_MAX};
 use crate::params::Params;
 use crate::{Tls, layout, lock};
 
-/// How a browser proves that it may use the console.
+/// Method by which a browser authenticates to the console.
 pub enum SignIn {
-    /// On loopback, by an address that works once. The function shows each new address to the user.
+    /// Sign-in with a single-use URL, on loopback only. The callback shows each new URL to the user.
     Once(fn(&str)),
-    /// Over TLS, by a token that a team shares.
+    /// Sign-in over TLS, with a token that a team shares.
     Team(Tls, TokenHash),
 }
 
 pub(crate) struct Auth {
     sign_in: SignIn,
     address: SocketAddr,
-    /// The directory of all pages, and the path of the cookie. On loopback it is a secret.
+    /// URL path prefix of all pages, also used as the session cookie's `Path`. On loopback it is a random secret.
     ///
-    /// *Why:* 1. Another user of the host listens on a port of 127.0.0.1. 2. The operator opens that page. 3. The
-    /// browser sends the cookie, because cookies know no ports.
+    /// The secret path prevents this attack: 1. Another user of the host listens on a port of 127.0.0.1. 2. The
+    /// operator opens that page. 3. The browser sends the session cookie, because cookies are not scoped by port.
     base: String,
     token: Mutex<TokenHash>,
     sessions: Mutex<VecDeque<(TokenHash, Instant)>>,
@@ -78,7 +79,8 @@ impl Auth {
         if self.is_team() { "__Host-cairn=" } else { "cairn=" }
     }
 
-    /// Refuses what the page of another site has made the browser send.
+    /// Rejects requests that another site made the browser send (CSRF, DNS rebinding), by checking the `Host` and
+    /// `Origin` headers.
     fn check_site(&self, request: &Request) -> Result<(), &'static str> {
         let host = header(request.headers(), "host").unwrap_or_default();
         let scheme = match &self.sign_in {
@@ -136,7 +138,8 @@ impl Auth {
             } @else {
                 p { "Open the newest address in the terminal where the console runs. Each address works once." }
             }
-            // A link from another site comes without the cookie.
+            // The browser omits the `SameSite=Strict` cookie when following a link from another site, so offer a
+            // same-site link.
             @if !was_wrong { p.dim { "Signed in already? " a href="" { "Continue" } } }
         })
     }
@@ -171,7 +174,7 @@ impl Policy for Auth {
                     Redirect::to("/").into_response()
                 }
                 (Some(_), _) => return Ok(request),
-                // A token that lasts must not get into a browser's history.
+                // Do not accept the long-lived team token in the URL, where it would end up in the browser's history.
                 (None, _) if self.is_team() => self.ask_for_token(false),
                 (None, _) => self.open_session(Params::of_query(request.uri()).get("token"), from),
             },

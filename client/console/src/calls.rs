@@ -1,4 +1,4 @@
-//! The questions that pages ask the admin API.
+//! The admin API queries that console pages use. Responses go through the shared cache in `source`.
 
 use std::collections::BTreeMap;
 
@@ -9,18 +9,19 @@ use cairn_ops::{Failure, Kind};
 use crate::limits::{DEVICE_LOADS_MAX, LISTED_MAX, VOLUMES_MAX};
 use crate::source::{Known, Visit};
 
-/// What lists need of a volume. The whole message is several times larger.
+/// The fields of a volume that list pages need. Kept instead of the full `Volume` message, which is several times
+/// larger.
 pub(crate) struct Row {
     pub(crate) id: u64,
     pub(crate) name: String,
     pub(crate) size_bytes: u64,
     pub(crate) used_bytes: Option<u64>,
     pub(crate) limits: Option<Box<Limits>>,
-    /// The volume and the layer of the snapshot that it is a clone of.
+    /// If the volume is a clone, the volume id and layer number of the snapshot that it was cloned from.
     pub(crate) origin: Option<(u64, u32)>,
     pub(crate) is_attached: bool,
     pub(crate) is_encrypted: bool,
-    /// Whether each group keeps a majority and its write quorum without any one host.
+    /// Whether every replica group of the volume keeps a majority and its write quorum if any single host fails.
     pub(crate) survives_a_host: bool,
 }
 
@@ -40,15 +41,16 @@ impl From<Volume> for Row {
     }
 }
 
-/// Volumes by name.
+/// A list of volumes sorted by name. `more` is true if the list is truncated.
 pub(crate) struct Rows {
     pub(crate) rows: Vec<Row>,
     pub(crate) more: bool,
 }
 
-/// The status of the leader. That of another server would replace what is known by zeroes.
+/// Fetches the cluster status from the metadata leader. Fails rather than returning a follower's status, which would
+/// overwrite the cached values with zeroes.
 pub(crate) async fn status(meta: MetaClient) -> Result<ClusterStatus, ClientError> {
-    // This call begins at the server that has answered last, so one that hangs delays only one page.
+    // This call tries the server that responded last first, so a hung server delays only one page.
     let mut status = meta.get_status(GetStatusRequest {}).await?;
     if let Some(leader) = status.leader_address.clone().filter(|_| !status.is_from_leader()) {
         status = meta.status_of(&leader).await?;
@@ -116,12 +118,12 @@ async fn series(meta: MetaClient, volume: Option<VolumeSelector>) -> Result<List
     Ok(ListSeriesResponse { series, next })
 }
 
-/// An empty name stands for all volumes.
+/// Returns a selector for the named volume, or `None` (all volumes) if the name is empty.
 fn selector(volume: &str) -> Option<VolumeSelector> {
     VolumeSelector::name(volume).filter(|_| !volume.is_empty())
 }
 
-/// Asks with one method of the client.
+/// Runs one `MetaClient` method through the response cache, with `$doing` as the cache key.
 macro_rules! ask {
     ($visit:ident, $doing:expr, $method:ident($($request:ident)?)) => {
         $visit.ask($doing, |meta| async move { meta.$method($($request)?).await }).await
@@ -133,7 +135,8 @@ fn denied() -> Failure {
 }
 
 impl Visit<'_> {
-    /// Spares the metadata servers a refusal every 2 s, which would look like an attack.
+    /// Fails locally if the credential's roles do not allow the admin API `call`. This avoids a denied request on every
+    /// 2 s page refresh, which would look like an attack.
     pub(crate) fn need(&self, call: &str) -> Result<(), Failure> {
         self.may(call).then_some(()).ok_or_else(denied)
     }
@@ -176,7 +179,7 @@ impl Visit<'_> {
         ask!(self, "list the stores", list_stores(request))
     }
 
-    /// All open jobs, or a page of the newest ones.
+    /// Returns all unfinished backup jobs if `open` is true, otherwise one page of the most recent jobs.
     pub(crate) async fn jobs(&self, open: bool) -> Known<ListJobsResponse> {
         self.need("ListJobs")?;
         let request = Default::default();

@@ -1,4 +1,4 @@
-//! Charts. The SVG is stretched to its place, so the labels are HTML.
+//! Renders I/O load charts as SVG. The SVG is stretched to fit its container, so labels are HTML to avoid distortion.
 
 use cairn_api::admin::{IoLoad, LoadHistory, LoadPoint, Stages};
 use cairn_proto::units::utc;
@@ -7,18 +7,18 @@ use maud::{Markup, html};
 use crate::source::Known;
 use crate::text;
 
-/// Units of the SVG, in both directions.
+/// Width and height of a chart's SVG coordinate system.
 const SIDE: f64 = 1000.0;
-/// A chart takes the first of these spans that holds its history.
+/// Possible lengths of a chart's time axis, in minutes. A chart uses the shortest one that covers its data.
 const SPANS_MINUTES: [u64; 6] = [2, 5, 10, 20, 30, 60];
-/// Places of a chart that tell their values to a pointer.
+/// Maximum number of regions in a chart that show a tooltip with their values on hover.
 const HOVERS: usize = 60;
 
 struct Measure {
     title: &'static str,
     value: fn(IoLoad) -> u64,
     text: fn(u64) -> String,
-    /// A round number that is at least this one.
+    /// Rounds the largest data value up to a round number, for the top of the y-axis.
     top: fn(u64) -> u64,
 }
 
@@ -49,7 +49,7 @@ fn round_up(value: u64) -> u64 {
     value.div_ceil(unit).saturating_mul(unit)
 }
 
-/// IOPS, bandwidth and latency of up to an hour.
+/// Renders the IOPS, bandwidth and latency charts for up to one hour of load `history`.
 pub(crate) fn charts(history: &Known<LoadHistory>) -> Markup {
     html! {
         @if let Ok(history) = history { div.charts { @for measure in &MEASURES { (chart(measure, &history.points)) } } }
@@ -72,7 +72,7 @@ fn chart(measure: &Measure, points: &[LoadPoint]) -> Markup {
     let y = |value: u64| (SIDE - SIDE * value as f64 / top as f64).round();
     let line = |kind: usize| String::from_iter(points.iter().map(|it| format!("{},{} ", x(it), y(values(it)[kind]))));
     let hovered = Vec::from_iter(points.iter().step_by(points.len().div_ceil(HOVERS).max(1)));
-    // A busy volume may have no history, so that is not the same as no load.
+    // Show a dash instead of 0: even a busy volume may have no history.
     let show = |value| {
         if points.is_empty() {
             text::DASH.to_string()
@@ -107,7 +107,7 @@ fn chart(measure: &Measure, points: &[LoadPoint]) -> Markup {
     } }
 }
 
-/// Where the time of reads or of writes goes, as one bar.
+/// Renders the latency breakdown of reads or writes (limit, client, network, queue, device, flush) as one stacked bar.
 pub(crate) fn stages(title: &str, load: Option<IoLoad>, stages: Option<Stages>) -> Markup {
     let (load, it) = (load.unwrap_or_default(), stages.unwrap_or_default());
     let parts = [

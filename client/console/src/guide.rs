@@ -1,4 +1,4 @@
-//! The runbook, and the pages of the guide that it leads to. They are part of the binary.
+//! Renders the runbook and the guide pages that it links to. Their Markdown is embedded in the binary.
 
 use maud::{Markup, PreEscaped};
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
@@ -11,7 +11,7 @@ macro_rules! pages {
     };
 }
 
-/// Names and texts. The runbook is the first.
+/// The embedded guide pages, as `(name, Markdown)` pairs. The first entry is the runbook.
 pub(crate) const PAGES: &[(&str, &str)] = pages! {
     "operate": "troubleshooting" "monitoring" "slow" "replace-disk" "add-node" "maintenance" "space" "qos" "tenants";
     "operate": "credentials" "new-root" "lost-metadata" "console";
@@ -26,14 +26,15 @@ pub(crate) fn title(page: &str) -> &str {
         .unwrap_or_default()
 }
 
-/// The runbook's section for a problem, with the subject in its commands.
+/// Renders the runbook section for the problem `code`, with `subject` substituted into its commands. `None` if there is
+/// no such section.
 pub(crate) fn section(code: &str, subject: &str) -> Option<Markup> {
     let (name, runbook) = PAGES[0];
     let (_, rest) = runbook.split_once(&format!("\n### {code}\n"))?;
     Some(render(name, rest.split("\n##").next()?, subject))
 }
 
-/// Where a link on the page `from` leads in the console, if the console has that page.
+/// Maps a Markdown `link` on the guide page `from` to a console URL. Returns `None` if the target page is not embedded.
 fn target(from: &str, link: &str) -> Option<String> {
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
     let name = if file.is_empty() {
@@ -45,13 +46,14 @@ fn target(from: &str, link: &str) -> Option<String> {
     is_here.then(|| format!("guide?name={name}#{anchor}"))
 }
 
-/// The anchor of a heading, as GitHub makes it.
+/// Returns the anchor id for the heading `line`, following GitHub's rules.
 fn anchor(line: &str) -> String {
     let kept = line.replace(|c: char| !c.is_alphanumeric() && !" -_".contains(c), "");
     kept.trim().to_lowercase().replace(' ', "-")
 }
 
-/// The subject is put in after parsing, so it can't become markup.
+/// Renders the guide page `name` from `markdown` to HTML. `$SUBJECT` is replaced by `subject` after parsing, so that it
+/// cannot inject markup.
 pub(crate) fn render(name: &str, markdown: &str, subject: &str) -> Markup {
     let (mut page, mut is_linked) = (String::new(), false);
     let events = Parser::new_ext(markdown, Options::ENABLE_TABLES).into_offset_iter();

@@ -1,4 +1,4 @@
-//! What surrounds each page: the headers, the navigation, and the banners.
+//! The frame around every console page: HTTP headers, navigation and banners. Also serves the static assets.
 
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
@@ -14,7 +14,7 @@ use crate::{text, widgets};
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// The name of each section, its link, the call that it needs, and the path of its icon.
+/// Navigation entries, as `(name, link, required admin API call, SVG path of the icon)`.
 #[rustfmt::skip]
 const SECTIONS: [(&str, &str, &str, &str); 9] = [
     ("Overview", "./", "GetStatus", "M2 2h5v7H2zM10 2h4v3h-4zM10 8h4v6h-4zM2 12h5v2H2z"),
@@ -28,13 +28,13 @@ const SECTIONS: [(&str, &str, &str, &str); 9] = [
     ("Runbook", "guide", "GetStatus", "M8 4Q5 2 2 3v10q3-1 6 1 3-2 6-1V3q-3-1-6 1v10"),
 ];
 
-/// The part of a page that is its own.
+/// The page-specific content of a response, which `render` wraps in the common layout.
 pub(crate) struct Page {
     pub(crate) section: &'static str,
     pub(crate) title: String,
     pub(crate) body: Markup,
     pub(crate) code: StatusCode,
-    /// Whether it updates itself.
+    /// Whether the page refreshes itself periodically in the browser.
     pub(crate) is_live: bool,
 }
 
@@ -65,7 +65,7 @@ impl Page {
 }
 
 pub(crate) fn render(visit: &Visit<'_>, page: Page) -> Response {
-    // A reload would take away what somebody types.
+    // Do not auto-reload pages with input fields: a reload would discard what the user has typed.
     let reloads = page.is_live && !page.body.0.contains("<input");
     let body = html! { body data-live[page.is_live] {
         a.skip href="#main" { "Skip to the content" }
@@ -142,11 +142,13 @@ fn document(code: StatusCode, title: &str, reloads: bool, body: Markup) -> Respo
         }
         (body)
     } };
-    // `maud` escapes markup. This escapes the controls that would reverse the text around them.
+    // `maud` escapes markup. This additionally escapes control characters, such as those that reverse the text
+    // direction.
     (code, Html(FreeText(&page.0).escaped())).into_response()
 }
 
-/// A file that everybody may have.
+/// Returns the static asset `name` (stylesheet, script or icon), or `None` if there is no such asset. Assets need no
+/// sign-in.
 pub(crate) fn asset(name: &str) -> Option<Response> {
     let (kind, content) = match name {
         "console.css" => ("text/css; charset=utf-8", include_str!("../assets/console.css")),
@@ -157,7 +159,7 @@ pub(crate) fn asset(name: &str) -> Option<Response> {
     Some(protect(([(CONTENT_TYPE, kind)], content).into_response()))
 }
 
-/// Adds the headers that restrain a browser.
+/// Adds browser security headers, including the content security policy, to `response`.
 pub(crate) fn protect(mut response: Response) -> Response {
     for (name, value) in [
         ("content-security-policy", POLICY),

@@ -1,8 +1,9 @@
-//! The web console: pages and charts that the server makes from the admin API.
+//! The web console: HTML pages and charts rendered on the server from the admin API.
 //!
-//! Reading order: `DESIGN.md`, `auth` (who gets in), `source` (what is known, and how old it is), `pages`, `actions`.
+//! Suggested reading order: `DESIGN.md`, `auth` (sign-in and sessions), `source` (cache of admin API responses),
+//! `pages`, `actions`.
 //!
-//! Deliberately absent: accounts, a database, a build step, a framework in the browser.
+//! Deliberately absent: user accounts, a database, a build step and a browser-side framework.
 
 #![forbid(unsafe_code)]
 
@@ -37,32 +38,35 @@ use source::{Source, Visit};
 pub use tls::Tls;
 use tokio::net::TcpListener;
 
-/// Which cluster a console shows, and as whom.
+/// Configuration of a web console: the cluster that it shows and the credential that it acts with.
 #[derive(Debug)]
 pub struct Config {
-    /// Reads the cluster.
+    /// Metadata client through which the console reads the cluster's state.
     pub meta: MetaClient,
-    /// The names of the calls that its roles allow. This only hides buttons: the metadata servers decide.
+    /// Names of the admin API calls that the credential's roles allow. Used only to hide buttons and skip requests; the
+    /// metadata servers enforce the permissions.
     pub allowed: BTreeSet<String>,
-    /// The binary `cairn`, which carries out the actions.
+    /// Path of the `cairn` binary, which the console runs to carry out actions.
     pub program: PathBuf,
-    /// Options that give that program the credential of `meta`.
+    /// Command-line options that make `program` use the same credential as `meta`.
     pub options: Vec<OsString>,
-    /// How this cluster differs from what the runbook expects. It stands below each section.
+    /// Optional note shown below each runbook section, explaining how this cluster differs from what the runbook
+    /// assumes.
     pub runbook_note: Option<String>,
 }
 
-/// What all requests share.
+/// State shared by all HTTP requests to the console.
 struct Console {
     config: Config,
     source: Source,
     runner: actions::Runner,
 }
 
-/// Returns the future that serves the console for ever. A one-time address is announced before that.
+/// Returns a future that serves the console on `listener` forever. With `SignIn::Once`, the first single-use sign-in
+/// URL is announced before this function returns.
 ///
 /// # Panics
-/// One-time addresses are asked for, and the listener is not on loopback.
+/// If `sign_in` is `SignIn::Once` and the listener is not on a loopback address.
 pub fn serve(listener: TcpListener, sign_in: SignIn, config: Config) -> impl Future<Output = ()> + Send {
     let auth = auth::Auth::new(listener.local_addr().expect("a listener has an address"), sign_in);
     let console = Arc::new(Console {

@@ -1,48 +1,52 @@
-//! Bounds of the console. A whole request has the bound of an unauthenticated peer: see [`cairn_trust::limits`].
+//! Limits and timeouts of the console. Every request is also subject to the limits for unauthenticated peers: see
+//! [`cairn_trust::limits`].
 
 use std::time::Duration;
 
-/// Browsers that are signed in. One more signs the oldest out.
+/// Maximum number of browser sessions. A further sign-in ends the oldest session.
 pub(crate) const SESSIONS_MAX: usize = 256;
-/// How long a browser stays signed in.
+/// Time after which a browser session expires.
 pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
-/// How long a request may take, until its answer is read.
+/// Maximum duration of an HTTP request, until the browser has read the response.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the command of an action may run.
+/// Maximum run time of the `cairn` command behind a console action.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(45);
-/// Commands that run at a time. The port's other turns stay free for pages.
+/// Maximum number of action commands that run concurrently. This leaves the HTTP server's remaining request slots free
+/// for pages.
 pub(crate) const COMMANDS_MAX: usize = 4;
-/// Outputs of commands that are kept for the page after them.
+/// Maximum number of action command outputs kept for display on the page that follows the action.
 pub(crate) const OUTCOMES_MAX: usize = 16;
-/// How long such an output is shown.
+/// Time for which the output of an action's command remains available for display.
 pub(crate) const OUTCOME_LIFETIME: Duration = Duration::from_secs(60);
 
-/// Answers of the metadata servers that are kept.
+/// Maximum number of admin API responses in the console's cache.
 pub(crate) const ANSWERS_MAX: usize = 256;
-/// A question is not asked again within this time.
+/// Minimum time for which a cached admin API response is reused before the query is repeated.
 pub(crate) const FRESH: Duration = Duration::from_secs(1);
-/// Nor within so many times the time that its answer took. That bounds the console's share of the leader.
+/// A query is not repeated until this multiple of its last response time has passed. This limits the load that the
+/// console puts on the metadata leader.
 pub(crate) const REST_FACTOR: u32 = 10;
-/// The longest such rest.
+/// Maximum time for which a cached response is reused before a slow query is repeated.
 pub(crate) const REST_MAX: Duration = Duration::from_secs(30);
-/// How long a page waits for answers if it has recent ones.
+/// Time that a page waits for fresh responses when recent ones are cached.
 pub(crate) const SHORT_WAIT: Duration = Duration::from_millis(80);
-/// How long it waits otherwise. A leader that takes longer for the status counts as away.
+/// Time that a page waits for responses when no recent ones are cached. A leader that takes longer to return the
+/// cluster status is treated as unreachable.
 pub(crate) const LONG_WAIT: Duration = Duration::from_secs(4);
-/// Volumes that the console holds to search and sort them.
+/// Maximum number of volumes that the console keeps in memory for searching and sorting.
 pub(crate) const VOLUMES_MAX: usize = 100_000;
-/// Items of one call that lists.
+/// Maximum number of items fetched by one list request to the admin API.
 pub(crate) const LISTED_MAX: usize = 1000;
-/// Devices whose load is fetched, the slowest first.
+/// Maximum number of devices whose load is fetched. The slowest devices are fetched first.
 pub(crate) const DEVICE_LOADS_MAX: usize = 20_000;
 
-/// Rows of a table on one page.
+/// Maximum number of table rows per page.
 pub(crate) const ROWS_MAX: usize = 50;
-/// Rows of a list that only gives an impression.
+/// Maximum number of rows in a short summary list, such as those on the overview page.
 pub(crate) const GLANCE_MAX: usize = 6;
-/// Devices of the grid on one page.
+/// Maximum number of device tiles per page of the device grid.
 pub(crate) const TILES_MAX: usize = 240;
-/// With more devices than this the grid has small tiles.
+/// Maximum number of devices for which the device grid uses large tiles. With more, it uses small tiles.
 pub(crate) const LARGE_TILES_MAX: usize = 48;
 
 const _: () = assert!(COMMAND_TIMEOUT.as_secs() + 2 * LONG_WAIT.as_secs() < ANSWER_TIMEOUT.as_secs());

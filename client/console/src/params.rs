@@ -1,4 +1,5 @@
-//! The values in an address or a form. All pages lie in one directory, so all links are relative.
+//! Parses query strings and form bodies, and builds links. All pages share one URL directory, so all links are
+//! relative.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use axum::body::Body;
 use axum::http::Uri;
 use cairn_trust::limits::UNAUTHENTICATED_BYTES_MAX;
 
-/// What a browser has sent.
+/// Key/value parameters from a request's query string or form body.
 pub(crate) struct Params(BTreeMap<String, String>);
 
 impl Params {
@@ -18,7 +19,7 @@ impl Params {
         Params::parse(uri.query().unwrap_or_default().as_bytes())
     }
 
-    /// A form that is too large or cut short is empty.
+    /// Parses a form body. A body that is too large or truncated yields no parameters.
     pub(crate) async fn of_form(body: Body) -> Params {
         Params::parse(
             &axum::body::to_bytes(body, UNAUTHENTICATED_BYTES_MAX)
@@ -27,12 +28,13 @@ impl Params {
         )
     }
 
-    /// Empty if it is absent.
+    /// Returns the trimmed value of `key`, or an empty string if it is absent.
     pub(crate) fn get(&self, key: &str) -> &str {
         self.0.get(key).map_or("", |value| value.trim())
     }
 
-    /// A link to this page with one value changed. Any other change than that of `page` leads to the first rows.
+    /// Returns a link to the current page with `key` set to `value`. Changing any key other than `page` resets the
+    /// pagination.
     pub(crate) fn with(&self, key: &str, value: &str) -> String {
         let pairs = self.0.iter().map(|(key, value)| (key.as_str(), value.as_str()));
         let kept = pairs.filter(|(other, _)| ![key, "page", "done"].contains(other));
@@ -40,7 +42,7 @@ impl Params {
     }
 }
 
-/// A link to a page.
+/// Returns a relative link to `page`, with `pairs` as its query string.
 pub(crate) fn link(page: &str, pairs: &[(&str, &str)]) -> String {
     format!(
         "{page}?{}",

@@ -1,4 +1,5 @@
-//! The last answer to each question. All browsers share it, and nothing is asked while nobody looks.
+//! Cache of the latest response to each admin API query, shared by all browsers. A query is sent only when a page needs
+//! it, so an idle console sends no requests.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use crate::limits::{ANSWERS_MAX, FRESH, LONG_WAIT, REST_FACTOR, REST_MAX, SHORT_
 use crate::params::Params;
 use crate::{Console, calls, lock};
 
-/// An answer, or why there is none.
+/// Result of a cached admin API query: the shared response, or the reason why none is available.
 pub(crate) type Known<T> = Result<Arc<T>, Failure>;
 type Value = Arc<dyn Any + Send + Sync>;
 type Question = Boxed<'static, Result<Value, ClientError>>;
@@ -26,9 +27,11 @@ const STATUS: &str = "see how the cluster is";
 
 #[derive(Default)]
 pub(crate) struct Source {
-    /// By what the question does, with the time of the last use.
+    /// Cache entries with the time of their last use, for LRU eviction. Keyed by the query's description, such as "list
+    /// the nodes".
     slots: Mutex<BTreeMap<String, (Instant, watch::Sender<Slot>)>>,
-    /// Counts what outdates all answers: actions, and refusals of the credential.
+    /// Counter that is incremented to invalidate all cached responses: after an action, and when the credential is
+    /// rejected.
     changes: Arc<AtomicU64>,
 }
 
@@ -38,12 +41,12 @@ struct Slot {
     failure: Option<Failure>,
     asking_since: Option<Instant>,
     rests_until: Option<Instant>,
-    /// The changes before the last question that has ended.
+    /// Value of the invalidation counter `Source::changes` when the last completed query started.
     changes: u64,
 }
 
 impl Source {
-    /// The next page must show what an action has done.
+    /// Marks all cached responses as outdated, so that the next page shows the effect of an action.
     pub(crate) fn note_change(&self) {
         self.changes.fetch_add(1, Ordering::SeqCst);
     }
@@ -61,7 +64,8 @@ impl Source {
 }
 
 impl Slot {
-    /// Whether the caller shall ask now.
+    /// Returns true, and marks a query as in flight, if none is in flight and the cached response is invalidated or due
+    /// for a refresh. The caller must then send the query.
     fn begin(&mut self, changes: u64) -> bool {
         let now = Some(Instant::now());
         let is_due = self.asking_since.is_none() && (self.changes < changes || self.rests_until <= now);
@@ -81,22 +85,24 @@ impl Slot {
                 rest = (took * REST_FACTOR).clamp(FRESH, REST_MAX);
             }
             Err(failure) if failure.kind == Kind::Unreachable => {}
-            // A deleted volume or a revoked credential must not live on here.
+            // Drop the cached response, so that data of a deleted volume or fetched by a revoked credential is no
+            // longer shown.
             Err(_) => self.value = None,
         }
         (self.changes, self.rests_until) = (changes, Some(now + rest));
     }
 }
 
-/// One request for a page.
+/// Context of one HTTP request for a page: its parameters, the cluster status, and access to the response cache.
 pub(crate) struct Visit<'a> {
     pub(crate) console: &'a Console,
     pub(crate) params: Params,
     pub(crate) status: Known<ClusterStatus>,
-    /// Why the page has only old answers.
+    /// Set if the cluster status query failed or is overdue. The page then sends no further queries and uses only
+    /// cached responses.
     pub(crate) away: Option<Failure>,
     began: Instant,
-    /// When the oldest answer on this page came.
+    /// Time at which the oldest response used by this page was received.
     oldest: Mutex<Instant>,
 }
 
@@ -116,7 +122,8 @@ impl<'a> Visit<'a> {
             oldest: Mutex::new(began),
         };
         let slot = console.source.slot(STATUS);
-        // The status is cheap. If it was slow there was an election, which is no time for a long rest.
+        // The status query is cheap, so always refresh it after `FRESH`. A slow response indicates an election, which
+        // is the wrong time to back off.
         slot.send_modify(|it| it.rests_until = it.value.as_ref().map(|(_, at)| *at + FRESH));
         visit.status = visit.ask(STATUS, calls::status).await;
         let Slot {
@@ -127,17 +134,18 @@ impl<'a> Visit<'a> {
         visit
     }
 
-    /// Whether the roles allow a call.
+    /// Returns whether the credential's roles allow the admin API `call`.
     pub(crate) fn may(&self, call: &str) -> bool {
         self.console.config.allowed.contains(call)
     }
 
-    /// The age of the oldest answer that the page has used.
+    /// Returns the age of the oldest cached response that this page has used.
     pub(crate) fn age(&self) -> Duration {
         lock(&self.oldest).elapsed()
     }
 
-    /// The answer to a question. `doing` tells it from all others, and completes "can't …".
+    /// Returns the response to the query `call`, from the cache or freshly fetched. `doing` is the unique cache key,
+    /// and also completes the error message "can't …".
     pub(crate) async fn ask<T, F>(&self, doing: &str, call: impl FnOnce(MetaClient) -> F) -> Known<T>
     where
         T: Send + Sync + 'static,
@@ -163,19 +171,20 @@ impl<'a> Visit<'a> {
         Ok(value)
     }
 
-    /// Asks if that is due. An answer that is too late for this page serves the next one.
+    /// Sends the query if the cache entry `slot` is due for a refresh, and waits a limited time for the response. A
+    /// response that arrives too late for this page is cached for the next one.
     async fn renew(&self, slot: &watch::Sender<Slot>, doing: String, question: Question) {
         let (old, changes) = (
             slot.borrow().clone(),
             self.console.source.changes.load(Ordering::SeqCst),
         );
-        // After a pause an answer is too old to pass for the present.
+        // After an idle period, the cached response is too old to be shown as current.
         let is_recent = old.value.is_some() && old.rests_until.is_some_and(|due| due.elapsed() < LONG_WAIT);
         let can_do_without = old.changes >= changes && (is_recent || old.failure.is_some());
         let end = self.began + if can_do_without { SHORT_WAIT } else { LONG_WAIT };
         let mut watcher = slot.subscribe();
         if old.changes < changes {
-            // A question from before the action does not count.
+            // A query that started before the action may return stale data, so let it finish and then send a new one.
             let _ = timeout_at(end, watcher.wait_for(|it| it.asking_since.is_none())).await;
         }
         if slot.send_if_modified(|it| it.begin(changes)) {
@@ -184,10 +193,11 @@ impl<'a> Visit<'a> {
             tokio::spawn(async move {
                 let answer = question.await.map_err(|error| {
                     if error.code == Code::Unauthenticated {
-                        // Other pages must not go on showing what a revoked credential has fetched.
+                        // Invalidate the cache, so that other pages stop showing data fetched with the revoked
+                        // credential.
                         all_changes.fetch_add(1, Ordering::SeqCst);
                     }
-                    // A question changes nothing, whatever became of it.
+                    // A read-only query changes nothing, so its outcome is never in doubt.
                     let error = ClientError {
                         outcome_unknown: false,
                         ..error

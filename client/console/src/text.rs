@@ -1,4 +1,4 @@
-//! Numbers and times for people.
+//! Human-readable formatting of numbers, sizes and times.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -6,7 +6,7 @@ use cairn_api::admin::{IoLoad, Limits};
 use cairn_proto::qos::Qos;
 use cairn_proto::units::ByteSize;
 
-/// Stands for a value that is absent.
+/// Placeholder shown for a missing value.
 pub(crate) const DASH: &str = "–";
 
 pub(crate) fn bytes(count: u64) -> String {
@@ -17,7 +17,7 @@ pub(crate) fn bandwidth(bytes_per_second: u64) -> String {
     format!("{}/s", ByteSize(bytes_per_second))
 }
 
-/// `12,345`.
+/// Formats `value` with thousands separators, such as `12,345`.
 pub(crate) fn number(value: u64) -> String {
     match value {
         0..1000 => value.to_string(),
@@ -25,7 +25,7 @@ pub(crate) fn number(value: u64) -> String {
     }
 }
 
-/// `1 node`, `2 nodes`.
+/// Formats `value` with the noun `one`, pluralised as needed: `1 node`, `2 nodes`.
 pub(crate) fn count(value: u64, one: &str) -> String {
     format!("{} {one}{}", number(value), if value == 1 { "" } else { "s" })
 }
@@ -48,7 +48,7 @@ pub(crate) fn span(ms: u64) -> String {
     }
 }
 
-/// `5 s ago`, `in 2 h`.
+/// Formats the timestamp `unix_ms` relative to now, such as `5 s ago` or `in 2 h`.
 #[allow(clippy::disallowed_methods, reason = "a page is about the present")]
 pub(crate) fn relative(unix_ms: u64) -> String {
     let now = SystemTime::now()
@@ -71,7 +71,8 @@ pub(crate) fn limits(limits: Option<Limits>) -> String {
     Qos::from(limits.unwrap_or_default()).to_string()
 }
 
-/// Reads and writes together, without percentiles.
+/// Combines read and write load: sums IOPS and bandwidth, and weights the mean latency by IOPS. Percentiles are left
+/// at 0.
 pub(crate) fn both(read: Option<IoLoad>, write: Option<IoLoad>) -> IoLoad {
     let (read, write) = (read.unwrap_or_default(), write.unwrap_or_default());
     let iops = read.iops.saturating_add(write.iops);

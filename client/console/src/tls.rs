@@ -1,4 +1,5 @@
-//! TLS for browsers. They accept no Ed25519 certificate, so that of the credential is of no use here.
+//! TLS for the console's browser connections. Needs its own certificate, because browsers do not accept the Ed25519
+//! certificate of a Cairn credential.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -11,7 +12,7 @@ use cairn_trust::rustls::server::ParsedCertificate;
 use cairn_trust::rustls::{self, ServerConfig};
 use cairn_trust::secret_file;
 
-/// A certificate of the operator's choice, with its key.
+/// TLS server configuration for the console, built from a certificate and key that the operator supplies.
 #[derive(Debug)]
 pub struct Tls {
     pub(crate) config: Arc<ServerConfig>,
@@ -19,10 +20,10 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Reads a chain of certificates and its key, both as PEM.
+    /// Loads a certificate chain and its private key from PEM files.
     ///
     /// # Errors
-    /// A file can't be read, the key is open to others, or the two don't belong together.
+    /// A file cannot be read, the key file is accessible to other users, or the key does not match the certificate.
     pub fn load(chain_file: &Path, key_file: &Path) -> Result<Tls, Failure> {
         let unusable = |path: &Path, why: &dyn Display| {
             Failure::usage(format!("can't use {} for TLS: {why}", path.display()))
@@ -51,7 +52,7 @@ impl Tls {
         })
     }
 
-    /// Whether the certificate has the name in this value of a `Host` header.
+    /// Returns whether the certificate is valid for `host`, the value of an HTTP `Host` header. Any port is ignored.
     pub(crate) fn names(&self, host: &str) -> bool {
         let with_port = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
         let name = with_port.map_or(host, |(name, _)| name).trim_matches(['[', ']']);

@@ -1,4 +1,5 @@
-//! The parts that pages are made of. The content security policy allows no inline style, so bars are SVG.
+//! Reusable HTML components for the pages. Bars are drawn as SVG, because the content security policy forbids inline
+//! styles.
 
 use std::fmt::Debug;
 
@@ -18,7 +19,7 @@ pub(crate) fn heading(title: &str, about: impl Render, tools: impl Render) -> Ma
     html! { header.heading { div { h1 { (title) } p { (about) } } div.tools { (tools) } } }
 }
 
-/// A table, or the words `none` if it has no rows. A heading that begins with `>` stands on the right.
+/// Renders a table, or the message `none` if `rows` is empty. A heading that starts with `>` is right-aligned.
 pub(crate) fn table(headings: &[&str], none: &str, rows: Markup) -> Markup {
     html! {
         @if rows.0.is_empty() { p.empty { (prose(none)) } } @else {
@@ -30,13 +31,13 @@ pub(crate) fn table(headings: &[&str], none: &str, rows: Markup) -> Markup {
     }
 }
 
-/// A line of a `dl`. It is left out if it has no value.
+/// Renders a name/value entry of an HTML `dl` list, or nothing if `value` is empty.
 pub(crate) fn fact(name: &str, value: impl Render) -> Markup {
     let value = value.render();
     html! { @if !value.0.is_empty() { div { dt { (name) } dd { (value) } } } }
 }
 
-/// A message of the cluster. What stands between backticks is code.
+/// Renders a text message as HTML, with text between backticks formatted as code.
 pub(crate) fn prose(message: &str) -> Markup {
     html! { @for (index, part) in message.split('`').enumerate() {
         @if index % 2 == 1 { code { (part) } } @else { (part) }
@@ -47,12 +48,12 @@ pub(crate) fn failure(failure: &Failure) -> Markup {
     html! { div.empty { p { (prose(&failure.what)) } @if let Some(hint) = &failure.hint { p { (prose(hint)) } } } }
 }
 
-/// `tone` is `good`, `warn`, `bad` or `calm`.
+/// Renders a coloured status badge with the text `words`. `tone` is `good`, `warn`, `bad` or `calm`.
 pub(crate) fn badge(tone: &str, words: &str) -> Markup {
     html! { span class={ "badge " (tone) } { (words) } }
 }
 
-/// The name of a variant of one word.
+/// Returns the lowercase name of an enum variant. Intended for single-word variant names.
 pub(crate) fn word(variant: impl Debug) -> String {
     format!("{variant:?}").to_lowercase()
 }
@@ -80,7 +81,7 @@ pub(crate) fn bar(tone: &str, percent: u64) -> Markup {
     html! { svg class={ "bar " (tone) } aria-hidden="true" { rect width={ (percent.min(100)) "%" } height="100%" {} } }
 }
 
-/// The tone of something that is so full.
+/// Returns the colour class for a space usage of `percent`: none below 80, `warn` below 95, otherwise `bad`.
 pub(crate) fn fullness(percent: u64) -> &'static str {
     match percent {
         0..80 => "",
@@ -93,7 +94,7 @@ pub(crate) fn time(unix_ms: u64) -> Markup {
     html! { span.time title=(utc(unix_ms)) { (text::relative(unix_ms)) } }
 }
 
-/// A link to the page of a volume or a node.
+/// Renders a link to the detail page of the volume or node `name`. `page` is `volume` or `node`.
 pub(crate) fn named(page: &str, name: &str) -> Markup {
     html! { a.name href=(link(page, &[("name", name)])) { (name) } }
 }
@@ -102,7 +103,7 @@ pub(crate) fn device_link(uuid: &str) -> Markup {
     html! { a.name.mono href=(link("device", &[("name", uuid)])) { (format!("{uuid:.8}")) } }
 }
 
-/// The cells for IOPS, bandwidth and latency.
+/// Renders three table cells with the IOPS, bandwidth and latency of `load`, or dashes if it is `None`.
 pub(crate) fn load_cells(load: Option<IoLoad>) -> Markup {
     html! {
         @if let Some(it) = load {
@@ -115,7 +116,8 @@ pub(crate) fn load_cells(load: Option<IoLoad>) -> Markup {
     }
 }
 
-/// Links that set `key` to one of the labels, in lower case. The first is the default.
+/// Renders a row of links, each of which sets the query parameter `key` to one of `labels` in lower case. The first
+/// label is the default.
 pub(crate) fn switch(params: &Params, title: &str, key: &str, labels: &[&str]) -> Markup {
     let chosen = labels
         .iter()
@@ -130,7 +132,7 @@ pub(crate) fn switch(params: &Params, title: &str, key: &str, labels: &[&str]) -
     } }
 }
 
-/// A field that sets `q`, and keeps the value of `kept`.
+/// Renders a search form that sets the query parameter `q` and preserves the parameter named `kept`.
 pub(crate) fn search(params: &Params, label: &str, kept: &str) -> Markup {
     html! { form.search role="search" {
         input type="search" name="q" value=(params.get("q")) placeholder=(label) aria-label=(label);
@@ -138,7 +140,8 @@ pub(crate) fn search(params: &Params, label: &str, kept: &str) -> Markup {
     } }
 }
 
-/// The items of the page that was asked for, and the links to its neighbours.
+/// Paginates `items` with `size` items per page. Returns the items selected by the `page` parameter, and the
+/// previous/next links.
 pub(crate) fn paged<'a, T>(params: &Params, items: &'a [T], size: usize) -> (&'a [T], Markup) {
     let pages = items.len().div_ceil(size).max(1);
     let page = params.get("page").parse::<usize>().unwrap_or(1).clamp(1, pages);
@@ -152,7 +155,7 @@ pub(crate) fn paged<'a, T>(params: &Params, items: &'a [T], size: usize) -> (&'a
     (&items[start..end], links)
 }
 
-/// Says how many of `all` a list has left out.
+/// Renders "and N more" for a list that shows only `shown` of `all` items, or nothing if the list is complete.
 pub(crate) fn rest(all: usize, shown: usize) -> Markup {
     html! { @if all > shown { p.note { "and " (text::number((all - shown) as u64)) " more" } } }
 }

@@ -1,4 +1,5 @@
-//! A volume's key under a key-encryption key (KEK). DESIGN.md has the format.
+//! Key wrapping: encrypts a volume's key under a key-encryption key (KEK) with AES-256-GCM. DESIGN.md describes the
+//! format.
 
 use std::fmt::{self, Write as _};
 
@@ -11,9 +12,9 @@ use crate::VolumeKey;
 
 const FORMAT: u8 = 1;
 const LABEL: &[u8] = b"cairn-volume-key-1";
-/// Bytes of the encrypted key and its tag.
+/// Size in bytes of the encrypted volume key plus its authentication tag.
 const SEALED_BYTES: usize = VolumeKey::BYTES + 16;
-/// Bytes of a ticket at the most.
+/// Maximum size in bytes of a ticket, the text from which an external key command derives the key-encryption key.
 pub const TICKET_BYTES_MAX: usize = WRAPPED_KEY_BYTES_MAX - 1 - NONCE_LEN - SEALED_BYTES;
 
 /// A key-encryption key: 32 random bytes.
@@ -21,7 +22,7 @@ pub const TICKET_BYTES_MAX: usize = WRAPPED_KEY_BYTES_MAX - 1 - NONCE_LEN - SEAL
 pub struct Kek(pub Zeroizing<[u8; 32]>);
 
 impl Kek {
-    /// Reads 64 hexadecimal digits, with any white space around them. `None` for anything else.
+    /// Parses a key from 64 hexadecimal digits, ignoring surrounding white space. Returns `None` for any other input.
     pub fn from_hex(text: &[u8]) -> Option<Kek> {
         let digits: &[u8; 64] = text.trim_ascii().try_into().ok()?;
         let mut kek = Kek(Zeroizing::new([0; 32]));
@@ -32,7 +33,7 @@ impl Kek {
         Some(kek)
     }
 
-    /// The content of its file: 64 hexadecimal digits and the end of the line.
+    /// Formats the key as it is stored in a key file: 64 hexadecimal digits and a newline.
     pub fn to_hex(&self) -> Zeroizing<String> {
         let mut text = Zeroizing::new(String::with_capacity(65));
         for byte in self.0.iter() {
@@ -53,12 +54,12 @@ impl fmt::Debug for Kek {
     }
 }
 
-/// The volume that a wrapped key belongs to. It opens for no other.
+/// Identity of the volume that a wrapped key is bound to. Unwrapping fails for any other volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Owner {
-    /// The volume's cluster.
+    /// Id of the cluster that contains the volume.
     pub cluster: ClusterId,
-    /// The volume.
+    /// Id of the volume within its cluster.
     pub volume: VolumeId,
 }
 
@@ -68,7 +69,7 @@ impl Owner {
     }
 }
 
-/// A volume's key, encrypted under a KEK. It is no secret.
+/// A volume's key, encrypted under a key-encryption key (KEK). This value does not have to be kept secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Wrapping {
     nonce: [u8; NONCE_LEN],
@@ -77,7 +78,7 @@ pub struct Wrapping {
 }
 
 impl Wrapping {
-    /// Wraps a key. The nonce must be random.
+    /// Encrypts `key` under `kek` and binds it to `owner`. `nonce` must be random.
     ///
     /// # Panics
     /// The ticket is longer than [`TICKET_BYTES_MAX`].
@@ -94,12 +95,12 @@ impl Wrapping {
         Wrapping { nonce, sealed, ticket }
     }
 
-    /// The text that a key command turns into the KEK. Empty if no command was used.
+    /// Returns the text from which the external key command derives the KEK. Empty if no key command was used.
     pub fn ticket(&self) -> &str {
         &self.ticket
     }
 
-    /// The key. `None` if the KEK or the owner is wrong, or the wrapping was changed.
+    /// Decrypts the volume key. Returns `None` if `kek` or `owner` is wrong, or if the wrapped key was tampered with.
     pub fn open(&self, owner: Owner, kek: &Kek) -> Option<VolumeKey> {
         let mut sealed = Zeroizing::new(self.sealed);
         let (nonce, data) = (
@@ -110,12 +111,12 @@ impl Wrapping {
         bytes.first_chunk().map(VolumeKey::new)
     }
 
-    /// The bytes that meta stores.
+    /// Serializes the wrapped key into the bytes that the metadata servers store.
     pub fn encode(&self) -> Vec<u8> {
         [&[FORMAT][..], &self.nonce, &self.sealed, self.ticket.as_bytes()].concat()
     }
 
-    /// `None` unless the bytes have the form that [`encode`](Self::encode) writes.
+    /// Parses bytes written by [`encode`](Self::encode). Returns `None` if they are malformed.
     pub fn decode(bytes: &[u8]) -> Option<Wrapping> {
         let (&nonce, rest) = bytes.strip_prefix(&[FORMAT])?.split_first_chunk()?;
         let (&sealed, ticket) = rest.split_first_chunk()?;

@@ -1,4 +1,4 @@
-//! The cipher of blocks: XTS-AES-256, as IEEE 1619 defines it.
+//! Encryption of a volume's 4 KiB blocks with XTS-AES-256, as defined by IEEE 1619.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,12 +8,13 @@ use aes::{Aes256, Aes256Enc, Block};
 use cairn_proto::limits::BLOCK_BYTES;
 use zeroize::Zeroizing;
 
-/// Bytes that AES encrypts at a time.
+/// AES block size in bytes.
 const WORD_BYTES: usize = 16;
-/// x¹²⁸ in the field of XTS: x⁷ + x² + x + 1.
+/// Reduction polynomial of the XTS field GF(2¹²⁸): x¹²⁸ = x⁷ + x² + x + 1.
 const REDUCTION: u128 = 0x87;
 
-/// The key of one volume. Clones share it, and only clones are equal. The last one wipes it.
+/// The data encryption key of one volume. Copies made with `clone` share the key material, which is wiped when the last
+/// copy is dropped. Equality is by identity: only such copies compare equal.
 #[derive(Clone)]
 pub struct VolumeKey(Arc<Expanded>);
 
@@ -24,10 +25,10 @@ struct Expanded {
 }
 
 impl VolumeKey {
-    /// Bytes of a key: two keys of AES-256.
+    /// Size in bytes of an XTS key, which consists of two AES-256 keys.
     pub const BYTES: usize = 64;
 
-    /// The key with these bytes, which must be random.
+    /// Creates a key from `bytes`, which must be random.
     pub fn new(bytes: &[u8; VolumeKey::BYTES]) -> VolumeKey {
         let (halves, _) = bytes.as_chunks::<32>();
         VolumeKey(Arc::new(Expanded {
@@ -41,18 +42,18 @@ impl VolumeKey {
         &self.0.bytes
     }
 
-    /// Encrypts the block that has this number in its volume.
+    /// Encrypts one block into `out`. `number` is the block's index in its volume and serves as the XTS tweak.
     pub fn encrypt(&self, number: u64, plain: &[u8; BLOCK_BYTES], out: &mut [u8; BLOCK_BYTES]) {
         self.xts(number, plain, out, |words| self.0.data.encrypt_blocks(words));
     }
 
-    /// Decrypts the block that has this number in its volume. A wrong key or number gives noise.
+    /// Decrypts the block with index `number` into `out`. A wrong key or index is not detected and yields garbage.
     pub fn decrypt(&self, number: u64, encrypted: &[u8; BLOCK_BYTES], out: &mut [u8; BLOCK_BYTES]) {
         self.xts(number, encrypted, out, |words| self.0.data.decrypt_blocks(words));
     }
 
-    /// Masks all words, runs the cipher, and masks them again. With all words at once AES can work on several in
-    /// parallel.
+    /// Applies XTS to one block: XORs each 16-byte word with its tweak mask, runs `cipher`, and XORs again. All words
+    /// are passed in one call so that AES can process several in parallel.
     fn xts(&self, number: u64, input: &[u8; BLOCK_BYTES], out: &mut [u8; BLOCK_BYTES], cipher: impl Fn(&mut [Block])) {
         let mut first = Block::from(u128::from(number).to_le_bytes());
         self.0.tweak.encrypt_block(&mut first);
@@ -60,7 +61,7 @@ impl VolumeKey {
         let mut masks = [0; BLOCK_BYTES];
         for word in masks.as_chunks_mut::<WORD_BYTES>().0 {
             *word = mask.to_le_bytes();
-            // Times x, without a branch on the secret top bit.
+            // Multiply by x without branching on the secret top bit.
             mask = (mask << 1) ^ ((mask.cast_signed() >> 127).cast_unsigned() & REDUCTION);
         }
         for ((out, input), mask) in out.iter_mut().zip(input).zip(&masks) {

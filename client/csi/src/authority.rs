@@ -1,7 +1,7 @@
-//! Many gRPC clients send the path of a Unix socket as `:authority`, plain or percent-encoded. The crate `h2` resets
-//! such a call before a service sees it. So a relay in front of the server drops that header.
+//! HTTP/2 relay in front of the gRPC server that removes the `:authority` header. Many gRPC clients send the Unix
+//! socket's path there, plain or percent-encoded, and the `h2` crate resets such a call before a service sees it.
 //!
-//! The frames are those of RFC 9113, and the headers those of RFC 7541.
+//! Framing follows RFC 9113, and header compression (HPACK) follows RFC 7541.
 
 use std::io;
 
@@ -20,7 +20,8 @@ const END_HEADERS: u8 = 0x04;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 
-/// The client's connection, without `:authority`.
+/// Spawns a relay for the connection `client`, and returns a stream that carries the same HTTP/2 traffic without
+/// `:authority` headers.
 pub(crate) fn strip(mut client: UnixStream) -> DuplexStream {
     let (served, server) = tokio::io::duplex(FRAME_BYTES_MAX);
     tokio::spawn(async move {
@@ -69,7 +70,8 @@ impl Frame {
         .concat()
     }
 
-    /// The headers in a `HEADERS` frame.
+    /// Returns the header block fragment of a `HEADERS` frame, without padding and priority fields. `None` if the frame
+    /// is malformed.
     fn fragment(&self) -> Option<&[u8]> {
         let (padding, rest) = match self.flags & PADDED {
             0 => (&0, &self.payload[..]),
@@ -105,7 +107,8 @@ async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin
     }
 }
 
-/// The other headers, as literals without indexing. So the server's table stays empty.
+/// Re-encodes the HPACK header `block` without `:authority`. Uses literals without indexing, so that the server's
+/// dynamic table stays empty. `None` if the block is invalid or too large.
 fn rewrite(decoder: &mut Decoder<'_>, block: &[u8]) -> Option<Vec<u8>> {
     let mut literals = Vec::new();
     let decoded = decoder.decode_with_cb(block, |name, value| {

@@ -1,4 +1,5 @@
-//! The ways in which a volume can be used.
+//! Parses and validates CSI volume capabilities: the access mode, and whether a volume is mounted or used as a raw
+//! block device.
 
 use tonic::Status;
 
@@ -7,36 +8,36 @@ use crate::v1::VolumeCapability;
 use crate::v1::volume_capability::AccessType;
 pub use crate::v1::volume_capability::access_mode::Mode;
 
-/// A `VolumeCapability` that the plugin supports.
+/// A validated CSI `VolumeCapability` that the plugin supports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Capability {
-    /// Who may use the volume at once.
+    /// CSI access mode, which says how many nodes may use the volume at once and whether they may write.
     pub mode: Mode,
-    /// `None` for a raw block device.
+    /// Mount settings, or `None` if the volume is used as a raw block device.
     pub mount: Option<Mount>,
 }
 
-/// How to mount a volume.
+/// File system type and options with which a volume is mounted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Mount {
-    /// `None` if the caller leaves the choice to the plugin.
+    /// Requested file system, or `None` if the caller leaves the choice to the plugin.
     pub file_system: Option<FileSystem>,
-    /// Options of `mount`. They may hold secrets: never log them.
+    /// Options for `mount`. They may contain secrets, so never log them.
     pub flags: Vec<String>,
 }
 
-/// A file system that the plugin makes, mounts and grows.
+/// A file system that the plugin can create, mount and grow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum FileSystem {
-    /// ext4.
+    /// The ext4 file system, which is the default.
     #[default]
     Ext4,
-    /// XFS.
+    /// The XFS file system.
     Xfs,
 }
 
 impl FileSystem {
-    /// As Linux and CSI call it.
+    /// Returns the file system's name as used by Linux and CSI: `ext4` or `xfs`.
     pub fn name(self) -> &'static str {
         match self {
             FileSystem::Ext4 => "ext4",
@@ -44,7 +45,7 @@ impl FileSystem {
         }
     }
 
-    /// The one of this name.
+    /// Returns the file system called `name`, or `None` if it is not supported.
     pub fn named(name: &str) -> Option<FileSystem> {
         [FileSystem::Ext4, FileSystem::Xfs]
             .into_iter()
@@ -52,18 +53,18 @@ impl FileSystem {
     }
 }
 
-/// Why a capability is refused.
+/// Reason why a CSI volume capability is rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Unfit {
-    /// It lacks this field.
+    /// The required field with this name is missing.
     Lacks(&'static str),
-    /// It is well-formed, but no volume has it. The words say why.
+    /// The capability is well-formed but not supported. The string explains why.
     Unsupported(String),
 }
 
 impl Unfit {
-    /// The refusal. The specification's code for an unsupported capability depends on the call: it is
-    /// `FAILED_PRECONDITION` for stage and publish, and else `INVALID_ARGUMENT`.
+    /// Converts the rejection into a gRPC status, using the code `unsupported` for an unsupported capability. The CSI
+    /// specification requires `FAILED_PRECONDITION` for stage and publish calls, and `INVALID_ARGUMENT` otherwise.
     pub fn status(self, unsupported: tonic::Code) -> Status {
         match self {
             Unfit::Lacks(field) => missing(field),
@@ -73,10 +74,10 @@ impl Unfit {
 }
 
 impl Capability {
-    /// Reads a required field.
+    /// Parses and validates the required `volume_capability` field of a request.
     ///
     /// # Errors
-    /// It is incomplete, or not supported.
+    /// The capability is missing, incomplete or not supported.
     pub fn parse(given: Option<&VolumeCapability>) -> Result<Capability, Unfit> {
         let given = given.ok_or(Unfit::Lacks("volume_capability"))?;
         let access = given.access_type.as_ref().ok_or(Unfit::Lacks("access_type"))?;
@@ -107,7 +108,7 @@ impl Capability {
         )))
     }
 
-    /// Whether the mode allows no writes.
+    /// Returns whether the access mode is read-only.
     pub fn is_read_only(&self) -> bool {
         matches!(self.mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly)
     }

@@ -1,31 +1,31 @@
-//! The specification's codes, with words.
+//! Helpers that build the gRPC status codes required by the CSI specification, with readable messages.
 
 use cairn_api::{ClientError, Code};
 use tonic::{Response, Status};
 
-/// The result of a call.
+/// Result of a CSI gRPC call.
 pub type Answer<T> = Result<Response<T>, Status>;
 
-/// `INVALID_ARGUMENT` for a field that the specification requires.
+/// Returns an `INVALID_ARGUMENT` status saying that the required `field` is missing.
 pub fn missing(field: &str) -> Status {
     Status::invalid_argument(format!("the request lacks `{field}`"))
 }
 
-/// The text of a required field.
+/// Returns `text`, the value of the required request field `field`, after checking that it is not empty.
 ///
 /// # Errors
-/// It is empty.
+/// `INVALID_ARGUMENT` if `text` is empty.
 pub fn required<'a>(field: &str, text: &'a str) -> Result<&'a str, Status> {
     if text.is_empty() { Err(missing(field)) } else { Ok(text) }
 }
 
-/// What the metadata servers said, or that they said nothing.
+/// Converts an error or timeout of a metadata server request into a gRPC status.
 pub fn of_meta(error: ClientError) -> Status {
     let code = match error.code {
-        // After any other code, a caller may conclude that nothing was made, and never clean up.
+        // With any other code, the caller may conclude that nothing was created and never clean up.
         _ if error.outcome_unknown => tonic::Code::Unavailable,
         Code::InvalidSize => tonic::Code::OutOfRange,
-        // `NOT_FOUND` would speak of the volume or its source. These are parameters.
+        // `NOT_FOUND` would refer to the volume or its source, whereas these are storage class parameters.
         Code::ProfileNotFound | Code::TenantNotFound => tonic::Code::InvalidArgument,
         Code::NotEnoughDevices => tonic::Code::ResourceExhausted,
         code => code.grpc(),

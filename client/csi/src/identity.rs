@@ -1,4 +1,4 @@
-//! The Identity service.
+//! The CSI Identity service, which reports the plugin's name, capabilities and readiness.
 
 use tonic::{Request, Response};
 
@@ -17,7 +17,8 @@ impl identity_server::Identity for Identity {
         }))
     }
 
-    /// The specification demands the same answer of all instances, whichever services they serve.
+    /// Reports the capabilities of the plugin as a whole. The CSI specification requires the same response from every
+    /// instance, whichever services it runs.
     async fn get_plugin_capabilities(
         &self,
         _: Request<GetPluginCapabilitiesRequest>,
@@ -34,7 +35,8 @@ impl identity_server::Identity for Identity {
         Ok(Response::new(GetPluginCapabilitiesResponse { capabilities }))
     }
 
-    /// It asks neither the cluster nor the export. A failed probe restarts the plugin, which would mend neither.
+    /// Always reports ready, without checking the cluster or the export. A failed probe restarts the plugin, which
+    /// would fix neither.
     async fn probe(&self, _: Request<ProbeRequest>) -> Answer<ProbeResponse> {
         Ok(Response::new(ProbeResponse { ready: Some(true) }))
     }

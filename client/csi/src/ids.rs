@@ -1,4 +1,5 @@
-//! Ids (rule C8). They consist of numbers that are never used again, so a late call can't hit a namesake.
+//! CSI ids of volumes, snapshots and group snapshots (rule C8). They consist of numbers that are never reused, so a
+//! delayed call cannot affect a newer object with the same name.
 
 use std::fmt;
 
@@ -7,20 +8,21 @@ use tonic::Status;
 
 use crate::errors::required;
 
-/// The id of a volume: `CLUSTER:NUMBER`.
+/// CSI id of a volume, formatted as `CLUSTER:NUMBER`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct VolumeHandle {
-    /// Its cluster.
+    /// Id of the cluster that the volume belongs to.
     pub cluster: ClusterId,
-    /// Its number there.
+    /// Numeric id of the volume within its cluster.
     pub volume: VolumeId,
 }
 
 impl VolumeHandle {
-    /// Reads a required field. Check the other fields first: `INVALID_ARGUMENT` goes before `NOT_FOUND`.
+    /// Parses the volume id `text` from the required request field `field`. Validate the other fields first, because
+    /// `INVALID_ARGUMENT` takes precedence over `NOT_FOUND`.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT` if it is empty. `NOT_FOUND` if it has another form, since no volume has such an id.
+    /// `INVALID_ARGUMENT` if `text` is empty. `NOT_FOUND` if it is malformed, since no volume has such an id.
     pub fn parse(field: &str, text: &str) -> Result<VolumeHandle, Status> {
         VolumeHandle::read(required(field, text)?).ok_or_else(|| unknown("volume", text, "CLUSTER:NUMBER"))
     }
@@ -40,7 +42,7 @@ impl fmt::Display for VolumeHandle {
     }
 }
 
-/// The id of a snapshot: `CLUSTER:NUMBER@LAYER`.
+/// CSI id of a snapshot, formatted as `CLUSTER:NUMBER@LAYER`: the volume's id plus the snapshot's layer number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct SnapshotHandle {
     pub(crate) volume: VolumeHandle,
@@ -48,7 +50,7 @@ pub(crate) struct SnapshotHandle {
 }
 
 impl SnapshotHandle {
-    /// As [`VolumeHandle::parse`].
+    /// Parses the required `snapshot_id` field, with the same errors as [`VolumeHandle::parse`].
     pub(crate) fn parse(text: &str) -> Result<SnapshotHandle, Status> {
         let read = required("snapshot_id", text)?
             .split_once('@')
@@ -68,7 +70,8 @@ impl fmt::Display for SnapshotHandle {
     }
 }
 
-/// The id of a group snapshot: `CLUSTER:REQUEST:TIME`. A later group of the same name differs in its time.
+/// CSI id of a group snapshot, formatted as `CLUSTER:REQUEST:TIME`. The creation time distinguishes it from a later
+/// group snapshot with the same name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct GroupHandle {
     pub(crate) cluster: ClusterId,
@@ -77,7 +80,7 @@ pub(crate) struct GroupHandle {
 }
 
 impl GroupHandle {
-    /// As [`VolumeHandle::parse`].
+    /// Parses the required `group_snapshot_id` field, with the same errors as [`VolumeHandle::parse`].
     pub(crate) fn parse(text: &str) -> Result<GroupHandle, Status> {
         let read = required("group_snapshot_id", text)?
             .split_once(':')

@@ -1,7 +1,7 @@
-//! The plugin of the Container Storage Interface (CSI), by which Kubernetes and Nomad create and mount volumes.
-//! `DESIGN.md` has its rules.
+//! Container Storage Interface (CSI) plugin, through which Kubernetes and Nomad create and mount volumes. Its design
+//! rules (C1, C2, …) are in `DESIGN.md`.
 //!
-//! Reading order: [`ids`], [`capability`], [`turns`], [`server`], and then the services.
+//! Suggested reading order: [`ids`], [`capability`], [`turns`], [`server`], and then the services.
 
 #![allow(clippy::disallowed_methods, reason = "calls wait for a real cluster in real time")]
 
@@ -16,7 +16,7 @@ pub mod node;
 pub mod server;
 pub mod turns;
 
-/// The name by which storage classes and volumes refer to the plugin.
+/// Driver name by which storage classes and volumes refer to the plugin.
 pub const PLUGIN_NAME: &str = "cairn.csi";
 
 /// Package `csi.v1`, generated from `csi.proto`.

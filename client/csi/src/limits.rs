@@ -1,61 +1,72 @@
-//! The bounds of the plugin.
+//! Limits and timeouts of the CSI plugin.
 
 use std::time::Duration;
 
-/// A call is answered after so long, even if its caller would wait longer. Its work goes on.
+/// Maximum time before a CSI call gets a response, even if the caller's deadline is later. The work continues in the
+/// background.
 pub(crate) const CALL_TIME_MAX: Duration = Duration::from_secs(100);
-/// So long before the caller's deadline it learns what the call waits for.
+/// Time before the caller's deadline at which an unfinished call responds with `ABORTED` and the reason for the wait.
 pub(crate) const DEADLINE_MARGIN: Duration = Duration::from_secs(1);
-/// Volumes with a call under way.
+/// Maximum number of volumes that can have a CSI call in progress at once.
 pub(crate) const TURNS_MAX: usize = 10_000;
-/// Runs of `mkfs` at a time. Each works in memory, so no disk can hold it up.
+/// Maximum number of concurrent `mkfs` runs. Each writes to a file in memory, so a slow disk cannot block it.
 pub(crate) const MKFS_AT_ONCE_MAX: usize = 2;
-/// Above this size XFS gets no larger log, and ext4 fewer copies of its descriptors. That bounds the memory of `mkfs`.
+/// Volume size above which `mkfs` caps the XFS log size and makes fewer copies of the ext4 group descriptors. This
+/// limits the memory that formatting uses.
 pub(crate) const LARGE_FILE_SYSTEM_BYTES: u64 = 512 << 30;
-/// So much of a tool's output goes into an error.
+/// Maximum number of characters of an external tool's output that are included in an error message.
 pub(crate) const TOOL_MESSAGE_CHARS_MAX: usize = 500;
-/// Tries to remove a device that is still in use. udev holds one for a moment, and so does a container that starts.
+/// Maximum number of attempts to remove a block device that is still in use. udev and starting containers hold devices
+/// open briefly.
 pub(crate) const DETACH_TRIES_MAX: u32 = 10;
-/// The pause between them.
+/// Delay between attempts to remove a block device that is still in use.
 pub(crate) const DETACH_PAUSE: Duration = Duration::from_millis(200);
-/// So long the API server of Kubernetes may take to show a pod and its owner.
+/// Timeout for fetching a pod and its owner from the Kubernetes API server.
 pub(crate) const API_SERVER_TIME_MAX: Duration = Duration::from_secs(20);
-/// Bytes of a pod as JSON. The API server takes 3 MiB.
+/// Maximum size of a pod's JSON from the Kubernetes API server, in bytes. The API server itself accepts up to 3 MiB.
 pub(crate) const POD_BYTES_MAX: usize = 8 << 20;
-/// Calls in work on one connection. Further ones wait in the client.
+/// Maximum number of concurrent gRPC calls per connection. Further calls queue in the client.
 pub(crate) const CALLS_PER_CONNECTION_MAX: u32 = 1024;
-/// Bytes of an HTTP/2 frame, and of the headers of one call. It is HTTP/2's default, which the server never raises.
+/// Maximum size of an HTTP/2 frame, and of the headers of one call, in bytes. This is the HTTP/2 default, which the
+/// server never raises.
 pub(crate) const FRAME_BYTES_MAX: usize = 16 << 10;
-/// Bytes of HPACK's dynamic table. Likewise.
+/// Maximum size of the HPACK dynamic table, in bytes. This is the HTTP/2 default, which the server never raises.
 pub(crate) const HEADER_TABLE_BYTES_MAX: usize = 4 << 10;
-/// The pause after a failed `accept`.
+/// Delay before accepting connections again after a failed `accept`.
 pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Bytes of a name, by the specification.
+/// Maximum length of a name in a CSI request, in bytes, as set by the specification.
 pub(crate) const NAME_BYTES_MAX: usize = 128;
-/// Bytes of the value of a label, as the metadata servers allow.
+/// Maximum length of a label value, in bytes, matching the metadata servers' limit.
 pub(crate) const LABEL_BYTES_MAX: usize = 256;
-/// The size of a volume whose request names none.
+/// Size of a new volume if the request specifies none, in bytes.
 pub(crate) const VOLUME_BYTES_DEFAULT: u64 = 1 << 30;
-/// `mkfs.xfs` refuses a smaller device.
+/// Smallest device size that `mkfs.xfs` accepts, in bytes.
 pub(crate) const XFS_BYTES_MIN: u64 = 300 << 20;
-/// Requests that the controller has open at the metadata servers, without those that take snapshots.
+/// Maximum number of the controller's in-flight requests to the metadata servers, excluding requests that create
+/// snapshots.
 pub(crate) const REQUESTS_MAX: usize = 8;
-/// Entries of one page of a list.
+/// Maximum number of entries in one page of a CSI list response.
 pub(crate) const PAGE_MAX: usize = 1000;
-/// Pages of the metadata servers that are searched for one page of snapshots. They also list hidden ones.
+/// Maximum number of pages fetched from the metadata servers to fill one `ListSnapshots` page. Several may be needed,
+/// because they also contain hidden snapshots.
 pub(crate) const PAGES_SEARCHED_MAX: usize = 16;
-/// Volumes of one group snapshot, as the metadata servers allow.
+/// Maximum number of volumes in a group snapshot, matching the metadata servers' limit.
 pub(crate) const GROUP_VOLUMES_MAX: usize = 64;
-/// Attempts at a change whose outcome was not known, or that has met the last request of a killed plugin.
+/// Maximum number of attempts at a change whose outcome is unknown, or that raced with the last request of a killed
+/// plugin instance.
 pub(crate) const ATTEMPTS_MAX: usize = 3;
-/// How long a deletion waits for a goodbye that may be on its way.
+/// Time that `DeleteVolume` waits for a volume that is still attached to be released, since its guest's shutdown notice
+/// may be in flight.
 pub(crate) const GOODBYE_WAIT: Duration = Duration::from_secs(3);
-/// How often it asks meanwhile.
+/// Interval at which `DeleteVolume` retries while the volume is still attached.
 pub(crate) const GOODBYE_POLL: Duration = Duration::from_millis(200);
-/// How long a snapshot waits for the volume's client. A dead one is replaced after a minute.
+/// Time that snapshot creation waits for the client that has the volume attached. A dead client is replaced after a
+/// minute.
 pub(crate) const SNAPSHOT_WAIT: Duration = Duration::from_secs(120);
-/// The snapshot for a clone expires after so long, if the plugin dies before it makes the clone.
+/// Lifetime of the temporary snapshot taken to clone a volume, in milliseconds. The expiry cleans it up if the plugin
+/// dies before creating the clone.
 pub(crate) const CLONE_SNAPSHOT_LIFETIME_MS: u64 = 600_000;
-/// A new clone with so many origins is flattened. The metadata servers allow twice as many.
+/// Length of a new clone's chain of origin snapshots at which the plugin flattens the clone. The metadata servers allow
+/// chains twice as long.
 pub(crate) const FLATTEN_AT_ORIGINS: usize = 8;

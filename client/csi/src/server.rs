@@ -1,4 +1,4 @@
-//! Serves the plugin's services on a Unix socket.
+//! gRPC server that serves the plugin's CSI services on a Unix socket.
 
 use cairn_api::MetaClient;
 use tokio::net::UnixListener;
@@ -17,18 +17,18 @@ use crate::v1::group_controller_server::GroupControllerServer;
 use crate::v1::identity_server::IdentityServer;
 use crate::v1::node_server::NodeServer;
 
-/// The services of one process. A call of any other service is `UNIMPLEMENTED`.
+/// The set of CSI services that one plugin process serves. Calls to any other service return `UNIMPLEMENTED`.
 pub struct Plugin(Routes);
 
 impl Default for Plugin {
-    /// Only the Identity service.
+    /// Creates a plugin with only the Identity service.
     fn default() -> Plugin {
         Plugin(Routes::new(IdentityServer::new(Identity)))
     }
 }
 
 impl Plugin {
-    /// Adds the services Controller and GroupController. The client needs role `provisioner`.
+    /// Adds the Controller and GroupController services. The credential of `meta` needs the role `provisioner`.
     pub fn with_controller(self, meta: MetaClient) -> Plugin {
         let controller = Controller::new(meta);
         let routes = self.0.add_service(ControllerServer::new(controller.clone()));
@@ -40,7 +40,7 @@ impl Plugin {
         Plugin(self.0.add_service(NodeServer::new(node)))
     }
 
-    /// Serves until the future is dropped.
+    /// Serves the plugin's CSI services on `listener` until the future is dropped.
     ///
     /// # Errors
     /// The gRPC server has failed.

@@ -1,4 +1,5 @@
-//! Rule C10: calls for one volume take turns, and none holds up another volume. A call that waits says for what.
+//! Per-volume locks (*turns*) for CSI calls, implementing rule C10: calls for one volume are serialised, and no call
+//! blocks another volume. A call that nears its deadline reports what it is waiting for.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,18 +12,19 @@ use tonic::{Request, Response, Status};
 use crate::errors::Answer;
 use crate::limits::{CALL_TIME_MAX, DEADLINE_MARGIN, TURNS_MAX};
 
-/// The calls under way in one service, by volume. Clones share them.
+/// Table of per-volume locks for the calls in progress in one CSI service. Clones of this value share the table.
 #[derive(Clone, Default)]
 pub struct Turns(Arc<Mutex<BTreeMap<String, watch::Receiver<Work>>>>);
 
-/// A call that has arrived.
+/// Name and response deadline of an incoming CSI call.
 #[derive(Clone, Copy, Debug)]
 pub struct Call {
     name: &'static str,
     answer_by: Instant,
 }
 
-/// The right to work on a volume. It ends when the work has ended and the last clone is dropped.
+/// Lock guard that grants the exclusive right to work on one volume. The lock is released when the work has finished
+/// and the last clone is dropped.
 #[derive(Clone)]
 pub struct Turn(Arc<Held>);
 
@@ -39,7 +41,8 @@ struct Work {
 }
 
 impl Call {
-    /// Takes a request apart. `name` is the call's name in the specification.
+    /// Splits a gRPC `request` into a `Call`, whose deadline is derived from the `grpc-timeout` header, and the request
+    /// message. `name` is the call's name in the CSI specification.
     pub fn of<T>(name: &'static str, request: Request<T>) -> (Call, T) {
         let timeout = request.metadata().get("grpc-timeout");
         let timeout = timeout.and_then(|it| parse_timeout(it.to_str().ok()?));
@@ -50,11 +53,12 @@ impl Call {
 }
 
 impl Turns {
-    /// Does `work` once no other call works on `key`. Work that has begun runs to its end, even if the caller leaves:
-    /// half a `mkfs` must not meet the next call.
+    /// Acquires the lock for `key` and runs `work`. Once started, the work runs to completion even if the caller
+    /// disconnects, so that the next call never sees a half-finished `mkfs`.
     ///
     /// # Errors
-    /// That of the work. Or, just before the caller's deadline, `ABORTED` with what the work in turn waits for.
+    /// The error returned by `work`. Or `ABORTED`, just before the caller's deadline, with a message that says what the
+    /// lock holder is waiting for.
     pub async fn run<T, F>(&self, call: Call, key: impl ToString, work: impl FnOnce(Turn) -> F) -> Answer<T>
     where
         T: Send + 'static,
@@ -78,10 +82,11 @@ impl Turns {
         }
     }
 
-    /// Waits for the turn of `key`. Work that needs a second volume calls this.
+    /// Waits for the lock for `key` and returns its guard. Work that needs to lock a second volume calls this directly.
     ///
     /// # Errors
-    /// As [`run`](Self::run).
+    /// `ABORTED` near the caller's deadline, as for [`run`](Self::run), or `UNAVAILABLE` if too many calls are in
+    /// progress.
     pub async fn take(&self, call: Call, key: &str) -> Result<Turn, Status> {
         loop {
             let mut other = {
@@ -118,7 +123,8 @@ impl Turns {
 }
 
 impl Turn {
-    /// Names the step that begins. The words complete "it waits for …".
+    /// Records what the current step is waiting for, for the error message of a call that reaches its deadline. `what`
+    /// completes the phrase "it waits for …".
     pub fn waits_for(&self, what: impl Into<String>) {
         self.0.work.send_modify(|work| work.waits_for = what.into());
     }
@@ -138,7 +144,7 @@ fn pending(key: &str, seen: &watch::Receiver<Work>) -> Status {
     ))
 }
 
-/// The header `grpc-timeout`: up to eight digits, and a unit.
+/// Parses the value of the `grpc-timeout` header: up to eight digits followed by a unit letter.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let unit = match unit {

@@ -1,30 +1,31 @@
-//! Which volumes a guest may open.
+//! Access control for the export: decides which volumes a client may open, based on its user id or TLS certificate.
 
 use std::collections::BTreeMap;
 
 use cairn_proto::ids::VolumeId;
 use cairn_trust::{Distrust, Identity, Peer, Role};
 
-/// Who may use an export. By default these are its own user, root, and guests with a certificate.
+/// Access policy of an export. By default it admits the export's own user, root, and guests with a certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Access {
-    /// Who can connect to the Unix sockets.
+    /// File permissions that control which users can connect to the Unix sockets.
     pub socket: SocketAccess,
-    /// The volumes that each user id may open over a Unix socket. A `*` in a name stands for any text. Root and the
-    /// export's user may open all volumes. Without this table, so may every user who can connect.
+    /// Volume name patterns that each user id may open over a Unix socket; `*` matches any text. Root and the export's
+    /// own user may always open all volumes. `None` lets every user who can connect open all volumes.
     pub users: Option<BTreeMap<u32, Vec<String>>>,
-    /// Whether TCP clients may do without TLS. Everybody who reaches the port can then open all volumes.
+    /// Whether TCP clients may connect without TLS. If so, any client that can reach the port can open all volumes.
     pub plain_tcp: bool,
-    /// Whether the vhost-user clients of all users may share any file as memory. A slow file stalls the export.
+    /// Whether vhost-user clients of any user may share an arbitrary file as guest memory. A file on slow storage then
+    /// stalls the export.
     pub vhost_unsealed: bool,
 }
 
-/// The permissions of a Unix socket's file.
+/// File permissions of a Unix socket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SocketAccess {
-    /// The permission bits; 0o600 by default. A client needs the right to write.
+    /// Permission bits; 0o600 by default. A client needs write permission to connect.
     pub mode: u32,
-    /// The id of the file's group; by default that of the process.
+    /// Group id of the socket file. `None` means the group of the export process.
     pub group: Option<u32>,
 }
 
@@ -37,22 +38,24 @@ impl Default for SocketAccess {
     }
 }
 
-/// What one connection may open.
+/// Authorization of one connection: the set of volumes that it may open.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Pass {
-    /// The client has not proved who it is, or was refused.
+    /// No volumes: the client has not authenticated, or was rejected.
     Nothing,
     /// All volumes of the export.
     Everything,
-    /// The volumes whose names match a pattern of this user id.
+    /// The volumes whose names match one of the patterns configured for this user id.
     User(u32, Vec<String>),
-    /// The volumes whose ids are in the certificate. Names would not do:
-    /// 1. `vm1` is deleted. 2. Another tenant creates `vm1`. 3. The old certificate opens it.
+    /// The volumes whose ids are listed in the client's certificate. Listing names would be unsafe:
+    /// 1. `vm1` is deleted.
+    /// 2. Another tenant creates `vm1`.
+    /// 3. The old certificate opens the new volume.
     Certificate(Box<Peer>),
 }
 
 impl Pass {
-    /// Judges the user at the other end of a Unix socket. The error has words for the client.
+    /// Authorizes `user`, the peer of a Unix socket. On rejection, returns an error message for the client.
     pub(crate) fn of_user(access: &Access, own_user: u32, user: u32) -> Result<Pass, String> {
         let Some(users) = access.users.as_ref().filter(|_| user != 0 && user != own_user) else {
             return Ok(Pass::Everything);
@@ -65,7 +68,8 @@ impl Pass {
         }
     }
 
-    /// Judges the certificate of a finished TLS handshake. The error has words for the client.
+    /// Authorizes a client by the certificate from its completed TLS handshake. On rejection, returns an error message
+    /// for the client.
     pub(crate) fn of_certificate(identity: &Identity, certificate: Option<&[u8]>) -> Result<Pass, String> {
         let knows_revoked = identity.is_revoked_known();
         match identity.check(certificate) {
@@ -80,7 +84,7 @@ impl Pass {
         }
     }
 
-    /// The owner of the certificate, if the client showed one.
+    /// Returns the identity in the client's certificate, or `None` if the client did not present one.
     pub(crate) fn peer(&self) -> Option<&Peer> {
         match self {
             Pass::Certificate(peer) => Some(peer),
@@ -100,7 +104,8 @@ impl Pass {
         }
     }
 
-    /// The answer for a volume that the client may not open. It does not tell whether the volume exists.
+    /// Returns the error message for a volume that the client may not open. The message does not reveal whether the
+    /// volume exists.
     pub(crate) fn refusal(&self, name: &str) -> String {
         let name = name.escape_debug().to_string();
         match self {
@@ -113,7 +118,7 @@ impl Pass {
     }
 }
 
-/// The volume in `VOLUME` or `VOLUME@SNAPSHOT`. Whoever may open a volume may open its snapshots.
+/// Returns the volume part of `VOLUME` or `VOLUME@SNAPSHOT`. Access to a volume implies access to its snapshots.
 pub(crate) fn volume_of(name: &str) -> &str {
     name.split_once('@').map_or(name, |(volume, _)| volume)
 }
@@ -124,7 +129,7 @@ fn how_to_get(volume: &str) -> String {
     )
 }
 
-/// Whether the whole name matches. A `*` stands for any text.
+/// Returns whether `pattern` matches all of `name`. A `*` matches any text.
 fn matches(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
     let (first, last) = (parts.next().unwrap_or_default(), parts.next_back());

@@ -1,8 +1,9 @@
-//! `DIR/control.sock`: `cairn attach` and `cairn detach` ask the export there.
+//! The control socket `DIR/control.sock`, on which `cairn attach` and `cairn detach` send requests to the export.
 //!
-//! A connection carries one line of JSON each way: `{"attach": NAME}` or `{"detach": NAME}`, and then `{"path": PATH}` or
-//! `{"error": KIND, "words": WORDS}`. Only root and the export's user may ask. Calls for
-//! [block devices](crate::block) are `{"block": CALL}`, and get `{"block": ANSWER}`.
+//! Each connection carries one line of JSON in each direction. The request is `{"attach": NAME}` or `{"detach": NAME}`,
+//! and the response is `{"path": PATH}` or `{"error": KIND, "words": WORDS}`, where `WORDS` is the error message.
+//! Requests for [block devices](crate::block) are `{"block": CALL}`, with the response `{"block": ANSWER}`. Only root
+//! and the export's own user may send requests.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,31 +25,31 @@ use crate::guests::Link;
 use crate::limits::{CONTROL_ANSWER_BYTES_MAX, CONTROL_BYTES_MAX, CONTROL_CALLS_MAX, CONTROL_DEADLINE};
 use crate::shared::Shared;
 
-/// The name of the control socket in an export's directory.
+/// File name of the control socket in an export's directory.
 pub const CONTROL_SOCKET: &str = "control.sock";
 
-/// Why a vhost-user socket or a block device was not made or removed.
+/// Error from creating or removing a vhost-user socket or a block device.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
-    /// No export answers at the control socket.
+    /// No export responded on the control socket.
     #[error("no export answers: {0}")]
     NoExport(io::Error),
-    /// There is no such socket or device.
+    /// The vhost-user socket or block device does not exist.
     #[error("it is not attached")]
     NotAttached,
-    /// Somebody on this host uses it.
+    /// The vhost-user socket or block device is in use on this host.
     #[error("{0}")]
     InUse(String),
-    /// There is no such volume or snapshot.
+    /// The volume or snapshot does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// Another guest has the disk.
+    /// Another guest is using the volume.
     #[error("{0}")]
     Held(String),
-    /// The cluster has not answered in time. Another call may succeed.
+    /// The cluster did not respond in time. A retry may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// Anything else, in words.
+    /// Any other failure, with its error message.
     #[error("{0}")]
     Refused(String),
 }
@@ -59,24 +60,24 @@ impl From<io::Error> for AttachError {
     }
 }
 
-/// Has the export in `dir` serve a disk over vhost-user, also after its restarts. `name` is `VOLUME` or
-/// `VOLUME@SNAPSHOT`, with `:ID` if the guest has one. Returns the socket's path. Asking twice is no error.
+/// Requests that the export in `dir` serve a disk over vhost-user, persistently across its restarts. `name` is `VOLUME`
+/// or `VOLUME@SNAPSHOT`, followed by `:ID` if the guest has an ID. Returns the path of the socket. Idempotent.
 ///
 /// # Errors
-/// No export answers, or the export can't make the socket. Nobody checks that the disk exists.
+/// No export responds, or the export cannot create the socket. The existence of the disk is not checked.
 pub async fn attach(dir: &Path, name: &str) -> Result<PathBuf, AttachError> {
     exchange(dir, json!({ "attach": name }), "path", CONTROL_DEADLINE).await
 }
 
-/// Has the export in `dir` remove that socket. Returns its path.
+/// Requests that the export in `dir` remove the vhost-user socket for `name`. Returns the path of the socket.
 ///
 /// # Errors
-/// No export answers, there is no such socket, or a hypervisor is connected to it.
+/// No export responds, the socket does not exist, or a hypervisor is connected to it.
 pub async fn detach(dir: &Path, name: &str) -> Result<PathBuf, AttachError> {
     exchange(dir, json!({ "detach": name }), "path", CONTROL_DEADLINE).await
 }
 
-/// Sends a request, and returns what the answer has under `key`.
+/// Sends `request` over the control socket and returns the field `key` of the JSON response.
 pub(crate) async fn exchange<T: DeserializeOwned>(
     dir: &Path,
     request: Value,
@@ -110,7 +111,7 @@ async fn read_line(stream: &mut UnixStream, bytes_max: u64) -> io::Result<Value>
     Ok(serde_json::from_str(&line)?)
 }
 
-/// A message to the vhost-user sockets.
+/// A request to the frontend that manages the vhost-user sockets.
 pub(crate) struct Request {
     pub(crate) name: String,
     pub(crate) verb: Verb,
@@ -119,9 +120,10 @@ pub(crate) struct Request {
 
 pub(crate) enum Verb {
     Attach,
-    /// Makes the socket also for a disk that is not served here. QEMU is then refused, and does not wait for ever.
+    /// Creates the socket even for a disk that this export does not serve, so that QEMU is rejected instead of waiting
+    /// forever.
     Offer,
-    /// Serves a connection that libvirt gives to this process.
+    /// Serves a connection whose other end libvirt passes to the given QEMU process.
     Adopt(Stream, Link),
     Detach,
 }
@@ -136,7 +138,7 @@ pub(crate) fn ask_sockets(
     result
 }
 
-/// Answers callers for ever. None waits for another.
+/// Accepts control connections forever and handles each in its own task.
 pub(crate) async fn serve(
     export: Arc<Shared>,
     listener: UnixListener,
@@ -162,7 +164,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// A caller that is slow or has gone gets no answer.
+/// Handles one control request. A caller that is too slow or has disconnected gets no response.
 async fn answer(mut stream: UnixStream, sockets: &Address, devices: Option<Arc<Devices>>) -> io::Result<()> {
     let user = cairn_wire::local::peer_user(&stream)?;
     if user != 0 && user != rustix::process::geteuid().as_raw() {
@@ -197,7 +199,7 @@ async fn answer(mut stream: UnixStream, sockets: &Address, devices: Option<Arc<D
 
 async fn for_sockets(request: &Value, sockets: &Address) -> Result<PathBuf, AttachError> {
     let refused = |message: &str| Err(AttachError::Refused(message.to_string()));
-    // Without an answer the drain has begun, and the export serves no socket any more.
+    // A dropped reply channel means that shutdown has begun and the export no longer serves any socket.
     match ["attach", "detach"].map(|verb| request[verb].as_str().map(str::to_string)) {
         [Some(name), None] => ask_sockets(sockets, name, Verb::Attach)
             .await
@@ -209,8 +211,8 @@ async fn for_sockets(request: &Value, sockets: &Address) -> Result<PathBuf, Atta
     }
 }
 
-/// Whether this can be the name of a socket's file. An empty ID is refused: a script with an unset variable must not
-/// run its VM without a name.
+/// Returns whether `name` is valid as the name of a vhost-user socket. An empty ID after `:` is rejected, so that a
+/// script with an unset variable does not start its VM without a guest ID.
 pub(crate) fn is_socket_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.@:".contains(c);
     let has_tenant = name

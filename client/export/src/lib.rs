@@ -1,11 +1,11 @@
-//! The export: serves volumes to hypervisors and other programs, over NBD and vhost-user-blk.
+//! The export server, which serves volumes to hypervisors and other programs over NBD and vhost-user-blk.
 //!
-//! Each listener and each connection is a [`Frontend`](cairn_client::frontend::Frontend) on a thread of
-//! `cairn-client`. `DESIGN.md` has the invariants, and says how to add a frontend.
+//! Each listener and each connection is a [`Frontend`](cairn_client::frontend::Frontend) that runs on an I/O thread of
+//! `cairn-client`. `DESIGN.md` lists the invariants and explains how to add a frontend.
 //!
-//! Reading order: `server` (what is started), then [`nbd`] or [`vhost`]. `access` says who may open a volume, `listen`
-//! makes sockets, and `control` answers `cairn attach`. `guests` looks after the VMs of libvirt. [`block`] makes
-//! block devices of the host. [`takeover`] moves an export to a new process.
+//! Reading order: `server` (startup), then [`nbd`] or [`vhost`]. `access` decides which client may open a volume,
+//! `listen` creates the sockets, and `control` handles requests from `cairn attach`. `guests` manages libvirt VMs.
+//! [`block`] exposes volumes as block devices of the host. [`takeover`] hands a running export over to a new process.
 
 pub mod block;
 pub mod limits;

@@ -1,137 +1,156 @@
-//! Every bound of the export. Those of the protocols themselves are beside their code.
+//! Limits and timeouts of the export. Limits of the NBD and vhost-user protocols are defined next to their code.
 
 use std::time::Duration;
 
-/// Threads that an export chooses by itself: one for two cores, up to this many. The other cores are for the guests.
+/// Upper bound on the default number of I/O threads, which is one per two cores. The other cores are left for the
+/// guests.
 pub const THREADS_DEFAULT_MAX: usize = 4;
-/// The pause before meta is asked again for guests that wait.
+/// Delay before retrying a volume lookup at the metadata servers while a guest is waiting for it.
 pub const DESCRIBE_PAUSE: Duration = Duration::from_secs(1);
-/// Bytes of a request on the control socket.
+/// Maximum size in bytes of a request on the control socket.
 pub const CONTROL_BYTES_MAX: u64 = 4096;
-/// Bytes of an answer, which may list all block devices.
+/// Maximum size in bytes of a response on the control socket, large enough to list all block devices.
 pub const CONTROL_ANSWER_BYTES_MAX: u64 = 2 * CONTROL_BYTES_MAX * BLOCK_DEVICES_MAX as u64;
-/// How long both may take together.
+/// Timeout for a request and its response on the control socket.
 pub const CONTROL_DEADLINE: Duration = Duration::from_secs(10);
-/// Calls that are answered at a time. More wait in the listen queue.
+/// Maximum number of control requests handled concurrently. Further callers wait in the listen queue.
 pub const CONTROL_CALLS_MAX: usize = 1024;
 
-/// Bytes of a message between the old and the new process of a take-over.
+/// Maximum size in bytes of a message between the old and the new export process during a take-over.
 pub const TAKEOVER_MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Sockets that the new process holds before it serves them.
+/// Maximum number of received sockets that the new process holds during a take-over before it starts serving them.
 pub const TAKEOVER_FILES_MAX: usize = 1 << 16;
-/// How long one of them waits for the other, which may wait for meta and a key command.
+/// Timeout for either process of a take-over to respond to the other. A response may have to wait for the metadata
+/// servers and an external key command.
 pub const TAKEOVER_ANSWER_DEADLINE: Duration = Duration::from_secs(45);
-/// How long a volume's connections pause for their open requests. After that they stay in the old process.
+/// Maximum time for which a take-over pauses a volume's connections to let in-flight requests finish. On timeout the
+/// connections stay in the old process.
 pub const TAKEOVER_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// When the old process offers such a volume again.
+/// Delay before the old process retries handing over a volume whose in-flight requests did not finish in time.
 pub const TAKEOVER_AGAIN: Duration = Duration::from_secs(10);
-/// How long it waits for what it can do without: handshakes, and the release of an attachment.
+/// Timeout for the optional steps of a take-over: waiting for client handshakes to finish, and for an attachment to be
+/// released.
 pub const TAKEOVER_STEP_DEADLINE: Duration = Duration::from_secs(1);
-/// The pause between two looks at these handshakes.
+/// Polling interval while a take-over waits for client handshakes to finish.
 pub const TAKEOVER_LOOK_PAUSE: Duration = Duration::from_millis(10);
-/// The time that the kernel gets to close the files of a process that has ended.
+/// Time allowed during a take-over for the kernel to close the file descriptors of a process that has exited.
 pub const TAKEOVER_EXIT_PAUSE: Duration = Duration::from_millis(200);
 
-/// Block devices of one export.
+/// Maximum number of block devices per export.
 pub const BLOCK_DEVICES_MAX: usize = 1024;
-/// Bytes of a device's label, and of its family.
+/// Maximum size in bytes of a block device's label, and of its family name.
 pub const BLOCK_LABEL_BYTES_MAX: usize = 512;
-/// How long a call for a device waits for each answer of the cluster or the kernel.
+/// Timeout for each response from the cluster or the kernel while a block device request is handled.
 pub const BLOCK_STEP_DEADLINE: Duration = Duration::from_secs(20);
-/// How long the caller waits for all steps.
+/// Overall timeout of the caller for a request that attaches or grows a block device.
 pub const BLOCK_CALL_DEADLINE: Duration = Duration::from_secs(120);
-/// How long a detach waits for meta to note the goodbye.
+/// Maximum time that a detach waits for the metadata servers to record that the volume was released.
 pub const BLOCK_GOODBYE_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a detach waits for others to close the device. udev opens it for a moment after each writer.
+/// Maximum time that a detach waits for other programs to close the device. udev briefly opens the device after each
+/// writer closes it.
 pub const BLOCK_CLOSE_DEADLINE: Duration = Duration::from_secs(2);
-/// The pause between two looks at sysfs.
+/// Polling interval while waiting for a block device to change state in sysfs.
 pub const BLOCK_LOOK_PAUSE: Duration = Duration::from_millis(10);
-/// The pause after the kernel has closed a socket, or refused a change.
+/// Delay before retrying after the kernel has closed a block device's socket or rejected a change.
 pub const BLOCK_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How long the kernel lets requests wait for an export (B3).
+/// Maximum time for which the kernel keeps block requests waiting while no export is connected (B3).
 pub const BLOCK_REQUEST_PATIENCE: Duration = Duration::from_secs(365 * 24 * 3600);
-/// How often the kernel looks whether it must repeat a request on a new socket (B3).
+/// Interval at which the kernel checks whether it must resend an in-flight block request on a new socket (B3).
 pub const BLOCK_REPEAT_PERIOD: Duration = Duration::from_secs(1);
-/// The send buffer that each end of a device's socket asks for. `net.core.wmem_max` may allow less.
+/// Send buffer size requested for each end of a block device's socket. `net.core.wmem_max` may cap it.
 pub const BLOCK_SOCKET_BYTES: usize = 4 << 20;
-/// Bytes of one netlink message from the kernel.
+/// Maximum size in bytes of one netlink message from the kernel.
 pub const NETLINK_BYTES_MAX: usize = 8192;
 
-/// NBD connections at a time, unless told otherwise. One user gets half, and libvirt runs all its VMs as one user.
-/// Unauthenticated peers have places of their own.
+/// Default limit on concurrent NBD connections. A single user may use half of them, and libvirt runs all its VMs as one
+/// user. Unauthenticated peers count against a separate limit.
 pub const NBD_CONNECTIONS_DEFAULT: usize = 4096;
-/// NBD connections with one certificate.
+/// Maximum number of NBD connections that use the same certificate.
 pub const CONNECTIONS_PER_KEY_MAX: usize = 64;
-/// NBD connections of one client to one volume.
+/// Maximum number of NBD connections from one client to one volume.
 pub const CONNECTIONS_PER_VOLUME_MAX: usize = 64;
-/// NBD connections of one process that have no volume yet.
+/// Maximum number of NBD connections per client process that have not selected a volume yet.
 pub const HANDSHAKES_PER_PROCESS_MAX: usize = 256;
-/// Snapshots that one NBD client has open. Each takes one of a thread's places for volumes.
+/// Maximum number of snapshots that one NBD client may have open. Each counts against an I/O thread's limit on open
+/// volumes.
 pub const SNAPSHOTS_PER_CLIENT_MAX: usize = cairn_client::driver::limits::VOLUMES_MAX / 4;
-/// Bytes read at once during the handshake of an NBD connection.
+/// Read buffer size in bytes during the handshake of an NBD connection.
 pub const HANDSHAKE_READ_BYTES: usize = 4096;
-/// Bytes of TLS records read at once after that handshake.
+/// Read buffer size in bytes for TLS records once the NBD handshake has completed.
 pub const GUEST_RECORDS_BYTES: usize = 64 << 10;
-/// Steps of NBD clients' TLS handshakes in one turn of the loop. Each delays all I/O by a signature or two.
+/// Maximum number of TLS handshake steps for NBD clients per event loop iteration. Each step delays all I/O by one or
+/// two signature operations.
 pub const TLS_STEPS_MAX: u32 = 4;
-/// How long a read of the very start of a volume may be that only probes, on an export that writes.
+/// Maximum length in bytes of a read at offset 0 that counts as a probe on a writable export. A probe is a read that
+/// does not take the volume from its current holder.
 pub const PROBE_BYTES_MAX: u32 = 64 << 10;
-/// How many of the first operations of an NBD connection may be such reads. A hypervisor probes the format and guesses
-/// the geometry before its guest runs; a guest that has started must soon hold the volume, as it relies on what it
-/// reads.
+/// Maximum number of initial reads on an NBD connection that may be probes, which do not take the volume from its
+/// current holder. A hypervisor reads to detect the format and geometry before its guest runs. A running guest relies
+/// on what it reads, so it must become the holder soon.
 pub const PROBES_MAX: u32 = 2;
-/// How long a client may be silent during its handshake.
+/// Idle timeout for an NBD client during its handshake.
 pub const HANDSHAKE_IDLE: Duration = Duration::from_secs(60);
-/// After how long a silence the host of an NBD client on TCP is asked whether it is there.
+/// Idle time after which TCP keepalive probes are sent to an NBD client.
 pub const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
-/// How often it is asked.
+/// Interval between TCP keepalive probes.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// How often it may leave that unanswered.
+/// Number of unanswered TCP keepalive probes after which the connection is closed.
 pub const KEEPALIVE_PROBES: u32 = 3;
-/// How long an NBD client waits for each answer of meta about dirty bitmaps. After that it gets none.
+/// Timeout for each metadata query about dirty bitmaps during an NBD handshake. On timeout the client is offered no
+/// bitmaps.
 pub const BITMAPS_DEADLINE: Duration = Duration::from_secs(3);
 
-/// vhost-user sockets of one export. Each has one connection at a time.
+/// Maximum number of vhost-user sockets per export. Each socket serves one connection at a time.
 pub const VHOST_SOCKETS_MAX: usize = 4096;
-/// With libvirt, a socket that nobody has wanted for so long may give its place to another.
+/// With libvirt integration, the time for which a vhost-user socket must have been unneeded before it may be evicted
+/// for another.
 pub const SOCKET_KEPT: Duration = Duration::from_secs(60);
-/// Sockets whose files are checked in one tick.
+/// Number of vhost-user socket files that are checked per tick for removal or changed permissions.
 pub const SOCKETS_CHECKED_PER_TICK: usize = 16;
-/// Sockets that one QEMU gets by naming them.
+/// Maximum number of vhost-user sockets created for the command line of one QEMU process.
 pub const SOCKETS_PER_PROCESS_MAX: usize = 256;
-/// The pause between two looks for new QEMU processes.
+/// Interval between scans for new QEMU processes.
 pub const PROCESS_LOOK_PAUSE: Duration = Duration::from_secs(1);
-/// One of so many looks covers all processes.
+/// Number of scans for QEMU processes per full scan. A full scan inspects all processes, not only the new ones.
 pub const FULL_LOOK_EVERY: usize = 10;
-/// How often the export asks for all names of volumes, and not only for the new ones.
+/// Interval at which the export fetches the names of all volumes, not only new ones, to create their vhost-user
+/// sockets.
 pub const OFFER_AGAIN: Duration = Duration::from_secs(600);
-/// The pause between two reports of the guests: while there is news, and otherwise.
+/// Delay between guest reports to the metadata leader: the first value while there are changes to report, the second
+/// when idle.
 pub const GUEST_REPORT_PAUSE: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
-/// How long one such report may take.
+/// Timeout for one guest report to the metadata leader.
 pub const GUEST_REPORT_DEADLINE: Duration = Duration::from_secs(5);
-/// How long QEMU has to connect again by itself, and the pause between the export's attempts after that.
+/// Delays for reconnecting a vhost-user disk: the time that QEMU gets to reconnect by itself, and the interval between
+/// the export's attempts after that.
 pub const RECONNECT_PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10));
-/// How long one such attempt may take.
+/// Timeout for one attempt to reconnect a vhost-user disk through libvirt.
 pub const RECONNECT_DEADLINE: Duration = Duration::from_secs(30);
-/// Guests, and sizes of disks, that are remembered over a reboot.
+/// Maximum number of guests, and of disk sizes, that the export remembers across a reboot.
 pub const REMEMBERED_MAX: usize = 4096;
-/// After so long a silence of meta, a starting VM gets the size that its disk had last.
+/// Time without a response from the metadata servers after which a starting VM is given the last known size of its
+/// disk.
 pub const SIZE_GUESSED_AFTER: Duration = Duration::from_secs(5);
-/// After so long a silence, a VM whose disk is not known here fails to start.
+/// Time without a response from the metadata servers after which a VM fails to start if this host does not know its
+/// disk's size.
 pub const START_REFUSED_AFTER: Duration = Duration::from_secs(30);
-/// Signals to guests whose completions are collected with one call.
+/// Number of asynchronous eventfd notifications to guests whose completions are reaped with one system call.
 pub const SIGNALS_UNCOLLECTED_MAX: usize = 256;
-/// Requests taken from one disk's rings before the others have their turn.
+/// Maximum number of requests taken from one disk's virtqueues before other connections are served.
 pub const RING_REQUESTS_PER_TURN: usize = 32;
-/// How long the source of a migration waits for meta to note its handover. After that only the target waits.
+/// Maximum time that the source of a live migration waits for the metadata servers to record its handover (the final
+/// virtqueue positions). After that only the target keeps waiting.
 pub const HANDOVER_DEADLINE: Duration = Duration::from_secs(5);
-/// How long memory stays mapped after a hypervisor has removed it.
+/// Time for which guest memory stays mapped after the hypervisor has removed it.
 pub const REMOVED_MEMORY_KEPT: Duration = Duration::from_secs(10);
-/// Bytes of all hypervisors' memory that a process maps: three quarters of its address space. Each user has a share.
+/// Maximum total bytes of guest memory that the export maps: three quarters of its address space. Each user is limited
+/// to a share of this.
 pub const MAPPED_BYTES_MAX: usize = 96 << 40;
-/// Bytes that one connection has mapped. While a hypervisor replaces its memory, the old and the new both count.
+/// Maximum bytes of guest memory mapped for one connection. While a hypervisor replaces its memory, both the old and
+/// the new mappings count.
 pub const MAPPED_BYTES_PER_CONNECTION_MAX: usize = 8 << 40;
-/// What a mapping counts for at the least, because Linux allows a process 65,530 of them.
+/// Minimum number of bytes charged for a mapping. This bounds the number of mappings, of which Linux allows 65,530 per
+/// process.
 pub const MAPPING_BYTES_MIN: usize = MAPPED_BYTES_MAX / (48 << 10);
-/// Mappings that wait for the thread that ends them.
+/// Maximum number of mappings queued for the background thread that unmaps them.
 pub const UNMAP_QUEUE_MAX: usize = 1024;

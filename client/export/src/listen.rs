@@ -1,4 +1,5 @@
-//! Where exports listen: unix sockets and TCP.
+//! Listening sockets of the export, both Unix and TCP: binding them, repairing their files, and passing them to another
+//! process.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -18,15 +19,15 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockop
 use crate::access::SocketAccess;
 use crate::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
 
-/// The longest path of a unix socket, in bytes, on Linux.
+/// Maximum length in bytes of a Unix socket path on Linux.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
-/// A place to listen at.
+/// An address to listen on.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Listen {
-    /// A unix socket at this path. One that a killed process left behind is replaced.
+    /// A Unix socket at this path. A stale socket left behind by a killed process is replaced.
     Unix(PathBuf),
-    /// A TCP port. Port 0 takes a free one.
+    /// A TCP address. Port 0 selects a free port.
     Tcp(SocketAddr),
 }
 
@@ -38,7 +39,7 @@ impl Listen {
         }
     }
 
-    /// What both processes of a take-over call it.
+    /// Returns the string that identifies this address to both processes of a take-over.
     fn key(&self) -> String {
         match self {
             Listen::Unix(path) => std::path::absolute(path).as_ref().unwrap_or(path).display().to_string(),
@@ -47,7 +48,7 @@ impl Listen {
     }
 }
 
-/// A listener on its way to another process.
+/// A listening socket that is being passed to another process in a take-over.
 pub(crate) struct Passed {
     pub(crate) place: String,
     pub(crate) inode: Option<u64>,
@@ -63,25 +64,25 @@ impl fmt::Display for Listen {
     }
 }
 
-/// Why nothing can be served at a place.
+/// Error from binding a listening socket.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// Another process serves there.
+    /// Another process is already listening on the address.
     #[error("{}", in_use(.0))]
     InUse(Listen),
-    /// There is a file that is no socket.
+    /// The path is occupied by a file that is not a socket.
     #[error(
         "can't listen on {0}: there is a file that is no socket, and it stays; move it away or choose another path"
     )]
     NotASocket(PathBuf),
-    /// A unix socket's path is longer than the system allows.
+    /// The Unix socket path is longer than the system allows.
     #[error(
         "can't listen on {0}: a unix socket's path has at most {SOCKET_PATH_BYTES_MAX} bytes, this has {bytes}; \
          choose a shorter directory",
         bytes = .0.as_os_str().len()
     )]
     PathTooLong(PathBuf),
-    /// The system refused.
+    /// A system call failed.
     #[error("can't listen on {0}: {1}")]
     Io(Listen, #[source] io::Error),
 }
@@ -107,7 +108,7 @@ enum Socket {
     Tcp(TcpListener),
 }
 
-/// A socket that accepts connections. A unix socket's file goes with it, unless it is [lasting](Listener::lasting).
+/// A listening socket. Dropping it removes a Unix socket's file, unless the listener is [lasting](Listener::lasting).
 pub(crate) struct Listener {
     socket: Socket,
     listen: Listen,
@@ -124,7 +125,7 @@ impl Listener {
         Listener::new(listen, access, false)
     }
 
-    /// A second handle, for the process that is configured to listen at `place`.
+    /// Duplicates the socket for a take-over by a process that is configured to listen on `place`.
     pub(crate) fn pass(&self, place: &Listen) -> io::Result<Passed> {
         let inode = match self.socket {
             Socket::Unix { inode, .. } => inode,
@@ -137,7 +138,8 @@ impl Listener {
         })
     }
 
-    /// Takes the listener of this place out of those of the old process. It is lasting.
+    /// Takes the listener for `place` out of `passed`, the sockets received from the old process. Its file is not
+    /// removed on drop.
     pub(crate) fn inherit(place: &Listen, passed: &mut Vec<Passed>) -> Option<Listener> {
         let key = place.key();
         let Passed { inode, socket, .. } = passed.swap_remove(passed.iter().position(|it| it.place == key)?);
@@ -158,24 +160,26 @@ impl Listener {
         })
     }
 
-    /// A unix socket whose file stays when the process ends.
+    /// Binds a Unix socket whose file remains after the process exits.
     pub(crate) fn lasting(path: &Path, access: SocketAccess) -> Result<Listener, ListenError> {
         let replaces = match is_stale(path) {
-            // libvirt gives a socket to root when it takes it for an image.
+            // libvirt changes a socket's owner to root when it mistakes the socket for a disk image.
             Err(ListenError::Io(_, error)) if error.kind() == io::ErrorKind::PermissionDenied => true,
             found => found?,
         };
         Listener::in_place(path, access, replaces)
     }
 
-    /// The new socket replaces the old one in one step, so the name is never missing.
+    /// Binds a persistent Unix socket at `path`. If `replaces` is set, an existing socket is replaced atomically, so
+    /// the path is never missing.
     fn in_place(path: &Path, access: SocketAccess, replaces: bool) -> Result<Listener, ListenError> {
         let mut listener = Listener::new(&Listen::Unix(path.to_path_buf()), access, replaces)?;
         listener.is_lasting = Arc::new(true.into());
         Ok(listener)
     }
 
-    /// A successor for a lasting socket whose file somebody has removed, or has given another owner or mode.
+    /// Returns a replacement listener if this socket's file was removed or its owner or mode was changed. Returns
+    /// `None` if the file is intact.
     pub(crate) fn mended(&self, access: SocketAccess) -> Result<Option<Listener>, ListenError> {
         let Socket::Unix { path, inode, .. } = &self.socket else {
             return Ok(None);
@@ -217,7 +221,7 @@ impl Listener {
         })
     }
 
-    /// Removes the file of a unix socket, unless somebody has put another one in its place. Returns its path.
+    /// Removes the Unix socket's file, unless it has been replaced by another file. Returns the path.
     pub(crate) fn remove_file(&mut self) -> PathBuf {
         let Socket::Unix { path, inode, .. } = &mut self.socket else {
             return PathBuf::new();
@@ -228,7 +232,7 @@ impl Listener {
         path.clone()
     }
 
-    /// A second handle of a unix socket. Must be called within a tokio runtime.
+    /// Duplicates a Unix socket as a tokio listener. Must be called within a tokio runtime.
     pub(crate) fn for_tokio(&self) -> io::Result<tokio::net::UnixListener> {
         let Socket::Unix { socket, .. } = &self.socket else {
             return Err(io::ErrorKind::InvalidInput.into());
@@ -236,12 +240,12 @@ impl Listener {
         tokio::net::UnixListener::from_std(socket.as_fd().try_clone_to_owned()?.into())
     }
 
-    /// Where it listens: with the real port where 0 was asked for.
+    /// Returns the address that the socket is bound to, with the actual port if port 0 was requested.
     pub(crate) fn place(&self) -> &Listen {
         &self.listen
     }
 
-    /// The next connection; `None` when there is none for now.
+    /// Accepts the next connection without blocking. Returns `None` if none is pending.
     pub(crate) fn accept(&self) -> io::Result<Option<Stream>> {
         let accepted = match &self.socket {
             Socket::Unix { socket, .. } => socket.accept().map(|(stream, _)| Stream::Unix(stream)),
@@ -259,8 +263,8 @@ impl Listener {
     }
 }
 
-/// The socket gets its group and mode under another name, and before it listens. So nobody connects too early, and a
-/// client that finds the socket is not turned away.
+/// Binds a Unix socket under a temporary name, sets its group and mode, starts listening, and then renames it to
+/// `path`. So no client can connect before the permissions apply, and a client that finds the socket is never refused.
 fn bind_unix(path: &Path, access: SocketAccess, replaces: bool) -> io::Result<UnixListener> {
     let mut name = format!("{:016x}.new", u64::from_le_bytes(*cairn_trust::random()));
     name.truncate(SOCKET_PATH_BYTES_MAX.saturating_sub(path.with_file_name("").as_os_str().len()));
@@ -283,7 +287,7 @@ fn bind_unix(path: &Path, access: SocketAccess, replaces: bool) -> io::Result<Un
         }
         // Another export may have taken the name meanwhile.
         match renameat_with(CWD, &draft, CWD, path, RenameFlags::NOREPLACE) {
-            // The file system does not know the flag.
+            // The file system does not support `RENAME_NOREPLACE`.
             Err(Errno::INVAL) => fs::rename(&draft, path),
             renamed => Ok(renamed?),
         }
@@ -292,7 +296,7 @@ fn bind_unix(path: &Path, access: SocketAccess, replaces: bool) -> io::Result<Un
     Ok(UnixListener::from_std(socket.into()))
 }
 
-/// A client whose host has vanished would hold its volume for ever.
+/// Enables TCP keepalive. Without it, a client whose host has vanished would hold its volume forever.
 fn detect_death(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
@@ -322,7 +326,8 @@ fn inode_of(path: &Path) -> Option<u64> {
     fs::symlink_metadata(path).ok().map(|metadata| metadata.ino())
 }
 
-/// Whether there is a socket at which nobody listens any more. Anything else at the path is an error.
+/// Returns whether `path` is a socket on which no process is listening, or false if `path` does not exist. A live
+/// socket or any other file is an error.
 fn is_stale(path: &Path) -> Result<bool, ListenError> {
     let listen = || Listen::Unix(path.to_path_buf());
     if path.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
@@ -335,7 +340,7 @@ fn is_stale(path: &Path) -> Result<bool, ListenError> {
         Ok(_) => {}
     }
     match std::os::unix::net::UnixStream::connect(path) {
-        // Nobody listens: a killed process left it.
+        // No process is listening, so the socket was left behind by a killed process.
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(ListenError::Io(listen(), error)),
@@ -343,7 +348,7 @@ fn is_stale(path: &Path) -> Result<bool, ListenError> {
     }
 }
 
-/// Makes a directory if it is missing, and checks that no other user can change it.
+/// Creates `dir` if it is missing, and checks that no other user can modify it.
 pub(crate) fn make_own_dir(dir: &Path, mode: u32) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(mode).create(dir)?;
     let found = fs::symlink_metadata(dir)?;

@@ -1,4 +1,4 @@
-//! Starts and ends an export.
+//! Configuration, startup and shutdown of an export server.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -22,64 +22,68 @@ use crate::shared::Shared;
 use crate::takeover::{self, Giver, Predecessor};
 use crate::{block, nbd, vhost};
 
-/// What is served, and where.
+/// Configuration of an export server: which volumes it serves, to whom, and on which sockets.
 #[derive(Clone, Debug, Default)]
 pub struct ExportConfig {
-    /// Where to serve NBD; at least one place.
+    /// Addresses on which to serve NBD. Must not be empty.
     pub listen: Vec<Listen>,
-    /// An existing directory for the control socket, and for the vhost-user sockets that [`attach`](crate::attach) makes.
+    /// An existing directory for the control socket, and for the vhost-user sockets that [`attach`](crate::attach)
+    /// creates. `None` disables both.
     pub dir: Option<PathBuf>,
-    /// Whether it makes [block devices](crate::block). That needs `dir`, and `CAP_SYS_ADMIN`.
+    /// Whether the export can create [block devices](crate::block). Requires `dir` and `CAP_SYS_ADMIN`.
     pub block_devices: bool,
-    /// Makes the vhost-user sockets by itself, and freezes guests for snapshots.
+    /// If set, the export creates vhost-user sockets for libvirt VMs automatically, and freezes guests for snapshots.
     pub libvirt: Option<Libvirt>,
-    /// Names of the volumes that are served; every volume of the cluster if there is no list.
+    /// Names of the volumes to serve. `None` serves every volume of the cluster.
     pub only: Option<BTreeSet<String>>,
-    /// Who may open them.
+    /// Policy that decides which clients may open which volumes.
     pub access: Access,
-    /// The volume that a client gets that names none.
+    /// Volume to serve to an NBD client that does not name one.
     pub default_export: Option<String>,
-    /// Whether writes are refused.
+    /// Whether the export rejects all writes.
     pub read_only: bool,
-    /// How many threads serve the volumes, from 1 to [`THREADS_MAX`]. By default one for two cores, and at most four.
+    /// Number of I/O threads, from 1 to [`THREADS_MAX`]. Defaults to one per two cores, at most four.
     pub threads: Option<usize>,
-    /// NBD connections at a time; 4,096 by default. One user gets at most half of what the others leave.
+    /// Maximum number of concurrent NBD connections; 4,096 by default. One user gets at most half of those that other
+    /// users leave free.
     pub nbd_connections: Option<usize>,
-    /// Memory of each thread for blocks that clones read from their origins; 256 MiB by default.
+    /// Size of each thread's cache for blocks that clones read from their origin snapshots; 256 MiB by default.
     pub snapshot_cache: Option<ByteSize>,
-    /// Opens encrypted volumes.
+    /// Source of the key-encryption keys needed to open encrypted volumes.
     pub keys: Keks,
-    /// What the server says of itself to people who ask who holds a volume; at most 230 bytes.
+    /// Human-readable description of this server, shown to operators as the holder of its volumes. At most 230 bytes.
     pub words: String,
-    /// How long a thread looks for work before it sleeps, at the most; zero to sleep at once.
+    /// Maximum time that an I/O thread busy-polls before it sleeps. Zero disables busy polling.
     pub busy_poll: Duration,
-    /// Whether another process may take it over: see [`ExportServer::hand_over`]. That needs a Unix socket.
+    /// Whether another process may take this export over; see [`ExportServer::hand_over`]. Requires a Unix socket in
+    /// `listen`.
     pub hands_over: bool,
-    /// Whether it takes over from the export that runs at its Unix socket: see [`ExportServer::take_over`].
+    /// Whether to take over from an export that is already running on the same Unix socket; see
+    /// [`ExportServer::take_over`].
     pub takes_over: bool,
 }
 
-/// Why nothing is served.
+/// Error from starting an export server.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
-    /// It can't listen.
+    /// A listening socket could not be bound.
     #[error("{0}")]
     Listen(#[from] ListenError),
-    /// It was not told where to listen.
+    /// The configuration has no address to listen on.
     #[error("no place to listen at: give a unix socket or a TCP address")]
     NowhereToListen,
-    /// It can't have so many threads.
+    /// The configured number of threads is out of range.
     #[error("an export can't have {0} threads: set `threads` under [export] to a number from 1 to {THREADS_MAX}")]
     Threads(usize),
-    /// The running export has handed nothing over.
+    /// The take-over failed before the running export handed anything over.
     #[error("can't take the export over: {0}")]
     TakeOver(#[source] io::Error),
-    /// It can't start.
+    /// The client library failed to start.
     #[error("{0}")]
     Start(#[from] StartError),
 }
 
-/// A running export.
+/// Handle to a running export server.
 pub struct ExportServer {
     running: Running,
     export: Arc<Shared>,
@@ -90,12 +94,14 @@ pub struct ExportServer {
 }
 
 impl ExportServer {
-    /// Listens, finds the cluster and serves. A volume's attachment is taken at the first I/O to it, and released when its
-    /// last connection ends. Must be called within a tokio runtime, which then speaks to the metadata servers, and after the
-    /// process's recorder of metrics is installed.
+    /// Binds the sockets, connects to the cluster and starts serving. A volume is attached at its first I/O, and
+    /// released when its last connection closes.
+    ///
+    /// Must be called within a tokio runtime, which is then used for requests to the metadata servers, and after the
+    /// process's metrics recorder is installed.
     ///
     /// # Errors
-    /// A place is taken, the number of threads is wrong, or the metadata servers refuse the credential.
+    /// A listen address is in use, the number of threads is invalid, or the metadata servers reject the credential.
     pub async fn start(meta: MetaClient, config: ExportConfig) -> Result<ExportServer, ExportError> {
         let (export, cluster) = (Arc::new(Shared::new(config)), meta.identity().cluster().to_string());
         let mut old = match takeover::socket_of(&export.config.listen).filter(|_| export.config.takes_over) {
@@ -163,11 +169,11 @@ impl ExportServer {
         })
     }
 
-    /// Takes the volumes of the old process, if there is one. Calls `succeed` once this process serves all volumes,
-    /// and before the old one ends in order.
+    /// Takes over the volumes of the old export process, if there is one. Calls `succeed` once this process serves all
+    /// volumes, before the old process shuts down.
     ///
     /// # Errors
-    /// The old process has ended early, and its connections with it. This one serves on.
+    /// The old process exited early, and its remaining connections were lost. This process keeps serving.
     pub async fn take_over(&self, succeed: impl FnOnce()) -> io::Result<()> {
         let old = self.predecessor.lock().unwrap_or_else(PoisonError::into_inner).take();
         match old {
@@ -177,7 +183,8 @@ impl ExportServer {
         Ok(())
     }
 
-    /// Returns when a new process has taken everything over. Shut down then, or after giving up this wait.
+    /// Waits until a new process has taken over all connections. The caller must shut the server down after this
+    /// returns, or after cancelling the wait.
     pub async fn hand_over(&self) {
         match &self.giver {
             Some((giver, _)) => giver.run().await,
@@ -185,31 +192,31 @@ impl ExportServer {
         }
     }
 
-    /// See [`Running::ids`].
+    /// Returns the ids under which the metadata servers know this export and each of its threads. See [`Running::ids`].
     pub fn ids(&self) -> &[[u8; 16]] {
         self.running.ids()
     }
 
-    /// Where it listens, with the real port where 0 was asked for.
+    /// Returns the NBD listen addresses, with the actual port where port 0 was requested.
     pub fn places(&self) -> &[Listen] {
         &self.places
     }
 
-    /// Waits until it has ended, which it does not do by itself unless something is very wrong.
+    /// Waits until the export has stopped. It stops by itself only after a fatal error.
     ///
     /// # Errors
-    /// A thread has died.
+    /// An I/O thread has died.
     pub async fn ended(&self) -> Result<Ended, Died> {
         self.running.ended().await
     }
 
-    /// Ends in order: takes no more requests, lets what is in flight end (5 s at the most), releases the attachments
-    /// (2 s at the most).
+    /// Shuts down gracefully: stops accepting requests, waits up to 5 s for in-flight requests, and up to 2 s to
+    /// release the attachments.
     ///
     /// # Errors
-    /// A thread had died before.
+    /// An I/O thread had already died.
     pub async fn shut_down(self) -> Result<Ended, Died> {
-        // It has handles of the listeners, which must refuse clients from now on.
+        // The `Giver` holds duplicates of the listening sockets, which must refuse clients from now on.
         drop(self.giver);
         if let Some(devices) = &self.devices {
             devices.end().await;
@@ -228,19 +235,19 @@ impl fmt::Debug for ExportServer {
     }
 }
 
-/// An export that has its sockets, and no threads yet.
+/// An export whose sockets are bound but whose threads have not started yet.
 pub(crate) struct Parts {
     pub(crate) settings: Settings,
     pub(crate) frontends: Vec<Box<dyn Frontend>>,
     pub(crate) places: Vec<Listen>,
     control: Option<Listener>,
     takeover: Option<Listener>,
-    /// For the next process.
+    /// Duplicates of the listening sockets, to be passed to the next process in a take-over.
     listeners: Vec<Passed>,
 }
 
 impl Parts {
-    /// `passed` has the listeners of the old process.
+    /// Binds all sockets and creates the frontends. Listeners in `passed`, inherited from the old process, are reused.
     pub(crate) fn bind(export: Arc<Shared>, mut passed: Vec<Passed>) -> Result<Parts, ExportError> {
         let config = &export.config;
         if config.listen.is_empty() {

@@ -1,4 +1,4 @@
-//! What the frontends of one export have in common, on all its threads. No I/O of a guest takes its lock.
+//! State shared by all frontends of one export, across its threads. Guest I/O never takes its locks.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -23,18 +23,19 @@ pub(crate) struct Shared {
     admission: Mutex<Admission>,
     pub(crate) roster: Arc<Roster>,
     pub(crate) freeze_failures: Counter,
-    /// The frontend that has the vhost-user sockets.
+    /// Address of the frontend that owns the vhost-user sockets.
     pub(crate) vhost_sockets: OnceLock<Address>,
-    /// The frontend that starts the connections of block devices.
+    /// Address of the frontend that starts block device connections.
     pub(crate) block_port: OnceLock<Address>,
-    /// The frontend that starts the connections of the old process.
+    /// Address of the frontend that adopts connections from the old process in a take-over.
     pub(crate) takeover_port: OnceLock<Address>,
     pub(crate) members: Members,
-    /// Whether this process accepts connections and calls, and looks after the files of the export (T1).
+    /// Whether this process accepts connections and control requests and maintains the export's files. During a
+    /// take-over only one process does (T1).
     pub(crate) accepts: watch::Sender<bool>,
-    /// Whether another process needs the files of the listening sockets.
+    /// Whether another process also uses the listening sockets, so that their files must not be removed on exit.
     pub(crate) shares_sockets: Arc<AtomicBool>,
-    /// Each call on the control socket holds it for reading.
+    /// Read-locked by each request on the control socket, so that a take-over can wait for all of them.
     pub(crate) control_calls: Arc<RwLock<()>>,
     channel: Mutex<Option<Arc<Channel>>>,
     pub(crate) nbd_connections: Gauge,
@@ -74,18 +75,18 @@ impl Shared {
         *self.accepts.borrow()
     }
 
-    /// Waits until [`is_accepting`](Self::is_accepting) says so.
+    /// Waits until [`is_accepting`](Self::is_accepting) returns the given value.
     pub(crate) async fn until_accepting(&self, is_accepting: bool) {
         let _ = self.accepts.subscribe().wait_for(|it| *it == is_accepting).await;
     }
 
-    /// `sockets` are the vhost-user sockets of the old process.
+    /// Starts accepting connections. `sockets` are the vhost-user listeners inherited from the old process.
     pub(crate) fn begin_accepting(&self, sockets: Vec<Passed>) {
         vhost::take_sockets(self, sockets);
         self.accepts.send_replace(true);
     }
 
-    /// T4: the channel of a take-over stays open for as long as a frontend lives.
+    /// Stores the take-over channel so that it stays open while any frontend is alive (T4).
     pub(crate) fn keep_open(&self, channel: Channel) -> Arc<Channel> {
         let mut kept = self.channel.lock().unwrap_or_else(PoisonError::into_inner);
         kept.insert(Arc::new(channel)).clone()
@@ -95,13 +96,13 @@ impl Shared {
         *self.channel.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Whether this volume or snapshot is served here.
+    /// Returns whether the configuration allows this export to serve the volume or snapshot `name`.
     pub(crate) fn serves(&self, name: &str) -> bool {
         let only = self.config.only.as_ref();
         only.is_none_or(|only| only.contains(name) || only.contains(volume_of(name)))
     }
 
-    /// The same, with words for a refusal.
+    /// Like `serves`, but returns an error message for the client if `name` is not served.
     pub(crate) fn check_serves(&self, name: &str) -> Result<(), String> {
         match self.serves(name) {
             true => Ok(()),
@@ -111,19 +112,19 @@ impl Shared {
         }
     }
 
-    /// Whether writes to this volume or snapshot are refused.
+    /// Returns whether writes to the volume or snapshot `name` are rejected.
     pub(crate) fn is_read_only(&self, name: &str) -> bool {
         self.config.read_only || volume_of(name) != name
     }
 
-    /// Counts a refusal. Returns whether to log it.
+    /// Counts a rejected client in the metrics. Returns whether the log rate limit allows a warning.
     pub(crate) fn count_refusal(&self, cx: &mut Context<'_>) -> bool {
         self.refused.increment(1);
         cx.may_log()
     }
 }
 
-/// Adds one to a gauge for as long as it lives.
+/// Guard that increments a gauge on creation and decrements it on drop.
 pub(crate) struct Counted(Gauge);
 
 impl Counted {
@@ -139,8 +140,8 @@ impl Drop for Counted {
     }
 }
 
-/// Splits the name `VOLUME:ID`. An empty ID stays a part of the volume's name, so the client is refused: a script with
-/// an unset variable must not run its VM without a name.
+/// Splits an export name `VOLUME:ID` into volume and guest ID. An empty ID stays part of the volume name, so the client
+/// is rejected: a script with an unset variable must not start its VM without an ID.
 pub(crate) fn split_name(export: &str) -> (String, Option<String>) {
     match export.split_once(':') {
         Some((volume, id)) if !id.is_empty() => (volume.to_string(), Some(id.to_string())),
@@ -148,7 +149,7 @@ pub(crate) fn split_name(export: &str) -> (String, Option<String>) {
     }
 }
 
-/// How a guest gets its disk.
+/// Returns the mode in which `guest` claims its volume: `Direct` if it has no name, otherwise `Remote` or `Local`.
 pub(crate) fn claim_mode(guest: &Guest, is_remote: bool) -> ClaimMode {
     match guest.name {
         GuestName::NONE => ClaimMode::Direct,

@@ -1,4 +1,5 @@
-//! The loop: it tells the leader how far the jobs are, starts new ones, and stops those that are no longer its own.
+//! The mover's main loop. It reports job progress to the metadata leader, starts newly assigned jobs, and stops jobs
+//! that are no longer assigned to this mover.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -18,7 +19,8 @@ use crate::limits::{CALL_INTERVAL_MIN, CALL_PAUSE, LEAVE_BOUND, QUERIES_MAX, QUE
 use crate::{Mover, care};
 
 impl Mover {
-    /// Works until `stop` completes, and then leaves its jobs to other movers. Needs a tokio runtime with workers.
+    /// Runs jobs until `stop` completes, then stops them so that other movers can take them over. Requires a
+    /// multi-threaded tokio runtime.
     pub async fn run(self, stop: impl Future<Output = ()>) {
         let meta = self.meta.clone();
         let mut work = Work {
@@ -62,17 +64,17 @@ impl Mover {
 struct Work {
     mover: Mover,
     id: u64,
-    /// A job that was stopped stays until its thread has ended. So it never runs twice in one process.
+    /// Jobs by id. A stopped job stays listed until its thread has exited, so that it never runs twice in one process.
     jobs: BTreeMap<u64, Running>,
     queries: BTreeMap<u64, JoinHandle<()>>,
 }
 
 struct Running {
     thread: JoinHandle<()>,
-    /// Dropping it stops the job.
+    /// Cancellation handle: dropping this sender stops the job.
     wanted: Option<oneshot::Sender<Infallible>>,
     progress: Arc<Progress>,
-    /// The last reports: when, bytes done, and bytes transferred.
+    /// Recent progress samples for computing rates: time, bytes done, and bytes transferred.
     samples: VecDeque<(Instant, u64, u64)>,
 }
 
@@ -97,7 +99,11 @@ impl Work {
         }
     }
 
-    /// Only this forgets jobs. Else: 1. The leader answers with a job. 2. The job ends. 3. The answer starts it again.
+    /// Builds the next progress report, and removes finished jobs. No other place may remove them, or this could
+    /// happen:
+    /// 1. The leader sends a response that lists a job.
+    /// 2. The job finishes and is removed.
+    /// 3. The response arrives and starts the job again.
     fn request(&mut self) -> internal::AttendRequest {
         self.jobs.retain(|_, job| !job.thread.is_finished());
         self.queries.retain(|_, thread| !thread.is_finished());
@@ -159,7 +165,7 @@ impl Work {
             leaving: true,
             ..self.request()
         };
-        // Without the goodbye, the others wait until the lease has ended.
+        // Without this notice, other movers must wait for the lease to expire.
         let _ = timeout(LEAVE_BOUND, self.mover.meta.attend(goodbye)).await;
     }
 }
@@ -187,7 +193,8 @@ impl Running {
     }
 }
 
-/// Jobs compress and encrypt. On the runtime's workers, they would hold up the reports that keep their leases.
+/// Runs `work` on a dedicated thread. Jobs compress and encrypt, so on the runtime's workers they would delay the
+/// reports that renew their leases.
 fn spawn(work: impl AsyncFnOnce() + Send + 'static) -> Option<JoinHandle<()>> {
     let (runtime, thread) = (
         tokio::runtime::Handle::current(),

@@ -1,4 +1,5 @@
-//! Jobs that read the cluster: a backup of a snapshot or of the metadata, and a comparison.
+//! Mover jobs that read from the cluster: backing up a snapshot, backing up the metadata, and comparing a backup with
+//! its volume.
 
 use bytes::Bytes;
 use cairn_api::admin::VolumeSelector;
@@ -75,10 +76,11 @@ async fn of_metadata(job: &Job, store: &Store) -> Result<BackedUp, Fault> {
         encrypted: false,
         settings: Default::default(),
     };
-    // Each attempt gets another state, so none may resume the one before (BK7).
+    // Each attempt reads a different metadata state, so use a random snapshot id to keep it from resuming the previous
+    // attempt (BK7).
     let mut request = request(job, Uuid(*cairn_trust::random()), job.order.created_unix_ms, info)?;
     match store.backup(&request, &file, &job.progress).await {
-        // An earlier attempt has put its catalog. Repeating that very backup confirms it (BK2).
+        // An earlier attempt has already written its catalog. Repeating exactly that backup confirms it (BK2).
         Err(taken) if taken.kind == ErrorKind::Exists => {
             let catalog = store.catalog(request.series).await?.ok_or(taken)?;
             request.label = catalog.find(&job.order.backup)?.label.clone();
@@ -128,7 +130,7 @@ pub(crate) fn owner_of(job: &Job, volume_id: u64) -> Owner {
     }
 }
 
-/// Compares a backup with all blocks of the volume that were not written since.
+/// Compares a backup with its volume, over all blocks that have not been written since the backup.
 pub(crate) async fn compare(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<(), Fault> {
     let (catalog, volume) = (catalog_of(store, series_of(&job.order)?).await?, &job.order.volume);
     let backup = catalog.find(if job.order.backup.is_empty() {
@@ -180,7 +182,7 @@ async fn open_snapshot(job: &Job) -> Result<(admin::Snapshot, Volume), Fault> {
     Ok((snapshot, opened))
 }
 
-/// The leader deletes the snapshot when it has the report.
+/// Closes the snapshot before the job is reported, because the leader deletes the snapshot when it receives the report.
 async fn close(snapshot: Volume) {
     let _ = tokio::time::timeout(CLOSE_BOUND, snapshot.close()).await;
 }

@@ -1,4 +1,5 @@
-//! What needs only the store: listing, deleting, verifying and sweeping. Commands without a cluster use it too.
+//! Jobs that need only the backup store: listing, deleting, verifying and sweeping (garbage collection). CLI commands
+//! that run without a cluster use this module too.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -15,7 +16,7 @@ use futures_util::{StreamExt as _, stream};
 use crate::fault::shortened;
 use crate::limits::{PAGE_BACKUPS, PAGE_TIME, SERIES_AT_ONCE};
 
-/// The complete backups of a catalog in the store of this name.
+/// Converts the complete backups of `catalog` to API messages. `store` is the configured name of their store.
 pub fn stored(store: &str, catalog: &Catalog) -> Vec<StoredBackup> {
     let owner = &catalog.owner;
     let entry = |backup: &Backup| StoredBackup {
@@ -40,7 +41,8 @@ pub fn stored(store: &str, catalog: &Catalog) -> Vec<StoredBackup> {
 
 pub(crate) async fn list(store: &Store, query: &CatalogQuery) -> Result<AnswerQueryRequest> {
     let mut ids = select(store, &query.series).await?;
-    // A series that has vanished is behind too (BK9).
+    // Include the series that the cluster knows about, so that one that has vanished from the store is detected too
+    // (BK9).
     let known = query.last_runs.keys().filter(|_| query.series.is_empty());
     ids.extend(known.filter_map(|id| id.parse::<SeriesId>().ok()));
     ids.retain(|id| id.to_string() > query.after);
@@ -76,14 +78,14 @@ pub(crate) async fn delete(store: &Store, order: &MoverJob, report: &mut FinishJ
         .delete(series_of(order)?, std::slice::from_ref(&order.backup))
         .await
     {
-        // The leader has seen the backup, so an earlier attempt has deleted it.
+        // The leader has seen this backup, so an earlier attempt must have deleted it.
         Err(error) if error.kind == ErrorKind::NotFound => Ok(()),
         deleted => deleted.map(|catalog| confirm(report, &catalog)),
     }
 }
 
-/// The series of a job, each with its volume's name if the cluster knows it. A job for the whole store also gets
-/// those that have vanished from it (BK9).
+/// Returns the backup series that a job covers, each with its volume's name if the cluster knows it. A job for the
+/// entire store also covers `known` series that have vanished from the store (BK9).
 async fn targets<'a>(store: &Store, order: &MoverJob, known: &'a [KnownSeries]) -> Result<Vec<(Series, &'a str)>> {
     let listed = select(store, &order.series).await?.into_iter();
     let mut all = BTreeMap::from_iter(listed.map(|id| (id, (with_last_run(order, id), ""))));
@@ -96,11 +98,11 @@ async fn targets<'a>(store: &Store, order: &MoverJob, known: &'a [KnownSeries]) 
     Ok(all.into_values().collect())
 }
 
-/// Reads the backups that `order` names, and has the next ones renew what is damaged (BK12). The store must also
-/// have the `known` series.
+/// Reads and checks the backups selected by `order`, and records any damage so that the next backup uploads that data
+/// again (BK12). Also checks that the store contains the `known` series.
 ///
 /// # Errors
-/// The store fails, or something is damaged. `report` then has all damage that was found.
+/// A store request fails, or damage is found. `report` then lists all the damage found.
 pub async fn verify(
     store: &Store,
     order: &MoverJob,
@@ -128,10 +130,11 @@ pub async fn verify(
     verdict
 }
 
-/// Extends the locks if that is due (BK15), and deletes what no backup has needed within the store's `grace`.
+/// Garbage-collects the store: deletes objects that no backup has needed within the store's `grace` period. First
+/// extends the object locks if that is due (BK15).
 ///
 /// # Errors
-/// As [`verify`].
+/// As for [`verify`].
 pub async fn sweep(
     store: &Store,
     remote: &Remote,
@@ -139,7 +142,7 @@ pub async fn sweep(
     known: &[KnownSeries],
     report: &mut FinishJobRequest,
 ) -> Result<()> {
-    // First, because a secret that may not delete must still extend all locks.
+    // Extend the locks first, because this must happen even if the credentials do not allow deletion.
     let mut verdict = remote.maintain(store).await;
     let one = |(series, volume)| async move { (series, volume, store.sweep(series, remote.settings().grace).await) };
     for some in targets(store, order, known).await?.chunks(SERIES_AT_ONCE) {
@@ -166,7 +169,8 @@ fn is_about_one_series(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::Damaged | ErrorKind::NewerFormat)
 }
 
-/// One bad series must not keep the job from the others: its error is the inner one.
+/// Sorts an error by scope, so that one bad series does not stop the job. An error that affects only series `id` is
+/// added to `report` and returned as `Ok(Err(_))`; any other is returned as `Err`.
 fn pass_over(id: SeriesId, volume: &str, mut error: Error, report: &mut FinishJobRequest) -> Result<Result<()>> {
     if error.kind == ErrorKind::StoreBehind && !volume.is_empty() {
         (error.kind, error.what) = (
@@ -209,7 +213,7 @@ pub(crate) fn note_damage(all: &mut Vec<SeriesDamage>, series: SeriesId, volume:
     }
 }
 
-/// Adds to what the user should know.
+/// Appends `words` to the note that is shown to the user with the job's result.
 pub(crate) fn note(report: &mut FinishJobRequest, words: impl Display) {
     let note = &mut report.result.get_or_insert_default().note;
     *note = Some(shortened(

@@ -1,4 +1,5 @@
-//! The cluster's side of a job: a snapshot that it reads, or a volume that it writes.
+//! The cluster side of a mover job: adapts a snapshot as the source of a backup, or a volume as the target of a
+//! restore.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,11 +21,12 @@ pub(crate) struct Disk<'a> {
     meta: &'a MetaClient,
     volume: &'a Volume,
     bases: Mutex<BTreeMap<[u8; 16], Arc<Changes<'a>>>>,
-    /// The first failure of the cluster. The errors of a run can't tell it from one of the store.
+    /// The first error from the cluster. Kept here because the error that a backup run returns does not distinguish
+    /// cluster failures from store failures.
     fault: OnceLock<Fault>,
 }
 
-/// The snapshots and bookmarks of a volume that have a name.
+/// Returns the snapshots and bookmarks of a volume, excluding hidden ones.
 pub(crate) async fn snapshots_of(
     meta: &MetaClient,
     volume_id: u64,
@@ -43,7 +45,8 @@ impl<'a> Disk<'a> {
         }
     }
 
-    /// The cause of an error of work on this disk.
+    /// Returns the root cause of `error`: the first cluster failure on this disk if there was one, and otherwise
+    /// `error` itself.
     pub(crate) fn blame(&self, error: Error) -> Fault {
         self.fault.get().cloned().unwrap_or_else(|| error.into())
     }
@@ -52,12 +55,13 @@ impl<'a> Disk<'a> {
         Error::new(ErrorKind::Failed, self.fault.get_or_init(|| fault).message.clone())
     }
 
-    /// An operation waits for ever while too few replicas answer. A job must not: others wait for its place.
+    /// Runs a volume operation with a timeout. Volume I/O waits forever while too few replicas respond, but a job must
+    /// not, because other jobs are waiting for its slot.
     async fn bounded<T>(&self, operation: impl Future<Output = Result<T, VolumeError>>) -> Result<T, Error> {
         let (code, why) = match tokio::time::timeout(IO_BOUND, operation).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(error @ VolumeError::NoSpace)) => (Code::NoSpace, error.to_string()),
-            // The leader may have taken this mover for dead. The next attempt finds out what is left.
+            // The leader may have declared this mover dead. The next attempt finds out what state remains.
             Ok(Err(error @ (VolumeError::Fenced | VolumeError::Lost(_) | VolumeError::Gone(_)))) => {
                 (Code::Busy, error.to_string())
             }
@@ -78,7 +82,8 @@ impl<'a> Disk<'a> {
         Ok(all.find(|it| it.id == id).map(|it| it.name))
     }
 
-    /// `None` if the snapshot has left no bookmark, or only one on another line.
+    /// Returns the handle for listing the blocks changed since `snapshot`. Returns `None` if no snapshot or bookmark
+    /// with that id exists, or if it is on another branch of the volume's history.
     async fn changes_since(&self, snapshot: Uuid) -> Result<Option<Arc<Changes<'a>>>, Fault> {
         if let Some(known) = lock(&self.bases).get(&snapshot.0) {
             return Ok(Some(known.clone()));
@@ -90,7 +95,8 @@ impl<'a> Disk<'a> {
             Err(OpenError::NotFound(_) | OpenError::MarkUnusable(_)) => return Ok(None),
             changes => Arc::new(changes?),
         };
-        // A newer snapshot may have taken the name meanwhile. The list since that one would lack changes (BK5).
+        // A newer snapshot may have taken the name in the meantime, and a list relative to that one would miss changes
+        // (BK5).
         if self.name_of(snapshot).await? != Some(name) {
             return Ok(None);
         }

@@ -1,4 +1,4 @@
-//! Why a job has failed, as the leader hears it.
+//! Job failures in the form reported to the metadata leader: an error code and a message.
 
 use cairn_api::limits::JOB_TEXT_BYTES_MAX;
 use cairn_api::{ClientError, Code, admin};
@@ -19,7 +19,8 @@ impl Fault {
         }
     }
 
-    /// Whether another attempt may succeed by itself. Requests to a store were repeated already.
+    /// Returns whether the failure is transient, so that the job should be retried. Store errors are not, because store
+    /// requests have already been retried.
     pub(crate) fn may_pass(&self) -> bool {
         matches!(
             self.code,
@@ -28,7 +29,7 @@ impl Fault {
     }
 }
 
-/// As much of a text as the leader keeps.
+/// Truncates `text` to the maximum length that the metadata leader stores.
 pub(crate) fn shortened(mut text: String) -> String {
     let end = (0..=JOB_TEXT_BYTES_MAX).rev().find(|at| text.is_char_boundary(*at));
     text.truncate(end.unwrap_or(0));
@@ -51,7 +52,8 @@ impl From<OpenError> for Fault {
     fn from(error: OpenError) -> Fault {
         let code = match error {
             OpenError::Unreachable(_) => Code::Unreachable,
-            // The job has just found it by its id, so it was renamed or deleted. The next attempt tells which.
+            // The job has just found the disk by its id, so it has since been renamed or deleted. The next attempt
+            // shows which.
             OpenError::NotFound(_) => Code::Busy,
             OpenError::KeyUnavailable(_) => Code::KeyUnavailable,
             _ => Code::JobFailed,
@@ -74,7 +76,7 @@ impl From<Error> for Fault {
             ErrorKind::WrongKek => Code::KeyUnavailable,
             ErrorKind::NewerFormat => Code::StoreFormat,
             ErrorKind::TakenOver => Code::SeriesTakenOver,
-            // A mover that has lost this job may begin one more run before it hears of that.
+            // A mover that has lost this job may start one more backup run before it notices, so retry.
             ErrorKind::Overtaken => Code::Busy,
             ErrorKind::Damaged => Code::BackupDamaged,
             ErrorKind::Denied => Code::StoreDenied,

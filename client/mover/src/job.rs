@@ -1,4 +1,4 @@
-//! One job: its attempts, and its report.
+//! Runs one mover job: retries it after transient failures, and reports the result to the metadata leader.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -23,9 +23,10 @@ pub(crate) struct Job {
     mover_id: u64,
     pub(crate) order: MoverJob,
     pub(crate) progress: Arc<Progress>,
-    /// The client of this attempt.
+    /// The cluster client of the current attempt, if one has been started.
     client: Cell<Option<Client>>,
-    /// The leader drops the job when it has the report, perhaps before its answer is here.
+    /// Whether the final report is in flight. The leader drops the job on receiving it, possibly before its response
+    /// arrives, and that must not count as a cancellation.
     is_reporting: Cell<bool>,
 }
 
@@ -41,7 +42,7 @@ impl Job {
         }
     }
 
-    /// Ends when the leader has the result, or no longer wants it.
+    /// Runs the job until the leader has its result, or until the sender of `unwanted` is dropped.
     pub(crate) async fn run(&self, unwanted: oneshot::Receiver<Infallible>) {
         let MoverJob {
             id,
@@ -134,7 +135,7 @@ impl Job {
         self.send(report).await
     }
 
-    /// What the cluster expects in the store; nothing if the job concerns one series.
+    /// Returns all backup series that the cluster expects to be in the store. Empty if the job covers only one series.
     async fn known_series(&self) -> Result<Vec<KnownSeries>, Fault> {
         let (mut known, mut next) = (Vec::new(), self.order.series.is_empty().then_some(0));
         while let Some(from_volume_id) = next {
@@ -150,7 +151,8 @@ impl Job {
         Ok(known)
     }
 
-    /// Waits for a leader for as long as it takes: the work is done, and nobody else can get the job meanwhile.
+    /// Sends the job's report, retrying for as long as there is no leader: the work is done, and no other mover can be
+    /// given the job in the meantime.
     pub(crate) async fn send(&self, report: &FinishJobRequest) -> Result<(), Fault> {
         self.mover.stores.count_traffic();
         loop {
@@ -180,7 +182,7 @@ impl Job {
         })
     }
 
-    /// What meta calls this job when it holds a volume.
+    /// Returns the description under which the metadata servers show this job as the holder of a volume.
     pub(crate) fn words(&self) -> String {
         format!(
             "job {} of mover {:.64} (process {})",
@@ -190,7 +192,7 @@ impl Job {
         )
     }
 
-    /// Each attempt has a client of its own, so that nothing of an earlier one is still under way.
+    /// Starts a cluster client. Each attempt gets a new one, so that no I/O of an earlier attempt is still in flight.
     pub(crate) async fn start_client(&self) -> Result<Client, Fault> {
         let client = Client::start_in_background(self.mover.meta.clone(), &self.words(), self.mover.keys.clone()).await;
         let client = client.map_err(|error| Fault::new(Code::JobFailed, error.to_string()))?;
@@ -200,13 +202,13 @@ impl Job {
 
     async fn end_client(&self) {
         if let Some(client) = self.client.take() {
-            // This only detaches. If it fails, the leader treats the client as dead.
+            // Shutting down only detaches. If it fails, the leader treats the client as dead.
             let _ = client.shut_down().await;
         }
     }
 }
 
-/// A bug must fail its job. Else the leader would give that job out for ever.
+/// Runs `attempt` and converts a panic into a job failure. Otherwise the leader would keep reassigning the job forever.
 async fn without_panic(attempt: impl Future<Output = Result<(), Fault>>) -> Result<(), Fault> {
     let mut attempt = Box::pin(attempt);
     let bug = |_| {

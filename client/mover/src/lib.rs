@@ -1,12 +1,16 @@
-//! The mover takes jobs from the leader, and runs them between the cluster and a store. `cairn-offsite` decides what
-//! is copied, and `cairn-stores` reaches the stores. Invariants:
+//! The mover: a worker that receives backup and restore jobs from the metadata leader and runs them between the cluster
+//! and an object store. `cairn-offsite` decides what is copied, and `cairn-stores` accesses the stores.
 //!
-//! 1. It keeps nothing on disk. A job may stop anywhere, run twice, or run beside its successor (BK2).
-//! 2. It takes and deletes no snapshot, and writes only volumes that it has created itself.
-//! 3. A restore is an import: the leader gives the volume its name when all is durable, or else deletes it.
+//! Invariants:
 //!
-//! Reading order: `attend` (the loop), `job` (attempts and the report), `backup`, `restore`, `care` (what needs only
-//! the store), `disk` (snapshots and volumes), `stores`.
+//! 1. The mover keeps no state on disk. A job may stop at any point, run twice, or run concurrently with its successor
+//!    (BK2).
+//! 2. The mover never creates or deletes a snapshot, and writes only to volumes that it has created itself.
+//! 3. A restore is an import: the leader gives the new volume its name once all data is durable, and otherwise deletes
+//!    it.
+//!
+//! Reading order: `attend` (main loop), `job` (retries and the final report), `backup`, `restore`, `care` (jobs that
+//! need only the store), `disk` (access to snapshots and volumes), `stores`.
 
 #![forbid(unsafe_code)]
 #![allow(
@@ -31,17 +35,18 @@ use cairn_client::keys::Keks;
 pub use care::{stored, sweep, verify};
 pub use stores::Stores;
 
-/// What a mover needs. Clones share their connections and stores.
+/// Configuration of a mover, the worker that runs backup and restore jobs. Copies made with `clone` share their
+/// connections and stores.
 #[derive(Clone)]
 pub struct Mover {
-    /// Has a credential with role `mover`.
+    /// Client for the metadata servers. Its credential must have the role `mover`.
     pub meta: MetaClient,
-    /// What people call it.
+    /// Human-readable name of this mover.
     pub name: String,
-    /// Open stores and encrypted volumes.
+    /// Key-encryption keys for opening backup stores and encrypted volumes.
     pub keys: Keks,
-    /// Where backups go.
+    /// The backup stores that this mover can access.
     pub stores: Stores,
-    /// How often a long backup saves its progress (BK7), if that is not the default.
+    /// Interval at which a long backup commits its progress (BK7). `None` uses the default.
     pub commit_interval: Option<Duration>,
 }

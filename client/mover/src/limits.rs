@@ -1,30 +1,31 @@
-//! Every bound of the mover.
+//! Limits and timeouts of the mover.
 
 use std::time::Duration;
 
-/// The least time from one call of the leader to its repetition.
+/// Minimum interval between two polls of the metadata leader.
 pub(crate) const CALL_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// The same after a failure.
+/// Delay before polling the metadata leader again after a failed request.
 pub(crate) const CALL_PAUSE: Duration = Duration::from_millis(500);
-/// How long a mover that stops waits for its jobs, and then for the leader.
+/// Maximum time that a stopping mover waits for its jobs to exit, and again for the leader to acknowledge the shutdown.
 pub(crate) const LEAVE_BOUND: Duration = Duration::from_secs(2);
-/// How often a job begins, while the metadata servers are away or another mover gets in its way.
+/// Maximum number of attempts of a job after transient failures, such as unreachable metadata servers or a conflict
+/// with another mover.
 pub(crate) const ATTEMPTS_MAX: u32 = 15;
-/// The pause between two attempts grows by this each time.
+/// Linear backoff step: the delay between a job's attempts grows by this amount each time.
 pub(crate) const ATTEMPT_PAUSE: Duration = Duration::from_secs(2);
-/// How long a job waits for one read or write of the cluster. A host reboots in this time.
+/// Timeout for one read or write of a volume. Long enough for a host to reboot.
 pub(crate) const IO_BOUND: Duration = Duration::from_secs(900);
-/// How long a job waits until meta knows that its snapshot is closed.
+/// Maximum time that a job waits for the metadata servers to learn that it has closed its snapshot.
 pub(crate) const CLOSE_BOUND: Duration = Duration::from_secs(10);
-/// The rate and the time left of a job follow from so many reports.
+/// Number of recent progress reports from which a job's rate and remaining time are estimated.
 pub(crate) const RATE_SAMPLES_MAX: usize = 30;
-/// Listings at a time. The leader asks again for the others.
+/// Maximum number of concurrent backup listing queries. The leader resends the others later.
 pub(crate) const QUERIES_MAX: usize = 16;
-/// A listing takes no further series after so many backups.
+/// Number of backups after which a page of a listing includes no further series.
 pub(crate) const PAGE_BACKUPS: usize = 1000;
-/// Nor after this time.
+/// Elapsed time after which a page of a backup listing includes no further series.
 pub(crate) const PAGE_TIME: Duration = Duration::from_secs(2);
-/// How long a listing waits for its store.
+/// Timeout for listing the backups in a store.
 pub(crate) const QUERY_BOUND: Duration = Duration::from_secs(20);
-/// Series that a listing or a sweep works on at a time.
+/// Number of backup series that a listing or a sweep processes concurrently.
 pub(crate) const SERIES_AT_ONCE: usize = 8;

@@ -1,4 +1,5 @@
-//! A restore writes the new volume `NAME.restoring`, as an import. The leader renames it, or deletes it.
+//! Restore jobs. A restore imports the backup into a new volume `NAME.restoring`, which the metadata leader renames on
+//! success and deletes on failure.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ use crate::disk::Disk;
 use crate::fault::Fault;
 use crate::job::Job;
 
-/// It also sends the report, because the volume must still be attached then.
+/// Restores a backup into a new volume. Also sends the job's report, because the volume must still be attached when the
+/// leader receives it.
 pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<(), Fault> {
     let (meta, options) = (&job.mover.meta, job.order.restore.clone().unwrap_or_default());
     let series = series_of(&job.order)?;
@@ -53,7 +55,8 @@ pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest)
     .await
 }
 
-/// What a backup keeps for its restore. Labels and schedules stay out: a copy for a drill must not get backups.
+/// Returns the volume settings that a backup stores for its restore. Labels and schedules are omitted, so that a copy
+/// restored for a drill does not get backed up itself.
 pub(crate) fn settings_of(volume: &admin::Volume) -> BTreeMap<String, String> {
     let all = [
         ("replicas", volume.replicas.to_string()),
@@ -108,13 +111,14 @@ async fn create(
     request.set_failure_domain(admin::FailureDomain::from_str_name(setting("failure_domain")).unwrap_or_default());
     meta.create_volume(request).await.map_err(|error| match error.code {
         Code::NotEnoughDevices => Fault::new(error.code, format!("{}. Or restore with --profile.", error.message)),
-        // Another attempt has just created it.
+        // A concurrent attempt of this job has just created the volume.
         Code::NameTaken => Fault::new(Code::Busy, error.message),
         _ => error.into(),
     })
 }
 
-/// Deletes what an earlier attempt has left. The name was free when the leader queued the job.
+/// Deletes the volume `name` if an earlier attempt left it behind. This is safe because the name was unused when the
+/// leader queued the job.
 async fn delete_leftover(meta: &MetaClient, name: &str) -> Result<(), Fault> {
     let (volume, force) = (VolumeSelector::name(name), true);
     match meta.delete_volume(admin::DeleteVolumeRequest { volume, force }).await {
@@ -123,7 +127,8 @@ async fn delete_leftover(meta: &MetaClient, name: &str) -> Result<(), Fault> {
     }
 }
 
-/// From here on no guest gets the volume, and the leader deletes it if this client leaves.
+/// Opens the new volume and marks it as being imported. From then on no guest can use it, and the leader deletes it if
+/// this client goes away.
 async fn begin_import(job: &Job, created: &admin::Volume) -> Result<Volume, Fault> {
     let meta = &job.mover.meta;
     let update = admin::UpdateVolumeRequest {
@@ -146,14 +151,14 @@ async fn begin_import(job: &Job, created: &admin::Volume) -> Result<Volume, Faul
     if volume.id().0.0 != created.id {
         return Err(disturbed());
     }
-    // The first operation attaches.
+    // The first operation attaches the volume.
     let disk = Disk::new(meta, &volume);
     disk.extents(None, 0..SECTOR_BYTES as u64)
         .await
         .map_err(|error| disk.blame(error))?;
     drop(disk);
     let held = meta.get_volume(update.volume.clone().into()).await.map_err(failed)?;
-    // A restore writes no zeroes, so what an earlier guest has written would stay.
+    // Check that no other guest has used the volume. A restore writes no zeroes, so that guest's data would remain.
     let own = held
         .attachment
         .filter(|it| it.address == job.words() && held.guest_turn == created.guest_turn + 1);

@@ -1,4 +1,4 @@
-//! The stores of the configuration. Each stays open between jobs, which saves requests.
+//! The backup stores configured for a mover. Each stays open between jobs, which saves requests.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,18 +10,19 @@ use cairn_stores::{Remote, Settings};
 
 use crate::fault::Fault;
 
-/// The stores of a mover, by name. Clones share them.
+/// The backup stores of a mover, by name. Copies made with `clone` share the same stores.
 #[derive(Clone, Default)]
 pub struct Stores(Arc<Mutex<BTreeMap<String, Arc<Place>>>>);
 
 pub(crate) struct Place {
     name: String,
     pub(crate) remote: Remote,
-    /// Without the rate. Else a listing, and with it a restore, would time out behind the packs of a backup.
+    /// A second client without the rate limit, for listings. Otherwise a listing, and a restore that needs it, would
+    /// time out behind the uploads of a backup.
     for_lists: Remote,
     opened: Mutex<Option<Store>>,
 
-    /// The traffic that the metrics have.
+    /// Totals already added to the metrics: requests, bytes sent, and bytes received.
     counted: Mutex<[u64; 3]>,
 }
 
@@ -30,7 +31,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Stores {
-    /// Later jobs use these stores, and read their secrets and keys anew.
+    /// Replaces the store configuration. Later jobs use the stores in `all`, and reread their credentials and keys.
     pub fn configure(&self, all: BTreeMap<String, Settings>) {
         let mut places = lock(&self.0);
         places.retain(|name, place| all.get(name) == Some(place.remote.settings()));
@@ -86,7 +87,8 @@ impl Stores {
 }
 
 impl Place {
-    /// The store must have `id`, unless that is empty (BK9).
+    /// Opens the store, reusing the cached handle if possible. Unless `id` is empty, the store's id must match it
+    /// (BK9).
     pub(crate) async fn open(&self, keys: &Keks, id: &str, as_of_unix_ms: Option<u64>) -> Result<Store, Fault> {
         let is_wanted = |store: &Store| as_of_unix_ms.is_none() && store.id().to_string() == id;
         if let Some(kept) = lock(&self.opened).clone().filter(is_wanted) {
@@ -140,7 +142,7 @@ impl Place {
         Err(Fault::new(Code::StoreMissing, words))
     }
 
-    /// The next job opens the store anew.
+    /// Drops the cached handle, so that the next job reopens the store.
     pub(crate) fn close(&self) {
         *lock(&self.opened) = None;
     }

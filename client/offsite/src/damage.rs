@@ -1,4 +1,5 @@
-//! Damage in a store: finding it, saying whom it hurts, and keeping it out of later backups (BK12).
+//! Finds damaged objects in a backup store, determines which backups they affect, and records them so that later
+//! backups do not reuse them (BK12).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,12 +16,12 @@ use crate::needed::Needed;
 use crate::window::Window;
 use crate::{Backup, Catalog, Error, ErrorKind, Phase, Progress, Result, Series, Store, VolumeInfo};
 
-/// Bytes of a volume.
+/// A summary of byte ranges of a volume: the first few ranges, and the total size of all.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ranges {
-    /// The first that were found, at most [`RANGES_MAX`].
+    /// The first ranges that were added, at most [`RANGES_MAX`].
     pub first: Vec<Range<u64>>,
-    /// The bytes of all.
+    /// Total size in bytes of all ranges, including those not listed in `first`.
     pub bytes: u64,
 }
 
@@ -61,16 +62,16 @@ impl fmt::Display for Ranges {
     }
 }
 
-/// A damaged object.
+/// A damaged object in a backup store, and the backups that it affects.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damage {
-    /// Its name.
+    /// Name of the object in the store.
     pub object: String,
-    /// What is wrong with it.
+    /// Human-readable description of the damage.
     pub reason: String,
-    /// The backups that need it, the newest first. None if only the unfinished one does.
+    /// Names of the backups that need the object, newest first. Empty if only the unfinished backup needs it.
     pub backups: Vec<String>,
-    /// What the first of them needs it for.
+    /// Byte ranges of the volume that are affected in the newest of those backups.
     pub ranges: Ranges,
 }
 
@@ -84,23 +85,23 @@ impl fmt::Display for Damage {
     }
 }
 
-/// What [`Store::verify`] has found.
+/// Result of [`Store::verify`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Verified {
-    /// The backups that it has checked.
+    /// Number of backups checked.
     pub backups: u64,
-    /// Their objects.
+    /// Number of objects checked.
     pub objects: u64,
-    /// The bytes of these.
+    /// Total size in bytes of the checked objects.
     pub read_bytes: u64,
-    /// What the cluster could not read for them, summed over the backups.
+    /// Bytes that are missing because the cluster could not read them at backup time, summed over the checked backups.
     pub lost_bytes: u64,
-    /// Pass it to [`Store::record_damage`].
+    /// The damaged objects found. Pass them to [`Store::record_damage`].
     pub damage: Vec<Damage>,
 }
 
 impl Verified {
-    /// Fails with [`ErrorKind::Damaged`] if an object is damaged, or a block is lost.
+    /// Fails with [`ErrorKind::Damaged`] if any object is damaged or any backup has lost blocks.
     pub fn check(&self) -> Result<()> {
         let what = match &self.damage[..] {
             [] if self.lost_bytes == 0 => return Ok(()),
@@ -117,7 +118,8 @@ impl Verified {
 }
 
 impl Store {
-    /// Reads and checks every byte that a backup needs, or that all backups of a catalog need. It changes nothing.
+    /// Reads and checks every byte needed by the backup `name`, or by all backups in `catalog` if `name` is `None`.
+    /// Does not modify the store.
     pub async fn verify(&self, catalog: &Catalog, name: Option<&str>, progress: &Progress) -> Result<Verified> {
         let backups = match name {
             Some(name) => std::slice::from_ref(catalog.find(name)?),
@@ -158,7 +160,8 @@ impl Store {
         Ok(verified)
     }
 
-    /// Writes damage into the catalog, so that the next backup renews these objects. `None` if nothing of it is new.
+    /// Records `damage` in the series' catalog, so that the next backup uploads the affected blocks again. Returns the
+    /// new catalog, or `None` if all of it was already recorded.
     pub async fn record_damage(&self, series: Series, damage: &[Damage]) -> Result<Option<Catalog>> {
         let ids: Vec<ObjectId> = damage
             .iter()
@@ -166,7 +169,7 @@ impl Store {
             .collect();
         let is_hit = |backup: &Backup| damage.iter().any(|one| one.backups.contains(&backup.label.name));
         let is_known = |catalog: Catalog| {
-            // A full list stands for all objects of the backups that are marked.
+            // A full list implicitly covers all objects of the backups that are marked as damaged.
             let is_full = catalog.damaged.len() == DAMAGED_OBJECTS_MAX && catalog.unfinished.is_none();
             (is_full || ids.iter().all(|id| catalog.damaged.contains_key(id)))
                 && catalog.backups.iter().all(|backup| backup.damaged || !is_hit(backup))
@@ -178,14 +181,15 @@ impl Store {
             let run = catalog.run;
             catalog.damaged.extend(ids.iter().map(|id| (*id, run)));
             if catalog.damaged.len() >= DAMAGED_OBJECTS_MAX {
-                // The list is not complete. It must stay full for as long as any backup of today does.
+                // The list has overflowed. Stamp all entries with this run, so that it stays full for as long as any
+                // current backup exists.
                 let newest = catalog.damaged.keys().rev().take(DAMAGED_OBJECTS_MAX);
                 catalog.damaged = newest.map(|id| (*id, run)).collect();
             }
             for backup in &mut catalog.backups {
                 backup.damaged |= is_hit(backup);
             }
-            // The damage may lie before the cursor.
+            // Restart the unfinished backup, because the damage may be in the part that is already done.
             if let Some(unfinished) = &mut catalog.unfinished {
                 (unfinished.cursor, unfinished.base) = (0, None);
             }
@@ -197,7 +201,7 @@ impl Store {
 
 impl Folder<'_> {
     async fn flaw_of(self, id: ObjectId, length: u32) -> Result<Option<Flaw>> {
-        // A manifest was read whole to learn what it names.
+        // Manifests have already been read in full to find the objects that they reference.
         if id.item == Item::Manifest {
             return Ok(None);
         }
@@ -208,7 +212,8 @@ impl Folder<'_> {
         Ok(checked.err())
     }
 
-    /// Finds the backups and the ranges that need these objects. It leaves out those that the catalog does not need.
+    /// Finds the backups and volume ranges affected by each object in `flaws`. Objects that `catalog` does not need are
+    /// omitted.
     pub(crate) async fn locate(self, catalog: &Catalog, flaws: &BTreeMap<ObjectId, Flaw>) -> Result<Vec<Damage>> {
         if flaws.is_empty() {
             return Ok(Vec::new());
@@ -252,7 +257,7 @@ impl Folder<'_> {
         Ok(found.into_values().collect())
     }
 
-    /// The damaged objects that one section needs.
+    /// Returns the damaged objects that one section needs, each with the volume ranges that it affects.
     async fn hits(
         self,
         volume: &VolumeInfo,

@@ -1,4 +1,5 @@
-//! All that the jobs need of the world: a store, keys, volumes, a clock and random bytes.
+//! The traits through which backup jobs reach the outside world: an object store, keys, volumes, a clock and random
+//! bytes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,66 +11,72 @@ use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::{Error, ErrorKind, Kek, Result, Uuid};
 
-/// An entry of a listing.
+/// One entry in an object store listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Object {
-    /// Its name, relative to the store.
+    /// Name of the object, relative to the store's root.
     pub name: String,
-    /// Its bytes.
+    /// Size of the object in bytes.
     pub length: u64,
-    /// When it was put, by the store's clock.
+    /// Time at which the object was written, in Unix milliseconds by the store's clock.
     pub modified_unix_ms: u64,
 }
 
-/// A page of a listing.
+/// One page of an object store listing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Listing {
-    /// In the order of their names' bytes.
+    /// The listed objects, sorted bytewise by name.
     pub objects: Vec<Object>,
-    /// Whether objects may follow. Such a page is not empty.
+    /// Whether more objects may follow on another page. If so, this page is not empty.
     pub more: bool,
 }
 
-/// A bucket's prefix, or a directory. It retries by itself, with the same bytes: an error ends the job.
+/// An object store, such as a prefix in a bucket or a directory. Implementations must retry requests themselves, with
+/// identical bytes, because any error ends the job.
 #[async_trait]
 pub trait ObjectStore: Send + Sync {
     /// Writes an object, atomically and durably.
     async fn put(&self, name: &str, bytes: Bytes) -> Result<()>;
 
-    /// What an object has of a range, which is not empty but may lie beyond its end. `None`: there is no such object.
+    /// Reads a byte range of an object. The range is not empty, and is truncated if it extends past the object's end.
+    /// Returns `None` if the object does not exist.
     async fn get(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>>;
 
-    /// The first objects under `prefix` whose names are above `after`. The prefix is empty, or ends with a slash.
+    /// Lists the first page of objects under `prefix` whose names sort after `after`. The prefix is empty or ends with
+    /// a slash.
     async fn list(&self, prefix: &str, after: Option<&str>) -> Result<Listing>;
 
-    /// The folders at the top, without a slash.
+    /// Lists the names of the top-level folders, without slashes.
     async fn folders(&self) -> Result<Vec<String>>;
 
-    /// Deletes an object, if it is there.
+    /// Deletes an object. Succeeds if the object does not exist.
     async fn delete(&self, name: &str) -> Result<()>;
 
-    /// A view with the oldest version of each name, also of deleted ones (BK15). `None`: the store keeps no versions.
+    /// Returns a view of the store that shows the oldest version of each object, including deleted ones (BK15). Returns
+    /// `None` if the store keeps no versions.
     async fn oldest_versions(&self) -> Result<Option<Arc<dyn ObjectStore>>> {
         Ok(None)
     }
 
-    /// Extends the lock of an object's oldest version. A missing object gives [`ErrorKind::NotFound`].
+    /// Extends the retention lock on an object's oldest version. Fails with [`ErrorKind::NotFound`] if the object is
+    /// missing.
     async fn retain(&self, _name: &str, _until_unix_ms: u64) -> Result<()> {
         Err(Error::new(ErrorKind::Refused, "this store can't lock objects").hint("Remove `lock` from its section."))
     }
 }
 
-/// Finds KEKs by name.
+/// Provider of key-encryption keys (KEKs), looked up by name.
 #[async_trait]
 pub trait Keys: Send + Sync {
-    /// A KEK, and the ticket that a key command turns into it. The ticket of a file is empty.
+    /// Returns the KEK `name` for wrapping a key, and the ticket from which a key command can derive it again. The
+    /// ticket is empty for a KEK stored in a file.
     async fn for_wrapping(&self, name: &str) -> Result<(Kek, String)>;
 
-    /// The KEK of a name and a ticket.
+    /// Returns the KEK identified by `name` and `ticket`, for unwrapping a key.
     async fn for_unwrapping(&self, name: &str, ticket: &str) -> Result<Kek>;
 }
 
-/// One KEK for every name.
+/// Uses this one key-encryption key regardless of the requested name.
 #[async_trait]
 impl Keys for Kek {
     async fn for_wrapping(&self, _name: &str) -> Result<(Kek, String)> {
@@ -81,20 +88,20 @@ impl Keys for Kek {
     }
 }
 
-/// Time and randomness.
+/// Source of time and randomness for backup jobs, replaceable in tests.
 pub trait Host: Send + Sync {
-    /// The time since any fixed instant. It decides only when a long backup commits.
+    /// Returns the time since an arbitrary fixed instant. Used only to decide when a long backup commits its progress.
     fn elapsed(&self) -> Duration;
 
-    /// Random bytes, fit for keys.
+    /// Fills `bytes` with cryptographically secure random bytes.
     fn fill_random(&self, bytes: &mut [u8]);
 }
 
-/// The clock and the random bytes of the operating system.
+/// A `Host` that uses the operating system's clock and random number generator.
 pub struct SystemHost(Instant);
 
 impl SystemHost {
-    /// One for a store.
+    /// Creates a shared instance, as needed for opening a store.
     #[allow(clippy::disallowed_methods, reason = "this is the edge")]
     pub fn shared() -> Arc<dyn Host> {
         Arc::new(SystemHost(Instant::now()))
@@ -111,29 +118,32 @@ impl Host for SystemHost {
     }
 }
 
-/// Ranges of a volume's bytes.
+/// A list of byte ranges of a volume, as returned by `Source::extents`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Extents {
-    /// In rising order.
+    /// The byte ranges, in ascending order.
     pub ranges: Vec<Range<u64>>,
-    /// The list is complete up to here. This is above the start of the question, but may be short of its end.
+    /// Offset up to which the list is complete. Always past the start of the requested range, but possibly before its
+    /// end.
     pub end: u64,
 }
 
-/// A snapshot to read.
+/// A snapshot that a backup reads from.
 #[async_trait]
 pub trait Source: Send + Sync {
-    /// Whether it can list its changes since the snapshot or bookmark with this id (BK5).
+    /// Returns whether this source can list its changes since the snapshot or bookmark with id `snapshot` (BK5).
     async fn has_base(&self, snapshot: Uuid) -> Result<bool>;
 
-    /// What has changed `since` a base, with discards (BK6). Without a base: all that may hold data.
+    /// Lists the parts of `range` that have changed since the snapshot `since`, including discards (BK6). If `since` is
+    /// `None`, lists all parts that may hold data.
     async fn extents(&self, since: Option<Uuid>, range: Range<u64>) -> Result<Extents>;
 
-    /// Reads. `None`: a block of the range is damaged in the cluster (BK11). An outage is an error.
+    /// Reads a byte range. Returns `None` if a block in the range is damaged in the cluster (BK11). An outage must be
+    /// reported as an error instead.
     async fn read(&self, range: Range<u64>) -> Result<Option<Bytes>>;
 }
 
-/// A file in memory, such as a backup of the metadata.
+/// Lets an in-memory file, such as a dump of the metadata, be backed up like a volume.
 #[async_trait]
 impl Source for Bytes {
     async fn has_base(&self, _snapshot: Uuid) -> Result<bool> {
@@ -154,9 +164,11 @@ impl Source for Bytes {
     }
 }
 
-/// An empty volume to write. It gets each block with data once, in any order. The caller flushes it.
+/// An empty volume that a restore writes to. Each block that has data is written once, in any order. The caller is
+/// responsible for flushing.
 #[async_trait]
 pub trait Sink: Send + Sync {
-    /// Writes whole blocks; only the volume's last one may be short.
+    /// Writes `data` at byte `offset`. The data consists of full blocks, except that the volume's last block may be
+    /// short.
     async fn write(&self, offset: u64, data: Bytes) -> Result<()>;
 }

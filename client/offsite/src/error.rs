@@ -1,47 +1,47 @@
-//! Why a job failed.
+//! The error type of backup, restore and maintenance jobs.
 
 use std::fmt::Display;
 
 use crate::limits::{FORMAT, SHOWN_MAX};
 
-/// The result of all that this crate does.
+/// Result type used throughout this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Kinds of failure.
+/// Category of a backup job's failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ErrorKind {
-    /// Anything else.
+    /// A failure that fits no other category.
     Failed,
-    /// The request is wrong.
+    /// The request is invalid.
     Usage,
-    /// There is no such series or backup.
+    /// The series or backup does not exist.
     NotFound,
-    /// The name is taken, or the place of a new store is not empty.
+    /// The name is already in use, or the location for a new store is not empty.
     Exists,
-    /// The store or the volume did not answer.
+    /// The store or the volume did not respond.
     Unreachable,
-    /// It can't be done as things are now.
+    /// The operation is not possible in the current state.
     Refused,
-    /// There is no store, or another one (BK9).
+    /// The location holds no store, or a different store than expected (BK9).
     StoreMissing,
-    /// The log lacks a run that was confirmed (BK9).
+    /// The series' log in the store lacks a run that is known to have been confirmed, so the store has lost data (BK9).
     StoreBehind,
-    /// No KEK opens the store.
+    /// None of the available key-encryption keys opens the store.
     WrongKek,
-    /// A newer Cairn has written it.
+    /// The data was written by a newer version of Cairn, in a format that this version cannot read.
     NewerFormat,
-    /// The series has another owner (BK14).
+    /// The backup series now belongs to another volume (BK14).
     TakenOver,
-    /// A higher run has begun (BK2).
+    /// A run with a higher id has started on the same series and supersedes this one (BK2).
     Overtaken,
-    /// An object is missing, changed, cut or swapped; or a backup has lost blocks.
+    /// An object is missing, modified, truncated or swapped, or a backup has lost blocks.
     Damaged,
-    /// The store refuses the credentials.
+    /// The store rejected the credentials.
     Denied,
 }
 
 impl ErrorKind {
-    /// The stable name.
+    /// Returns the stable, machine-readable name of this error kind.
     pub fn name(self) -> &'static str {
         match self {
             ErrorKind::Failed => "failed",
@@ -62,20 +62,20 @@ impl ErrorKind {
     }
 }
 
-/// Why a job failed.
+/// Error from a backup, restore or maintenance job.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{what}")]
 pub struct Error {
-    /// For programs.
+    /// Machine-readable category of the error.
     pub kind: ErrorKind,
-    /// What failed, and on what.
+    /// Human-readable description of the failure and the object that it concerns.
     pub what: String,
-    /// What to do next.
+    /// Suggested next step for the user, if any.
     pub hint: Option<String>,
 }
 
 impl Error {
-    /// An error without a hint.
+    /// Creates an error without a hint.
     pub fn new(kind: ErrorKind, what: impl Into<String>) -> Error {
         Error {
             kind,
@@ -84,13 +84,13 @@ impl Error {
         }
     }
 
-    /// With what to do next.
+    /// Adds a suggested next step for the user.
     pub fn hint(mut self, hint: impl Into<String>) -> Error {
         self.hint = Some(hint.into());
         self
     }
 
-    /// An error whose message names its kind, so that a reader finds it in the guide.
+    /// Creates an error whose message includes the name of its kind, so that users can look it up in the guide.
     pub(crate) fn coded(kind: ErrorKind, what: impl Display) -> Error {
         Error::new(kind, format!("{what} ({})", kind.name()))
     }
@@ -102,7 +102,7 @@ impl Error {
     }
 }
 
-/// The first few of a list, for a message.
+/// Joins the first few `items` for an error message, appending "and more" if some are omitted.
 pub(crate) fn some_of(items: impl IntoIterator<Item = impl Display>) -> String {
     let mut shown: Vec<String> = items
         .into_iter()

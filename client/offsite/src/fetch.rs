@@ -1,5 +1,5 @@
-//! Reading objects. The outer result says whether the store has answered, the inner one whether the object is sound:
-//! an outage must never pass for damage.
+//! Reads and decodes objects from a backup store. Results are nested: the outer one says whether the store responded,
+//! and the inner one whether the object is intact. An outage must never be mistaken for damage.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +15,7 @@ use crate::store::unfit;
 use crate::window::Window;
 use crate::{Catalog, Object, ObjectStore, Result, RunId, SeriesId, Store};
 
-/// A listing, with one page in memory.
+/// Iterator over an object store listing that holds one page in memory at a time.
 pub(crate) struct Lister<'a> {
     objects: &'a dyn ObjectStore,
     prefix: &'a str,
@@ -49,7 +49,7 @@ impl<'a> Lister<'a> {
     }
 }
 
-/// The objects of one series.
+/// Accessor for the objects of one backup series in a store.
 #[derive(Clone, Copy)]
 pub(crate) struct Folder<'a> {
     pub(crate) store: &'a Store,
@@ -84,7 +84,8 @@ impl Folder<'_> {
         self.named(id.name(self.series), range).await
     }
 
-    /// From `start` to the end, and one byte more: an object that has grown then shows no trailer.
+    /// Reads an object from `start` to its expected `length`, plus one byte, so that an object that has grown fails the
+    /// trailer check.
     pub(crate) async fn rest(self, id: ObjectId, start: u32, length: u32) -> Result<Checked<Sealed>> {
         self.range(id, start..length + 1).await
     }
@@ -111,7 +112,7 @@ impl Folder<'_> {
         }))
     }
 
-    /// A manifest, and the length of its object.
+    /// Reads the manifest of `run`. Also returns the size of the manifest object in bytes.
     pub(crate) async fn manifest(self, run: RunId) -> Result<Checked<(Manifest, u32)>> {
         let object = self.range(run.object(Item::Manifest), 0..PART_BYTES_MAX as u32).await?;
         Ok(object.and_then(|object| Ok((object.last(Kind::Manifest)?, object.end() as u32))))
@@ -130,12 +131,12 @@ impl Folder<'_> {
     }
 }
 
-/// The indexes of the packs around one position in a volume.
+/// Cache of the pack indexes needed near the current position in a volume.
 #[derive(Default)]
 pub(crate) struct Indexes(BTreeMap<ObjectId, Checked<PackIndex>>);
 
 impl Indexes {
-    /// Fetches those of `packs`, and forgets those that end before `chunk`.
+    /// Fetches the indexes of `packs`, and evicts those of other packs that end before `chunk`.
     pub(crate) async fn load(&mut self, folder: Folder<'_>, chunk: u32, mut packs: Vec<Pack>) -> Result<()> {
         let has_room = self.0.len() <= INDEXES_KEPT_MAX;
         self.0.retain(|id, index| {
@@ -160,7 +161,7 @@ impl Indexes {
         }
     }
 
-    /// The index of a pack of the last `load`.
+    /// Returns the index of `pack`, which must have been passed to the last `load`.
     pub(crate) fn of(&self, pack: &Pack) -> Checked<&PackIndex> {
         self.0[&pack.id()].as_ref().map_err(|flaw| *flaw)
     }

@@ -1,72 +1,76 @@
-//! The bounds of the format, and of what a job holds in memory.
+//! Limits of the backup format, and of the memory that a job uses.
 
 use std::time::Duration;
 
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES, VOLUME_BYTES_MAX};
 
-/// The newest format that this build reads and writes. A format has the number of the feature level that brought it.
+/// Newest backup format version that this build reads and writes. A format's number is the feature level that
+/// introduced it.
 pub const FORMAT: u32 = 2;
-/// The format of all objects that no later format has changed.
+/// The original format version, still used for all object kinds that no later format has changed.
 pub const FIRST_FORMAT: u32 = 1;
-/// Blocks of a frame.
+/// Maximum number of blocks in a frame, the unit of compression within a pack.
 pub const FRAME_BLOCKS_MAX: usize = 32;
-/// Bytes of a pack.
+/// Maximum size in bytes of a pack, the object that holds block data.
 pub const PACK_BYTES_MAX: usize = 16 << 20;
-/// Blocks of a pack. It bounds the hashes of a pack whose data compresses well.
+/// Maximum number of blocks in a pack. Bounds the size of the hash list when the data compresses well.
 pub const PACK_BLOCKS_MAX: usize = 16_384;
-/// Chunks of a section: the part of a volume that has one map.
+/// Number of chunks in a section, the part of a volume that one block map covers.
 pub const SECTION_CHUNKS: u32 = 1024;
-/// Bytes of a section: 64 GiB.
+/// Size in bytes of a section, the part of a volume that one block map covers: 64 GiB.
 pub const SECTION_BYTES: u64 = SECTION_CHUNKS as u64 * CHUNK_BYTES;
-/// Sections of the largest volume.
+/// Number of sections in a volume of the maximum size.
 pub const SECTIONS_MAX: usize = (VOLUME_BYTES_MAX / SECTION_BYTES) as usize;
-/// A backup renews half the packs of a chunk that names so many.
+/// Number of packs that one chunk's blocks may be spread over before a backup consolidates them, by uploading the
+/// blocks of half of those packs again.
 pub const CHUNK_PACKS_RENEWED_AT: usize = 256;
-/// Packs that one map names.
+/// Maximum number of packs that one section's block map may reference.
 pub const SECTION_PACKS_MAX: usize = 300_000;
-/// Bytes of any part before compression.
+/// Maximum uncompressed size in bytes of one part of an object.
 pub const PART_BYTES_MAX: usize = 16 << 20;
-/// Bytes of any object. Only the map of a very fragmented section is larger than a pack.
+/// Maximum size in bytes of any object. Only the map of a very fragmented section can be larger than a pack.
 pub const OBJECT_BYTES_MAX: u64 = 128 << 20;
-/// Bytes of `cairn-store`, and of a key object.
+/// Maximum size in bytes of the `cairn-store` marker object, and of a key object.
 pub const SMALL_OBJECT_BYTES_MAX: u64 = 16 << 10;
-/// The highest number of a run: it has ten digits.
+/// Highest run number. Object names encode it with ten digits.
 pub const RUN_NUMBER_MAX: u64 = 9_999_999_999;
-/// Backups of a series.
+/// Maximum number of backups in one series.
 pub const BACKUPS_MAX: usize = 1000;
-/// Bytes of a name, and of a setting.
+/// Maximum size in bytes of a name or a setting stored in a backup.
 pub const TEXT_BYTES_MAX: usize = 4096;
-/// Settings of a volume.
+/// Maximum number of volume settings stored in a backup.
 pub const SETTINGS_MAX: usize = 256;
-/// Damaged objects that a report or a catalog names. With so many, the next backup shares nothing.
+/// Maximum number of damaged objects listed in a report or a catalog. If the list is full, the next backup reuses no
+/// existing objects.
 pub const DAMAGED_OBJECTS_MAX: usize = 1024;
-/// Ranges that a report names.
+/// Maximum number of byte ranges listed in a report.
 pub const RANGES_MAX: usize = 64;
-/// Names or ranges that one message shows.
+/// Maximum number of names or ranges shown in one error message.
 pub const SHOWN_MAX: usize = 8;
-/// The newest entries of a log that one sweep looks at.
+/// Maximum number of a series' newest log entries that one sweep (garbage collection) examines.
 pub const LOG_ENTRIES_MAX: usize = 200_000;
 
-/// Requests that a job has in flight at a store, in each direction.
+/// Maximum number of requests that a job has in flight to the object store, in each direction.
 pub const STORE_REQUESTS_MAX: usize = 16;
-/// Requests that a job has in flight at a volume.
+/// Maximum number of requests that a job has in flight to a volume.
 pub const VOLUME_REQUESTS_MAX: usize = 32;
-/// No further request begins while so many bytes are in flight.
+/// Number of in-flight bytes at which a job starts no further request.
 pub const WINDOW_BYTES: u64 = 48 << 20;
-/// Bytes of one read of a snapshot.
+/// Maximum size in bytes of one read from a snapshot.
 pub const READ_BYTES_MAX: u64 = 1 << 20;
-/// Bytes of a snapshot whose extents one call asks for.
+/// Maximum size in bytes of the snapshot range covered by one query for extents.
 pub const EXTENTS_BYTES_MAX: u64 = 4 << 30;
-/// A change of so many blocks in a row may be a discard: a backup asks before it reads them.
+/// Number of consecutive changed blocks at which a backup suspects a discard, and queries their allocation status
+/// before reading them.
 pub const LONG_CHANGE_BLOCKS: usize = 256;
-/// Indexes of packs that a job keeps although its current chunk does not need them.
+/// Maximum number of pack indexes that a job keeps cached although its current chunk does not need them.
 pub const INDEXES_KEPT_MAX: usize = 300;
 
-/// How often a long backup commits itself as unfinished (BK7).
+/// Default interval at which a long backup saves its progress, so that it can be resumed (BK7).
 pub const COMMIT_INTERVAL: Duration = Duration::from_secs(300);
-/// How long the sweep keeps what a catalog has named, unless the user says otherwise (BK10).
+/// Default grace period: the sweep keeps every object that a catalog has referenced within this time (BK10).
 pub const GRACE: Duration = Duration::from_secs(3 * 86_400);
-/// The sweep overtakes a run that has had no catalog for so long.
+/// Age at which a run that has written no catalog counts as abandoned, so that the sweep supersedes it.
 pub const RUN_ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
 
 const _: () = assert!(SECTION_CHUNKS as usize * (CHUNK_PACKS_RENEWED_AT + 8) <= SECTION_PACKS_MAX);

@@ -1,4 +1,5 @@
-//! The objects that some backups need: what the sweep keeps, `verify` reads, and a lock protects.
+//! Computes the set of objects that given backups need. The sweep keeps these objects, `verify` reads them, and
+//! retention locks protect them.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +11,16 @@ use crate::limits::{DAMAGED_OBJECTS_MAX, STORE_REQUESTS_MAX};
 use crate::window::Window;
 use crate::{Error, ErrorKind, Result, RunId, Series, Store};
 
-/// Objects with their lengths, in about 25 bytes each.
+/// The set of objects that some backups need, with their lengths. Uses about 25 bytes of memory per object.
 #[derive(Default)]
 pub(crate) struct Needed {
     lengths: BTreeMap<RunId, BTreeMap<Item, u32>>,
-    /// Those that were found damaged. If a manifest or a map is among them, more may be needed.
+    /// Objects found to be damaged. If a manifest or a map is among them, the set of needed objects may be incomplete.
     pub(crate) flaws: BTreeMap<ObjectId, Flaw>,
 }
 
 impl Needed {
-    /// Adds the manifests of these runs, and all that they name. It reads each manifest and each map's index once.
+    /// Adds the manifests of `runs` and every object that they reference. Reads each manifest and each map index once.
     pub(crate) async fn add(&mut self, folder: Folder<'_>, mut runs: Vec<RunId>) -> Result<()> {
         runs.retain(|run| !self.contains(run.object(Item::Manifest)));
         let (mut manifests, mut indexes) = (Window::new(STORE_REQUESTS_MAX), Window::new(STORE_REQUESTS_MAX));
@@ -48,7 +49,7 @@ impl Needed {
             {
                 let (id, shape) = (section.run.object(Item::Map(number)), section.shape);
                 if self.insert(id, shape.length) {
-                    // In memory an index is several times as large as in the store.
+                    // A decoded index is several times larger than its stored form.
                     let bytes = 8 * u64::from(shape.length - shape.index_offset);
                     indexes.push(bytes, async move { Ok((id, folder.map_index(number, section).await?)) });
                 }
@@ -72,7 +73,7 @@ impl Needed {
             .is_some_and(|items| items.contains_key(&id.item))
     }
 
-    /// Whether it is new.
+    /// Adds an object. Returns true if it was not already in the set.
     fn insert(&mut self, id: ObjectId, length: u32) -> bool {
         self.lengths
             .entry(id.run)
@@ -85,7 +86,7 @@ impl Needed {
         self.lengths.get_mut(&id.run)?.remove(&id.item)
     }
 
-    /// Removes one of the newest.
+    /// Removes and returns an object of the newest run, with its length.
     pub(crate) fn pop(&mut self) -> Option<(ObjectId, u32)> {
         loop {
             let mut run = self.lengths.last_entry()?;
@@ -112,10 +113,12 @@ impl Needed {
 }
 
 impl Store {
-    /// Extends the lock of all that a restore from the highest catalog needs (BK15). Returns the number of objects.
+    /// Extends the retention lock on every object needed to restore from the series' latest catalog (BK15). Returns the
+    /// number of objects locked.
     ///
     /// # Errors
-    /// [`ErrorKind::Damaged`] if an object is missing or can't be read. All others that it knows of are locked then.
+    /// [`ErrorKind::Damaged`] if an object is missing or unreadable. All other objects that could be found are still
+    /// locked.
     pub async fn extend_lock(&self, series: Series, until_unix_ms: u64) -> Result<u64> {
         let Some(catalog) = self.catalog(series).await? else {
             return Ok(0);

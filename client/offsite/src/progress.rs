@@ -1,27 +1,27 @@
-//! How far a job is.
+//! Progress reporting for backup, restore and verify jobs.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// What a job does now.
+/// The stage that a job is currently in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Phase {
-    /// It reads the log.
+    /// The job is reading the series' log to find its latest catalog.
     #[default]
     Starting,
-    /// It uploads blocks.
+    /// The backup is uploading blocks.
     Copying,
-    /// It reads the whole volume to find what differs.
+    /// The job is reading the entire volume to find the blocks that differ from a backup.
     Comparing,
-    /// It puts manifest and catalog.
+    /// The backup is writing its manifest and catalog.
     Committing,
-    /// It writes a volume.
+    /// The restore is writing to the volume.
     Restoring,
-    /// It reads objects to check them.
+    /// The job is reading objects from the store to check them.
     Verifying,
 }
 
 impl Phase {
-    /// The stable name.
+    /// Returns the stable, machine-readable name of this phase.
     pub fn name(self) -> &'static str {
         match self {
             Phase::Starting => "starting",
@@ -37,24 +37,25 @@ impl Phase {
 /// A job's progress at one instant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Status {
-    /// What it does.
+    /// The stage that the job is currently in.
     pub phase: Phase,
-    /// The position in the volume of a backup; the data that a restore has written; the objects that are verified.
+    /// Progress in bytes: for a backup the current offset in the volume, for a restore the data written, and for a
+    /// verify the size of the objects checked.
     pub done_bytes: u64,
-    /// Where `done_bytes` ends.
+    /// Value that `done_bytes` reaches when the phase is complete.
     pub total_bytes: u64,
-    /// Read from the snapshot.
+    /// Bytes read from the snapshot so far.
     pub read_bytes: u64,
-    /// Sent to the store, or fetched from it.
+    /// Bytes uploaded to or downloaded from the store so far.
     pub transferred_bytes: u64,
 }
 
-/// Where a job tells its progress, for any thread to read.
+/// Shared progress of a job. The job updates it, and any thread may read it.
 #[derive(Debug, Default)]
 pub struct Progress(Mutex<Status>);
 
 impl Progress {
-    /// The progress now.
+    /// Returns a copy of the current progress.
     pub fn get(&self) -> Status {
         *self.status()
     }

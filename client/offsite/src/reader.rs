@@ -1,4 +1,5 @@
-//! Reading one backup: pack by pack for a restore, or range by range. It never gives zeroes for data without saying so.
+//! Reads one backup, either pack by pack for a restore or by byte range. Missing data is never silently returned as
+//! zeroes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,28 +25,29 @@ use crate::{
 
 const CHECKED: &str = "the map was checked when it was loaded";
 
-/// One backup. It holds the map of one section at a time.
+/// Reader for one backup. Keeps the block map of only one 64 GiB section in memory at a time.
 pub struct Reader {
     store: Store,
     manifest: Manifest,
-    /// The section of `map`.
+    /// Number of the section whose block map is loaded in `map`.
     section: Option<u32>,
     map: Map,
     indexes: Indexes,
     gaps: Gaps,
 }
 
-/// What a restore has done.
+/// Result of a restore.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Restored {
-    /// The data that it has written.
+    /// Bytes of data written to the volume.
     pub written_bytes: u64,
-    /// What is zero because it was lost or damaged. The user must be told.
+    /// Ranges that were left as zeroes because their data was lost or damaged. The caller must report them to the user.
     pub zeroed: Ranges,
 }
 
 impl Store {
-    /// Opens a backup. With `skip_damaged`, lost and damaged blocks read as zeroes; else they are an error.
+    /// Opens a backup for reading. With `skip_damaged`, lost and damaged blocks read as zeroes; otherwise they cause an
+    /// error.
     pub async fn reader(&self, series: SeriesId, backup: &Backup, skip_damaged: bool) -> Result<Reader> {
         let gaps = Gaps {
             series,
@@ -70,20 +72,21 @@ impl Store {
 }
 
 impl Reader {
-    /// The volume that it is of.
+    /// Returns the size and settings of the volume that was backed up.
     pub fn volume(&self) -> &VolumeInfo {
         &self.manifest.volume
     }
 
-    /// What it has given as zeroes so far because it was lost or damaged.
+    /// Returns the ranges that have so far been read as zeroes because their data was lost or damaged.
     pub fn zeroed(&self) -> &Ranges {
         &self.gaps.zeroed
     }
 
-    /// Writes all data. It fetches each pack once, whole.
+    /// Writes all of the backup's data to `sink`. Each pack is fetched once, in full.
     ///
     /// # Errors
-    /// [`ErrorKind::Damaged`] with the object and the ranges. Lost blocks fail it before anything is written.
+    /// [`ErrorKind::Damaged`], naming the object and the affected ranges. If the backup has lost blocks, the restore
+    /// fails before anything is written.
     pub async fn restore(&mut self, sink: &dyn Sink, progress: &Progress) -> Result<Restored> {
         progress.enter(Phase::Restoring, 0, self.manifest.data_bytes());
         let (mut sections, mut written_bytes) = (Vec::from_iter(self.manifest.sections.clone()), 0);
@@ -143,7 +146,8 @@ impl Reader {
         Ok(written)
     }
 
-    /// Where data or lost blocks lie, from `offset` to the end of the next chunk that has some.
+    /// Lists the ranges that hold data or lost blocks, from `offset` to the end of the next chunk that has any, but not
+    /// past the current section.
     pub async fn extents(&mut self, offset: u64) -> Result<Extents> {
         let (size, section) = (self.volume().size_bytes, (offset / SECTION_BYTES) as u32);
         self.load(section).await?;
@@ -168,7 +172,8 @@ impl Reader {
         })
     }
 
-    /// Reads at most 64 MiB, with one request for each pack in each chunk. Beyond the volume's end all is zero.
+    /// Reads a range of at most 64 MiB, with one store request per pack and chunk. Bytes past the end of the volume
+    /// read as zeroes.
     pub async fn read(&mut self, range: Range<u64>) -> Result<Bytes> {
         assert!(
             range.start <= range.end && range.end - range.start <= CHUNK_BYTES,
@@ -182,7 +187,7 @@ impl Reader {
         Ok(Bytes::from(data).slice((range.start % BLOCK) as usize..(range.end - blocks.start * BLOCK) as usize))
     }
 
-    /// Fills in what one chunk has of `blocks`.
+    /// Copies those of `blocks` that lie in `chunk` into `data`, which starts at the first of `blocks`.
     async fn read_chunk(&mut self, chunk: u32, blocks: Range<u64>, data: &mut [u8]) -> Result<()> {
         self.load(chunk / SECTION_CHUNKS).await?;
         let (folder, size) = (self.store.folder(self.gaps.series), self.manifest.volume.size_bytes);
@@ -228,8 +233,8 @@ impl Reader {
         }
     }
 
-    /// Returns the blocks that differ from a snapshot, which is at least as large, or that the cluster can't read. It
-    /// leaves out what has changed in the snapshot `since` a base.
+    /// Compares the backup with the snapshot `source`, which must be at least as large. Returns the ranges that differ
+    /// or that the cluster cannot read. Blocks that have changed in `source` since the snapshot `since` are skipped.
     pub async fn compare(&mut self, source: &dyn Source, since: Option<Uuid>, progress: &Progress) -> Result<Ranges> {
         let (size, mut different) = (self.volume().size_bytes, Ranges::default());
         let (mut allocated, mut changes) = (Scan::new(source, None, 0..size), Scan::new(source, since, 0..size));
@@ -296,13 +301,13 @@ impl Reader {
     }
 }
 
-/// Decides about data that a backup can't give.
+/// Handles data that a backup cannot provide: either fails, or records the ranges as zeroed.
 struct Gaps {
     series: SeriesId,
     backup: String,
     skip_damaged: bool,
     zeroed: Ranges,
-    /// The sections that count as zeroed because their maps are damaged.
+    /// Sections that are treated as all zeroes because their maps are damaged.
     maps: Vec<u32>,
 }
 
@@ -338,7 +343,8 @@ impl Gaps {
     }
 }
 
-/// The sound frames of a pack. Their blocks rise, so none counts twice.
+/// Iterator over the intact frames of a pack. Only frames with ascending block numbers are yielded, so no block is
+/// counted twice.
 struct Frames {
     pack: Checked<Sealed>,
     offsets: std::vec::IntoIter<u32>,
@@ -356,7 +362,7 @@ impl Frames {
         }
     }
 
-    /// Why blocks were not among them.
+    /// Returns the damage that explains why expected blocks were missing from the frames.
     fn flaw(&self) -> Flaw {
         self.flaw.unwrap_or(invalid("blocks"))
     }
@@ -378,7 +384,8 @@ impl Iterator for Frames {
     }
 }
 
-/// The bytes and the offsets of the frames from the first to the last of `blocks`. `None` if the index does not tell.
+/// Returns the byte range within `pack`, and the offsets, of the frames that span the first to the last of `blocks`.
+/// Returns `None` if the pack's index is damaged or does not cover them.
 fn frames_with(indexes: &Indexes, pack: &Pack, blocks: &[u64]) -> Option<(Range<u32>, Vec<u32>)> {
     let frames = &indexes.of(pack).ok()?.frames;
     let behind = |block: &u64| frames.partition_point(|(first, _)| first <= block);
@@ -391,7 +398,8 @@ fn frames_with(indexes: &Indexes, pack: &Pack, blocks: &[u64]) -> Option<(Range<
     (!bytes.is_empty()).then(|| (bytes, frames[start..end].iter().map(|(_, offset)| *offset).collect()))
 }
 
-/// The blocks of a frame that a page still takes from its pack, with their offsets. Neighbours are joined.
+/// Returns the blocks of `frame` that `page` still assigns to this pack (`place`), as pairs of volume offset and data.
+/// Adjacent blocks are merged.
 fn live_data(frame: Frame, page: &Page, place: Place, size: u64) -> Vec<(u64, Bytes)> {
     let (data, mut live) = (
         Bytes::from(frame.data),
@@ -409,7 +417,7 @@ fn live_data(frame: Frame, page: &Page, place: Place, size: u64) -> Vec<(u64, By
     joined.collect()
 }
 
-/// The bytes that a map has at one place, but for the blocks that were `found`.
+/// Returns the byte ranges that `map` assigns to `place`, excluding the blocks in `found`.
 fn ranges_of(map: &Map, size: u64, place: Place, found: &[u64]) -> Ranges {
     let mut ranges = Ranges::default();
     let visited = map.visit(size, |bytes, at| {

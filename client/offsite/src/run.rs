@@ -1,4 +1,7 @@
-//! The log of a series, and the run: the one way to change a series (BK1 to BK4).
+//! The log of a backup series, and the run protocol, which is the only way to change a series (BK1 to BK4).
+//!
+//! A run writes a `begin` marker, builds on the latest catalog, writes its own catalog, and succeeds only if no run
+//! with a higher id has begun in the meantime. No lock is needed.
 
 use std::collections::VecDeque;
 
@@ -12,7 +15,7 @@ use crate::limits::{FORMAT, LOG_ENTRIES_MAX, RUN_NUMBER_MAX};
 use crate::store::{random, unfit};
 use crate::{Catalog, Error, ErrorKind, Result, RunId};
 
-/// A begin or a catalog.
+/// One object in a series' log: the `begin` marker or the catalog of a run.
 #[derive(Clone, Copy)]
 pub(crate) struct Entry {
     pub(crate) run: RunId,
@@ -20,12 +23,12 @@ pub(crate) struct Entry {
     pub(crate) stamp_unix_ms: u64,
 }
 
-/// What one listing of a log has shown.
+/// The result of listing a series' log.
 #[derive(Default)]
 pub(crate) struct Log {
-    /// In rising order.
+    /// Log entries in ascending run order.
     pub(crate) entries: VecDeque<Entry>,
-    /// The highest run with a catalog.
+    /// The highest run that has written a catalog.
     pub(crate) top: Option<RunId>,
 }
 
@@ -35,11 +38,11 @@ impl Log {
     }
 }
 
-/// Says whether a run can build on a parent. The first run of a series has none.
+/// Callback that checks whether a run may build on the given parent catalog. The first run of a series has no parent.
 pub(crate) type Admit<'a> = &'a (dyn Fn(Option<&Catalog>) -> Result<()> + Sync);
 
 impl Folder<'_> {
-    /// Lists the log from the catalog of the run `from` on.
+    /// Lists the series' log, starting at the catalog of run `from`, or at the beginning for `None`.
     pub(crate) async fn log(self, from: Option<RunId>) -> Result<Log> {
         let (prefix, mut log) = (format!("{}/log/", self.series), Log::default());
         let mut listing = Lister::new(
@@ -70,7 +73,8 @@ impl Folder<'_> {
         Ok(log)
     }
 
-    /// The highest catalog of a log, which must have come as far as `confirmed` (BK9).
+    /// Reads the latest catalog in `log`, if any. Fails if the log does not reach the run `confirmed`, which means that
+    /// the store has lost data (BK9).
     pub(crate) async fn top(self, log: &Log, confirmed: Option<RunId>) -> Result<Option<Catalog>> {
         if log.top.is_none() {
             self.store.check().await?;
@@ -88,7 +92,7 @@ impl Folder<'_> {
         match self.catalog(run).await? {
             Ok(catalog) => Ok(Some(catalog)),
             Err(Flaw::Format(format)) if format > FORMAT => Err(Error::newer_format(&name, format.into())),
-            // Since the listing, a higher run has ended and a sweep has followed.
+            // Since the listing, a higher run has finished and a sweep has deleted this catalog.
             Err(Flaw::Missing) => Err(self.overtaken()),
             Err(flaw) => Err(
                 Error::new(ErrorKind::Damaged, format!("the catalog {name} is damaged: {flaw}")).hint(
@@ -98,7 +102,7 @@ impl Folder<'_> {
         }
     }
 
-    /// Begins a run above `confirmed`. Returns the start of its catalog: a copy of its parent's (BK4).
+    /// Starts a run with an id above `confirmed`. Returns its initial catalog, a copy of the parent's (BK4).
     pub(crate) async fn begin(
         self,
         confirmed: Option<RunId>,
@@ -109,7 +113,8 @@ impl Folder<'_> {
         let required = confirmed.filter(|_| !may_be_behind);
         let before = self.log(required).await?;
         let mut parent = self.top(&before, required).await?;
-        // A run that will be refused must not begin: it would overtake the owner's backup, and hold up the sweep.
+        // Check before writing the marker: a run that is going to be rejected would still supersede the owner's backup
+        // and block the sweep.
         admit(parent.as_ref())?;
         let run = self.run_above(before.highest().max(confirmed).unwrap_or_default())?;
         self.store
@@ -128,13 +133,15 @@ impl Folder<'_> {
         Ok(Catalog {
             series: self.series,
             run,
-            // It never falls: an older program knows by the highest catalog that it must leave the series alone.
+            // The level never decreases, because an older program relies on the latest catalog's format to know that it
+            // must not touch the series.
             level: parent.level.max(self.store.level),
             ..parent
         })
     }
 
-    /// Ends a run. All that its catalog names must be in the store (BK1). Success means that it is confirmed (BK2).
+    /// Finishes a run by writing its catalog. Every object that the catalog references must already be in the store
+    /// (BK1). Success means that the run is confirmed: no higher run has begun (BK2).
     pub(crate) async fn commit(self, catalog: &mut Catalog) -> Result<()> {
         catalog.tidy();
         let name = catalog.run.catalog_name(self.series);

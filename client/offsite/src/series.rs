@@ -1,4 +1,5 @@
-//! The backups of one volume: finding them, keeping them (BK11), deleting them, and changing their owner (BK14).
+//! Operations on a series, the backups of one volume in a store: lookup, retention (BK11), deletion, and change of
+//! owner (BK14).
 
 use std::collections::BTreeMap;
 
@@ -11,15 +12,15 @@ use crate::store::check_texts;
 use crate::window::Window;
 use crate::{Backup, Catalog, Error, ErrorKind, Owner, Result, RunId, SeriesId, Store, Uuid};
 
-/// Stands for the backup with the newest snapshot.
+/// Reserved backup name that selects the backup with the newest snapshot.
 const LATEST: &str = "latest";
 
-/// A series, with what the metadata knows of it.
+/// Identifies a backup series, together with its last confirmed run as known to the cluster's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Series {
-    /// Its id.
+    /// Id of the backup series.
     pub id: SeriesId,
-    /// A run that was confirmed. A log that ends before it has lost something (BK9).
+    /// A run that is known to have been confirmed. If the store's log ends before it, the store has lost data (BK9).
     pub confirmed: Option<RunId>,
 }
 
@@ -29,17 +30,18 @@ impl From<SeriesId> for Series {
     }
 }
 
-/// Which backups of a schedule stay when it adds one. Its newest backup without lost or damaged blocks stays too.
+/// Retention policy: which of a schedule's backups are kept when it adds a new one. The newest backup without lost or
+/// damaged blocks is always kept as well.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
-    /// So many of the newest, with the new one.
+    /// Number of newest backups to keep, including the new one.
     pub keep: u32,
-    /// And that of this group: see [`last_complete_group`].
+    /// Id of a consistency group whose backup is kept regardless of age; see [`last_complete_group`].
     pub protect_group: Option<Uuid>,
 }
 
 impl Store {
-    /// All series.
+    /// Lists the ids of all backup series in the store, sorted.
     pub async fn series(&self) -> Result<Vec<SeriesId>> {
         let folders = self.objects.folders().await?;
         let mut all: Vec<SeriesId> = folders.iter().filter_map(|folder| folder.parse().ok()).collect();
@@ -50,7 +52,7 @@ impl Store {
         Ok(all)
     }
 
-    /// The highest catalog of a series. `None` if no run has ended.
+    /// Reads the latest catalog of a series. Returns `None` if no run has written one yet.
     pub async fn catalog(&self, series: Series) -> Result<Option<Catalog>> {
         let (folder, confirmed) = (
             self.folder(series.id),
@@ -59,7 +61,8 @@ impl Store {
         folder.top(&folder.log(confirmed).await?, confirmed).await
     }
 
-    /// The highest catalog of each series, and an error for each that is damaged or has a newer format.
+    /// Reads the latest catalog of every series. Also returns an error for each catalog that is damaged or has a newer
+    /// format.
     pub async fn catalogs(&self) -> Result<(Vec<Catalog>, Vec<Error>)> {
         let (mut all, mut gets) = (self.series().await?.into_iter(), Window::new(STORE_REQUESTS_MAX));
         let (mut catalogs, mut unreadable) = (Vec::new(), Vec::new());
@@ -80,11 +83,11 @@ impl Store {
         }
     }
 
-    /// Deletes backups from the catalog; the sweep frees their space. The unfinished backup goes if no name is given,
-    /// or no backup is left.
+    /// Removes the backups `names` from the catalog; a later sweep frees their space. The unfinished backup is also
+    /// removed if `names` is empty or no backup remains.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if one of them is not there. None is deleted then.
+    /// [`ErrorKind::NotFound`] if one of the backups does not exist. Nothing is deleted in that case.
     pub async fn delete(&self, series: Series, names: &[String]) -> Result<Catalog> {
         self.change(series, &|catalog| {
             let runs: Vec<RunId> = names
@@ -100,8 +103,9 @@ impl Store {
         .await
     }
 
-    /// Makes a volume the owner of a series. `base` is a backup, and the id of a bookmark of that volume with exactly
-    /// its bytes. Without it the volume's first backup compares.
+    /// Makes the volume `owner` the owner of a series. `base` pairs a backup with the id of a bookmark of that volume
+    /// that has exactly the same content, so that the next backup can be incremental. Without it, the next backup
+    /// compares the entire volume.
     pub async fn take_over(&self, series: Series, owner: &Owner, base: Option<(&Backup, Uuid)>) -> Result<Catalog> {
         check_texts(owner.tenant.iter().chain([&owner.name]))?;
         let adopted = base.map(|(backup, bookmark)| Adopted {
@@ -109,8 +113,10 @@ impl Store {
             bookmark,
         });
         self.change(series, &|catalog| {
-            // 1. A mover sleeps at the end of a restore. 2. Another deletes its volume, restores anew and takes over.
-            // 3. The first wakes, and gives the series to the deleted volume.
+            // Never give the series back to an older volume of the same cluster. Otherwise:
+            // 1. A mover stalls at the end of a restore.
+            // 2. Another mover deletes that volume, restores again and takes the series over.
+            // 3. The first mover resumes and gives the series to the deleted volume.
             if catalog.owner.cluster == owner.cluster && catalog.owner.volume > owner.volume {
                 return Err(self.folder(series.id).overtaken());
             }
@@ -120,7 +126,7 @@ impl Store {
         .await
     }
 
-    /// A run that only edits the catalog.
+    /// Performs a run that only applies `edit` to the catalog and uploads no data.
     pub(crate) async fn change(
         &self,
         series: Series,
@@ -145,7 +151,7 @@ impl Backup {
 }
 
 impl Catalog {
-    /// The backup of this name, or for `latest` that with the newest snapshot.
+    /// Returns the backup named `name`. The name `latest` selects the backup with the newest snapshot.
     pub fn find(&self, name: &str) -> Result<&Backup> {
         let named = self
             .backups
@@ -160,7 +166,7 @@ impl Catalog {
         })
     }
 
-    /// The runs of all manifests that it names.
+    /// Returns the run ids of all manifests that the catalog references, including that of the unfinished backup.
     pub(crate) fn manifests(&self) -> Vec<RunId> {
         let complete = self.backups.iter().map(|backup| backup.run);
         complete
@@ -168,7 +174,8 @@ impl Catalog {
             .collect()
     }
 
-    /// Adds a complete backup, and drops what its schedule no longer keeps (BK11). Returns the names of those.
+    /// Adds a complete backup, and drops the backups of its schedule that `retention` no longer keeps (BK11). Returns
+    /// the names of the dropped backups.
     pub(crate) fn add(&mut self, backup: Backup, retention: Option<Retention>) -> Result<Vec<String>> {
         let (volume, name) = (&self.owner.name, &backup.label.name);
         if name == LATEST || self.find(name).is_ok() {
@@ -195,7 +202,7 @@ impl Catalog {
         let schedule = &new.label.schedule;
         let mut own: Vec<&Backup> = self.backups.iter().chain([new]).collect();
         own.retain(|backup| schedule.is_some() && backup.label.schedule == *schedule);
-        // By the time of the snapshot: a job that wakes up late must not push out a newer backup.
+        // Sort by snapshot time, so that a job that finishes late does not displace a newer backup.
         own.sort_by_key(|backup| backup.label.taken_unix_ms);
         let sound = own.iter().copied().rfind(|backup| backup.is_sound());
         own.truncate(own.len().saturating_sub(retention.keep as usize));
@@ -209,7 +216,7 @@ impl Catalog {
         own.iter().map(|backup| backup.label.name.clone()).collect()
     }
 
-    /// Forgets what concerns only backups that are gone.
+    /// Removes damage and take-over records that concern only backups that no longer exist.
     pub(crate) fn tidy(&mut self) {
         let runs = self.manifests();
         self.adopted = self.adopted.filter(|adopted| runs.contains(&adopted.run));
@@ -221,10 +228,11 @@ impl Catalog {
     }
 }
 
-/// The series with this id, or whose owner has this name. One without backups counts only if no other has the name.
+/// Finds the series whose id or volume name is `name`. A series without backups is chosen only if no other series has
+/// that name.
 ///
 /// # Errors
-/// [`ErrorKind::NotFound`]; [`ErrorKind::Usage`] if several have the name.
+/// [`ErrorKind::NotFound`] if none matches; [`ErrorKind::Usage`] if several series have the name.
 pub fn find_series<'a>(all: &'a [Catalog], name: &str) -> Result<&'a Catalog> {
     let id = name
         .parse()
@@ -248,7 +256,8 @@ pub fn find_series<'a>(all: &'a [Catalog], name: &str) -> Result<&'a Catalog> {
     }
 }
 
-/// The newest group of a schedule of which every volume has a sound backup.
+/// Returns the id of the newest consistency group of `schedule` for which every volume has a backup without lost or
+/// damaged blocks.
 pub fn last_complete_group(all: &[Catalog], schedule: &str) -> Option<Uuid> {
     let (mut counts, mut newest) = (BTreeMap::<Uuid, u32>::new(), None);
     for backup in all.iter().flat_map(|catalog| &catalog.backups) {

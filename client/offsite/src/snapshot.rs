@@ -1,4 +1,4 @@
-//! Reading a snapshot from front to back: its extents, and its blocks.
+//! Helpers for reading a snapshot sequentially: its changed or allocated extents, and its blocks.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,12 +12,13 @@ use crate::limits::{EXTENTS_BYTES_MAX, READ_BYTES_MAX, VOLUME_REQUESTS_MAX};
 use crate::window::Window;
 use crate::{Error, ErrorKind, Progress, Result, Source, Uuid};
 
-/// A snapshot's changes since a base, or its data. Questions must not go back.
+/// Forward-only cursor over a snapshot's extents: those changed since a base snapshot, or without a base those that
+/// hold data.
 pub(crate) struct Scan<'a> {
     source: &'a dyn Source,
     since: Option<Uuid>,
     ranges: VecDeque<Range<u64>>,
-    /// The bytes about which the source has not been asked.
+    /// Byte range that has not been queried from the source yet.
     unknown: Range<u64>,
 }
 
@@ -31,7 +32,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// The first listed byte from `offset` on.
+    /// Returns the first offset at or after `offset` that lies in one of the scanned extents.
     pub(crate) async fn first_from(&mut self, offset: u64) -> Result<Option<u64>> {
         self.skip_to(offset);
         while self.ranges.is_empty() && !self.unknown.is_empty() {
@@ -40,7 +41,7 @@ impl<'a> Scan<'a> {
         Ok(self.ranges.front().map(|range| range.start.max(offset)))
     }
 
-    /// The listed blocks of a chunk.
+    /// Returns the scanned extents within `chunk`, as block ranges relative to the chunk.
     pub(crate) async fn blocks(&mut self, chunk: u32) -> Result<Vec<Range<u32>>> {
         let Range { start, end } = byte_range(chunk, &(0..BLOCKS_PER_CHUNK), self.unknown.end);
         self.skip_to(start);
@@ -82,7 +83,7 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// Blocks of a chunk about which a page and a snapshot say the same.
+/// A range of blocks in a chunk that all have the same backup location, changed state and allocation state.
 pub(crate) struct Piece {
     pub(crate) blocks: Range<u32>,
     pub(crate) place: Place,
@@ -90,7 +91,8 @@ pub(crate) struct Piece {
     pub(crate) is_allocated: bool,
 }
 
-/// Cuts a chunk wherever an extent of the page or of a list ends. An absent list has all blocks.
+/// Splits a chunk at every extent boundary of `page`, `changed` and `allocated`. A list that is `None` is taken to
+/// cover all blocks.
 pub(crate) fn pieces(page: &Page, changed: Option<&[Range<u32>]>, allocated: Option<&[Range<u32>]>) -> Vec<Piece> {
     let look_up = |list: Option<&[Range<u32>]>, block: u32| match list
         .and_then(|list| list.get(list.partition_point(|range| range.end <= block)))
@@ -116,7 +118,7 @@ pub(crate) fn pieces(page: &Page, changed: Option<&[Range<u32>]>, allocated: Opt
     pieces
 }
 
-/// Reads ahead, and hands out block after block.
+/// Reads queued ranges of a snapshot ahead of time, and returns their blocks one at a time.
 pub(crate) struct Reads<'a> {
     source: &'a dyn Source,
     progress: &'a Progress,
@@ -143,7 +145,7 @@ impl<'a> Reads<'a> {
         }
     }
 
-    /// The next block that was wanted. `None` if the cluster can't read it.
+    /// Returns the next block queued with `want`, or `None` if the cluster cannot read that block.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
         if self.ready.len() == 0 {
             while self.window.has_room()
@@ -162,7 +164,7 @@ impl<'a> Reads<'a> {
     }
 }
 
-/// Halves a range that can't be read, so that only the damaged blocks are lost.
+/// Reads the blocks of `range`. An unreadable range is bisected, so that only the damaged blocks come back as `None`.
 async fn read_blocks(source: &dyn Source, range: Range<u64>) -> Result<Vec<Option<Bytes>>> {
     let (mut blocks, mut open) = (Vec::new(), vec![range]);
     while let Some(Range { start, end }) = open.pop() {

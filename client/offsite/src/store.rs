@@ -1,4 +1,4 @@
-//! A store as a whole: how it is made, opened and rekeyed.
+//! Operations on an entire backup store: creating it, opening it, and changing the key that protects it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use crate::format::key::{KEYS, MARKER, StoreKey, WrappedKey, decode_marker, enco
 use crate::limits::{COMMIT_INTERVAL, FORMAT, PACK_BLOCKS_MAX, SHOWN_MAX, SMALL_OBJECT_BYTES_MAX, TEXT_BYTES_MAX};
 use crate::{Error, ErrorKind, Host, Keys, ObjectStore, Result, Uuid};
 
-/// Where objects lie that only test the store or read its clock.
+/// Name prefix of probes: short-lived objects used to test the store or read its clock.
 const PROBES: &str = "probes/";
-/// An older probe belongs to a process that has died.
+/// Age in milliseconds after which a probe object is assumed to be left over from a dead process.
 const PROBE_ABANDONED_AFTER_MS: u64 = 3_600_000;
 
-/// An open store. It holds its key and no other state, so any number of jobs may share it.
+/// Handle to an open backup store. It holds the store's key and no mutable state, so any number of jobs may share it.
 #[derive(Clone)]
 pub struct Store {
     pub(crate) objects: Arc<dyn ObjectStore>,
@@ -33,25 +33,26 @@ pub struct Store {
     id: Uuid,
 }
 
-/// How to open a store.
+/// Options for opening a backup store.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OpenOptions {
-    /// The id that it must have (BK9).
+    /// If set, opening fails unless the store has this id (BK9).
     pub id: Option<Uuid>,
-    /// Reads it as it was at this time of its own clock (BK10, BK15). Nothing can change it then.
+    /// If set, opens the store read-only as it was at this time, in Unix milliseconds by the store's own clock (BK10,
+    /// BK15).
     pub as_of_unix_ms: Option<u64>,
 }
 
-/// Limits that tests make tiny.
+/// Tunable limits of backup jobs. Tests set them very low.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
-    /// How often a long backup commits itself as unfinished.
+    /// Interval at which a long backup saves its progress, so that it can be resumed.
     pub commit_interval: Duration,
-    /// Blocks of a pack at the most.
+    /// Maximum number of blocks in one pack.
     pub pack_blocks: usize,
-    /// A backup plans whole chunks until they have so many blocks to read.
+    /// Target size of a planning batch: a backup plans entire chunks until this many blocks are to be read.
     pub batch_blocks: usize,
-    /// The planted bug.
+    /// Bug to inject deliberately, so that tests can prove that they detect it.
     pub planted: Planted,
 }
 
@@ -67,10 +68,11 @@ impl Default for Tuning {
 }
 
 impl Store {
-    /// Makes a store with a new key under the KEK `kek`. First it tries each kind of request.
+    /// Creates a backup store with a new store key, wrapped under the key-encryption key named `kek`. First checks that
+    /// each kind of request works.
     ///
     /// # Errors
-    /// [`ErrorKind::Exists`] if other objects are there. Nothing is written then.
+    /// [`ErrorKind::Exists`] if the location already contains other objects. Nothing is written in that case.
     pub async fn init(objects: Arc<dyn ObjectStore>, host: Arc<dyn Host>, keys: &dyn Keys, kek: &str) -> Result<Store> {
         check_empty(&*objects).await?;
         let store = Store {
@@ -85,14 +87,15 @@ impl Store {
         };
         store.try_requests().await?;
         store.put_key(keys, kek).await?;
-        // A key command may have taken long, and somebody else may have made a store here meanwhile.
+        // Check again: a key command may have been slow, and another process may have created a store here in the
+        // meantime.
         check_empty(&*store.objects).await?;
         store.objects.put(MARKER, encode_marker(store.id).into()).await?;
         store.check().await?;
         Ok(store)
     }
 
-    /// Opens a store with any of its KEKs. It never makes a store or a key (BK9, BK13).
+    /// Opens an existing store with any of its key-encryption keys. Never creates a store or a key (BK9, BK13).
     ///
     /// # Errors
     /// [`ErrorKind::StoreMissing`], [`ErrorKind::NewerFormat`], [`ErrorKind::WrongKek`].
@@ -122,13 +125,13 @@ impl Store {
         })
     }
 
-    /// Its id.
+    /// Returns the store's unique id.
     pub fn id(&self) -> Uuid {
         self.id
     }
 
-    /// Its runs write the format of a cluster at this feature level, unless their series has a newer one. Without this
-    /// call each series keeps its format.
+    /// Makes runs write the backup format of a cluster at feature level `level`, unless their series already uses a
+    /// newer one. Without this call, each series keeps its current format.
     pub fn at_level(self, level: Level) -> Store {
         Store {
             level: Level(level.0.min(FORMAT)).max(Level::FIRST),
@@ -136,7 +139,7 @@ impl Store {
         }
     }
 
-    /// Its backups name this version as their writer.
+    /// Sets the program version that new backups record as their writer.
     pub fn with_version(self, version: &'static str) -> Store {
         Store {
             version: Some(version),
@@ -144,16 +147,17 @@ impl Store {
         }
     }
 
-    /// With other limits.
+    /// Replaces the default limits with `tuning`.
     pub fn with_tuning(self, tuning: Tuning) -> Store {
         Store { tuning, ..self }
     }
 
-    /// Wraps the store key under the KEK `kek`, then deletes all other wrappings. Returns the names of their KEKs.
+    /// Wraps the store key under the key-encryption key named `kek`, then deletes all other wrapped copies. Returns the
+    /// key names of the deleted copies.
     pub async fn rekey(&self, keys: &dyn Keys, kek: &str) -> Result<Vec<String>> {
         self.check_writable()?;
         self.check().await?;
-        // The list comes before the put. Else two rekeys at once could delete each other's wrapping, and leave none.
+        // List before writing. Otherwise two concurrent rekeys could delete each other's wrapped key and leave none.
         let older = self.key_objects().await?;
         self.put_key(keys, kek).await?;
         for name in &older {
@@ -184,7 +188,7 @@ impl Store {
         check_texts([&ticket])?;
         let wrapped = WrappedKey::new(&self.key, self.id, &secret, ticket, random(&*self.host));
         self.objects.put(&name, wrapped.encode().into()).await?;
-        // A wrapping that can't be opened would lose every backup.
+        // Read it back, because a wrapped key that cannot be opened would make every backup unreadable.
         let opened = open_key(&*self.objects, self.id, keys, &name, kek).await?;
         opened
             .map(drop)
@@ -205,14 +209,15 @@ impl Store {
         }
     }
 
-    /// The time of the store's own clock: the stamp of a new object.
+    /// Returns the current time by the store's own clock, taken from the timestamp of a newly written object.
     pub(crate) async fn now_unix_ms(&self) -> Result<u64> {
         let name = self.random_name(PROBES);
         self.objects.put(&name, Bytes::new()).await?;
         self.end_probe(&name).await
     }
 
-    /// Lists a probe, and deletes it with a few abandoned ones. Returns its stamp.
+    /// Finds the probe object `name` in a listing and returns its timestamp. Deletes it, along with a few abandoned
+    /// probes.
     async fn end_probe(&self, name: &str) -> Result<u64> {
         let (mut listing, mut now, mut others) = (Lister::new(&*self.objects, PROBES, None), None, Vec::new());
         while let Some(object) = listing.next().await? {
@@ -236,8 +241,8 @@ impl Store {
         format!("{prefix}{:032x}", u128::from_be_bytes(random(&*self.host)))
     }
 
-    /// Checks that the store is still there: a directory may have been unmounted. Each job does this by itself when
-    /// it gets an empty answer (BK9).
+    /// Checks that the store still exists; a directory may have been unmounted, for example. Jobs call this
+    /// automatically whenever the store returns an empty result (BK9).
     pub async fn check(&self) -> Result<()> {
         read_marker(&*self.objects, Some(self.id)).await.map(drop)
     }
@@ -262,7 +267,7 @@ pub(crate) fn random<const N: usize>(host: &dyn Host) -> [u8; N] {
     bytes
 }
 
-/// The store breaks what the rules rest on.
+/// Builds the error for an object store that violates a guarantee on which the backup protocol depends.
 pub(crate) fn unfit(how: &str) -> Error {
     Error::new(ErrorKind::Refused, format!("the store {how}"))
         .hint("Backups are not safe there. Check the server, and any cache or proxy in front of it.")
@@ -282,7 +287,7 @@ fn is_probe(name: &str) -> bool {
     name.strip_prefix(PROBES).is_some_and(is_random)
 }
 
-/// What an interrupted `init` has left does not count.
+/// Checks that the location is empty, ignoring key and probe objects left by an interrupted `init`.
 async fn check_empty(objects: &dyn ObjectStore) -> Result<()> {
     let (mut listing, mut found) = (Lister::new(objects, "", None), Vec::new());
     while found.len() <= SHOWN_MAX
@@ -343,7 +348,7 @@ async fn find_key(objects: &dyn ObjectStore, id: Uuid, keys: &dyn Keys) -> Resul
     .hint("Use the KEK that `cairn store init` or the last `cairn store rekey` had."))
 }
 
-/// The key, or why this wrapping does not give it.
+/// Unwraps the store key from the key object `name`. The inner error explains why that object could not be used.
 async fn open_key(
     objects: &dyn ObjectStore,
     id: Uuid,

@@ -1,4 +1,5 @@
-//! The sweep: it deletes what no backup needs (BK8 to BK10), and compares names and lengths of the rest (BK12).
+//! The sweep, which is the garbage collection of a backup series. It deletes objects that no backup needs (BK8 to
+//! BK10), and checks that the needed ones exist with the right length (BK12).
 
 use std::time::Duration;
 
@@ -13,23 +14,24 @@ use crate::run::{Entry, Log};
 use crate::window::Window;
 use crate::{Damage, Result, RunId, Series, Store};
 
-/// What a sweep of one series has done.
+/// Result of sweeping (garbage-collecting) one backup series.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Swept {
-    /// Why it could not delete.
+    /// If set, the reason why the sweep could not safely delete anything.
     pub skipped: Option<String>,
-    /// The objects that it has deleted, with those of the log.
+    /// Number of objects deleted, including log entries.
     pub deleted_objects: u64,
-    /// The bytes of packs, maps and manifests among them.
+    /// Total size in bytes of the deleted packs, maps and manifests.
     pub deleted_bytes: u64,
-    /// The bytes of those that stay.
+    /// Total size in bytes of the remaining packs, maps and manifests.
     pub kept_bytes: u64,
-    /// What listed backups lack. Pass it to [`Store::record_damage`].
+    /// Objects needed by listed backups that are missing or damaged. Pass them to [`Store::record_damage`].
     pub damage: Vec<Damage>,
 }
 
 impl Store {
-    /// Deletes the objects of a series that no catalog has named within `grace`. It is safe beside any other job.
+    /// Deletes the objects of a series that no catalog has referenced within the last `grace`. Safe to run concurrently
+    /// with any other job.
     pub async fn sweep(&self, series: Series, grace: Duration) -> Result<Swept> {
         self.check_writable()?;
         let folder = self.folder(series.id);
@@ -41,7 +43,8 @@ impl Store {
         };
         let mut log = folder.log(None).await?;
         let Some(mut top) = folder.top(&log, series.confirmed).await? else {
-            // Without a catalog nothing tells the leftovers of a first run from the data of a log that is lost.
+            // Without a catalog, the leftovers of a failed first run cannot be distinguished from backups whose log was
+            // lost.
             return Ok(Swept {
                 skipped: Some("the series has no catalog".to_string()),
                 ..sweep.swept
@@ -54,12 +57,13 @@ impl Store {
             .back()
             .is_some_and(|last| !last.is_catalog && age(last) > RUN_ABANDONED_AFTER)
         {
-            // Else the last run of a deleted volume could hold up the sweep for ever.
+            // Supersede the abandoned run with an empty one. Otherwise the last run of a deleted volume could block the
+            // sweep forever.
             let run = self.change(series, &|_| Ok(())).await?.run;
             log = folder.log(None).await?;
             top = folder.top(&log, Some(run)).await?.ok_or_else(|| folder.overtaken())?;
         }
-        // The floor is the catalog that readers took when the grace period began.
+        // The floor is the catalog that was the latest when the grace period began.
         let is_old = |entry: &Entry| age(entry) >= grace || self.has_bug(Planted::SweepWithoutGrace);
         let mut floor = log
             .entries
@@ -94,14 +98,15 @@ struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
-    /// Why it does not know all that is needed (BK9).
+    /// Returns a message if a manifest or map was unreadable, so that the set of needed objects is incomplete (BK9).
     fn unreadable(&self) -> Option<String> {
         let (id, flaw) = self.needed.flaws.first_key_value()?;
         let reason = format!("can't read {}: {flaw}", id.name(self.folder.series));
         (!self.folder.store.has_bug(Planted::SweepFailsOpen)).then_some(reason)
     }
 
-    /// Adds what the catalogs between the floor and the highest one name. Returns why that failed.
+    /// Marks as needed everything referenced by the catalogs from `floor` up to the latest. Returns a message if any of
+    /// it is unreadable.
     async fn keep_older(&mut self, log: &Log, floor: RunId) -> Result<Option<String>> {
         for entry in &log.entries {
             if entry.is_catalog && entry.run >= floor && Some(entry.run) != log.top {
@@ -119,10 +124,11 @@ impl Sweep<'_> {
         Ok(self.unreadable())
     }
 
-    /// Lists `data/`. Afterwards `needed` holds only what is missing.
+    /// Deletes the log entries and unneeded data objects of runs below `floor`. Afterwards `needed` holds only the
+    /// objects that are missing from the store.
     async fn delete_below(&mut self, log: &Log, floor: Option<RunId>) -> Result<()> {
         let Folder { store, series } = self.folder;
-        // The log goes first, so that `--as-of` finds no catalog without its data.
+        // Delete log entries first, so that `--as-of` never finds a catalog whose data is gone.
         for entry in &log.entries {
             if Some(entry.run) < floor {
                 let name = if entry.is_catalog {

@@ -1,4 +1,4 @@
-//! Requests in flight, bounded by number and by bytes, without a runtime.
+//! Runs several requests concurrently, limited by count and by bytes, without needing an async runtime.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -11,14 +11,14 @@ use futures_util::stream::{FuturesOrdered, StreamExt};
 use crate::Result;
 use crate::limits::WINDOW_BYTES;
 
-/// Requests whose answers come out in the order in which they went in.
+/// A bounded set of in-flight requests whose results are returned in submission order.
 ///
-/// They advance only while the window is polled. So whoever waits for anything else does it [`beside`](Self::beside)
-/// the window: a request that stands still may hold a permit that the other one needs.
+/// The requests make progress only while the window is polled. Callers must therefore wrap any other wait in
+/// [`beside`](Self::beside), because a stalled request may hold a permit that the other future needs.
 pub(crate) struct Window<'a, T> {
     running: FuturesOrdered<BoxFuture<'a, Result<T>>>,
     answers: VecDeque<Result<T>>,
-    /// The bytes of each request whose answer was not taken.
+    /// Size in bytes of each request whose result has not been taken yet.
     bytes: VecDeque<u64>,
     requests_max: usize,
 }
@@ -42,7 +42,7 @@ impl<'a, T> Window<'a, T> {
         self.running.push_back(Box::pin(request));
     }
 
-    /// The oldest answer. `None` if the window is empty.
+    /// Waits for the result of the oldest request. Returns `None` if the window is empty.
     pub(crate) async fn next(&mut self) -> Result<Option<T>> {
         if self.bytes.pop_front().is_none() {
             return Ok(None);
@@ -54,7 +54,7 @@ impl<'a, T> Window<'a, T> {
         answer.await.map(Some)
     }
 
-    /// Waits for `other` while the requests go on.
+    /// Awaits `other` while continuing to poll the window's requests.
     pub(crate) async fn beside<F: Future>(&mut self, other: F) -> F::Output {
         let mut other = pin!(other);
         poll_fn(|cx| {

@@ -1,4 +1,4 @@
-//! Making and flattening clones.
+//! Creates clones from snapshots, and flattens clones (copies the rest of the origin snapshot into them).
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use crate::transfer::Session;
 use crate::volumes::{failed, look_up};
 use crate::{Failure, Kind, Ops};
 
-/// Creates a clone. The same again is no error, until a guest has used the clone.
+/// Creates a clone of the snapshot `source`. Repeating the request succeeds, until a guest has used the clone.
 pub async fn create(
     meta: &MetaClient,
     source: admin::SnapshotSelector,
@@ -28,10 +28,11 @@ pub async fn create(
     answer.map_err(|error| failed(meta, doing, &error))
 }
 
-/// Makes a clone independent of its origin. Without `wait` it only begins that.
+/// Makes a clone independent of its origin snapshot. If `wait` is false, starts the flatten and returns without waiting
+/// for it to finish.
 pub async fn flatten(ops: &Ops, name: &str, wait: bool) -> Result<admin::Volume, Failure> {
     let clone = look_up(&ops.meta, "flatten", name).await?;
-    // Storage nodes have no keys.
+    // Storage nodes have no encryption keys, so this process must attach an encrypted clone and flatten it.
     match clone.key.is_some() && clone.origin.is_some() && wait {
         true => {
             Session::run(ops, "flatten", async |session| {
@@ -43,7 +44,8 @@ pub async fn flatten(ops: &Ops, name: &str, wait: bool) -> Result<admin::Volume,
     }
 }
 
-/// Has a clone flattened. With a session, this process holds the clone whenever no guest does.
+/// Requests that `clone` be flattened and, if `wait` is set, polls until it is. If `session` is given, this process
+/// attaches the clone whenever no guest has it attached.
 pub(crate) async fn follow(
     ops: &Ops,
     clone: &admin::Volume,

@@ -1,7 +1,8 @@
-//! `cairn volume copy`: a new volume with the content of another one, or of a snapshot.
+//! Implements `cairn volume copy`, which creates a new volume with the content of another volume or of a snapshot.
 //!
-//! The cluster makes the copy as a snapshot, a clone and a flatten. But storage nodes have no keys, and a clone can't
-//! be smaller than its origin. In these cases the data passes through this process.
+//! Normally the cluster makes the copy by taking a snapshot, cloning it and flattening the clone. But storage nodes
+//! have no encryption keys, and a clone can't be smaller than its origin. So encrypted and smaller copies pass their
+//! data through this process.
 
 use cairn_api::admin;
 use cairn_proto::units::{ByteSize, utc};
@@ -10,22 +11,22 @@ use crate::transfer::{self, Session};
 use crate::volumes::{DEFAULT_KEK, create_request, look_up, look_up_if_there, name_taken};
 use crate::{Failure, Ops, clones, snapshots};
 
-/// What to copy.
+/// Parameters of a volume copy.
 #[derive(Clone, Debug)]
 pub struct CopyJob {
-    /// A volume, or `VOLUME@SNAPSHOT`.
+    /// Name of the volume to copy, or `VOLUME@SNAPSHOT` to copy a snapshot.
     pub source: String,
     /// The name of the new volume.
     pub target: String,
-    /// `None` for the size of the source.
+    /// Size of the new volume; `None` uses the size of the source.
     pub size: Option<ByteSize>,
-    /// How far apart the new replicas stand; `None` for "as the source".
+    /// Failure domain across which the new volume's replicas are spread; `None` uses that of the source.
     pub failure_domain: Option<admin::FailureDomain>,
-    /// `None` for the profile of the source, unless a failure domain is given.
+    /// Profile of the new volume. `None` inherits the source's profile, unless `failure_domain` is set.
     pub profile: Option<String>,
-    /// Whether the new volume is encrypted; `None` for "as the source".
+    /// Whether to encrypt the new volume; `None` encrypts it if the source is encrypted.
     pub encrypt: Option<bool>,
-    /// Its key-encryption key; `None` for that of the source, or else the default one.
+    /// Name of the new volume's key-encryption key; `None` uses the source's key, or else the default key.
     pub kek: Option<String>,
     /// Return as soon as the new volume can be used.
     pub no_wait: bool,
@@ -38,14 +39,14 @@ pub struct Copied {
     pub volume: admin::Volume,
     /// The bytes of data that this process has written; `None` if the cluster has moved the data.
     pub copied_bytes: Option<u64>,
-    /// The new volume lacks the end of the source.
+    /// Whether the new volume is smaller than the source, so that the end of the source was not copied.
     pub is_smaller: bool,
 }
 
-/// Copies a volume or a snapshot. After an interruption the same job goes on from where it was.
+/// Copies a volume or a snapshot. Running an interrupted job again resumes it.
 ///
 /// # Errors
-/// The name is taken, a guest uses a source that this process must read, or the cluster refuses.
+/// The target name is taken, a guest is using a source that this process must read, or the cluster refuses a request.
 pub async fn run(ops: &Ops, args: &CopyJob) -> Result<Copied, Failure> {
     let meta = &ops.meta;
     let snapshot = match args.source.parse() {
@@ -105,7 +106,8 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<Copied, Failure> {
     })
 }
 
-/// `earlier` is the volume that has the target's name already. If an earlier run has made it, this run goes on with it.
+/// Lets the cluster make the copy, by snapshot, clone and flatten. `earlier` is an existing volume with the target's
+/// name; if an interrupted run created it, that copy is resumed.
 async fn by_cluster(
     ops: &Ops,
     args: &CopyJob,
@@ -139,7 +141,7 @@ async fn by_cluster(
                 when_unused: true,
                 ..Default::default()
             };
-            // If this fails, the snapshot expires.
+            // A failure is harmless: the temporary snapshot expires by itself.
             let _ = meta.delete_snapshots(delete).await;
             copy?
         }
@@ -147,10 +149,11 @@ async fn by_cluster(
     clones::follow(ops, &copy, !args.no_wait, None).await
 }
 
-/// Marks a snapshot that exists only for a copy. Its value is the name of the new volume.
+/// Label of a temporary snapshot taken for a volume copy. The label's value is the name of the new volume.
 const COPY_LABEL: &str = "cairn/copy-to";
 
-/// The snapshot that an earlier run of the same command has taken, if `earlier` still copies it.
+/// Finds the temporary snapshot that an interrupted run of this copy took. Fails with "name taken" unless the existing
+/// volume `earlier` is still a clone of that snapshot.
 async fn find_passing(
     ops: &Ops,
     args: &CopyJob,

@@ -1,4 +1,4 @@
-//! Why a command failed: what a person reads, and the exit code that a program reads.
+//! The error type of commands: a message and a hint for the user, and a category that determines the exit code.
 
 use std::fmt;
 
@@ -10,35 +10,35 @@ use serde_json::json;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
 pub enum Kind {
-    /// Anything else.
+    /// Any failure that fits no other category.
     Failed = 1,
     /// The command line or the configuration file is wrong.
     Usage = 2,
-    /// There is no such thing.
+    /// The named object (volume, snapshot, device and so on) does not exist.
     NotFound = 3,
-    /// There is one already.
+    /// An object with the requested name already exists.
     Exists = 4,
-    /// Nobody who could do it answered in time.
+    /// No server that could handle the request responded in time.
     Unreachable = 5,
-    /// It can't be done as things are now.
+    /// The operation is not possible in the current state of the cluster.
     Refused = 6,
     /// A port, socket or directory is used by another process.
     Occupied = 7,
-    /// The cluster answered, and it is not well.
+    /// The cluster is reachable but unhealthy.
     Unhealthy = 8,
-    /// A device was read, and something on it is damaged.
+    /// Damaged data was found on a device or in a backup.
     Damaged = 9,
-    /// The credential is missing, or does not allow it.
+    /// The credential is missing or does not permit the operation.
     Denied = 10,
 }
 
 impl Kind {
-    /// The exit code.
+    /// Returns the process exit code for this kind of failure.
     pub fn exit_code(self) -> u8 {
         self as u8
     }
 
-    /// The name in JSON.
+    /// Returns the name of this kind of failure in JSON output.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Failed => "failed",
@@ -55,19 +55,19 @@ impl Kind {
     }
 }
 
-/// Why a command failed.
+/// The error of a failed command: category, message and optional hint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
-    /// For programs.
+    /// Machine-readable category of the failure; determines the exit code.
     pub kind: Kind,
-    /// What failed, and on what.
+    /// Human-readable message that names the failed operation and its object.
     pub what: String,
-    /// What to do next.
+    /// Advice to the user on how to proceed.
     pub hint: Option<String>,
 }
 
 impl Failure {
-    /// A failure without a hint.
+    /// Creates a failure without a hint.
     pub fn new(kind: Kind, what: impl Into<String>) -> Failure {
         Failure {
             kind,
@@ -76,22 +76,22 @@ impl Failure {
         }
     }
 
-    /// Of kind [`Kind::Usage`].
+    /// Creates a failure of kind [`Kind::Usage`].
     pub fn usage(what: impl Into<String>) -> Failure {
         Failure::new(Kind::Usage, what)
     }
 
-    /// Of kind [`Kind::Failed`].
+    /// Creates a failure of kind [`Kind::Failed`].
     pub fn failed(what: impl Into<String>) -> Failure {
         Failure::new(Kind::Failed, what)
     }
 
-    /// A file can't be written.
+    /// Creates the failure for an I/O error while writing the file at `path`.
     pub fn unwritable(path: &std::path::Path, error: &std::io::Error) -> Failure {
         Failure::failed(format!("can't write {}: {error}", path.display()))
     }
 
-    /// With what to do next.
+    /// Sets the hint that advises the user how to proceed.
     pub fn hint(self, hint: impl Into<String>) -> Failure {
         Failure {
             hint: Some(hint.into()),
@@ -99,13 +99,14 @@ impl Failure {
         }
     }
 
-    /// With one more sentence of what to do.
+    /// Appends the sentence `more` to the failure's hint.
     pub fn add_hint(self, more: String) -> Failure {
         let first = self.hint.as_ref().map(|hint| format!("{hint} ")).unwrap_or_default();
         self.hint(first + &more)
     }
 
-    /// What the metadata servers said, or that they said nothing; `endpoints` are those that were asked.
+    /// Converts an error or timeout of a metadata request into a failure. `doing` describes the attempted operation;
+    /// `endpoints` are the servers that were tried.
     pub fn of_meta(doing: &str, endpoints: &[String], error: &ClientError) -> Failure {
         let kind = kind_of(error.code);
         let tried = endpoints.join(", ");
@@ -132,7 +133,7 @@ impl Failure {
         }
     }
 
-    /// Why a job has not succeeded. `job` names it for people.
+    /// Converts the failure that the cluster reports for a job. `job` is the job's human-readable name.
     pub fn of_job(job: &str, failure: &cairn_api::admin::JobFailure) -> Failure {
         Failure::new(
             kind_of(failure.known_code()),
@@ -140,13 +141,13 @@ impl Failure {
         )
     }
 
-    /// As an object for programs.
+    /// Returns the failure as a JSON object, for machine-readable output.
     pub fn to_json(&self) -> serde_json::Value {
         json!({ "error": { "kind": self.kind.name(), "message": self.what, "hint": self.hint } })
     }
 }
 
-/// What the metadata servers need to decide anything.
+/// Hint text that explains that the metadata servers need a quorum.
 const MAJORITY: &str = "a majority of them must run and reach each other, `cairn status` shows who is missing. \
                                    Volumes that are in use go on meanwhile.";
 const OTHER_CLUSTER: &str =

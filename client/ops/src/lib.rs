@@ -1,8 +1,8 @@
-//! Jobs of many calls: import, export, copy, flatten, and what they are made of. Nothing here prints or reads a
-//! terminal. A job tells its [`Observer`] how far it is, and ends with a result or a [`Failure`].
+//! Administrative jobs that take many API calls: import, export, copy and flatten, and their building blocks. This
+//! crate does no terminal I/O. A job reports progress to its [`Observer`], and returns a result or a [`Failure`].
 //!
-//! Reading order: [`volumes`], [`snapshots`], [`settle`], [`clones`], [`copy`], [`transfer`] (the data passes through
-//! this process), [`image`] (file formats; it knows no cluster).
+//! Reading order: [`volumes`], [`snapshots`], [`settle`], [`clones`], [`copy`], [`transfer`] (jobs whose data passes
+//! through this process), [`image`] (file formats, independent of the cluster).
 
 #![forbid(unsafe_code)]
 #![allow(clippy::disallowed_methods, reason = "jobs wait for a real cluster in real time")]
@@ -25,47 +25,50 @@ use cairn_client::keys::Keks;
 use cairn_trust::Credential;
 pub use failure::{Failure, Kind};
 
-/// What every job needs. Clones share their connections.
+/// The context that every job needs: metadata client, credential, keys and progress observer. Clones of this value
+/// share their connections.
 #[derive(Clone)]
 pub struct Ops {
-    /// Makes the calls of the admin API.
+    /// Client for the admin API of the metadata servers.
     pub meta: MetaClient,
-    /// Attaches volumes.
+    /// The credential with which jobs attach volumes.
     pub credential: Credential,
-    /// Open encrypted volumes.
+    /// Key-encryption keys, used to open encrypted volumes.
     pub keys: Keks,
-    /// The name of this host, for people who look at an attachment.
+    /// This host's name, shown to operators who inspect a volume's attachment.
     pub host: String,
-    /// Hears how the jobs go.
+    /// Receives the progress and status messages of jobs.
     pub observer: Arc<dyn Observer>,
 }
 
-/// Whoever has started a job. By default it ignores everything, and lets the job run.
+/// Callbacks through which a job reports progress and learns of cancellation. The default methods ignore all reports
+/// and never cancel.
 pub trait Observer: Send + Sync {
-    /// A line for people: why the job waits, or what they should know.
+    /// Receives a human-readable status message, such as the reason why the job is waiting.
     fn say(&self, _message: &str) {}
 
-    /// A stage begins. It ends when the result is dropped.
+    /// Starts progress reporting for one stage of a job. The stage ends when the returned `Meter` is dropped.
     fn progress(&self, _what: &str, _total_bytes: Option<u64>) -> Meter {
         Box::new(())
     }
 
-    /// Completes when a job that moves data shall clean up and end. The result names the cause, such as `SIGINT`.
+    /// Returns a future that completes when a data-moving job should clean up and exit. The future yields the cause,
+    /// such as `SIGINT`.
     ///
     /// # Errors
-    /// The observer can't listen for that.
+    /// The observer can't listen for cancellation.
     fn cancellation(&self) -> Result<Boxed<'static, String>, Failure> {
         Ok(Box::pin(std::future::pending()))
     }
 }
 
-/// How far one stage of a job is.
+/// Receives progress updates for one stage of a job.
 pub trait Progress: Send {
-    /// So many bytes are done.
+    /// Reports that the stage has completed `bytes` bytes in total.
     fn reach(&mut self, bytes: u64);
 }
 
-/// The progress of one stage.
+/// Handle for reporting the progress of one stage of a job.
 pub type Meter = Box<dyn Progress>;
 
 impl Progress for () {

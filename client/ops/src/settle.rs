@@ -1,4 +1,5 @@
-//! What a killed process leaves on a volume: its grant, and perhaps half an import.
+//! Cleans up, or waits for the cluster to clean up, what a killed command leaves on a volume: its attachment, and
+//! possibly a partial import.
 
 use std::time::Instant;
 
@@ -10,30 +11,30 @@ use crate::limits::{DEAD_COMMAND_BOUND, POLL_INTERVAL};
 use crate::volumes::look_up;
 use crate::{Failure, Ops};
 
-/// What the caller can't do its work beside.
+/// The states of a volume that block the caller's operation, and that are therefore worth waiting out.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// It would end the work of any holder.
+    /// Nothing blocks the operation: it displaces any client that has the volume attached.
     Nothing,
-    /// A holder.
+    /// The operation is blocked while a client has the volume attached.
     Holder,
-    /// An import.
+    /// The operation is blocked while an import into the volume is unfinished.
     Import,
-    /// A holder or an import.
+    /// The operation is blocked both by an attached client and by an unfinished import.
     Both,
 }
 
 impl Obstacle {
-    /// This obstacle, unless the user has said --force.
+    /// Returns `self`, or `Obstacle::Nothing` if the user passed `--force`.
     pub fn unless(self, force: bool) -> Obstacle {
         if force { Obstacle::Nothing } else { self }
     }
 }
 
-/// Looks up a volume, and first takes it from a holder that has died on this host.
+/// Looks up a volume, after detaching it from a holder process that has died on this host.
 ///
-/// Only the cluster notices the death of a command on another host, and only it undoes an import. If that is the
-/// obstacle, this waits for at most `DEAD_COMMAND_BOUND`. The volume may still be in use afterwards.
+/// Only the cluster can detect the death of a command on another host, and only the cluster rolls back an import. If
+/// `obstacle` includes such a state, waits for at most `DEAD_COMMAND_BOUND`. The volume may still be in use afterwards.
 pub async fn look_up_settled(ops: &Ops, verb: &str, name: &str, obstacle: Obstacle) -> Result<admin::Volume, Failure> {
     let (began, mut said) = (Instant::now(), String::new());
     loop {
@@ -49,7 +50,7 @@ pub async fn look_up_settled(ops: &Ops, verb: &str, name: &str, obstacle: Obstac
                 generation: holder.generation,
                 ..Default::default()
             };
-            // Only an operator may. Others wait.
+            // Only an operator's credential may detach; other callers fall through and wait.
             if ops.meta.detach(detach).await.is_ok() {
                 continue;
             }

@@ -12,17 +12,18 @@ use crate::settle::{Obstacle, look_up_settled};
 use crate::volumes::failed;
 use crate::{Failure, Kind, Ops};
 
-/// `VOLUME@NAME`.
+/// The full name of a snapshot, written as `VOLUME@NAME`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotName {
-    /// The volume's name.
+    /// Name of the volume to which the snapshot belongs.
     pub volume: String,
-    /// The snapshot's name.
+    /// Name of the snapshot within its volume.
     pub name: String,
 }
 
 impl SnapshotName {
-    /// Another snapshot of the volume of `source`, written with or without the volume.
+    /// Parses `other` (`NAME` or `VOLUME@NAME`) as a snapshot of the volume named in `source`. Fails if it names
+    /// another volume.
     pub(crate) fn beside(source: &str, other: &str) -> Result<SnapshotName, Failure> {
         let volume = source.split_once('@').map_or(source, |(volume, _)| volume);
         match other.split_once('@').unwrap_or((volume, other)) {
@@ -56,7 +57,7 @@ impl fmt::Display for SnapshotName {
     }
 }
 
-/// The snapshots and bookmarks of one volume, or of all.
+/// Lists the snapshots and bookmarks of `volume`, or of all volumes if it is `None`.
 pub async fn all(meta: &MetaClient, volume: Option<&str>) -> Result<Vec<admin::Snapshot>, Failure> {
     let answer = meta.all_snapshots(volume.and_then(VolumeSelector::name)).await;
     Ok(answer
@@ -64,7 +65,7 @@ pub async fn all(meta: &MetaClient, volume: Option<&str>) -> Result<Vec<admin::S
         .snapshots)
 }
 
-/// The snapshot or bookmark of this name, among those of its volume.
+/// Finds the snapshot or bookmark called `name` in `all`, the list for its volume.
 pub fn pick<'a>(all: &'a [admin::Snapshot], name: &SnapshotName) -> Result<&'a admin::Snapshot, Failure> {
     all.iter()
         .find(|known| known.name == name.name && !known.hidden)
@@ -74,12 +75,12 @@ pub fn pick<'a>(all: &'a [admin::Snapshot], name: &SnapshotName) -> Result<&'a a
         })
 }
 
-/// The snapshot or bookmark of this name.
+/// Fetches the snapshot or bookmark called `name` from the metadata servers.
 pub async fn find(meta: &MetaClient, name: &SnapshotName) -> Result<admin::Snapshot, Failure> {
     pick(&all(meta, Some(&name.volume)).await?, name).cloned()
 }
 
-/// Selects whichever snapshot has this name.
+/// Returns a selector that identifies a snapshot by name.
 pub fn named(name: &SnapshotName) -> admin::SnapshotSelector {
     admin::SnapshotSelector {
         volume: VolumeSelector::name(&name.volume),
@@ -88,7 +89,7 @@ pub fn named(name: &SnapshotName) -> admin::SnapshotSelector {
     }
 }
 
-/// Selects this very snapshot, even if another one takes its name.
+/// Returns a selector that identifies `snapshot` by id, so that it stays valid if another snapshot takes over the name.
 pub fn exactly(snapshot: &admin::Snapshot) -> admin::SnapshotSelector {
     admin::SnapshotSelector {
         volume: VolumeSelector::id(snapshot.volume_id),
@@ -97,7 +98,7 @@ pub fn exactly(snapshot: &admin::Snapshot) -> admin::SnapshotSelector {
     }
 }
 
-/// Tells the user why a call takes long.
+/// Awaits `call`. If it is slow, notifies the user that it is waiting for the volume's client and replicas.
 pub async fn explained<T>(ops: &Ops, call: impl Future<Output = T>) -> T {
     let mut call = std::pin::pin!(call);
     if let Ok(answer) = tokio::time::timeout(TIMEOUT_INTERVAL, &mut call).await {
@@ -107,12 +108,13 @@ pub async fn explained<T>(ops: &Ops, call: impl Future<Output = T>) -> T {
     call.await
 }
 
-/// A new UUID for a request that may be repeated.
+/// Generates a UUID that makes retries of a request idempotent.
 pub fn request_id() -> String {
     cairn_proto::ids::ClientId(*cairn_trust::random()).to_string()
 }
 
-/// Takes snapshots of one instant. They are deleted after `lifetime`. `freeze` freezes the guests' file systems.
+/// Takes the snapshots `names`, all at the same point in time. They are deleted after `lifetime`, if given. If `freeze`
+/// is set, the guests' file systems are frozen for the snapshot.
 pub async fn take(
     ops: &Ops,
     names: &[SnapshotName],
@@ -137,7 +139,7 @@ pub async fn take(
         .snapshots)
 }
 
-/// Takes a snapshot that a job needs for a moment. It expires if the job dies.
+/// Takes a temporary snapshot for a job. The snapshot expires by itself if the job dies.
 pub(crate) async fn take_temporary(
     ops: &Ops,
     volume: &str,

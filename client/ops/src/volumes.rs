@@ -1,4 +1,4 @@
-//! Finding and changing volumes.
+//! Helpers that look up and update volumes, and build creation requests, through the admin API.
 
 use cairn_api::admin::VolumeSelector;
 use cairn_api::{ClientError, Code, MetaClient, admin};
@@ -7,10 +7,10 @@ use cairn_proto::units::ByteSize;
 use crate::limits::{IN_USE_TIMEOUT, POLL_INTERVAL};
 use crate::{Failure, Kind};
 
-/// The key-encryption key of a volume unless told otherwise.
+/// Name of the key-encryption key used when the user specifies none.
 pub const DEFAULT_KEK: &str = "default";
 
-/// The volume of this name. `verb` completes "can't … volume" in the failure.
+/// Fetches the volume called `name`. `verb` is used in the error message: "can't VERB volume …".
 pub async fn look_up(meta: &MetaClient, verb: &str, name: &str) -> Result<admin::Volume, Failure> {
     let answer = meta.get_volume(VolumeSelector::name(name).into()).await;
     match answer.map_err(|error| failed(meta, format!("{verb} volume `{name}`"), &error)) {
@@ -21,7 +21,7 @@ pub async fn look_up(meta: &MetaClient, verb: &str, name: &str) -> Result<admin:
     }
 }
 
-/// As [`look_up`], but a missing volume is no failure.
+/// Like [`look_up`], but returns `None` if the volume does not exist.
 pub async fn look_up_if_there(meta: &MetaClient, verb: &str, name: &str) -> Result<Option<admin::Volume>, Failure> {
     match look_up(meta, verb, name).await {
         Err(failure) if failure.kind == Kind::NotFound => Ok(None),
@@ -29,13 +29,14 @@ pub async fn look_up_if_there(meta: &MetaClient, verb: &str, name: &str) -> Resu
     }
 }
 
-/// The failure of a command that finds the name of its new volume taken.
+/// Returns the error for a new volume whose name is already in use.
 pub fn name_taken(name: &str) -> Failure {
     let words = format!("there is a volume `{name}` already: choose another name");
     Failure::new(Kind::Exists, words)
 }
 
-/// The name that meta gives a new volume: with this tenant, or else with the only tenant of the credential.
+/// Returns the full name that a new volume will get: qualified with `tenant`, or else with the credential's tenant if
+/// it has exactly one.
 pub fn new_name(meta: &MetaClient, tenant: Option<&str>, name: &str) -> String {
     let key = meta.identity().key();
     let only = match &key.claims.tenants[..] {
@@ -45,12 +46,12 @@ pub fn new_name(meta: &MetaClient, tenant: Option<&str>, name: &str) -> String {
     cairn_api::names::full_name(tenant.unwrap_or(only), name)
 }
 
-/// The value of a label.
+/// Returns the value of the volume's label `key`, if it is set.
 pub(crate) fn label_of<'a>(volume: &'a admin::Volume, key: &str) -> Option<&'a str> {
     volume.labels.get(key).map(String::as_str)
 }
 
-/// A request for a volume with these replicas on distinct hosts.
+/// Builds a request to create a volume with `replicas` replicas on distinct hosts.
 pub fn create_request(name: &str, size: ByteSize, replicas: u32) -> admin::CreateVolumeRequest {
     admin::CreateVolumeRequest {
         name: name.to_string(),
@@ -61,7 +62,8 @@ pub fn create_request(name: &str, size: ByteSize, replicas: u32) -> admin::Creat
     }
 }
 
-/// The same request with a profile, if one is named. The profile then sets the replicas and the failure domain.
+/// Sets `profile` in `request`, if one is given. The profile then determines the replicas, write quorum and failure
+/// domain.
 pub fn with_profile(mut request: admin::CreateVolumeRequest, profile: Option<&str>) -> admin::CreateVolumeRequest {
     if let Some(profile) = profile {
         (
@@ -74,7 +76,7 @@ pub fn with_profile(mut request: admin::CreateVolumeRequest, profile: Option<&st
     request
 }
 
-/// The volume that has the name of a request, if it is what the request would make.
+/// Returns the existing volume that has the name in `wanted`. Fails if its settings differ from those requested.
 pub async fn look_up_same(meta: &MetaClient, wanted: &admin::CreateVolumeRequest) -> Result<admin::Volume, Failure> {
     let has = look_up(meta, "create", &wanted.name).await?;
     let size = |bytes| format!("{} ({bytes} bytes)", ByteSize(bytes));
@@ -129,7 +131,7 @@ pub async fn look_up_same(meta: &MetaClient, wanted: &admin::CreateVolumeRequest
     Err(Failure::new(Kind::Exists, words).hint("Choose another name, or ask for what it is."))
 }
 
-/// Changes a volume, and waits a moment if it is in use.
+/// Updates a volume, retrying briefly while it is in use.
 pub async fn update(
     meta: &MetaClient,
     name: &str,
@@ -139,7 +141,8 @@ pub async fn update(
     answer.map_err(|error| failed(meta, format!("change volume `{name}`"), &error))
 }
 
-/// Repeats a call for a moment while the volume is in use: its guest's goodbye may be on the way.
+/// Retries `call` for up to `IN_USE_TIMEOUT` while the volume or snapshot is in use, because its user may just be
+/// disconnecting.
 pub async fn patiently<T>(call: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
     let began = std::time::Instant::now();
     loop {
@@ -153,7 +156,7 @@ pub async fn patiently<T>(call: impl AsyncFn() -> Result<T, ClientError>) -> Res
     }
 }
 
-/// The failure of a call. `doing` completes "can't …".
+/// Converts the error of a metadata request into a `Failure`. `doing` is used in the message: "can't DOING".
 pub fn failed(meta: &MetaClient, doing: String, error: &ClientError) -> Failure {
     Failure::of_meta(&doing, &meta.endpoints(), error)
 }

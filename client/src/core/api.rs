@@ -1,4 +1,5 @@
-//! What [`ClientCore`](super::ClientCore) is told and what it wants done: the seam to the driver and to the simulator.
+//! The input events and output actions of [`ClientCore`](super::ClientCore): its interface to the driver and to the
+//! simulator.
 
 use std::sync::Arc;
 
@@ -28,323 +29,345 @@ use crate::fencing::api::{Arrival, GuestAction, GuestEvent, SessionId};
 use crate::volume::api::{OpId, VolumeError, VolumeOp, VolumeReply};
 pub use crate::volume::crypt::Encryption;
 
-/// One attempt to connect, and the connection that comes of it. Chosen by the core, never reused.
+/// Identifies a connection attempt and the resulting connection. Assigned by the core and never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ConnId(pub u64);
 
-/// A volume that was opened. Chosen by the driver; free again after [`Action::Closed`].
+/// Identifies an open volume. Assigned by the driver, and reusable after [`Action::Closed`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct VolumeHandle(pub u32);
 
-/// Pairs an answer of meta with its request. Chosen by the core, never reused.
+/// Matches a response of the metadata servers to its request. Assigned by the core and never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct MetaRequestId(pub u64);
 
-/// Who this client is.
+/// The identity and limits of a client core.
 #[derive(Clone, Copy, Debug)]
 pub struct CoreConfig {
-    /// Its cluster.
+    /// Id of the cluster to which the client belongs.
     pub cluster: ClusterId,
-    /// This run of the process: drawn at random at its start.
+    /// Id of this client instance, chosen at random at each start.
     pub client: ClientId,
-    /// Bounds.
+    /// Timeouts and resource limits of the core.
     pub limits: super::limits::CoreLimits,
 }
 
-/// What the core is told.
+/// An input that the driver passes to the client core.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A connection stands. The core says hello next.
+    /// A connection to a device was established. The core sends its `Hello` next.
     Connected {
-        /// Which one, of [`Action::Connect`].
+        /// The connection's id, from [`Action::Connect`].
         conn: ConnId,
     },
-    /// A connection is over, or could not be made. The driver has forgotten it. Not needed, and ignored, after
-    /// [`Action::Disconnect`].
+    /// A connection has closed or could not be established, and the driver has dropped its state. Not needed, and
+    /// ignored, after [`Action::Disconnect`].
     Disconnected {
-        /// Which one.
+        /// The connection that has ended.
         conn: ConnId,
-        /// Whether it never stood.
+        /// Whether the connection attempt failed, as opposed to an established connection closing.
         refused: bool,
     },
-    /// A frame came in. Frames of one connection come in the order in which they were sent.
+    /// A frame was received from a device. Frames of one connection are delivered in the order in which they were sent.
     Frame {
-        /// On which connection.
+        /// The connection on which the frame arrived.
         conn: ConnId,
-        /// What.
+        /// The decoded message with its frame header.
         envelope: Envelope,
     },
-    /// Serve a volume. It is attached at its first operation, not before.
+    /// Opens a volume for I/O. The volume is attached lazily, at its first operation.
     OpenVolume {
-        /// What the driver calls it.
+        /// The handle that the driver assigns to the volume.
         volume: VolumeHandle,
-        /// What it is.
+        /// The volume's properties, as fetched from the metadata servers.
         description: VolumeDescription,
     },
-    /// Repair a volume: it is attached at once, as a repair worker, which no guest loses it to. Its groups are made
-    /// whole, then it is released; then, or when it can't be had, or when anybody else takes it over,
-    /// [`Action::Closed`].
+    /// Opens a volume and attaches it at once as a repair worker, which never displaces a guest. The core makes all
+    /// groups healthy and then releases the volume. [`Action::Closed`] follows the release, a refused attachment, or a
+    /// takeover by another client.
     RepairVolume {
-        /// What the driver calls it.
+        /// The handle that the driver assigns to the volume.
         volume: VolumeHandle,
-        /// What it is.
+        /// The volume's properties, as fetched from the metadata servers.
         description: VolumeDescription,
     },
-    /// What meta says to an [`Action::Report`].
+    /// The metadata servers' response to an [`Action::Report`].
     Advice(Vec<Advice>),
-    /// Meta's own sum, in answer to an [`Action::Digest`].
+    /// The metadata servers' own checksum of this client's healthy volumes, in response to an [`Action::Digest`].
     Digest(u64),
-    /// What the leader wants of the holder of a volume. Tasks may be lost, late or repeated.
+    /// A task, such as taking a snapshot, from the metadata leader for the holder of a volume. Tasks may be lost,
+    /// delayed or duplicated.
     Task(Task),
-    /// Stop serving a volume: what was submitted is finished, the attachment is released, then [`Action::Closed`].
+    /// Closes a volume: the core finishes the submitted operations, releases the attachment, and then emits
+    /// [`Action::Closed`].
     CloseVolume {
-        /// Which one.
+        /// The volume to close.
         volume: VolumeHandle,
     },
-    /// A volume has grown. A smaller size is ignored.
+    /// A volume has grown. A size below the known one is ignored.
     Grown {
-        /// Which one.
+        /// The volume that has grown.
         volume: VolumeHandle,
-        /// Its size now.
+        /// The volume's new size.
         size: ByteSize,
     },
-    /// The key of an encrypted volume that was opened without it. It comes before the answer of meta that needs it: a
-    /// grant, or the end of a probe.
+    /// Supplies the key of an encrypted volume that was opened without it. Must precede the metadata response that
+    /// needs the key: an attachment grant, or the final response of a probe.
     Unlocked {
-        /// Of which volume.
+        /// The volume to which the key belongs.
         volume: VolumeHandle,
-        /// The key that meta has committed.
+        /// The volume's data key, as committed by the metadata servers.
         key: VolumeKey,
     },
-    /// Something about the guests of a volume. Its sessions must have left before it is closed.
+    /// An event for the gate that decides which guest may use the volume. All of a volume's sessions must have left
+    /// before it is closed.
     Guest(VolumeId, Box<GuestEvent>),
-    /// The session of a block device begins on this open volume. It takes the place of [`GuestEvent::Arrived`].
+    /// Starts the session of a block device on an open volume. Used instead of [`GuestEvent::Arrived`].
     Plugged(VolumeHandle, SessionId, Box<Arrival>),
-    /// Do this for a guest, if the volume's [gate](crate::fencing) allows it. Answered with exactly one [`Action::Reply`].
+    /// Performs a guest's I/O operation, if the volume's [gate](crate::fencing) allows it. Results in exactly one
+    /// [`Action::Reply`].
     Request {
-        /// On which volume.
+        /// The volume on which to operate.
         volume: VolumeHandle,
-        /// Who asks.
+        /// The guest session that submitted the operation.
         session: SessionId,
-        /// What the driver calls it; unique among the operations of the volume without a reply.
+        /// Operation id assigned by the driver; unique among the volume's operations in flight.
         op: OpId,
-        /// What.
+        /// The I/O operation to perform.
         request: VolumeOp,
-        /// Whether it is a [`Probe`](Self::Probe).
+        /// Whether the operation is a [`Probe`](Self::Probe): a read that does not take the volume from its holder.
         is_probe: bool,
     },
-    /// Do this in no guest's name, and attach by force. Answered with exactly one [`Action::Reply`].
+    /// Performs an I/O operation without a guest session, attaching the volume by force if needed. Results in exactly
+    /// one [`Action::Reply`].
     Submit {
-        /// On which volume.
+        /// The volume on which to operate.
         volume: VolumeHandle,
-        /// What the driver calls it; unique among the operations of the volume without a reply.
+        /// Operation id assigned by the driver; unique among the volume's operations in flight.
         op: OpId,
-        /// What.
+        /// The I/O operation to perform.
         request: VolumeOp,
     },
-    /// Do this, a read or a block status, without taking the volume from whoever holds it; see DESIGN.md, "Probes".
-    /// Like [`Submit`](Self::Submit) once the volume is attached here.
+    /// Performs a read or block status query without taking the volume from its current holder; see DESIGN.md,
+    /// "Probes". Behaves like [`Submit`](Self::Submit) once this client has attached the volume.
     Probe {
-        /// On which volume.
+        /// The volume to read.
         volume: VolumeHandle,
-        /// What the driver calls it.
+        /// Operation id assigned by the driver.
         op: OpId,
-        /// What.
+        /// The read or block status query to perform.
         request: VolumeOp,
     },
-    /// An answer of meta. Every [`Action::Meta`] gets exactly one, `MetaError::Unreachable` if nothing better.
+    /// A response from the metadata servers. Every [`Action::Meta`] gets exactly one, which is `MetaError::Unreachable`
+    /// if no server responded.
     Meta(MetaAnswer),
-    /// The client has this key from now on. The core must hear that before an answer of meta names the key.
+    /// The client's credential was rotated to the key with this fingerprint. Must be delivered before any metadata
+    /// response that names the new key.
     Rotated(Fingerprint),
-    /// Devices will soon refuse what this root has signed.
+    /// This root key is being retired: devices will soon refuse capabilities signed with it.
     RootRetires(cairn_proto::keys::PublicKey),
-    /// The cluster refuses the client's newest key, for this reason. All open volumes end with an error.
+    /// The cluster refuses the client's newest key, for the given reason. All open volumes fail with an error.
     Revoked(String),
-    /// The cluster has this incarnation. The driver has verified the card. It comes before the answer of meta that
-    /// brought it.
+    /// Announces the cluster's incarnation, with a signed card that the driver has verified. Must precede the metadata
+    /// response that carried the card.
     Incarnation(IncarnationCard),
 }
 
-/// Some connections. Those of a write to three replicas need no allocation.
+/// A list of connections, stored inline for up to three, so that a write to three replicas needs no allocation.
 pub type Conns = smallvec::SmallVec<[ConnId; 3]>;
 
-/// What the core wants done, in this order.
+/// An output of the client core. The driver must execute actions in the order in which they are returned.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Connect to a device, trying its addresses in turn; ends in [`Event::Connected`] or [`Event::Disconnected`].
+    /// Connect to a device, trying its addresses in order. Results in [`Event::Connected`] or [`Event::Disconnected`].
     Connect {
-        /// What the connection is called.
+        /// The id that the core has assigned to the connection.
         conn: ConnId,
-        /// Which device.
+        /// The device to connect to.
         device: DeviceId,
-        /// What for.
+        /// The kind of traffic that the connection will carry.
         purpose: Purpose,
-        /// Where it may be: `host:port`, as the device's node registered them. Never empty.
+        /// Candidate addresses (`host:port`), as registered by the device's node. Never empty.
         addresses: Vec<String>,
-        /// The device must prove one of these keys.
+        /// Fingerprints of the keys accepted for the device; it must authenticate with one of them.
         keys: Vec<Fingerprint>,
-        /// The key that the client proves; `None` for its newest one.
+        /// Fingerprint of the key with which the client authenticates; `None` selects its newest key.
         own_key: Option<Fingerprint>,
-        /// Whether it is for long reads that no guest may wait behind.
+        /// Whether the connection is for bulk reads, which must not delay guest requests.
         is_bulk: bool,
     },
-    /// Close a connection or give up an attempt; nothing of it may be delivered from now on.
+    /// Close a connection or abort a connection attempt. The driver must deliver no further events for it.
     Disconnect {
-        /// Which one.
+        /// The connection to close.
         conn: ConnId,
     },
-    /// Send the same frame on each of these connections: one encoding serves all of them. The core keeps within the
-    /// peer's limits, so what the driver must buffer per connection is bounded by those.
+    /// Send one frame on several connections, so that it is encoded only once. The core respects each peer's
+    /// flow-control limits, which bounds what the driver must buffer per connection.
     Send {
-        /// On which connections.
+        /// The connections on which to send the frame.
         to: Conns,
-        /// What.
+        /// The message to send, with its frame header.
         envelope: Envelope,
     },
-    /// An operation has ended.
+    /// Deliver the result of a completed I/O operation.
     Reply {
-        /// Of which volume.
+        /// The volume on which the operation was submitted.
         volume: VolumeHandle,
-        /// Which one.
+        /// The id under which the operation was submitted.
         op: OpId,
-        /// How.
+        /// The operation's result or error.
         result: Result<VolumeReply, VolumeError>,
     },
-    /// Ask meta.
+    /// Send a request to the metadata servers.
     Meta(MetaRequest),
-    /// A device has shown a higher incarnation. If its card is valid, follow it and give [`Event::Incarnation`].
+    /// A device has presented the card of a higher cluster incarnation. The driver should verify the card, adopt it,
+    /// and deliver [`Event::Incarnation`].
     Incarnation(IncarnationCard),
-    /// Do something for the guests of a volume.
+    /// Execute an action of the gate that decides which guest may use the volume.
     Guest(VolumeId, Box<GuestAction>),
-    /// A volume is closed, every one of its operations replied to.
+    /// A volume is closed, and all of its operations have been replied to.
     Closed {
-        /// Which one.
+        /// The volume that was closed.
         volume: VolumeHandle,
     },
-    /// Tell meta how volumes are: at most 64 of them. It is answered with [`Event::Advice`], or not at all.
+    /// Send status reports for at most `REPORTS_MAX` volumes to the metadata servers. The response, if any, arrives as
+    /// [`Event::Advice`].
     Report(Vec<AttachmentReport>),
-    /// Tell meta the sum of the marks of all healthy volumes. It is answered with [`Event::Digest`], or not at all.
+    /// Send the metadata servers a checksum of all healthy volumes: the sum of the `mark` fields of their reports. The
+    /// response, if any, arrives as [`Event::Digest`].
     Digest(u64),
-    /// Tell meta of guests that wait for long, or no longer. Nothing comes back.
+    /// Notify the metadata servers of guests whose I/O is stalled, or no longer stalled. There is no response.
     Waits(Vec<WaitReport>),
-    /// Answer an [`Event::Task`] without delay. The answer may be lost.
+    /// Send the response to an [`Event::Task`] without delay. Delivery is best effort.
     Answer(TaskAnswer),
-    /// Something that a log should have.
+    /// Log an event of a volume's replication protocol.
     Notice {
-        /// About which volume.
+        /// The volume that the event concerns.
         volume: VolumeHandle,
-        /// What.
+        /// The event to log.
         notice: Notice,
     },
-    /// Something about a device's connection that a log should have.
+    /// Log an event of the connection to a device.
     DeviceNotice {
-        /// Which device.
+        /// The device that the message concerns.
         device: DeviceId,
-        /// What, for people.
+        /// The human-readable log message.
         words: String,
     },
 }
 
-/// A question to meta.
+/// A request from the client core to the metadata servers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MetaRequest {
-    /// Pairs the answer with it.
+    /// Id that matches the response to this request.
     pub request: MetaRequestId,
-    /// For which volume it is asked.
+    /// Local handle of the volume that the request concerns.
     pub volume: VolumeHandle,
-    /// That volume's id.
+    /// Cluster-wide id of the volume that the request concerns.
     pub id: VolumeId,
-    /// What.
+    /// The kind of request, with its arguments.
     pub question: MetaCall,
 }
 
-/// What is asked of meta.
+/// The kinds of request that the client core sends to the metadata servers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MetaCall {
-    /// Grant the right to write the volume: a new generation each time. The group map of the answer must have been read
-    /// at or after the grant's commit (rule 2).
+    /// Requests the exclusive right to write the volume; each grant has a new generation. The group configurations in
+    /// the response must have been read at or after the grant's commit (rule 2).
     Attach,
-    /// The same for the guest of this turn: [`MetaError::Superseded`] in any other turn.
+    /// Like `Attach`, but valid only while the volume's guest turn (its count of grants to guests) has this value.
+    /// Otherwise fails with [`MetaError::Superseded`].
     AttachFor(GuestTurn),
-    /// Grant the right to repair the volume, if no guest holds it; else like [`Attach`](Self::Attach).
+    /// Like [`Attach`](Self::Attach), but for a repair worker: granted only if no guest holds the volume.
     AttachForRepair,
-    /// The attachment was released in order.
+    /// Reports that the attachment was released cleanly.
     Detach {
-        /// Which attachment.
+        /// Generation of the released attachment.
         generation: Generation,
-        /// Whether every in-sync replica of every group holds all that was written. Else somebody must make them equal.
+        /// Whether every in-sync replica of every group has all writes. If not, a repair worker must make the replicas
+        /// equal.
         replicas_equal: bool,
-        /// The revision of the descriptor that all in-sync members have; zero if that is not known.
+        /// Revision of the volume descriptor that all in-sync members have; zero if unknown.
         revision: Revision,
-        /// The table that every in-sync replica has, if each is whole up to every cut and has no pages left to remove.
+        /// Revision of the snapshot table that every in-sync replica has. `None` unless each replica is synced through
+        /// every snapshot's cut and has no pages left to remove.
         told: Option<TableRevision>,
-        /// The write number at which a snapshot would be cut now. It tells meta whether anything was written.
+        /// The write number at which a snapshot would be cut now. The metadata servers use it to detect whether
+        /// anything was written.
         next_write: Option<cairn_proto::ids::Seq>,
     },
-    /// Commit a change of the lineage. Done or refused, it is answered like a later [`Refresh`](Self::Refresh).
+    /// Commits a change to the volume's lineage (its snapshots and origin). Whether or not it is accepted, the response
+    /// is that of a subsequent [`Refresh`](Self::Refresh).
     Amend {
-        /// The grant under which it is asked.
+        /// Generation of the attachment that requests the change.
         generation: Generation,
-        /// What.
+        /// The change to commit.
         amendment: Amendment,
     },
-    /// This client holds the volume. Answered with [`MetaReply::Noted`], or [`MetaError::Superseded`].
+    /// Reports to recovering metadata servers that this client holds the volume. The response is [`MetaReply::Noted`]
+    /// or [`MetaError::Superseded`].
     Holding(Box<Holding>),
-    /// Where are the volume's devices now, and how are its groups? Answered as meta is after the question.
+    /// Fetches the volume's current group configurations and device addresses. The response is at least as recent as
+    /// the request.
     Refresh,
-    /// The right to write the volume, if no guest has it: else [`MetaError::Superseded`].
+    /// Requests the right to write the volume only if no guest holds it. Otherwise fails with
+    /// [`MetaError::Superseded`].
     AttachFree,
-    /// The right to write the volume once more, for who has it: [`MetaError::Superseded`] if somebody has had it since.
+    /// Requests a new generation for the current holder. Fails with [`MetaError::Superseded`] if another client has
+    /// held the volume in the meantime.
     Renew,
-    /// Who holds the volume, how are its groups, and where are its devices? Answered as meta is after the question.
+    /// Fetches the volume's current holder, group configurations and device addresses, without attaching. The response
+    /// is at least as recent as the request.
     Probe,
-    /// Which snapshots does this disk read, and where are they? Answered with [`MetaReply::Sources`].
+    /// Fetches the snapshots from which a clone or snapshot reads, with their locations. The response is
+    /// [`MetaReply::Sources`].
     Sources {
-        /// The disk, if it is a snapshot of the volume.
+        /// The layer of the open snapshot; `None` if the volume itself is open.
         snapshot: Option<Layer>,
-        /// Whether the keys of encrypted sources must be unwrapped. The core keeps them.
+        /// Whether the driver must unwrap the keys of encrypted source snapshots. The core caches the keys.
         with_keys: bool,
     },
-    /// Change configurations of groups. Asking twice for the same is harmless.
+    /// Changes the configurations (membership) of groups. Idempotent.
     Configure {
-        /// The grant under which it is asked.
+        /// Generation of the attachment that requests the changes.
         generation: Generation,
-        /// Each of another group.
+        /// The changes to commit, at most one per group.
         changes: Vec<ConfigChange>,
     },
 }
 
-/// What a holder tells metadata servers that recover (rule 66).
+/// The state that a volume's holder reports to metadata servers that are recovering lost metadata (rule 66).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Holding {
-    /// Proves the grant.
+    /// The signed capability that proves that this client was granted the volume.
     pub capability: Capability,
     /// Whether the holder is a repair worker.
     pub is_repair_worker: bool,
-    /// The descriptor and the committed configurations.
+    /// The volume's descriptor and its committed group configurations.
     pub volume: FoundVolume,
 }
 
-/// A volume's descriptor, and the size that stands in it.
+/// A volume's descriptor, with the volume size recorded in it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Described {
-    /// What devices keep. Only meta reads it.
+    /// The signed record of the volume's settings that devices store for metadata recovery. Only the metadata servers
+    /// interpret it.
     pub descriptor: Descriptor,
-    /// Writes beyond it wait for another descriptor.
+    /// The volume size in the descriptor. Writes beyond it wait for a newer descriptor.
     pub size: ByteSize,
 }
 
-/// An answer of meta.
+/// The response of the metadata servers to a `MetaRequest`.
 #[derive(Clone, Debug)]
 pub struct MetaAnswer {
-    /// To which question.
+    /// Id of the request to which this responds.
     pub request: MetaRequestId,
-    /// What.
+    /// The reply, or the reason why the request failed.
     pub result: Result<MetaReply, MetaError>,
 }
 
 impl MetaCall {
-    /// The turn in which alone the attachment may be granted.
+    /// Returns the guest turn on which an `AttachFor` request is conditional; `None` for other requests.
     pub fn turn(&self) -> Option<GuestTurn> {
         match self {
             MetaCall::AttachFor(turn) => Some(*turn),
@@ -352,18 +375,18 @@ impl MetaCall {
         }
     }
 
-    /// Whether it asks for a grant that can fence a guest.
+    /// Returns whether this request asks for an attachment that can fence a guest.
     ///
-    /// The driver withdraws such a question when its volume is closed, or asks another one. It checks that between its
-    /// look at the volume and its request for the grant. *Why:* 1. A probe's question is delayed. 2. A guest of the
-    /// same client attaches. 3. The question arrives, and fences the guest for a grant that nobody uses.
+    /// The driver cancels such a request when its volume is closed or issues another request. It checks for that
+    /// between looking up the volume and requesting the grant. *Why:* (1) A probe's request is delayed. (2) A guest of
+    /// the same client attaches. (3) The request arrives, and fences the guest for an attachment that is never used.
     pub fn may_fence(&self) -> bool {
         use MetaCall::{Attach, AttachFor, AttachFree, Renew};
         matches!(self, Attach | AttachFor(_) | AttachFree | Renew)
     }
 
-    /// Whether an attachment may be asked for by `client` while this guest holds the volume. Meta is then asked for the
-    /// generation after that guest's, so nobody can come in between.
+    /// Returns whether `client` may proceed with this attach request while `holder` holds the volume for a guest. The
+    /// driver then requests exactly the generation after `holder`'s, so that no other client can attach in between.
     pub fn may_attach(&self, client: ClientId, holder: Option<ClientId>) -> bool {
         match self {
             MetaCall::AttachFree => holder.is_none_or(|holder| holder == client),
@@ -373,19 +396,20 @@ impl MetaCall {
     }
 }
 
-/// What lies behind the last snapshot that a disk can read.
+/// The state of the chain of origins beyond the last snapshot that a clone or snapshot can read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ChainEnd {
-    /// Nothing: blocks that no snapshot has are zeroes.
+    /// The chain is complete: blocks that are in none of its snapshots read as zeroes.
     Whole,
-    /// An origin of this size that a recovery has not brought back yet. Reads that need it wait.
+    /// An origin of this size has not yet been restored by a metadata recovery. Reads that need it wait.
     Missing(ByteSize),
-    /// An origin of this size that can't come back. Reads that need it fail.
+    /// An origin of this size is permanently lost. Reads that need it fail.
     Gone(ByteSize),
 }
 
 impl ChainEnd {
-    /// By the size of the last volume's origin if it has one, and whether meta says that this origin is gone.
+    /// Builds the value from the size of the origin of the chain's last volume (`None` if it has none), and whether
+    /// that origin is permanently lost.
     pub fn of(origin_size: Option<ByteSize>, is_gone: bool) -> ChainEnd {
         match (origin_size, is_gone) {
             (None, _) => ChainEnd::Whole,
@@ -395,93 +419,95 @@ impl ChainEnd {
     }
 }
 
-/// What meta answered.
+/// A successful response from the metadata servers.
 #[derive(Clone, Debug)]
 pub enum MetaReply {
-    /// The right was granted.
+    /// The attachment (the right to write the volume) was granted.
     Attached {
-        /// The right.
+        /// The attachment's generation and the capability that proves it to devices.
         grant: Grant,
-        /// The volume at the grant or later. Of an encrypted volume it has the key that the holder writes with.
+        /// The volume's descriptor as of the grant or later. For an encrypted volume it includes the key with which the
+        /// holder writes.
         described: Described,
-        /// Its views and its origin, at the grant or later.
+        /// The volume's snapshots and origin, as of the grant or later.
         lineage: Box<Lineage>,
         /// The configuration of each group, in order of the group index.
         groups: Vec<GroupConfig>,
-        /// Where the devices are.
+        /// Addresses and keys of the volume's devices.
         devices: Vec<DeviceEntry>,
     },
-    /// The attachment is recorded as released.
+    /// The release of the attachment was recorded.
     Detached,
-    /// The recovery knows the holder.
+    /// The recovering metadata servers have recorded this client as the holder.
     Noted,
-    /// Where the devices are now.
+    /// The volume's current state, in response to `Refresh` or `Amend`.
     Refreshed {
-        /// The volume's size now.
+        /// The volume's current size.
         size: ByteSize,
-        /// The right to write under the last generation, if this client is the holder.
+        /// The write capability for the latest generation; `None` unless this client is the holder.
         capability: Option<Capability>,
-        /// The descriptor with that size, if this client is the holder.
+        /// The volume descriptor that records `size`; `None` unless this client is the holder.
         descriptor: Option<Descriptor>,
-        /// The volume's views and its origin.
+        /// The volume's snapshots and origin.
         lineage: Box<Lineage>,
         /// The last generation that was granted.
         generation: Generation,
         /// The configuration of each group, in order of the group index.
         groups: Vec<GroupConfig>,
-        /// The devices of the volume's groups.
+        /// Addresses and keys of the devices of the volume's groups.
         devices: Vec<DeviceEntry>,
     },
-    /// Who holds the volume; `None` if there is nobody who must not be disturbed.
+    /// The volume's current holder; `None` if there is no holder that a probe must leave undisturbed.
     Probed(Option<HeldVolume>),
-    /// The snapshots that a disk reads.
+    /// The snapshots from which a clone or snapshot reads.
     Sources {
-        /// The disk itself if it is a snapshot, then the origins, the nearest first.
+        /// The open snapshot itself, if any, followed by its origins, nearest first.
         chain: Vec<Source>,
-        /// What lies behind the last of them.
+        /// Whether the chain is complete, or continues with an origin that is unavailable.
         end: ChainEnd,
     },
-    /// What became of each change, in their order.
+    /// The outcome of each requested configuration change, in request order.
     Configured(Vec<ChangeOutcome>),
 }
 
-/// All that is needed to read one snapshot.
+/// The metadata needed to read one snapshot from its devices.
 #[derive(Clone, Debug)]
 pub struct Source {
-    /// Its volume.
+    /// The volume to which the snapshot belongs.
     pub volume: VolumeId,
-    /// Its view.
+    /// The layer that identifies the snapshot within its volume.
     pub layer: Layer,
-    /// Its cut.
+    /// The snapshot's cut: the write version at which it was taken.
     pub cut: Version,
-    /// Its size.
+    /// Size of the snapshot's disk.
     pub size: ByteSize,
-    /// Of its volume.
+    /// Encryption state and key of the snapshot's volume.
     pub encryption: Encryption,
-    /// The proof that this client may read it.
+    /// The signed capability that allows this client to read the snapshot.
     pub capability: Capability,
-    /// Of its volume.
+    /// The mapping of chunks to groups in the snapshot's volume.
     pub layout: Layout,
-    /// The configuration of each group of its volume, in order of the group index.
+    /// The configuration of each group of the snapshot's volume, in order of the group index.
     pub groups: Vec<GroupConfig>,
-    /// Where the devices are.
+    /// Addresses and keys of the devices that store the snapshot.
     pub devices: Vec<DeviceEntry>,
 }
 
-/// Where the blocks of a disk come from.
+/// Distinguishes plain volumes, clones and snapshots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum DiskKind {
-    /// A volume without an origin.
+    /// An ordinary volume, which is not a clone.
     #[default]
     Plain,
-    /// A volume that had an origin when it was described.
+    /// A clone: the volume had an origin snapshot when its description was fetched.
     Clone,
-    /// The snapshot with this view and this cut. It is only read, and has neither guests nor an attachment.
+    /// A snapshot, with its layer and its cut (the version at which it was taken). Read-only; has neither guests nor an
+    /// attachment.
     Snapshot(Layer, Version),
 }
 
 impl DiskKind {
-    /// The view, if it is a snapshot.
+    /// Returns the snapshot's layer; `None` for a volume or clone.
     pub fn snapshot(self) -> Option<Layer> {
         match self {
             DiskKind::Snapshot(layer, _) => Some(layer),
@@ -490,189 +516,191 @@ impl DiskKind {
     }
 }
 
-/// A volume that another client holds.
+/// The metadata needed to probe (read without attaching) a volume that another client holds.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HeldVolume {
-    /// Its grant, the last one.
+    /// Generation of the holder's attachment, which is the latest one granted.
     pub generation: Generation,
-    /// The head in meta's table. A device reads its own head, which a snapshot may have made newer. It refuses if its
-    /// head is older: it may have missed a rollback.
+    /// The volume's writable layer according to the metadata servers. A device reads from its own head layer, which a
+    /// snapshot may have made newer. It refuses if its head is older, because it may have missed a rollback.
     pub head: Layer,
-    /// The proof that one may read under it.
+    /// The signed capability that allows reading under the holder's generation.
     pub capability: Capability,
     /// The configuration of each group, in order of the group index.
     pub groups: Vec<GroupConfig>,
-    /// Where the devices are.
+    /// Addresses and keys of the volume's devices.
     pub devices: Vec<DeviceEntry>,
 }
 
-/// Why meta did not do it.
+/// The reason why a request to the metadata servers failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MetaError {
-    /// No metadata server answered, or no leader was found: the core asks again later.
+    /// No metadata server responded, or no leader was found. The core retries later.
     #[error("the metadata servers can't be reached: {0}")]
     Unreachable(String),
-    /// The metadata is being recovered: a holder reports, and the core asks again later.
+    /// The metadata is being recovered. A holder reports its attachment, and the core retries later.
     #[error("{0}")]
     Recovering(String),
-    /// Meta does not know the client's key. A recovery may have lost it, so the core asks again unless it is revoked.
+    /// The metadata servers don't know the client's key. A recovery may have lost it, so the core retries unless the
+    /// key is revoked.
     #[error("{0}")]
     UnknownKey(String),
-    /// A newer generation than that of the question was granted.
+    /// A newer generation than the request's has been granted.
     #[error("generation {0} has taken the volume over")]
     Superseded(Generation),
-    /// The volume does not exist, or no more.
+    /// The volume does not exist, or has been deleted.
     #[error("refused by the metadata servers: {0}")]
     NotFound(String),
-    /// This client may not have it: the core does not ask again.
+    /// The request was permanently refused for this client. The core does not retry.
     #[error("refused by the metadata servers: {0}")]
     Refused(String),
-    /// The volume is encrypted, and this client can't get its key: the core does not ask again.
+    /// The volume is encrypted, and this client can't obtain its key. The core does not retry.
     #[error("{0}")]
     KeyUnavailable(String),
 }
 
-/// A volume as its holder sees it, for meta.
+/// The status of an attached volume, which its holder reports periodically to the metadata servers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AttachmentReport {
-    /// Which volume.
+    /// Id of the reported volume.
     pub id: VolumeId,
-    /// The grant.
+    /// Generation of the reporting client's attachment.
     pub generation: Generation,
-    /// Whether it is a repair worker's.
+    /// Whether the holder is a repair worker.
     pub is_repair_worker: bool,
-    /// Of a healthy volume: what stands for this report in the client's digest. Else 0.
+    /// For a healthy volume, the hash that represents this report in the client's digest; otherwise 0.
     pub mark: u64,
-    /// Of the descriptor that the holder has.
+    /// Revision of the volume descriptor that the holder has.
     pub revision: Revision,
-    /// How far the flattening of a clone is.
+    /// Progress of flattening a clone, in bytes.
     pub flattened_bytes: u64,
-    /// For each group, how much of its comparison is done, in percent.
+    /// For each group, the progress of comparing its replicas, in percent.
     pub compared_percents: Vec<u8>,
-    /// All of its groups.
+    /// The status of each of the volume's groups.
     pub groups: Vec<GroupStatus>,
 }
 
-/// A guest's oldest open operation, for meta.
+/// A report to the metadata servers about the oldest pending operation of a stalled guest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WaitReport {
-    /// Of which volume.
+    /// Id of the volume on which the operation waits.
     pub id: VolumeId,
-    /// Its age.
+    /// Time since the operation was submitted.
     pub waited: std::time::Duration,
-    /// What it waits for; `None` when the wait that was reported has ended.
+    /// The cause of the stall; `None` reports that a previously reported stall has ended.
     pub reason: Option<WaitReason>,
 }
 
-/// What a guest waits for.
+/// The reason why a guest's I/O is stalled.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum WaitReason {
-    /// The right to use the volume.
+    /// Waiting for the metadata servers to grant access to the volume.
     Attachment,
-    /// The key of an encrypted volume.
+    /// Waiting for the key of an encrypted volume.
     Key,
-    /// Too few replicas are within reach.
+    /// Too few replicas are reachable.
     Replicas,
-    /// The replicas are compared, or made equal.
+    /// The replicas are being compared or made equal.
     Comparison {
-        /// How much of it is done.
+        /// Progress of the replica comparison, in percent.
         percent: u8,
     },
-    /// A change of a group's members.
+    /// Waiting for the metadata servers to commit a change of a group's membership.
     Metadata,
-    /// Devices have refused a write, and the volume lets it wait.
+    /// Full devices have refused a write, and the volume is configured to wait for free space.
     Space,
-    /// Answers of devices that are within reach.
+    /// Waiting for responses from devices that are reachable.
     Devices,
-    /// A snapshot, or the origin of a clone.
+    /// Waiting for a read of a snapshot or of a clone's origin.
     Origin,
 }
 
-/// What meta says to the holder of a volume.
+/// The metadata servers' response to a holder's status report for one volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Advice {
-    /// Which volume.
+    /// Id of the volume that the response concerns.
     pub id: VolumeId,
-    /// A repair worker shall release it.
+    /// Whether a repair worker that holds the volume should release it.
     pub give_way: bool,
-    /// The volume's last grant.
+    /// The latest generation granted for the volume.
     pub generation: Generation,
-    /// Some group has a newer configuration than was reported.
+    /// Whether some group has a newer configuration than was reported, so that the holder should refetch them.
     pub look: bool,
-    /// The metadata is being recovered, or the recovery has not heard of this holder.
+    /// Whether the metadata is being recovered, or the recovery has no record of this holder.
     pub recovering: bool,
-    /// The revision of the volume's descriptor.
+    /// The current revision of the volume's descriptor.
     pub revision: Revision,
 }
 
-/// A device and where it is.
+/// The addresses and keys needed to connect to a device.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DeviceEntry {
-    /// Which device.
+    /// Id of the device.
     pub device: DeviceId,
-    /// `host:port` of the node that serves it, the likeliest first.
+    /// Addresses (`host:port`) of the node that serves the device, the most likely first.
     pub addresses: Vec<String>,
-    /// The keys of that node: two while its credential is rotated, none when it is revoked.
+    /// Key fingerprints of the device's node: two during a credential rotation, none if the credential is revoked.
     pub keys: Vec<Fingerprint>,
-    /// How other devices reach it. Without a card, copies from it go through the client.
+    /// The signed record with which other devices connect to this one. Without it, repair copies from this device pass
+    /// through the client.
     pub card: Option<Arc<DeviceCard>>,
 }
 
-/// What a volume is, as meta describes it.
+/// The properties of a volume, as provided by the metadata servers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VolumeDescription {
-    /// Its id.
+    /// Cluster-wide id of the volume.
     pub id: VolumeId,
-    /// Its name.
+    /// Name of the volume.
     pub name: String,
-    /// Its size: a multiple of a sector.
+    /// Size of the volume; a multiple of the sector size.
     pub size: ByteSize,
-    /// Which chunk is in which group.
+    /// The mapping of the volume's chunks to replication groups.
     pub layout: Layout,
-    /// Copies that each group should have.
+    /// Target number of replicas for each group.
     pub replicas: u8,
-    /// How many copies its groups need for what.
+    /// The quorum settings of the volume's groups.
     pub quorums: Quorums,
-    /// The layer that is written.
+    /// The layer that receives new writes.
     pub layer: Layer,
-    /// Whether it is a clone or a snapshot.
+    /// Whether this is a plain volume, a clone or a snapshot.
     pub kind: DiskKind,
-    /// How its block checksums are computed.
+    /// The algorithm for the volume's block checksums.
     pub checksum: ChecksumAlgorithm,
-    /// Whether it is encrypted, and with which key.
+    /// Whether the volume is encrypted, and with which key.
     pub encryption: Encryption,
-    /// Grows with each grant to a guest.
+    /// Counter that increases each time the volume is granted to a guest.
     pub turn: GuestTurn,
-    /// The guest that uses it, or may come back.
+    /// The guest that is using the volume or may still reconnect to it, if any.
     pub guest: Option<Box<Guest>>,
 }
 
-/// How far a volume's attachment is.
+/// The state of a volume's attachment (this client's right to write it).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AttachmentPhase {
-    /// No operation has asked for it yet, or all have only probed.
+    /// Not attached: there have been no operations yet, or only probes.
     Idle,
-    /// Meta has been asked.
+    /// The attachment has been requested from the metadata servers.
     Asking,
-    /// It was granted; each group says how far it is.
+    /// Attached with this generation. Each group reports its own readiness.
     Attached(Generation),
-    /// A newer attachment has taken over.
+    /// A newer attachment has taken the volume over.
     Fenced,
-    /// Meta refused it.
+    /// The metadata servers refused the attachment, for the given reason.
     Gone(String),
 }
 
-/// A volume as metrics and logs see it.
+/// The status of an open volume, for metrics and logs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VolumeStatus {
-    /// How far the attachment is.
+    /// The state of the volume's attachment.
     pub attachment: AttachmentPhase,
-    /// One per group, once attached.
+    /// The status of each group; empty until the volume is attached.
     pub groups: Vec<GroupStatus>,
-    /// Operations without a reply.
+    /// Number of operations submitted and not yet replied to.
     pub operations: usize,
-    /// Operations that wait for a permit.
+    /// Number of operations waiting for a permit, the volume's admission control.
     pub waiting: usize,
-    /// Bytes of permits taken.
+    /// Total size in bytes of the permits held by admitted operations.
     pub permit_bytes: u64,
 }

@@ -1,4 +1,4 @@
-//! What a volume asks of meta, how its phase changes, and how it is closed.
+//! The life cycle of a volume's attachment: requests to the metadata servers, phase transitions, and closing.
 
 use std::collections::VecDeque;
 
@@ -22,14 +22,14 @@ use crate::fencing::Gate;
 use crate::volume::api::VolumeError;
 
 impl ClientCore {
-    /// Changes the phase of a volume. Connections that only the former phase used are closed.
+    /// Moves a volume to `phase`, and closes the connections that only its previous phase used.
     pub(super) fn enter(&mut self, handle: VolumeHandle, phase: Phase) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let former = std::mem::replace(&mut volume.phase, phase);
         self.leave(handle, former);
     }
 
-    /// Closes the connections that only this phase of the volume used. The volume is in another one by now.
+    /// Closes the connections that only the phase `former` used. The volume must already be in its next phase.
     fn leave(&mut self, handle: VolumeHandle, former: Phase) {
         match former {
             Phase::Attached(attachment) => {
@@ -53,7 +53,7 @@ impl ClientCore {
         request
     }
 
-    /// Asks for the attachment: a new generation each time (rule 1). These operations wait for it.
+    /// Requests an attachment, which always gets a new generation (rule 1). The operations in `held` wait for it.
     pub(super) fn ask_attach(&mut self, handle: VolumeHandle, held: VecDeque<(OpToken, Operation)>) {
         let question = match self.volumes[&handle].is_repair {
             true => MetaCall::AttachForRepair,
@@ -104,7 +104,7 @@ impl ClientCore {
             }
             Asker::Coordinator => self.told_coordinator(handle, result),
             Asker::Probe => self.told_probe(handle, result),
-            // Whatever the answer is: the members are released, and the next grant does not depend on it.
+            // The result doesn't matter: the members are already released, and the next grant does not depend on it.
             Asker::Detach => self.closed(handle),
         }
     }
@@ -132,8 +132,8 @@ impl ClientCore {
                 self.refused(handle, why)
             }
             Err(MetaError::Superseded(seen)) => match (&asking.question, asking.former.clone()) {
-                // Meta refuses the report too, unless it had only forgotten the holder (rule 66). Each further recovery
-                // forgets it again.
+                // Report the former attachment. This is refused too, unless a recovery had merely lost the record of
+                // the holder (rule 66). Each further recovery loses it again.
                 (MetaCall::Renew, Some(former)) => {
                     (asking.question, asking.retry_at) = (MetaCall::Holding(former), self.now);
                 }
@@ -146,14 +146,14 @@ impl ClientCore {
         }
     }
 
-    /// The volume ends for this reason.
+    /// Fails the volume permanently, with `why` as the error message.
     pub(super) fn refused(&mut self, handle: VolumeHandle, why: String) {
         let error = VolumeError::Gone(why.clone());
         self.tell_gate(handle, |gate| gate.fail(&error));
         self.end_attachment(handle, Phase::Gone(why), &error);
     }
 
-    /// The attachment was granted. It begins with the operations that waited for it.
+    /// Sets up a newly granted attachment, and starts the operations in `held` that waited for it.
     pub(super) fn attached(
         &mut self,
         handle: VolumeHandle,
@@ -162,11 +162,12 @@ impl ClientCore {
     ) {
         let now = self.now;
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
-        // Meta knows of the size that this client has seen. So if the volume is smaller now, it was rolled back.
+        // The metadata servers know of the size that this client has seen, so a smaller size now means a rollback.
         if lineage.views.extent_bytes >= volume.layer.size() {
             volume.layer.shrink(described.size.0);
         }
-        // The target of a migration has opened the volume long before, and its guest may know of a growth.
+        // The target of a migration opened the volume long ago, and its guest may already know that the volume has
+        // grown.
         volume.layer.grow(described.size.0);
         volume.layer.attached();
         volume.layer.wait_when_full(lineage.waits_when_full);
@@ -185,7 +186,7 @@ impl ClientCore {
         let mut attachment = Box::new(Attachment::new(now, coordinator, capabilities));
         for device in &attachment.devices {
             let device = self.devices.entry(*device).or_insert_with(|| Device::new(*device, now));
-            // The volume waits for it: try to connect now.
+            // The volume needs this device, so skip the backoff.
             device.retry_at = device.retry_at.min(now);
             if device.is_up() {
                 for event in device.greetings() {
@@ -233,7 +234,7 @@ impl ClientCore {
                 let described = descriptor.map(|descriptor| Described { descriptor, size });
                 self.regranted(handle, generation, capability, described, &groups);
                 self.take_lineage(handle, generation, &groups, *lineage);
-                // New groups may bring new devices, and only known devices take an address.
+                // New groups may add devices. Register them first, because `take_addresses` ignores unknown devices.
                 self.more_devices(handle);
                 self.take_addresses(devices);
                 self.connect_due();
@@ -245,13 +246,13 @@ impl ClientCore {
             }
             Err(MetaError::Recovering(_)) => attachment.meta_recovers(now),
             Err(MetaError::Superseded(seen)) => self.notice(handle, Notice::Fenced { seen }),
-            // If no device has dropped its replica, the volume was not deleted: meta may have been restored from an old
-            // backup, and the volume is served on.
+            // If no device has dropped its replica, the volume was not deleted: the metadata may have been restored
+            // from an old backup, so keep serving the volume.
             Err(MetaError::NotFound(why)) if attachment.doubts.are_open() => self.refused(handle, why),
             Err(MetaError::Unreachable(_)) => attachment.refresh.is_wanted = true,
             other => {
                 if attachment.refresh.reported == Reported::Due {
-                    // Meta has refused the report. That must not keep the holder from asking for its groups.
+                    // The report was refused. That must not stop the holder from fetching its group configurations.
                     attachment.refresh.reported = Reported::At(now);
                 }
                 attachment.refresh.is_wanted |= attachment.doubts.are_open() || attachment.wants_renewal;
@@ -264,9 +265,9 @@ impl ClientCore {
         }
     }
 
-    /// Replaces the attachment by another one, as after a restart, if its coordinator wants that and meta has just
-    /// answered. If the guest does not wait for the next attachment, the change must cost the guest nothing: all replicas
-    /// have to be equal. DESIGN.md, "Write numbers".
+    /// Replaces the attachment with a new one, as after a restart, if its coordinator has requested that. Called just
+    /// after a successful metadata response. Unless the guest is already waiting for the new attachment, all replicas
+    /// must be equal, so that the switch does not stall the guest. See DESIGN.md, "Write numbers".
     fn renew(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let question = match volume.is_repair {
@@ -297,7 +298,7 @@ impl ClientCore {
         self.ask_attach_with(handle, question, VecDeque::new(), former);
     }
 
-    /// Ends the attachment, but not its operations: the volume's layer starts them once more in the next phase.
+    /// Ends the attachment but keeps its operations, which the volume layer restarts in the next phase.
     pub(super) fn leave_attachment(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         volume.layer.repeat();
@@ -306,7 +307,7 @@ impl ClientCore {
         self.enter(handle, Phase::Idle);
     }
 
-    /// The coordinator asks meta.
+    /// Forwards a request of the volume's coordinator to the metadata servers.
     pub(super) fn ask_for_coordinator(&mut self, handle: VolumeHandle, ask: MetaQuery) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let Some(coordinator) = volume.coordinator() else {
@@ -323,7 +324,7 @@ impl ClientCore {
         volume.attachment().expect("it has a coordinator").asked = Some(request);
     }
 
-    /// Meta has answered the coordinator, or could not be reached.
+    /// Passes the metadata servers' response, or their failure to respond, to the volume's coordinator.
     fn told_coordinator(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
         let now = self.now;
         let mut entries = Vec::new();
@@ -342,7 +343,8 @@ impl ClientCore {
             }
             Ok(MetaReply::Configured(outcomes)) => MetaTold::Changed(outcomes),
             Err(MetaError::Superseded(generation)) => MetaTold::Superseded(generation),
-            // The question may have been sent twice. That the second was refused does not say what became of the first.
+            // The request may have been sent twice, and a refusal of the second says nothing about the outcome of the
+            // first.
             Ok(_) | Err(_) => MetaTold::Unreachable,
         };
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
@@ -356,7 +358,7 @@ impl ClientCore {
         self.connect_due();
     }
 
-    /// The coordinator needs connections to more devices than before.
+    /// Updates the attachment's device list from its coordinator, and connects to the new devices.
     pub(super) fn more_devices(&mut self, handle: VolumeHandle) {
         let now = self.now;
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
@@ -394,7 +396,7 @@ impl ClientCore {
         }
     }
 
-    /// Does what is due for a volume.
+    /// Runs the expired timers of a volume.
     pub(super) fn volume_timeout(&mut self, handle: VolumeHandle) {
         let now = self.now;
         let limits = self.config.limits;
@@ -407,7 +409,8 @@ impl ClientCore {
         }
         self.touched.insert(handle);
         if volume.retry_at.take_if(|at| *at <= now).is_some() {
-            // The next guest waits for the writes of the last one, and may be about to make room.
+            // Abandon the parked writes of a departed guest: the next guest waits for them, and may be about to free
+            // space.
             let is_gone = |session: &_| self.gates.is_orphaned(volume.description.id, *session);
             let is_abandoned = |op| volume.closing.is_some() || volume.guest_writes.get(&op).is_some_and(is_gone);
             volume.layer.retry_parked(now, is_abandoned);
@@ -452,7 +455,7 @@ impl ClientCore {
         }
     }
 
-    /// The volume is to be closed in order.
+    /// Starts a graceful close of the volume.
     pub(super) fn close(&mut self, handle: VolumeHandle) {
         let Some(volume) = self.volumes.get_mut(&handle) else {
             return;
@@ -463,7 +466,7 @@ impl ClientCore {
                 step: ClosingStep::FinishOperations,
             });
             if matches!(volume.phase, Phase::Attached(_)) {
-                // Under a low limit the last operations would not end in time.
+                // Lift the rate limits, or the remaining operations might not finish in time.
                 volume.layer.limit(self.now, Default::default());
             }
             self.tell_gate(handle, Gate::detached);
@@ -471,11 +474,10 @@ impl ClientCore {
         }
     }
 
-    /// Takes the next step of closing a volume, if it is to be closed and the step can be taken.
+    /// Advances the closing of a volume by one step, if it is being closed and the step is possible.
     ///
-    /// Only an attached volume finishes its operations. Without an attachment they end with an error: whoever asked for
-    /// them has gone, and may be at work elsewhere. An attachment granted now would take the volume from there, for the
-    /// sake of an old write.
+    /// Only an attached volume finishes its operations. Without an attachment they fail: their guest has left and may
+    /// now be running elsewhere. Attaching now would take the volume from it for the sake of a stale write.
     pub(super) fn check_close(&mut self, handle: VolumeHandle) {
         let now = self.now;
         let Some(volume) = self.volumes.get_mut(&handle) else {
@@ -501,7 +503,8 @@ impl ClientCore {
                 attachment.coordinator.handle(now, replication::Event::Release);
                 while self.step(handle) {}
             }
-            // Meta may grant it. Then the volume would count as held, and nobody would look after it for a while.
+            // The attachment may still be granted. Wait and release it, or the volume would count as held and go
+            // unrepaired for a while.
             Phase::Asking(asking) if asking.request.is_some() => {
                 closing.by = closing.by.min(now + GRANT_TIMEOUT);
                 asking.held.clear();
@@ -515,7 +518,7 @@ impl ClientCore {
         }
     }
 
-    /// The members are released: tell meta.
+    /// Notifies the metadata servers that the coordinator has released the volume on its devices.
     pub(super) fn released(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let Some(attachment) = volume.attachment() else {
@@ -529,7 +532,8 @@ impl ClientCore {
         self.detach(handle, generation, equal_at, told);
     }
 
-    /// Tells meta that a grant is over. `equal_at` is the revision of the descriptor, if the copies are equal.
+    /// Notifies the metadata servers that the attachment `generation` has ended. `equal_at` is the descriptor's
+    /// revision if all replicas are equal, and `None` otherwise.
     fn detach(
         &mut self,
         handle: VolumeHandle,
@@ -549,7 +553,7 @@ impl ClientCore {
         self.enter(handle, Phase::Detaching { request });
     }
 
-    /// The volume is closed; whatever has no reply yet gets one.
+    /// Finishes closing a volume: fails all remaining operations and removes its state.
     fn closed(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let former = std::mem::replace(&mut volume.phase, Phase::Idle);

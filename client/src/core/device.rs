@@ -1,4 +1,5 @@
-//! One device: its connection, which all volumes of the client share, and the requests on their way there.
+//! The client's state for one device: the connection that all volumes share, and the requests queued or in flight on
+//! it.
 
 use std::collections::VecDeque;
 
@@ -14,54 +15,55 @@ use super::api::{ConnId, DeviceEntry, VolumeHandle};
 use super::backoff::Backoff;
 use super::limits::CoreLimits;
 
-/// How far the connection is.
+/// The state of the connection to a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Link {
-    /// None; the next attempt is at `Device::retry_at`.
+    /// Not connected. The next attempt is at `Device::retry_at`.
     Down,
-    /// It is being opened, or waits for the device's hello.
+    /// The connection is being opened, or awaits the device's `Hello`. The attempt times out at `until`.
     Connecting { conn: ConnId, until: Time },
-    /// Both hellos were exchanged.
+    /// Connected, and the `Hello` handshake is complete.
     Up { conn: ConnId },
 }
 
-/// A request without an answer.
+/// A request that was sent to a device and awaits its response.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InFlight {
-    /// The volume and the request id of its coordinator; `None` for a ping.
+    /// The volume and coordinator request id that receive the response; `None` for a ping or if the attachment has
+    /// ended.
     pub(super) asker: Option<(VolumeHandle, RequestId)>,
     bytes: u64,
     pub(super) sent: Time,
 }
 
-/// A device that some volume uses.
+/// Connection and flow-control state of a device that at least one attached volume uses.
 pub(super) struct Device {
     pub(super) id: DeviceId,
-    /// What meta has said of it.
+    /// The device's addresses and keys, from the metadata servers.
     pub(super) entry: DeviceEntry,
-    /// The client's key on the last connection.
+    /// Fingerprint of the client key used on the most recent connection.
     pub(super) key: Option<Fingerprint>,
     pub(super) link: Link,
-    /// When to connect next, while the link is down.
+    /// Time of the next connection attempt, while the link is down.
     pub(super) retry_at: Time,
     pub(super) backoff: Backoff,
-    /// When meta may be asked again where the device is, and the pause after that.
+    /// Earliest time at which the device's address may be looked up again; `locating` is the backoff for these lookups.
     pub(super) locate_at: Time,
     pub(super) locating: Backoff,
-    /// What its last hello said.
+    /// The device's count of durable commits, from its last `Hello`.
     pub(super) commit: CommitSeq,
     pub(super) recovered: CommitSeq,
     features: u64,
     limits: PeerLimits,
     in_flight: Map<Correlation, InFlight>,
     bytes_in_flight: u64,
-    /// Requests that wait until the device's limits allow them. Coordinators bound their number.
+    /// Requests held back by the device's flow-control limits. The coordinators bound their number.
     queue: VecDeque<(Option<(VolumeHandle, RequestId)>, Envelope)>,
-    /// Since when requests are unanswered and nothing has arrived.
+    /// Start of the current period in which requests are in flight and no response has arrived.
     waiting_since: Option<Time>,
-    /// Whether a ping was due already during this silence.
+    /// Whether a ping has already been due since the last response.
     pinged: bool,
-    /// The last reason that was logged for a lost connection.
+    /// The last logged reason for a lost connection, kept to avoid duplicate log lines.
     pub(super) told: Option<String>,
 }
 
@@ -103,7 +105,7 @@ impl Device {
         matches!(self.link, Link::Up { .. })
     }
 
-    /// Checks the device's hello against ours. An error says in words for a log what is wrong.
+    /// Validates the device's `Hello` against ours, and marks the link as up. The error is a message for the log.
     pub(super) fn greet(&mut self, conn: ConnId, ours: &Hello, theirs: &Hello) -> Result<(), String> {
         if theirs.cluster != ours.cluster {
             return Err(format!(
@@ -139,7 +141,7 @@ impl Device {
         Ok(())
     }
 
-    /// What coordinators are told once the device is connected.
+    /// Returns the events that notify a coordinator that this device is connected.
     pub(super) fn greetings(&self) -> [replication::Event; 2] {
         let connected = replication::Event::Connected {
             device: self.id,
@@ -149,7 +151,8 @@ impl Device {
         [connected, self.located()]
     }
 
-    /// Tells coordinators where other devices reach this one, and whether it can read from them.
+    /// Returns the event that gives coordinators this device's contact card, and whether it can fetch data directly
+    /// from other devices.
     pub(super) fn located(&self) -> replication::Event {
         replication::Event::Located {
             device: self.id,
@@ -158,8 +161,8 @@ impl Device {
         }
     }
 
-    /// The attachment of a volume is over. Its waiting requests are dropped, and answers to the others are ignored: the
-    /// next attachment numbers its requests from the start, and would take the answers for its own.
+    /// Drops the queued requests of `volume`, whose attachment has ended, and ignores responses to those in flight. The
+    /// next attachment restarts its request ids, and would mistake these responses for its own.
     pub(super) fn forget(&mut self, volume: VolumeHandle) {
         self.queue
             .retain(|(asker, _)| asker.is_none_or(|(other, _)| other != volume));
@@ -168,7 +171,7 @@ impl Device {
         }
     }
 
-    /// Forgets everything about the connection.
+    /// Discards all state of the connection, and schedules the next attempt for `retry_at`.
     pub(super) fn reset(&mut self, retry_at: Time) {
         self.link = Link::Down;
         self.retry_at = retry_at;
@@ -179,7 +182,8 @@ impl Device {
         self.pinged = false;
     }
 
-    /// Takes a request. If it may be sent at once, returns the connection to send it on. Otherwise it waits here.
+    /// Applies flow control to a request. Returns the connection if the request may be sent now; otherwise queues it,
+    /// or drops it if the link is not up.
     pub(super) fn admit(
         &mut self,
         now: Time,
@@ -195,7 +199,7 @@ impl Device {
         None
     }
 
-    /// The next request that may be sent now.
+    /// Dequeues the next request, if flow control now allows sending it.
     pub(super) fn next_queued(&mut self, now: Time) -> Option<Envelope> {
         let (_, envelope) = self.queue.front()?;
         if !self.has_room(data_bytes(&envelope.message)) {
@@ -226,7 +230,7 @@ impl Device {
         self.waiting_since.get_or_insert(now);
     }
 
-    /// An answer came. `None` if no request has this number.
+    /// Records a response and returns its request; `None` if no request in flight has the id `correlation`.
     pub(super) fn answered(&mut self, now: Time, correlation: Correlation) -> Option<InFlight> {
         let request = self.in_flight.remove(&correlation)?;
         self.bytes_in_flight -= request.bytes;
@@ -235,7 +239,8 @@ impl Device {
         Some(request)
     }
 
-    /// When to send a ping, or to give the connection up.
+    /// Returns the time at which to ping the device or, after a ping, to drop the connection. `None` if no request is
+    /// in flight.
     pub(super) fn silence_timeout(&self, limits: &CoreLimits) -> Option<Time> {
         let since = self.waiting_since?;
         let span = if self.pinged {
@@ -246,13 +251,13 @@ impl Device {
         Some(since + span)
     }
 
-    /// Whether the device has been silent for too long.
+    /// Returns whether the device has sent no response for `silence_timeout` while requests were in flight.
     pub(super) fn is_silent(&self, now: Time, limits: &CoreLimits) -> bool {
         self.waiting_since
             .is_some_and(|since| since + limits.silence_timeout <= now)
     }
 
-    /// A ping, if one is due.
+    /// Returns a ping to send, if one is due.
     pub(super) fn ping(
         &mut self,
         now: Time,
@@ -268,7 +273,7 @@ impl Device {
         }
         self.pinged = true;
         if self.in_flight.len() >= self.limits.requests_in_flight as usize {
-            // There is no room for a ping. It is not needed: other requests wait for an answer.
+            // Flow control leaves no slot for a ping. None is needed, because other requests await a response.
             return None;
         }
         let envelope = Envelope::new(correlation, Message::Ping(Default::default()));
@@ -276,13 +281,13 @@ impl Device {
         Some((conn, envelope))
     }
 
-    /// How many requests are unanswered, and how many wait.
+    /// Returns the number of requests in flight and the number of queued requests.
     pub(super) fn load(&self) -> (usize, usize) {
         (self.in_flight.len(), self.queue.len())
     }
 }
 
-/// Bytes of data that a message carries.
+/// Returns the size of a message's data payload, in bytes.
 fn data_bytes(message: &Message) -> u64 {
     match message {
         Message::Write(write) => match &write.data {
@@ -294,7 +299,7 @@ fn data_bytes(message: &Message) -> u64 {
     }
 }
 
-/// A message of a class.
+/// Wraps `message` in an envelope with the traffic class `class`.
 pub(super) fn envelope(correlation: Correlation, class: Class, message: Message) -> Envelope {
     Envelope {
         class,

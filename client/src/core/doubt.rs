@@ -1,10 +1,10 @@
-//! Holds back answers of devices that have lost the replica of a group that still counts on them.
+//! Holds back the responses of a device that has lost a replica, until the metadata servers confirm that the volume
+//! still exists.
 //!
-//! A device drops a replica when meta says so: the volume was deleted, or its group does not need the replica. A
-//! coordinator is not told. If answers were not held back: 1. The volume is deleted, and all devices drop their
-//! replicas. 2. The coordinator makes the devices members again. Their replicas are empty, and therefore equal. 3.
-//! Guests read zeroes, and writes are acknowledged that are dropped again. So an answer waits until meta has said that
-//! the volume still exists.
+//! A device drops a replica when the metadata servers order it: the volume was deleted, or its group no longer needs
+//! the replica. The coordinator is not notified. If responses were not held back: (1) The volume is deleted, and all
+//! devices drop their replicas. (2) The coordinator makes the devices members again. Their replicas are empty, and
+//! therefore equal. (3) Guests read zeroes, and writes are acknowledged and then dropped again.
 
 use std::collections::BTreeSet;
 
@@ -12,42 +12,43 @@ use cairn_proto::ids::{DeviceId, GroupIndex};
 use cairn_proto::message::{FailureKind, Joined, Message};
 use cairn_proto::replication::Event;
 
-/// The answers that are held back for one volume. To its coordinator the devices look silent, so there are no more than
-/// requests that it has sent.
+/// Device responses that are held back until the volume's existence is confirmed. The coordinator sees these devices as
+/// unresponsive, so the buffer is bounded by its requests in flight.
 #[derive(Default)]
 pub(super) struct Doubts {
     devices: BTreeSet<DeviceId>,
     answers: Vec<(DeviceId, Event)>,
-    /// Replicas that devices have joined with since the attachment began.
+    /// Replicas for which a `Joined` response has arrived during this attachment.
     seen: BTreeSet<(DeviceId, GroupIndex)>,
-    /// Replicas that were made again, of which the coordinator has not heard because the connection ended first. The
-    /// device says so only once.
+    /// Replicas that a device has recreated, but whose `Joined` response was discarded because the connection ended
+    /// first. The device reports a recreation only once.
     remade: BTreeSet<(DeviceId, GroupIndex)>,
 }
 
-/// What becomes of an answer.
+/// The decision whether to deliver a device's response or to hold it back.
 pub(super) enum Verdict {
-    /// The coordinator may have it.
+    /// The response may be passed to the coordinator.
     Believed(Event),
-    /// It is held back, and meta must be asked whether the volume exists.
+    /// The response is held back, and the metadata servers must be asked whether the volume exists.
     Doubted,
-    /// It is held back, like earlier answers of the device.
+    /// The response is held back behind earlier responses from this device.
     Held,
 }
 
 impl Doubts {
-    /// Whether answers wait for meta's word that the volume exists.
+    /// Returns whether any device's responses are held back until the volume's existence is confirmed.
     pub(super) fn are_open(&self) -> bool {
         !self.devices.is_empty()
     }
 
-    /// Whether it is the answer to a read or write, and no device is doubted. It need not be weighed then.
+    /// Returns whether `answer` can skip `weigh`: it is a read or write response, and no device's responses are being
+    /// held back.
     pub(super) fn is_harmless(&self, answer: &Event) -> bool {
         let is_io = |message: &Message| matches!(message, Message::Durable(_) | Message::ReadAnswer(_));
         !self.are_open() && matches!(answer, Event::Answer { message, .. } if is_io(message))
     }
 
-    /// Decides about an answer. Answers of one device must come in order.
+    /// Decides whether to deliver or hold back a response. The responses of one device must be passed in order.
     pub(super) fn weigh(&mut self, device: DeviceId, mut answer: Event) -> Verdict {
         if let Event::Answer {
             message: Message::Joined(joined),
@@ -66,14 +67,14 @@ impl Doubts {
         verdict
     }
 
-    /// Whether an answer shows that a replica is gone: the device says so, or it had to make the replica again.
+    /// Returns whether `answer` shows that the device has lost a replica: it reports none, or it had to recreate one.
     fn has_lost(&mut self, device: DeviceId, answer: &Event) -> bool {
         match answer {
             Event::Answer {
                 message: Message::Failed(failed),
                 ..
             } if failed.kind == FailureKind::NoReplica => {
-                // It is expected from now on that the device makes its replicas again.
+                // From now on the device is expected to recreate its replicas.
                 self.seen.retain(|(other, _)| *other != device);
                 true
             }
@@ -85,7 +86,7 @@ impl Doubts {
         }
     }
 
-    /// The connection to a device is over. Its answers are not needed any more.
+    /// Discards the held responses of `device`, whose connection has ended.
     pub(super) fn disconnected(&mut self, device: DeviceId) {
         for (_, answer) in self.answers.extract_if(.., |(from, _)| *from == device) {
             if let Event::Answer {
@@ -100,7 +101,7 @@ impl Doubts {
         }
     }
 
-    /// Meta has said that the volume exists. Returns the answers that were held back, in order.
+    /// Returns the held responses in order, once the metadata servers have confirmed that the volume exists.
     pub(super) fn resolve(&mut self) -> impl Iterator<Item = Event> + use<> {
         self.devices.clear();
         std::mem::take(&mut self.answers).into_iter().map(|(_, answer)| answer)

@@ -1,4 +1,5 @@
-//! Connects the [gates](crate::fencing) of volumes with their attachments.
+//! Connects each volume's [gate](crate::fencing), which decides which guest may use the volume, to the volume's
+//! attachment.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,29 +18,33 @@ use crate::volume::api::{OpId, VolumeError, VolumeOp};
 
 type Request = (VolumeHandle, OpId, VolumeOp);
 
-/// The gates of all volumes. A gate outlives its open volume until meta has heard the last goodbye.
+/// The gates (guest access control) of all volumes. A gate outlives its open volume until the metadata servers have
+/// received the last guest's shutdown notice.
 #[derive(Default)]
 pub(super) struct Gates {
     by_id: BTreeMap<VolumeId, Entry>,
-    /// Gates that may have something to do.
+    /// Gates that may have pending work and must be polled.
     touched: BTreeSet<VolumeId>,
     pub(super) timers: Timers<VolumeId>,
-    /// Above the claims of all gates that were dropped.
+    /// First claim number for a new gate; higher than all claim numbers of dropped gates.
     next_claim: ClaimNumber,
 }
 
 struct Entry {
     gate: Gate<Request>,
-    /// The open volume that guests use.
+    /// Handle of the open volume that this gate's guests use.
     handle: Option<VolumeHandle>,
-    /// Closed volumes that are not reported yet, so that a process does not end before its goodbye is sent.
+    /// Closed volumes whose `Action::Closed` is deferred, so that the process does not exit before the guest's shutdown
+    /// notice is sent.
     closed: Vec<VolumeHandle>,
-    /// A ruling that waits until this attached volume has a descriptor with its names.
+    /// The response to a guest's claim, held back until this attached volume has a descriptor that records the new
+    /// guest names.
     undescribed: Option<(VolumeHandle, Ruling)>,
 }
 
 impl Gates {
-    /// The volumes with operations that wait at their gates, and since when.
+    /// Iterates over the volumes that have operations waiting at their gates, each with the time at which the wait
+    /// began.
     pub(super) fn waiting(&self) -> impl Iterator<Item = (VolumeId, Time)> {
         let gates = self.by_id.iter();
         gates.filter_map(|(id, entry)| Some((*id, entry.gate.waits_since()?)))
@@ -49,7 +54,7 @@ impl Gates {
         self.by_id[&id].gate.is_orphaned(session)
     }
 
-    /// See [`Gate::device_turn`].
+    /// Returns [`Gate::device_turn`] of the volume's gate, if its guests use `handle`.
     pub(super) fn device_turn(&self, id: VolumeId, handle: VolumeHandle) -> Option<GuestTurn> {
         self.by_id
             .get(&id)
@@ -58,7 +63,7 @@ impl Gates {
             .device_turn()
     }
 
-    /// A guest's write has ended.
+    /// Notifies the volume's gate that a write of `session` has completed.
     pub(super) fn written(&mut self, id: VolumeId, session: SessionId) {
         let entry = self.by_id.get_mut(&id).expect("a gate outlives its writes");
         if entry.gate.written(session) {
@@ -68,7 +73,7 @@ impl Gates {
 }
 
 impl ClientCore {
-    /// See [`Gate::carried`].
+    /// Returns [`Gate::carried`] for `session`: the state needed to hand it over to a new process of the export.
     pub(crate) fn carried(&self, id: VolumeId, session: SessionId) -> Option<Carried> {
         self.gates.by_id[&id].gate.carried(session)
     }
@@ -89,14 +94,14 @@ impl ClientCore {
             closed: Vec::new(),
             undescribed: None,
         });
-        // The descriptor has the names, and comes first (rule 63). *Why:* 1. B takes the disk from A, and writes. 2. The
-        // metadata is lost. 3. The devices still name A, so A gets the disk back.
+        // The descriptor records the guests' names, so it must be stored first (rule 63). Otherwise: (1) B takes the
+        // disk from A, and writes. (2) The metadata is lost. (3) The devices still name A, so A gets the disk back.
         if let GuestEvent::Ruled(Ok(ruling)) = &event
             && matches!(ruling.verdict, Verdict::Granted | Verdict::Beside)
             && let Some(handle) = entry.handle.filter(|_| ruling.held.is_some())
             && let Some(attachment) = self.volumes.get_mut(&handle).and_then(|volume| volume.attachment())
         {
-            // An open question may have reached meta before the claim.
+            // A refresh in flight may have been processed before the claim, so issue a new one.
             let refresh = &mut attachment.refresh;
             (refresh.request, refresh.is_wanted, refresh.asked_at) = (None, true, None);
             entry.undescribed = Some((handle, ruling.clone()));
@@ -127,9 +132,10 @@ impl ClientCore {
         }
     }
 
-    /// Replaces the fenced attachment of a block device, if meta has not just refused that. *Why:* 1. A host is cut
-    /// off for two minutes. 2. A repair worker displaces it. 3. The host returns. Its open writes would fail, and its
-    /// file system would turn read-only, although no other guest has had the disk.
+    /// Re-attaches a block device's volume after it was fenced, unless the metadata servers have just refused that.
+    /// Returns whether it did. *Why:* (1) A host is cut off for two minutes. (2) A repair worker displaces it. (3) The
+    /// host returns. Its pending writes would fail and its file system would turn read-only, although no other guest
+    /// has had the disk.
     pub(super) fn attach_again_for_device(&mut self, handle: VolumeHandle) -> bool {
         let volume = &self.volumes[&handle];
         let is_refused = matches!(&volume.phase, Phase::Asking(asking) if asking.question.turn().is_some());
@@ -144,7 +150,8 @@ impl ClientCore {
         true
     }
 
-    /// Passes on the ruling that waits for this volume's descriptor. Without the descriptor the gate claims again.
+    /// Delivers to the gate the claim response that was waiting for this volume's descriptor. If `is_described` is
+    /// false, the gate gets an error and retries the claim.
     pub(super) fn release_ruling(&mut self, handle: VolumeHandle, is_described: bool) {
         let id = self.volumes[&handle].description.id;
         if let Some(entry) = self.gates.by_id.get_mut(&id)
@@ -159,7 +166,7 @@ impl ClientCore {
         }
     }
 
-    /// Takes a guest's operation.
+    /// Passes a guest's operation through the volume's gate, which starts, queues or rejects it.
     pub(super) fn request(&mut self, session: SessionId, (handle, op, request): Request, is_probe: bool) {
         let volume = self
             .volumes
@@ -167,10 +174,10 @@ impl ClientCore {
             .filter(|volume| volume.description.kind.snapshot().is_none());
         let Some(volume) = volume.filter(|volume| volume.closing.is_none() && !matches!(volume.phase, Phase::Gone(_)))
         else {
-            // It ends with the volume's error, or reads a snapshot, which has no gate.
+            // The operation either fails with the volume's error, or reads a snapshot, which has no gate.
             return self.submit(handle, op, request, is_probe);
         };
-        // An operation that is invalid or empty must not take the disk.
+        // An invalid or empty operation must not take the disk from another guest.
         let need = match volume.layer.has_work(&request) {
             true => Need::of(&request, is_probe),
             false => Need::Nothing,
@@ -199,7 +206,7 @@ impl ClientCore {
         self.submit(handle, op, request, need == Need::Nothing);
     }
 
-    /// Tells the gate something, if guests use this volume. Returns whether they do.
+    /// Calls `tell` on the volume's gate, if guests use this open volume. Returns whether they do.
     pub(super) fn tell_gate(&mut self, handle: VolumeHandle, tell: impl FnOnce(&mut Gate<Request>)) -> bool {
         let id = self.volumes[&handle].description.id;
         let Some(entry) = self
@@ -215,7 +222,7 @@ impl ClientCore {
         true
     }
 
-    /// Reports a closed volume, once the claim in flight has ended.
+    /// Emits `Action::Closed` for a volume, deferring it while its gate has a claim in flight.
     pub(super) fn report_closed(&mut self, id: VolumeId, volume: VolumeHandle) {
         match self.gates.by_id.get_mut(&id).filter(|entry| entry.gate.is_asking()) {
             Some(entry) => entry.closed.push(volume),
@@ -231,7 +238,7 @@ impl ClientCore {
         }
     }
 
-    /// Does what the touched gates want.
+    /// Executes the pending effects of all touched gates.
     #[inline]
     pub(super) fn run_gates(&mut self) {
         // This is called often, and the set is nearly always empty.
@@ -303,7 +310,7 @@ impl ClientCore {
         }
     }
 
-    /// Another client holds the volume. Running operations fail, and the volume stays open for the next guest.
+    /// Handles a takeover by another client: operations in flight fail, but the volume stays open for the next guest.
     pub(super) fn start_over(&mut self, handle: VolumeHandle) {
         self.end_attachment(handle, Phase::Idle, &VolumeError::Fenced);
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");

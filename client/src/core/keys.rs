@@ -1,10 +1,11 @@
-//! Keeps capabilities and connections current when a volume grows, or the client's key changes (rules 50 and 53).
+//! Keeps capabilities and connections current when a volume grows or the client's key is rotated (rules 50 and 53).
 //!
 //! All volumes share the connection to a device, and a connection has one key. So a rotation has three steps:
-//! 1. Every attachment asks meta for a capability that names the new key. It keeps the old one too.
-//! 2. A connection is replaced when all its attachments have the new capability. Until then it uses the old key, also
-//!    when it is made again. So a rotation stops no I/O while meta is away.
-//! 3. The next connection follows when the device has caught up.
+//!
+//! 1. Every attachment requests a capability for the new key from the metadata servers, and also keeps the old one.
+//! 2. A connection is replaced when all attachments that use it have the new capability. Until then it uses the old
+//!    key, even after a reconnect. So a rotation stops no I/O while the metadata servers are unreachable.
+//! 3. The next connection is replaced when the previous device has caught up.
 
 use std::collections::VecDeque;
 
@@ -21,16 +22,17 @@ use super::api::{Described, GroupConfig, MemberRole, Notice, VolumeHandle};
 use super::limits::{OWN_KEYS_MAX, ROTATION_TICK, ROTATION_TIMEOUT};
 use super::phase::{Attachment, Phase};
 
-/// The capabilities of an attachment.
+/// The capabilities (signed access tokens for devices) of an attachment, and the writes that wait for a larger one.
 pub(super) struct Capabilities {
-    /// One for each key, the newest first. Never empty.
+    /// One capability per client key, newest first. Never empty.
     by_key: VecDeque<Capability>,
-    /// The volume's size in the descriptor, and as guests see it.
+    /// The volume size recorded in the descriptor. May lag behind `size`, the size that guests see.
     pub(super) described: ByteSize,
     size: ByteSize,
-    /// Writes beyond the newest one or the descriptor. The permits of the volume's layer bound their number.
+    /// Writes beyond the size covered by the newest capability or the descriptor. The volume layer's permits bound
+    /// their number.
     waiting: Vec<(OpToken, Operation)>,
-    /// Whether the newest one is from the root that retires.
+    /// Whether the newest capability was signed by the root key that is being retired.
     has_old_root: bool,
 }
 
@@ -45,7 +47,7 @@ impl Capabilities {
         }
     }
 
-    /// Whether a write must wait for a larger capability (rule 50) or descriptor (rule 63).
+    /// Returns whether a write to `range` must wait for a larger capability (rule 50) or descriptor (rule 63).
     fn is_beyond(&self, range: BlockRange) -> bool {
         let end = || (range.volume_block(0) + u64::from(range.count())) * BLOCK_BYTES as u64;
         range.chunk().0 >= self.newest().chunks || (self.size > self.described && end() > self.described.0)
@@ -55,24 +57,25 @@ impl Capabilities {
         &self.by_key[0]
     }
 
-    /// The one to show on a connection with this key.
+    /// Returns the capability to present on a connection authenticated with `key`.
     pub(super) fn of(&self, key: Option<Fingerprint>) -> Option<Capability> {
         self.by_key.iter().find(|known| Some(known.key) == key).copied()
     }
 }
 
-/// How far the client is with the change of its key.
+/// The progress of a rotation of the client's key.
 #[derive(Default)]
 pub(super) struct Rotation {
-    /// The newest key. `None` while the client has its first one.
+    /// Fingerprint of the client's newest key; `None` until the first rotation.
     key: Option<Fingerprint>,
-    /// The root that retires, or has retired last.
+    /// The root key that is being retired, or was retired most recently.
     old_root: Option<Roots>,
-    /// Whether the cluster refuses the newest key for good.
+    /// Whether the cluster permanently refuses the client's newest key.
     pub(super) is_revoked: bool,
-    /// When to take the next step. `None` when everything uses the newest key.
+    /// Time of the next rotation step; `None` once all connections and attachments use the newest key.
     pub(super) tick_at: Option<Time>,
-    /// The device whose connection was replaced last, and until when the next one waits for it.
+    /// The device whose connection was replaced last, and the deadline for it to catch up before the next connection is
+    /// replaced.
     replaced: Option<(DeviceId, Time)>,
 }
 
@@ -83,10 +86,11 @@ impl Rotation {
 }
 
 impl Attachment {
-    /// Gives an operation to the coordinator. A write that devices would refuse waits for a larger capability.
+    /// Submits an operation to the coordinator. A write that devices would refuse is queued until a larger capability
+    /// arrives.
     pub(super) fn submit(&mut self, now: Time, op: OpToken, operation: Operation) {
         let is_beyond = self.capabilities.is_beyond(operation.range());
-        // The question whether blocks are blank is the first step of a write.
+        // A check whether blocks are blank is the first step of a write, so it waits too.
         if is_beyond && (!operation.is_read() || matches!(operation, Operation::Blank { .. })) {
             return self.capabilities.waiting.push((op, operation));
         }
@@ -96,7 +100,7 @@ impl Attachment {
 
     fn take_capability(&mut self, now: Time, capability: Capability) {
         if capability.incarnation != self.capabilities.newest().incarnation {
-            // A recovery has changed all configurations.
+            // A metadata recovery has changed all group configurations.
             self.coordinator.handle(now, replication::Event::Look);
         }
         let by_key = &mut self.capabilities.by_key;
@@ -126,20 +130,20 @@ impl Attachment {
 }
 
 impl ClientCore {
-    /// The client has a new key.
+    /// Starts the rotation to the client's new key `key`.
     pub(super) fn rotated(&mut self, key: Fingerprint) {
         (self.rotation.key, self.rotation.tick_at) = (Some(key), Some(self.now));
         self.rotation.is_revoked = false;
         self.renew_capabilities();
     }
 
-    /// Asks for all that this root has signed anew. Connections stay.
+    /// Requests replacements for all capabilities that `root` has signed. Connections are kept.
     pub(super) fn root_retires(&mut self, root: PublicKey) {
         self.rotation.old_root = Some(root.into());
         self.renew_capabilities();
     }
 
-    /// Whether an attachment still has a capability of the root that retires.
+    /// Returns whether any attachment still uses a capability signed by the root key that is being retired.
     pub fn needs_old_root(&self) -> bool {
         self.attachments().any(|it| it.capabilities.has_old_root)
     }
@@ -151,7 +155,7 @@ impl ClientCore {
         }
     }
 
-    /// The cluster refuses the client's key. No operation can succeed any more, so none waits.
+    /// Fails all volumes because the cluster refuses the client's key, so that no operation waits in vain.
     pub(super) fn revoked(&mut self, why: &str) {
         self.rotation.is_revoked = true;
         for handle in self.volumes.keys().copied().collect::<Vec<_>>() {
@@ -161,7 +165,8 @@ impl ClientCore {
         }
     }
 
-    /// Asks meta for a new capability if the volume's is too small, or has an old key or root. Returns whether so.
+    /// Requests a new capability if the volume's current one covers too few chunks, or has an old key or root. Returns
+    /// whether one is needed.
     pub(super) fn want_capability(&mut self, handle: VolumeHandle) -> bool {
         let Some(volume) = self.volumes.get_mut(&handle) else {
             return false;
@@ -190,7 +195,8 @@ impl ClientCore {
         is_wanted
     }
 
-    /// Meta has named the volume's last generation. It adds a capability and a descriptor if this client is the holder.
+    /// Handles the grant-related part of a refresh response. `seen` is the volume's latest generation; `capability` and
+    /// `described` are present only if this client is the holder.
     pub(super) fn regranted(
         &mut self,
         handle: VolumeHandle,
@@ -211,14 +217,15 @@ impl ClientCore {
         if let Some(described) = described.filter(|_| capability.is_some()) {
             attachment.take_descriptor(self.now, described, groups);
         }
-        // The recovered servers know another holder. Its generation may be lower, so no device would ever say so.
+        // The recovered servers have another holder on record. Its generation may be lower, so no device would ever
+        // fence this client.
         if capability.is_none() && attachment.capabilities.newest().incarnation < incarnation {
             return self.notice(handle, Notice::Fenced { seen });
         }
         if !self.want_capability(handle) || capability.is_some() {
             return;
         }
-        // No capability will come. The attachment would wait for ever, and keep its connections on the old key.
+        // No capability will come, so the attachment would wait forever and keep its connections on the old key.
         if seen > ours {
             self.notice(handle, Notice::Fenced { seen });
         } else {
@@ -237,13 +244,14 @@ impl ClientCore {
         self.attachments().filter(move |user| user.devices.contains(&device))
     }
 
-    /// The key for a new connection to a device: an old one while some attachment has no newer capability.
+    /// Returns the key for a new connection to `device`: an old key as long as some attachment that uses the device has
+    /// no newer capability.
     pub(super) fn key_for(&self, device: DeviceId) -> Option<Fingerprint> {
         let keys = self.users(device).map(|user| user.capabilities.newest().key);
         keys.max_by_key(|key| self.rotation.is_old(*key))
     }
 
-    /// Takes the next step of a rotation, if one is due.
+    /// Takes the next step of a key rotation, if one is due.
     pub(super) fn rotate_due(&mut self) {
         let now = self.now;
         if self.rotation.tick_at.is_none_or(|at| at > now) {

@@ -1,4 +1,4 @@
-//! Bounds of the client's core.
+//! Timeouts, intervals and resource limits of the client core.
 
 use std::time::Duration;
 
@@ -7,52 +7,54 @@ use cairn_proto::replication::ReplicationLimits;
 use super::pace::PaceLimits;
 use crate::volume::limits::VolumeLimits;
 
-/// So many answers for a volume are all timed in each report of its load.
+/// Number of device responses per volume and load report that are all timed, before sampling begins.
 pub const TRIPS_EXACT: u64 = 512;
-/// Of the later ones, one in so many is. It is prime, so that it falls into step with few patterns.
+/// Sampling rate after the first `TRIPS_EXACT` responses: one in this many is timed. A prime, so that it rarely aligns
+/// with a periodic I/O pattern.
 pub const TRIPS_THINNING: u64 = 13;
 
-/// Bounds of the client's core. They can be set tiny for tests.
+/// Timeouts and resource limits of the client core. Tests can set them very low.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CoreLimits {
-    /// How long a connection attempt with its hello may take.
+    /// Timeout for connecting to a device, including the `Hello` handshake.
     pub connect_timeout: Duration,
-    /// How long a device may leave everything unanswered before its connection is closed.
+    /// Time without any response, while requests are in flight, after which a device's connection is closed.
     pub silence_timeout: Duration,
-    /// How often a connection with something outstanding is pinged when nothing comes in.
+    /// Time without any response, while requests are in flight, after which a device is pinged.
     pub ping_interval: Duration,
-    /// The first pause between two attempts to reach a device or meta; it doubles.
+    /// Initial delay between attempts to reach a device or the metadata servers. Doubles with each failure.
     pub retry_min: Duration,
-    /// The longest pause.
+    /// Maximum delay between attempts to reach a device or the metadata servers.
     pub retry_max: Duration,
-    /// The shortest time between two questions for the addresses of a volume's devices.
+    /// Minimum interval between two lookups of the addresses of a volume's devices.
     pub refresh_interval: Duration,
-    /// The longest pause between two questions for the address of a device that can't be reached. The pause doubles. So
-    /// a device that has moved is found at the latest after twice the time that it was away.
+    /// Maximum interval between address lookups for an unreachable device. The interval doubles, so a device that has
+    /// moved is found within twice the time that it was unreachable.
     pub refresh_interval_max: Duration,
-    /// How long closing a volume in order may take. After that it is closed at once.
+    /// Timeout for closing a volume gracefully. After it, the volume is closed immediately.
     pub close_timeout: Duration,
-    /// How long a release waits for members that have not answered the last writes. It saves a repair after the
-    /// release.
+    /// Time for which releasing a volume waits for replicas that have not acknowledged the last writes. Waiting avoids
+    /// a repair after the release.
     pub equal_replicas_timeout: Duration,
-    /// How often an attached volume is reported to meta while one of its groups is not whole.
+    /// Interval between status reports of an attached volume to the metadata servers, while any of its groups is
+    /// unhealthy.
     pub report_interval: Duration,
-    /// How often it is reported while all groups are whole.
+    /// Interval between status reports of an attached volume while all its groups are healthy.
     pub report_interval_whole: Duration,
-    /// For how long all groups of a volume must be whole before its repair worker releases it.
+    /// Time for which all groups of a volume must stay healthy before its repair worker releases it.
     pub repair_whole_for: Duration,
-    /// Of the pace of copies.
+    /// Settings for throttling repair copies.
     pub pace: PaceLimits,
-    /// Of each volume's data path.
+    /// Limits of each volume's data path.
     pub volume: VolumeLimits,
-    /// Of snapshots and clones.
+    /// Limits for reading snapshots and the origins of clones.
     pub snapshots: SnapshotLimits,
-    /// Of each attachment.
+    /// Limits of the replication protocol, per attachment.
     pub replication: ReplicationLimits,
 }
 
 impl CoreLimits {
-    /// What production uses.
+    /// The limits used in production.
     pub const DEFAULT: CoreLimits = CoreLimits {
         connect_timeout: Duration::from_secs(3),
         silence_timeout: Duration::from_secs(4),
@@ -84,62 +86,69 @@ impl Default for CoreLimits {
     }
 }
 
-/// Bounds that all snapshots and clones of a process share.
+/// Resource limits shared by all snapshots and clones that a client core has open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotLimits {
-    /// Bytes of origins that are cached.
+    /// Capacity of the cache for data of clones' origin snapshots, in bytes.
     pub cache_bytes: u64,
-    /// Maps of written blocks that are kept. Each covers a chunk and takes 2 KiB.
+    /// Maximum number of cached bitmaps of written blocks. Each covers one chunk and takes 2 KiB.
     pub maps_max: usize,
-    /// Unanswered requests at one device; at least 1.
+    /// Maximum number of snapshot requests in flight per device; at least 1.
     pub requests_max: usize,
-    /// Whether all reads give way to guests, as repairs do.
+    /// Whether all snapshot reads have lower priority than guest I/O, like repair traffic.
     pub is_background: bool,
 }
 
-/// How long a volume that is closed waits for a grant that it has asked for, to give it back.
+/// Time for which a closing volume waits for an attachment that it has already requested, in order to release it.
 pub const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maps that one clone fills at a time.
+/// Maximum number of written-block bitmaps that one clone loads concurrently.
 pub const MAP_FILLS_MAX: usize = 4;
-/// A clone's read of its origin that takes longer goes to another member too. Others wait [`SNAPSHOT_TIMEOUT`].
+/// Delay after which a clone's slow read of its origin is also sent to another replica. Other snapshot reads wait
+/// [`SNAPSHOT_TIMEOUT`].
 pub const SNAPSHOT_TICK: Duration = Duration::from_millis(50);
-/// While a snapshot can't be read, its members and meta are asked again after this time.
+/// Interval at which the replicas and the metadata servers are retried while a snapshot can't be read.
 pub const SNAPSHOT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a device may owe an answer about a snapshot before its connection is made anew.
+/// Time for which a device may leave a snapshot request unanswered before its connection is reopened.
 pub const SNAPSHOT_SILENCE: Duration = Duration::from_secs(10);
-/// How often a snapshot or a clone asks meta where its sources are, while all is well.
+/// Interval at which an open snapshot or clone refreshes the locations of its source snapshots, in the absence of
+/// errors.
 pub const SOURCES_INTERVAL: Duration = Duration::from_secs(60);
 const _: () = assert!(2 * VolumeLimits::DEFAULT.pieces_max + MAP_FILLS_MAX <= ReplicationLimits::DEFAULT.queued_max);
 
-/// How often a probe tries again what did not work.
+/// Interval at which a probe (a read without an attachment) retries failed steps.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a device may leave a probe without an answer before its connection is made anew.
+/// Time for which a device may leave a probe's request unanswered before its connection is reopened.
 pub const PROBE_SILENCE: Duration = Duration::from_secs(3);
-/// Unanswered reads of a probe at one device, at the most.
+/// Maximum number of probe reads in flight per device.
 pub const PROBE_REQUESTS_MAX: u32 = 64;
 
-// A device that was started again seals nothing for the time of a read grant.
+// A restarted device answers no seal for the duration of a read grant.
 const _: () = assert!(PROBE_SILENCE.as_millis() > 2 * cairn_proto::limits::READ_GRANT_MS as u128);
 
-/// Volumes in one report to meta, at the most: with all their groups it stays below what meta takes.
+/// Maximum number of volumes in one status report. Keeps the message, with all their groups, within the metadata
+/// servers' size limit.
 pub const REPORTS_MAX: usize = 16;
-/// Groups of all attachments in one report at the most.
+/// Maximum total number of groups in one status report.
 pub const REPORTED_GROUPS_MAX: usize = 2 * cairn_proto::limits::GROUPS_PER_VOLUME_MAX as usize;
 
-/// Keys of its own that a client keeps, the newest included. An attachment keeps as many capabilities.
+/// Maximum number of its own keys that a client keeps, including the newest. An attachment keeps one capability for
+/// each.
 pub const OWN_KEYS_MAX: usize = 4;
-/// How often a rotation checks whether it can replace the next connection.
+/// Interval at which a key rotation checks whether it can replace the next connection.
 pub const ROTATION_TICK: Duration = Duration::from_millis(50);
-/// How long a rotation waits for a device to catch up, before it replaces the next connection.
+/// Maximum time for which a key rotation waits for a reconnected device to catch up before it replaces the next
+/// connection.
 pub const ROTATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often a holder reports again while a recovery lasts. Another recovery may have begun unnoticed.
+/// Interval at which a holder repeats its report during a metadata recovery, in case another recovery has begun
+/// unnoticed.
 pub const HOLDING_INTERVAL: Duration = Duration::from_secs(20);
 
-/// How soon meta hears that a group is compared. Groups that end together share the report.
+/// Delay before reporting to the metadata servers that a group's replicas have been compared. Groups that finish within
+/// it share one report.
 pub const REPORT_SOON: Duration = Duration::from_millis(50);
-/// A guest that has waited for so long is reported to meta (promise 9).
+/// Age at which a guest's pending operation is reported to the metadata servers as stalled (promise 9).
 pub const WAIT_REPORTED_AFTER: Duration = Duration::from_secs(5);
-/// How often that is repeated.
+/// Interval at which the report of a stalled guest is repeated.
 pub const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(1);

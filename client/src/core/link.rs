@@ -1,5 +1,5 @@
-//! Connections to the devices that volumes use: how they are made, watched while requests are unanswered, and made
-//! again.
+//! Manages the connections of attached volumes to their devices: connecting, detecting unresponsive devices, and
+//! reconnecting.
 
 use cairn_proto::ids::{CommitSeq, DeviceId};
 use cairn_proto::message::{Damaged, Envelope, Hello, Message, PeerLimits, Purpose, features};
@@ -68,7 +68,7 @@ impl ClientCore {
         }
     }
 
-    /// A connection is open: sends our hello.
+    /// Sends the client's `Hello` on a newly opened connection.
     pub(super) fn greet(&mut self, conn: ConnId) {
         let Some(id) = self.conns.get(&conn).copied() else {
             return if self.snapshots.owns(conn) {
@@ -84,7 +84,7 @@ impl ClientCore {
         });
     }
 
-    /// A frame came in.
+    /// Dispatches a frame received on `conn`.
     pub(super) fn frame(&mut self, conn: ConnId, envelope: Envelope) {
         let Some(id) = self.conns.get(&conn).copied() else {
             return if self.snapshots.owns(conn) {
@@ -120,11 +120,11 @@ impl ClientCore {
         for event in device.greetings() {
             self.tell_volumes(id, &event);
         }
-        // The seals follow when the volumes run.
+        // The seals are sent after this, when the volumes are next polled.
         self.show_card(vec![conn]);
     }
 
-    /// An answer came in.
+    /// Routes a device's response to the coordinator that sent the request.
     fn answer(&mut self, id: DeviceId, envelope: Envelope) {
         let now = self.now;
         let device = self.devices.get_mut(&id).expect("the caller has it");
@@ -154,7 +154,7 @@ impl ClientCore {
         }
     }
 
-    /// A device says which blocks of a volume it can't read any more.
+    /// Passes a device's report of unreadable blocks to the volume's coordinator.
     fn damaged(&mut self, id: DeviceId, damaged: Damaged) {
         let now = self.now;
         for (handle, volume) in &mut self.volumes {
@@ -175,7 +175,7 @@ impl ClientCore {
         }
     }
 
-    /// Sends what waited for room.
+    /// Sends the device's queued requests, as far as flow control allows.
     fn send_queued(&mut self, id: DeviceId) {
         let now = self.now;
         let device = self.devices.get_mut(&id).expect("the caller has it");
@@ -188,11 +188,12 @@ impl ClientCore {
         }
     }
 
-    /// Sends a request to each of these devices, at once where there is room.
+    /// Sends a request to each device in `to`, or queues it for devices that are at their flow-control limit.
     pub(super) fn send(&mut self, to: &[DeviceId], asker: (VolumeHandle, RequestId), envelope: Envelope) {
         let mut conns = Conns::new();
         for id in to {
-            // The device may have been lost since the coordinator made the request. The coordinator is told so too.
+            // The device may have been lost since the coordinator issued the request. The coordinator is notified of
+            // that separately.
             let Some(device) = self.devices.get_mut(id) else {
                 continue;
             };
@@ -203,7 +204,7 @@ impl ClientCore {
         }
     }
 
-    /// Tells every volume that uses a device.
+    /// Delivers `event` to the coordinator of every volume that uses the device `id`.
     pub(super) fn tell_volumes(&mut self, id: DeviceId, event: &replication::Event) {
         let now = self.now;
         for (handle, volume) in &mut self.volumes {
@@ -217,7 +218,7 @@ impl ClientCore {
         }
     }
 
-    /// The driver says that a connection is over.
+    /// Handles the driver's notification that a connection has closed or failed.
     pub(super) fn conn_ended(&mut self, conn: ConnId, refused: bool) {
         let Some(id) = self.conns.get(&conn).copied() else {
             self.snapshots.conn_ended(conn);
@@ -230,13 +231,15 @@ impl ClientCore {
         }
     }
 
-    /// A device can't be reached, or does not accept us: its coordinators need not wait for it.
+    /// Drops the link to a device that is unreachable or rejects this client, and notifies the coordinators so that
+    /// they don't wait for it.
     fn not_there(&mut self, id: DeviceId, words: &str, close: bool) {
         self.drop_link(id, words, close);
         self.tell_volumes(id, &replication::Event::Unreachable { device: id });
     }
 
-    /// Gives a connection up. The next attempt follows after a pause, at the address that meta knows then.
+    /// Drops the connection to a device, logging `words` as the reason. The client reconnects after a backoff, at the
+    /// latest known address.
     pub(super) fn drop_link(&mut self, id: DeviceId, words: &str, close: bool) {
         let device = self.devices.get_mut(&id).expect("the caller has it");
         let was_up = device.is_up();
@@ -264,8 +267,8 @@ impl ClientCore {
         self.want_addresses(id);
     }
 
-    /// Asks meta where a device is, because it may have moved. The pauses grow, because it may be gone for good. One
-    /// question serves all volumes that use the device.
+    /// Requests a lookup of the device's address, in case it has moved. Lookups back off, because the device may be
+    /// gone permanently. One lookup serves all volumes that use the device.
     fn want_addresses(&mut self, id: DeviceId) {
         let limits = &self.config.limits;
         let device = self.devices.get_mut(&id).expect("the caller has it");
@@ -282,11 +285,11 @@ impl ClientCore {
         let pauses = (limits.refresh_interval, limits.refresh_interval_max);
         device.locate_at = device.locating.next_within(self.now, pauses);
         attachment.refresh.is_wanted = true;
-        // Its timer has to be set.
+        // The volume's timer must be updated for the refresh.
         self.touched.insert(*handle);
     }
 
-    /// Does what is due for a device's connection.
+    /// Runs the expired timers of a device's connection: reconnect, connect timeout, ping and response timeout.
     pub(super) fn device_timeout(&mut self, id: DeviceId) {
         let now = self.now;
         let limits = self.config.limits;
@@ -313,7 +316,8 @@ impl ClientCore {
         }
     }
 
-    /// A volume's attachment is over, which used these devices. Connections that no other attachment uses are closed.
+    /// Removes the volume `handle` from the devices `left` after its attachment has ended. Closes connections that no
+    /// other attachment uses.
     pub(super) fn leave_devices(&mut self, handle: VolumeHandle, left: &[DeviceId]) {
         for id in left {
             let mut attachments = self.volumes.values_mut().filter_map(Volume::attachment);

@@ -1,10 +1,10 @@
-//! The client's core: volumes, their attachments and the connections to devices, without I/O.
+//! The client's sans-I/O state machine: open volumes, their attachments, and the connections to devices.
 //!
-//! Reading order: [`api`] (the seam to the driver), this file (where events go), `attachment` (what is asked of meta),
-//! `link` (connections), `probe` and `probing` (reads beside another holder), `pace` (of copies), `volume` and `device`
-//! (state), `keys` (capabilities and rotation), `recovery` (lost metadata), `fencing` (which guest is served),
-//! `tasks` (snapshots of a held volume), `waits` (guests that wait for long), `trips` (where time goes).
-//! `snapshot` reads snapshots and the origins of clones.
+//! Reading order: [`api`] (the interface to the driver), this file (event dispatch), `attachment` (requests to the
+//! metadata servers), `link` (connections), `probe` and `probing` (reads while another client holds the volume), `pace`
+//! (throttling of repair copies), `volume` and `device` (state), `keys` (capabilities and key rotation), `recovery`
+//! (lost metadata), `fencing` (selecting the guest that is served), `tasks` (snapshots of an attached volume), `waits`
+//! (reports of stalled guests), `trips` (latency breakdown). `snapshot` reads snapshots and the origins of clones.
 
 pub mod api;
 mod attachment;
@@ -50,22 +50,56 @@ use crate::volume::Output;
 use crate::volume::api::{AheadBytes, OpId, VolumeError, VolumeOp};
 use crate::volume::limits::SPACE_RETRY_INTERVAL;
 
-/// The state machine of a client process: every volume that it serves, over one guest session per device.
+/// The state machine of one client thread. Turns guest I/O on its open volumes into messages to storage devices and
+/// requests to the metadata servers ("meta"). Performs no I/O and reads no clock, so the real driver and the simulator
+/// run the same code.
+///
+/// The core owns:
+///
+/// - The open volumes. Each has a volume layer, which orders operations and splits them by chunk, and, while attached,
+///   a `Coordinator`, which runs the replication protocol.
+/// - One connection per device, shared by all attached volumes. Snapshot reads and probes (reads of a volume that
+///   another client holds) have separate connections.
+/// - One gate per volume, which decides which guest may use the volume.
+/// - The timers for retries, status reports, key rotation and the throttling of repair copies.
+///
+/// Inputs are `Event` values: open or close a volume, a guest request, a connection change, a frame from a device, a
+/// response from meta. Outputs are `Action` values: connect, disconnect, send a frame, query meta, reply to a request.
+///
+/// The owner calls it in this order, with a `now` that never decreases:
+///
+/// 1. `handle` for each event, and `handle_timeout` when the deadline has passed.
+/// 2. `poll_action` until it returns `None`, executing the actions in order.
+/// 3. `poll_timeout`, to get the next deadline.
+///
+/// The first write to a volume proceeds as follows:
+///
+/// 1. `Event::Request` arrives. The gate claims the volume for the guest, and the core requests an attachment with
+///    `Action::Meta`. The write waits.
+/// 2. `Event::Meta` brings the grant: a new generation, the members of each group, and their addresses. The core
+///    creates the coordinator and connects to the devices, and the coordinator seals them, which fences earlier
+///    holders.
+/// 3. The volume layer splits the write by chunk. The coordinator assigns each piece a version, and the core emits
+///    `Action::Send` to all replicas.
+/// 4. The acknowledgements arrive as `Event::Frame`. When every piece is durable on a write quorum, the core emits
+///    `Action::Reply`.
+///
+/// Later writes need only steps 3 and 4, and so do not involve meta.
 pub struct ClientCore {
     config: CoreConfig,
     now: Time,
     volumes: BTreeMap<VolumeHandle, Volume>,
     devices: BTreeMap<DeviceId, Device>,
     conns: BTreeMap<ConnId, DeviceId>,
-    /// Connections of probes: each reads one volume from one device.
+    /// Connections used by probes (reads without an attachment). Each serves one volume on one device.
     probes: BTreeMap<ConnId, (VolumeHandle, DeviceId)>,
     snapshots: snapshot::Snapshots,
     next_conn: u64,
     next_meta_request: u64,
     next_correlation: u64,
-    /// Volumes that may have something to do.
+    /// Volumes that may have pending work and must be polled.
     touched: Todo<VolumeHandle>,
-    /// When each volume has something to do.
+    /// The next deadline of each volume.
     timers: Timers<VolumeHandle>,
     actions: VecDeque<Action>,
     pacing: Pacing,
@@ -73,14 +107,15 @@ pub struct ClientCore {
     rotation: keys::Rotation,
     waits: waits::Waits,
     digests: report::Digests,
-    /// See [`ClientCore::take_written_back_blocks`].
+    /// Counter returned by [`ClientCore::take_written_back_blocks`].
     written_back_blocks: u64,
-    /// The highest incarnation of the cluster that the client has heard of.
+    /// Signed record of the highest cluster incarnation known to this client. The incarnation rises with each metadata
+    /// recovery.
     card: Option<IncarnationCard>,
 }
 
 impl ClientCore {
-    /// A client without volumes.
+    /// Creates a core with no open volumes.
     pub fn new(config: CoreConfig) -> ClientCore {
         ClientCore {
             pacing: Pacing::new(config.limits.pace),
@@ -106,11 +141,11 @@ impl ClientCore {
         }
     }
 
-    /// Takes an event.
+    /// Processes one event at time `now`. Fetch the resulting actions with `poll_action`.
     pub fn handle(&mut self, now: Time, event: Event) {
         self.advance(now);
-        // I/O changes only the timers of volumes that it touches. Other events are rare, so after them all timers are
-        // set.
+        // I/O events change only the timers of the volumes that they touch. Other events are rare, so all timers are
+        // simply recomputed after them.
         let is_io = matches!(
             event,
             Event::Frame { .. } | Event::Submit { .. } | Event::Probe { .. } | Event::Request { .. }
@@ -164,7 +199,7 @@ impl ClientCore {
         }
     }
 
-    /// Does what was to be done by now.
+    /// Runs all timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Time) {
         self.advance(now);
         let devices: Vec<DeviceId> = self.devices.keys().copied().collect();
@@ -172,7 +207,7 @@ impl ClientCore {
             self.device_timeout(device);
         }
         self.rotate_due();
-        // A lost device may have given volumes something to do at once.
+        // Losing a device above may have made volume timers due immediately.
         self.set_all_timers();
         let due: BTreeSet<VolumeHandle> = iter::from_fn(|| self.timers.pop_due(now)).collect();
         for volume in due {
@@ -187,12 +222,13 @@ impl ClientCore {
         self.set_all_timers();
     }
 
-    /// The next thing to do.
+    /// Returns the next action that the driver must execute, if any.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) wants to be called.
+    /// Returns the time at which [`handle_timeout`](Self::handle_timeout) should next be called; `None` if no timer is
+    /// set.
     pub fn poll_timeout(&self) -> Option<Time> {
         let limits = &self.config.limits;
         let volumes = self.timers.next_at();
@@ -216,29 +252,31 @@ impl ClientCore {
             .min()
     }
 
-    /// A volume as metrics and logs see it.
+    /// Returns a volume's status for metrics and logs; `None` if the volume is not open.
     pub fn status(&self, volume: VolumeHandle) -> Option<VolumeStatus> {
         self.volumes.get(&volume).map(Volume::status)
     }
 
-    /// Whether an export should submit more. If it submits more without asking, that is served too, but takes memory.
+    /// Returns whether the volume can accept more operations (backpressure). Operations submitted regardless are still
+    /// served, but use more memory.
     pub fn has_room(&self, volume: VolumeHandle) -> bool {
         self.volumes.get(&volume).is_none_or(|volume| volume.layer.has_room())
     }
 
-    /// The size of an open volume in bytes, as far as the client has heard of its growth.
+    /// Returns the latest known size of a volume in bytes; `None` if the volume is not open.
     pub fn size(&self, volume: VolumeHandle) -> Option<u64> {
         self.volumes.get(&volume).map(|volume| volume.layer.size())
     }
 
-    /// Whether the volume's attachment has ended for good: it was taken over, or refused. It can be opened anew, under
-    /// another handle.
+    /// Returns whether the volume's attachment has ended permanently, because another client took it over or the
+    /// metadata servers refused it. The volume can be reopened under a new handle.
     pub fn is_over(&self, volume: VolumeHandle) -> bool {
         let phase = self.volumes.get(&volume).map(|volume| &volume.phase);
         matches!(phase, Some(Phase::Fenced | Phase::Gone(_)))
     }
 
-    /// For each device: whether it is connected, how many requests are unanswered, and how many wait for room.
+    /// Returns, for each device, its id, whether it is connected, the number of requests in flight, and the number of
+    /// requests queued by flow control.
     pub fn device_load(&self) -> impl Iterator<Item = (DeviceId, bool, usize, usize)> {
         self.devices.values().map(|device| {
             let (in_flight, queued) = device.load();
@@ -246,7 +284,8 @@ impl ClientCore {
         })
     }
 
-    /// How much the open volumes have read ahead and used since the last call.
+    /// Returns and resets the counts of bytes that the open volumes have read ahead, and of those bytes that guests
+    /// have used.
     pub fn take_ahead_bytes(&mut self) -> AheadBytes {
         let each = self.volumes.values_mut().map(|volume| volume.layer.take_ahead_bytes());
         each.fold(AheadBytes::default(), |sum, more| AheadBytes {
@@ -255,7 +294,7 @@ impl ClientCore {
         })
     }
 
-    /// How many operations the limits of the open volumes have delayed since the last call.
+    /// Returns and resets the number of operations that the volumes' rate limits have delayed.
     pub fn take_throttled(&mut self) -> u64 {
         self.volumes
             .values_mut()
@@ -263,7 +302,8 @@ impl ClientCore {
             .sum()
     }
 
-    /// Blocks that early reads have written back (rule 70) since the last call, as far as reports have counted them.
+    /// Returns and resets the number of blocks written back by reads served before the replicas were compared (rule
+    /// 70). The count is updated with each status report.
     pub fn take_written_back_blocks(&mut self) -> u64 {
         std::mem::take(&mut self.written_back_blocks)
     }
@@ -283,8 +323,7 @@ impl ClientCore {
                 let before = volume.layer.operations();
                 volume.layer.set_time(self.now);
                 volume.layer.submit(op, request);
-                // A flush or a refused operation has ended already. It does not show whether the client wants the
-                // volume.
+                // A flush or a rejected operation has already completed, and must not cause the volume to be attached.
                 if volume.layer.operations() > before {
                     self.choose_phase(handle, is_probe);
                     self.waits.watch(self.now);
@@ -301,7 +340,7 @@ impl ClientCore {
         });
     }
 
-    /// Passes actions between the parts of each touched volume, until none has any left.
+    /// Polls the components of each touched volume and routes their outputs, until none has work left.
     fn run_touched(&mut self) {
         self.run_volumes();
         while self.step_snapshots() {
@@ -342,7 +381,7 @@ impl ClientCore {
         }
     }
 
-    /// Passes one action on. False if there was none.
+    /// Routes one pending output of the volume's components. Returns `false` if there was none.
     fn step(&mut self, handle: VolumeHandle) -> bool {
         let Some(volume) = self.volumes.get_mut(&handle) else {
             return false;
@@ -390,14 +429,15 @@ impl ClientCore {
                 class,
                 mut message,
             } => {
-                // A seal goes to one device, whose connection may still have an older key.
+                // A seal goes to a single device, whose connection may still use an older key. The capability must
+                // match that key.
                 if let Message::Seal(seal) = &mut message
                     && let Some(device) = self.devices.get(&to[0])
                     && let Some(fitting) = volume.attachment().and_then(|it| it.capabilities.of(device.key))
                 {
                     *seal.capability = fitting;
                 }
-                // Guests come before repairs.
+                // Mark a repair worker's traffic, so that devices serve guests first.
                 let class = if volume.is_repair { Class::Repair } else { class };
                 let correlation = self.correlation();
                 let envelope = envelope(correlation, class, message);
@@ -415,7 +455,7 @@ impl ClientCore {
             replication::Action::ReadOrigin { read, range } => self.read_origin(handle, read, range),
             replication::Action::Devices => self.more_devices(handle),
             replication::Action::Copying => self.copying(handle),
-            // The answer to the refresh starts the renewal.
+            // The renewal starts when the metadata servers respond to the refresh.
             replication::Action::Renew => {
                 if let Some(attachment) = volume.attachment() {
                     (attachment.wants_renewal, attachment.refresh.is_wanted) = (true, true);
@@ -466,12 +506,12 @@ impl ClientCore {
         }
     }
 
-    /// The attachment is over, and everything submitted ends with this error.
+    /// Ends the volume's attachment, fails all submitted operations with `error`, and enters `phase`.
     fn end_attachment(&mut self, handle: VolumeHandle, phase: Phase, error: &VolumeError) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         volume.layer.close(error);
         if volume.is_repair {
-            // Another client holds the volume now, and repairs it.
+            // Another client now holds the volume and takes over its repair.
             volume.closing.get_or_insert(Closing {
                 by: self.now,
                 step: ClosingStep::FinishOperations,

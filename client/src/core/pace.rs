@@ -1,12 +1,13 @@
-//! Limits how fast copies run, so that guests hardly notice them. One governor serves all volumes of a client.
+//! Throttles repair copies, so that they hardly affect guest latency. One governor serves all volumes of a client.
 //!
-//! While copies run it decides every `interval`:
+//! While copies run, the governor decides once per `interval`:
+//!
 //! - If no guest is active, copies are not limited.
-//! - Otherwise copies have a rate. The governor compares how long each kind of operation takes now with how long it
-//!   takes without copies. If operations are too slow, the rate drops by a quarter. Otherwise it rises by a little.
+//! - Otherwise copies are rate-limited. The governor compares the current latency of each kind of operation with its
+//!   latency without copies. If operations are too slow, the rate drops by a quarter. Otherwise it rises slightly.
 //!
-//! How long operations take without copies depends on what guests do. So copies pause now and then, to measure it
-//! again. The rate never drops below `rate_min`, so repairs always make progress.
+//! The latency without copies depends on the guests' workload, so copies pause periodically to measure it again. The
+//! rate never drops below `rate_min`, so repairs always make progress.
 
 use std::time::Duration;
 
@@ -16,31 +17,31 @@ use cairn_proto::time::Time;
 use super::ClientCore;
 use super::api::VolumeHandle;
 
-/// Bounds of a governor. They can be set tiny for tests.
+/// Settings of the governor that throttles repair copies. Tests can set them very low.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PaceLimits {
-    /// How often it decides.
+    /// Interval at which the governor adjusts the copy rate.
     pub interval: Duration,
-    /// Blocks a second at the least, over all volumes.
+    /// Minimum copy rate across all volumes, in blocks per second.
     pub rate_min: u64,
-    /// What it begins with.
+    /// Initial copy rate, in blocks per second.
     pub rate_start: u64,
-    /// Blocks a second at the most while guests are about.
+    /// Maximum copy rate while guests are active, in blocks per second.
     pub rate_max: u64,
-    /// By how many percent copies may slow operations down.
+    /// Maximum tolerated increase in guest latency due to repair copies, in percent.
     pub slowdown_percent: u64,
-    /// With fewer operations in an interval no guest counts as active.
+    /// Minimum number of guest operations in an interval for guests to count as active.
     pub ops_min: u64,
-    /// After this many intervals without an active guest copies are not limited.
+    /// Number of consecutive intervals without an active guest after which copies are no longer limited.
     pub idle_intervals: u32,
-    /// After this many intervals copies pause for a measurement.
+    /// Number of intervals after which copies pause, so that the baseline guest latency can be measured.
     pub run_intervals: u32,
-    /// How many intervals a pause waits at the most until the last copies have ended.
+    /// Maximum number of intervals for which a measurement pause waits for copies in flight to finish.
     pub pause_intervals: u32,
 }
 
 impl PaceLimits {
-    /// What production uses.
+    /// The settings used in production.
     pub const DEFAULT: PaceLimits = PaceLimits {
         interval: Duration::from_millis(100),
         rate_min: 2048,
@@ -58,32 +59,32 @@ const _: () =
     assert!(PaceLimits::DEFAULT.rate_min > 0 && PaceLimits::DEFAULT.rate_min <= PaceLimits::DEFAULT.rate_start);
 const _: () = assert!(PaceLimits::DEFAULT.rate_start <= PaceLimits::DEFAULT.rate_max);
 
-/// What a governor is doing.
+/// The state of the copy governor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
     /// No guest is active, and copies are not limited.
     Free,
-    /// Copies pause, and the last ones are still running, for this many intervals.
+    /// Copies are paused, and the last ones are still in flight. Holds the number of intervals waited so far.
     Pause(u32),
-    /// Copies pause, and none is running: this interval shows how long operations take without them.
+    /// Copies are paused and none is in flight, so this interval measures the baseline guest latency.
     Measure,
     /// Copies have been running for this many intervals.
     Run(u32),
 }
 
-/// Sets the pace of copies by the latency of guests' operations.
+/// Adjusts the rate of repair copies based on the latency of guest operations.
 #[derive(Clone, Debug)]
 pub struct Governor {
     limits: PaceLimits,
     step: Step,
     rate: u64,
     idle: u32,
-    /// Nanoseconds that an operation of each kind takes without copies; zero when that is not known.
+    /// Mean latency of each kind of operation without copies, in nanoseconds; zero if unknown.
     baseline: [u64; 4],
 }
 
 impl Governor {
-    /// One that knows nothing of its guests.
+    /// Creates a governor without latency measurements.
     pub fn new(limits: PaceLimits) -> Governor {
         Governor {
             limits,
@@ -94,13 +95,14 @@ impl Governor {
         }
     }
 
-    /// Copies begin. Returns their pace for the first interval.
+    /// Starts a period of copying, and returns the copy rate for its first interval.
     pub fn begin(&mut self) -> Pace {
         (self.step, self.idle) = (Step::Free, 0);
         Pace::Blocks(self.rate)
     }
 
-    /// An interval is over, with this load of guests. Returns the pace for the next one, over all volumes.
+    /// Ends an interval in which guests had the given `load`. Returns the total copy rate of all volumes for the next
+    /// interval.
     pub fn tick(&mut self, load: &GuestLoad) -> Pace {
         if load.ops() < self.limits.ops_min {
             self.idle += 1;
@@ -123,7 +125,7 @@ impl Governor {
         match self.step {
             Step::Free => Step::Pause(0),
             Step::Pause(count) if load.in_flight && count < self.limits.pause_intervals => Step::Pause(count + 1),
-            // Copies may have slowed down what was measured until now.
+            // Copies may have slowed down the operations so far, so measure in the next interval.
             Step::Pause(_) => Step::Measure,
             Step::Measure => {
                 self.learn(load);
@@ -135,7 +137,7 @@ impl Governor {
                     self.adjust(percent);
                     Step::Run(count + 1)
                 }
-                // Guests do something else than before: measure again.
+                // The guests' workload has changed, so measure the baseline again.
                 None => Step::Pause(0),
             },
         }
@@ -145,13 +147,14 @@ impl Governor {
         for (known, tally) in self.baseline.iter_mut().zip(load.kinds) {
             if let Some(mean) = tally.nanos.checked_div(tally.ops) {
                 let mean = mean.max(1);
-                // A single interval may be a lucky or an unlucky one.
+                // Average with the old value, because a single interval is noisy.
                 *known = if *known == 0 { mean } else { (*known + mean) / 2 };
             }
         }
     }
 
-    /// By how many percent operations took longer than without copies; `None` if too little is known.
+    /// Returns by how many percent the operations in `load` were slower than the baseline; `None` if most of them have
+    /// no baseline.
     fn slowdown(&self, load: &GuestLoad) -> Option<u64> {
         let is_known = |(known, tally): &(&u64, &Tally)| **known > 0 && tally.ops > 0;
         let known = || self.baseline.iter().zip(&load.kinds).filter(is_known);
@@ -178,14 +181,14 @@ impl Governor {
     }
 }
 
-/// The governor of a client, and when it decides next.
+/// A client's copy governor, with its timer and its current rate.
 pub(super) struct Pacing {
     governor: Governor,
-    /// `None` while no copies run.
+    /// Time of the governor's next decision; `None` while no copies run.
     pub(super) tick_at: Option<Time>,
-    /// The pace of all volumes together.
+    /// The total copy rate for all volumes.
     pace: Pace,
-    /// How many volumes copy.
+    /// Number of volumes that are currently copying.
     copying: u64,
 }
 
@@ -199,7 +202,7 @@ impl Pacing {
         }
     }
 
-    /// The pace of one volume that copies.
+    /// Returns each copying volume's equal share of the total copy rate.
     fn share(&self) -> Pace {
         match self.pace {
             Pace::Blocks(rate) => Pace::Blocks((rate / self.copying.max(1)).max(1)),
@@ -209,14 +212,14 @@ impl Pacing {
 }
 
 impl ClientCore {
-    /// A volume begins to copy.
+    /// Registers that a volume has started repair copies, and assigns it a share of the copy rate.
     pub(super) fn copying(&mut self, handle: VolumeHandle) {
         let now = self.now;
         if self.pacing.tick_at.is_none() {
             self.pacing.tick_at = Some(now + self.config.limits.pace.interval);
             self.pacing.pace = self.pacing.governor.begin();
             self.pacing.copying = 0;
-            // The loads counted until now may be from long ago.
+            // Discard the load counted so far, which may be stale.
             for volume in self.volumes.values_mut() {
                 if let Some(coordinator) = volume.coordinator() {
                     let _ = coordinator.take_guest_load();
@@ -232,7 +235,7 @@ impl ClientCore {
         }
     }
 
-    /// Has the governor decide, if that is due.
+    /// Recomputes the copy rate and distributes it to the volumes, if the governor's interval has elapsed.
     pub(super) fn pace_due(&mut self) {
         let now = self.now;
         if self.pacing.tick_at.is_none_or(|at| at > now) {

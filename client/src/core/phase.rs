@@ -1,5 +1,5 @@
-//! How far the attachment of a volume is. Each phase owns what only it needs, so that leaving the phase forgets all of
-//! it.
+//! The phases of a volume's attachment. Each phase owns the state that only it needs, so that leaving the phase
+//! discards that state.
 
 use std::collections::VecDeque;
 
@@ -15,107 +15,109 @@ use super::limits::CoreLimits;
 use super::probe::Probe;
 use super::recovery::Reported;
 
-/// How far the attachment of a volume is.
+/// The state of a volume's attachment (this client's right to write it).
 pub(super) enum Phase {
-    /// No operation has asked for it yet.
+    /// No operation has needed an attachment yet.
     Idle,
-    /// All operations so far were probes.
+    /// All operations so far were probes: reads served without attaching.
     Probing(Box<Probing>),
-    /// Meta is asked for the attachment.
+    /// The attachment has been requested from the metadata servers.
     Asking(Asking),
-    /// Meta has granted it.
+    /// The metadata servers have granted the attachment.
     Attached(Box<Attachment>),
-    /// The members are released, and meta is told.
+    /// The volume is released on its devices, and the metadata servers are being notified.
     Detaching {
-        /// The question that tells it.
+        /// Id of the `Detach` request in flight.
         request: MetaRequestId,
     },
-    /// A newer attachment has taken over.
+    /// A newer attachment has taken the volume over.
     Fenced,
-    /// Meta refused it, for this reason.
+    /// The metadata servers refused the attachment, for the given reason.
     Gone(String),
 }
 
-/// Operations that leave the volume to its holder.
+/// The state of a volume that is read by probes, without taking it from its holder.
 pub(super) struct Probing {
     pub(super) probe: Probe,
-    /// The probe's question to meta that has no answer yet.
+    /// The probe's metadata request in flight, if any.
     pub(super) asked: Option<MetaRequestId>,
 }
 
-/// A question for the attachment.
+/// The state of a pending request for an attachment.
 pub(super) struct Asking {
     pub(super) question: MetaCall,
-    /// `None` in the pause before the question is asked again.
+    /// Id of the request in flight; `None` during the backoff before a retry.
     pub(super) request: Option<MetaRequestId>,
     pub(super) retry_at: Time,
     pub(super) backoff: Backoff,
-    /// Of a renewal: the attachment before. A recovery may forget the holder between the two.
+    /// For a renewal, the previous attachment. Kept because a metadata recovery may lose the record of the holder
+    /// between the two attachments.
     pub(super) former: Option<Box<Holding>>,
-    /// Operations that wait for the attachment. The permits of the volume's layer bound their number.
+    /// Operations waiting for the attachment. The volume layer's permits bound their number.
     pub(super) held: VecDeque<(OpToken, Operation)>,
 }
 
-/// A granted attachment.
+/// The state of a volume while this client holds the right to write it.
 pub(super) struct Attachment {
     pub(super) coordinator: Coordinator,
     pub(super) capabilities: Capabilities,
-    /// The devices whose connections it uses.
+    /// The devices whose connections this attachment uses.
     pub(super) devices: Vec<DeviceId>,
-    /// The coordinator's question to meta that has no answer yet.
+    /// The coordinator's metadata request in flight, if any.
     pub(super) asked: Option<MetaRequestId>,
     pub(super) refresh: Refresh,
-    /// Answers of devices that wait until meta has said that the volume exists.
+    /// Device responses held back until the metadata servers confirm that the volume exists.
     pub(super) doubts: Doubts,
-    /// Whether the coordinator has asked for another attachment to follow this one.
+    /// Whether the coordinator has requested that a new attachment replace this one.
     pub(super) wants_renewal: bool,
-    /// Whether a rollback waits until this repair worker has released the volume.
+    /// Whether a rollback is waiting for this repair worker to release the volume.
     pub(super) settles: bool,
     pub(super) reporting: Reporting,
 }
 
-/// The question where the devices are, and whether the volume exists.
+/// The state of an attachment's `Refresh` requests, which fetch device addresses and confirm that the volume exists.
 #[derive(Default)]
 pub(super) struct Refresh {
-    /// The one that has no answer yet.
+    /// Id of the refresh request in flight, if any.
     pub(super) request: Option<MetaRequestId>,
     pub(super) is_wanted: bool,
-    /// When it was asked last.
+    /// Time at which the last refresh request was sent.
     pub(super) asked_at: Option<Time>,
     pub(super) reported: Reported,
 }
 
-/// What meta is told of the attachment.
+/// The state of an attachment's periodic status reports to the metadata servers.
 pub(super) struct Reporting {
-    /// When to decide next whether there is something to report.
+    /// Time of the next check whether a report is due.
     pub(super) next_at: Time,
-    /// When the last report was sent.
+    /// Time at which the last report was sent.
     pub(super) last_at: Option<Time>,
-    /// Of the last report.
+    /// The hash that represents the last report in the client's digest; 0 if the volume was unhealthy.
     pub(super) mark: u64,
-    /// Since when all groups have been whole.
+    /// Time since which all groups have been healthy.
     pub(super) whole_since: Option<Time>,
-    /// Blocks that early reads had written back at the last report.
+    /// Number of blocks written back by early reads (rule 70), as of the last report.
     pub(super) written_back_blocks: u64,
 }
 
-/// Whose question meta has answered.
+/// The component that issued a metadata request, used to route the response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Asker {
-    /// The question for the attachment.
+    /// The request for an attachment.
     Attach,
-    /// The word that the volume was released.
+    /// The notification that the volume was released.
     Detach,
-    /// The question where the devices are.
+    /// An attachment's refresh of its metadata and device addresses.
     Refresh,
-    /// A question of the coordinator.
+    /// A request of the replication coordinator.
     Coordinator,
-    /// A question of the probe.
+    /// A request of the probe, which reads without an attachment.
     Probe,
 }
 
 impl Phase {
-    /// Whose question this request is. It counts as answered from then on.
+    /// Returns the component that issued the request `answered`, and marks the request as no longer in flight. `None`
+    /// if it is not this phase's request.
     pub(super) fn take_request(&mut self, answered: MetaRequestId) -> Option<Asker> {
         let take =
             |request: &mut Option<MetaRequestId>, asker| request.take_if(|request| *request == answered).map(|_| asker);
@@ -129,7 +131,7 @@ impl Phase {
         }
     }
 
-    /// When something of it is due.
+    /// Returns the next deadline of this phase, if any.
     pub(super) fn timeout(&self, limits: &CoreLimits) -> Option<Time> {
         match self {
             Phase::Asking(asking) if asking.request.is_none() => Some(asking.retry_at),
@@ -141,7 +143,7 @@ impl Phase {
 }
 
 impl Attachment {
-    /// One whose coordinator has just been made.
+    /// Creates an attachment around a newly created coordinator.
     pub(super) fn new(now: Time, coordinator: Coordinator, capabilities: Capabilities) -> Attachment {
         Attachment {
             devices: coordinator.devices().collect(),
@@ -162,7 +164,7 @@ impl Attachment {
         }
     }
 
-    /// The revision of the descriptor that members get.
+    /// Returns the revision of the volume descriptor that the coordinator sends to devices.
     pub(super) fn revision(&self) -> Revision {
         self.coordinator
             .descriptor()
@@ -170,20 +172,20 @@ impl Attachment {
             .unwrap_or_default()
     }
 
-    /// A device has answered the coordinator.
+    /// Passes a device's response to the coordinator, or holds it back if the device has lost a replica.
     pub(super) fn answered(&mut self, now: Time, device: DeviceId, answer: replication::Event) {
         if self.doubts.is_harmless(&answer) {
             return self.coordinator.handle(now, answer);
         }
         match self.doubts.weigh(device, answer) {
             Verdict::Believed(answer) => self.coordinator.handle(now, answer),
-            // The answer to an earlier question proves nothing.
+            // The response to a refresh sent earlier would not prove that the volume still exists, so issue a new one.
             Verdict::Doubted => (self.refresh.request, self.refresh.is_wanted) = (None, true),
             Verdict::Held => {}
         }
     }
 
-    /// When meta may be asked to refresh, if that is wanted.
+    /// Returns the earliest time at which the next refresh may be sent; `None` if none is wanted or one is in flight.
     pub(super) fn refresh_due(&self, limits: &CoreLimits) -> Option<Time> {
         let refresh = &self.refresh;
         let is_due = refresh.is_wanted && refresh.request.is_none();
@@ -198,14 +200,15 @@ impl Attachment {
         ])
     }
 
-    /// Whether every group has `replicas` copies, in sync and equal, and no member is being filled.
+    /// Returns whether every group is healthy: it has `replicas` in-sync, equal replicas, and no member is being
+    /// filled.
     pub(super) fn is_whole(&self, replicas: u8) -> bool {
         let mut groups = self.coordinator.status().into_iter();
         groups.all(|group| is_whole(&group, replicas.into()))
     }
 
-    /// Whether another attachment would be served nearly at once: all groups are served, and their in-sync replicas are
-    /// equal and within reach.
+    /// Returns whether a new attachment could serve I/O almost immediately: all groups are serving, and their in-sync
+    /// replicas are equal and reachable.
     pub(super) fn can_renew_at_once(&self) -> bool {
         let is_even = |group: &GroupStatus| {
             is_served(group) && !group.changing && in_sync(group).all(|member| member.joined && member.complete)
@@ -213,13 +216,13 @@ impl Attachment {
         self.coordinator.status().iter().all(is_even)
     }
 
-    /// Whether the in-sync replicas of every group are equal, so that nobody has to make them equal after the release.
+    /// Returns whether the in-sync replicas of every group are equal, so that no repair is needed after the release.
     pub(super) fn has_equal_replicas(&self) -> bool {
         self.coordinator.status().iter().all(has_equal_replicas)
     }
 
-    /// Whether the copies become [equal](Self::has_equal_copies) within moments without help: all groups are served,
-    /// all in-sync members are within reach, and the missing answers are on their way. The same for the last table.
+    /// Returns whether a short wait will make `has_equal_replicas` true and get the latest snapshot table to all
+    /// replicas: all groups are serving, all in-sync members are reachable, and only responses are outstanding.
     pub(super) fn awaits_equal_replicas(&self) -> bool {
         let status = self.coordinator.status();
         let is_up = |group: &GroupStatus| is_served(group) && in_sync(group).all(|member| member.joined);
@@ -236,16 +239,17 @@ fn in_sync(group: &GroupStatus) -> impl Iterator<Item = &MemberStatus> {
     group.members.iter().filter(|member| member.role == MemberRole::InSync)
 }
 
-/// Whether the in-sync replicas of a group are equal, and no request to them is unanswered.
+/// Returns whether the in-sync replicas of a group are equal, and no request to them is in flight.
 ///
-/// A damaged block counts as lacking if another replica has it. If it is damaged on all replicas, nobody can repair it: it
-/// stays so until it is written again.
+/// A damaged block counts as missing if another replica has it. A block damaged on all replicas can't be repaired, and
+/// stays damaged until it is overwritten.
 fn has_equal_replicas(group: &GroupStatus) -> bool {
     let is_equal = |member: &MemberStatus| member.complete && member.joined && member.lacking_blocks == 0;
     is_served(group) && !group.changing && in_sync(group).all(|member| is_equal(member) && member.outstanding == 0)
 }
 
-/// Whether a group has all the copies that it should have, in sync and equal, and no member is being filled.
+/// Returns whether a group is healthy: it has at least `replicas` in-sync, equal replicas, and no member is being
+/// filled.
 fn is_whole(group: &GroupStatus, replicas: usize) -> bool {
     let is_sound = |member: &MemberStatus| {
         let equal = member.complete && member.joined && member.damaged_blocks == 0;

@@ -1,5 +1,7 @@
-//! Probes: reads of a volume that another client holds, and keeps. They use the holder's generation, so it does not
-//! notice them. DESIGN.md, "Probes", says why they return current data.
+//! Probes: reads of a volume that leave it with the client that holds it. They use the holder's generation, so the
+//! holder is not fenced. A probe reads from a quorum of replicas, takes the newest version of each block, and then
+//! confirms with the metadata servers that the holder and the members are unchanged. DESIGN.md, "Probes", explains why
+//! this returns current data.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -16,56 +18,57 @@ use cairn_proto::time::Time;
 use super::api::{DeviceEntry, HeldVolume};
 use super::limits::{PROBE_INTERVAL, PROBE_REQUESTS_MAX, PROBE_SILENCE};
 
-/// The number of requests to seal. Reads have higher ones.
+/// Request id of the `Seal` message. Reads use higher ids.
 const SEAL: u64 = 0;
 
-/// What a probe wants done.
+/// An action that the probe state machine asks the client core to perform.
 #[derive(Debug)]
 pub(super) enum ProbeAction {
-    /// Ask meta who holds the volume. One question at a time.
+    /// Query the metadata servers for the volume's holder. At most one query is in flight.
     Ask,
-    /// Connect to a device at one of these addresses, with the holder's capability.
+    /// Connect to the device at one of its addresses, presenting the holder's capability.
     Connect(DeviceEntry),
     /// Close the connection to a device.
     Disconnect(DeviceId),
-    /// Send a request; its answer comes with the same number.
+    /// Send a request to a device. The response carries the same request id.
     Send(DeviceId, u64, Message),
-    /// An operation has ended.
+    /// Complete an operation with this result.
     Done(OpToken, Result<Outcome, OpError>),
-    /// No other client holds the volume: attach it, if that is still so. Counts as a question to meta. If the
-    /// attachment is granted, the probe is over.
+    /// Attach the volume, provided that still no other client holds it. Counts as the metadata query in flight. Probing
+    /// ends if the attachment is granted.
     Attach,
 }
 
-/// The state machine of the probes of one volume.
+/// The state machine that reads one volume without attaching it, while another client holds it.
 pub(super) struct Probe {
     settings: VolumeSettings,
-    /// What meta said last.
+    /// The holder and group configurations from the latest metadata response.
     held: Option<HeldVolume>,
-    /// How many questions meta was asked.
+    /// Number of metadata queries sent so far.
     questions: u64,
-    /// Whether the last one has no answer yet.
+    /// Whether a metadata query is in flight.
     is_asking: bool,
-    /// By number. No number is used twice.
+    /// Pending operations by request id. Ids are never reused.
     reads: BTreeMap<u64, Reading>,
     last_read: u64,
     peers: BTreeMap<DeviceId, Peer>,
-    /// When to try again what has failed.
+    /// Time of the next retry of failed steps.
     retry_at: Time,
     actions: VecDeque<ProbeAction>,
 }
 
-/// An operation that has not ended.
+/// A pending probe operation and the responses collected for it.
 struct Reading {
     op: OpToken,
     operation: Operation,
     asked: BTreeMap<DeviceId, Asked>,
-    /// The newest version of each block so far. `None` as content if the device that has it can't read it.
+    /// The newest version of each block received so far. The content is `None` if the device with that version can't
+    /// read it.
     blocks: Vec<Block>,
-    /// The devices that could read all blocks, and the newest versions among them.
+    /// The devices that could read all blocks, and the newest block versions among their responses.
     sound: (BTreeSet<DeviceId>, Vec<Block>),
-    /// How many questions meta had been asked when the last needed answer came. The answer to a later question confirms
-    /// that the data is current.
+    /// The value of `Probe::questions` when the last required device response arrived. The response to a later metadata
+    /// query confirms that the data is current.
     complete: Option<u64>,
 }
 
@@ -82,26 +85,27 @@ fn keep_newest(known: &mut Vec<Block>, answer: &[Block]) {
     }
 }
 
-/// What became of a read at one device.
+/// The state of a probe's read request at one device.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Asked {
     Waiting,
-    /// The device could not answer it. It is asked again later.
+    /// The device failed the request, which is retried later.
     Refused,
-    /// It has no replica of the group. So is every member where the holder has died before it made any; otherwise it
-    /// counts as a refusal.
+    /// The device has no replica of the group. That is true of every member if the holder died before creating any;
+    /// otherwise it counts as a refusal.
     Empty,
     Answered,
 }
 
-/// A connection to a device.
+/// The state of a probe's connection to one device.
 struct Peer {
-    /// Whether it was greeted.
+    /// Whether the `Hello` handshake is complete.
     is_up: bool,
-    /// Whether it was asked to seal the holder's generation, and has not answered.
+    /// Whether a `Seal` request for the holder's generation is in flight.
     is_sealing: bool,
     unanswered: u32,
-    /// When it has last answered, or was first asked after a silence.
+    /// Time of the device's last response, or of the first request after an idle period. Used to detect an unresponsive
+    /// device.
     heard: Time,
 }
 
@@ -117,7 +121,7 @@ impl Reading {
         }
     }
 
-    /// Takes the answer of a device, and keeps the newest version of each block.
+    /// Merges a device's response, keeping the newest version of each block.
     fn merge(&mut self, volume: VolumeId, device: DeviceId, answer: &ReadAnswer) {
         let range = self.operation.range();
         self.asked.insert(device, Asked::Answered);
@@ -129,7 +133,8 @@ impl Reading {
                     let is_good = |content: &Bytes| block_checksum(volume, range.volume_block(i), content) == checksum;
                     let content = data.next().filter(is_good);
                     if content.is_none() {
-                        // The device has verified it, so it was spoilt on the way. That is no damage (rule 39).
+                        // The device verified the block, so it was corrupted in transit. That does not count as damage
+                        // (rule 39).
                         self.asked.insert(device, Asked::Refused);
                         return;
                     }
@@ -147,14 +152,14 @@ impl Reading {
         }
     }
 
-    /// Whether none of the `members` has a copy. Then nothing was ever written.
+    /// Returns whether all `members` report having no replica, which means that nothing was ever written.
     fn is_unwritten(&self, members: usize) -> bool {
         let without = self.asked.values().filter(|asked| **asked == Asked::Empty);
         members > 0 && without.count() == members
     }
 
-    /// Whether enough of the `members` have answered, and the newest content of each block is known, or no member has
-    /// it.
+    /// Returns whether a quorum of the `members` has responded, and either the newest version of each block was
+    /// readable or all members have responded.
     fn is_complete(&self, settings: &VolumeSettings, members: usize) -> bool {
         let answers = self.asked.values().filter(|asked| **asked == Asked::Answered).count();
         answers >= settings.quorums.seal(members)
@@ -163,7 +168,8 @@ impl Reading {
 
     fn outcome(self) -> Result<Outcome, OpError> {
         if let Operation::Status { range } = self.operation {
-            // No device is asked for holes. A program that copies the volume finds zeroes there.
+            // Probes don't query devices for holes, and report everything as data. A program that copies the volume
+            // reads zeroes there.
             return Ok(Outcome::Status(vec![(range.count(), true)]));
         }
         if let Operation::List { range, .. } = self.operation {
@@ -205,19 +211,19 @@ impl Probe {
         (!self.reads.is_empty()).then_some(self.retry_at)
     }
 
-    /// The holder's capability, once meta has named a holder.
+    /// Returns the capability for reading under the holder's generation; `None` until the holder is known.
     pub(super) fn capability(&self) -> Option<Capability> {
         self.held.as_ref().map(|held| held.capability)
     }
 
-    /// Gives up all operations that have not ended, so that an attachment can do them.
+    /// Removes and returns all pending operations, so that an attachment can perform them instead.
     pub(super) fn take_operations(&mut self) -> impl Iterator<Item = (OpToken, Operation)> + use<> {
         std::mem::take(&mut self.reads)
             .into_values()
             .map(|read| (read.op, read.operation))
     }
 
-    /// Takes a read or a block status.
+    /// Submits a read, block status or block list operation.
     pub(super) fn submit(&mut self, now: Time, op: OpToken, operation: Operation) {
         let is_status = matches!(operation, Operation::Status { .. } | Operation::List { .. });
         assert!(
@@ -238,7 +244,7 @@ impl Probe {
         self.reads.insert(self.last_read, read);
     }
 
-    /// Meta has answered. `None` if no other client holds the volume.
+    /// Handles the response to the holder query. `held` is `None` if no other client holds the volume.
     pub(super) fn told(&mut self, now: Time, held: Option<HeldVolume>) {
         self.is_asking = false;
         let Some(held) = held else {
@@ -266,12 +272,12 @@ impl Probe {
         self.send_reads(now);
     }
 
-    /// Meta could not be asked. The next retry asks again.
+    /// Handles a failed holder query. The next retry repeats it.
     pub(super) fn not_told(&mut self) {
         self.is_asking = false;
     }
 
-    /// Starts all reads again: the holder or the members have changed, so what was read may be old.
+    /// Restarts all reads because the holder or the members have changed, so that data already read may be stale.
     fn begin_anew(&mut self) {
         for device in std::mem::take(&mut self.peers).into_keys() {
             self.actions.push_back(ProbeAction::Disconnect(device));
@@ -285,7 +291,7 @@ impl Probe {
         }
     }
 
-    /// A device has been greeted.
+    /// Handles a completed `Hello` handshake with `device`.
     pub(super) fn connected(&mut self, now: Time, device: DeviceId) {
         if let Some(peer) = self.peers.get_mut(&device) {
             (peer.is_up, peer.heard) = (true, now);
@@ -293,7 +299,7 @@ impl Probe {
         self.send_reads(now);
     }
 
-    /// A connection is over, or could not be made.
+    /// Handles a closed or failed connection to `device`.
     pub(super) fn disconnected(&mut self, device: DeviceId) {
         if self.reads.is_empty() {
             // No read needed the connection. The next read opens it again at once.
@@ -301,7 +307,7 @@ impl Probe {
             return;
         }
         if let Some(peer) = self.peers.get_mut(&device) {
-            // It is opened again at the next retry, not at once.
+            // Reconnect at the next retry rather than immediately.
             (peer.is_up, peer.heard) = (false, Time::ZERO);
         }
         self.forget_asked(device);
@@ -314,7 +320,7 @@ impl Probe {
         }
     }
 
-    /// A device has answered the request of this number.
+    /// Handles the response of `device` to the request `id`.
     pub(super) fn answered(&mut self, now: Time, device: DeviceId, id: u64, message: Message) {
         let Some(peer) = self.peers.get_mut(&device) else {
             return;
@@ -336,7 +342,7 @@ impl Probe {
             }
         }
         match (failure, &self.held) {
-            // Meta knows the newer holder.
+            // There is a newer holder; get it from the metadata servers.
             (Some(FailureKind::Fenced), _) => self.ask(),
             // The device was restarted, and the holder has not sealed it again, and may never do so.
             (Some(FailureKind::NotSealed), Some(held)) if !peer.is_sealing => {
@@ -354,7 +360,7 @@ impl Probe {
         self.send_reads(now);
     }
 
-    /// Tries again what has failed.
+    /// Retries failed steps and drops unresponsive connections, if the retry interval has elapsed.
     pub(super) fn handle_timeout(&mut self, now: Time) {
         if now < self.retry_at || self.reads.is_empty() {
             return;
@@ -386,7 +392,8 @@ impl Probe {
         }
     }
 
-    /// Sends the reads that are still missing.
+    /// Sends the read requests that are still needed, and queries the metadata servers to confirm reads that have
+    /// enough responses.
     fn send_reads(&mut self, now: Time) {
         let Some(held) = self.held.take() else {
             return self.ask();
@@ -395,7 +402,7 @@ impl Probe {
         for (id, read) in &mut self.reads {
             let range = read.operation.range();
             let group = self.settings.layout.group_of(range.chunk());
-            // The next retry asks meta for a group that a growth has added.
+            // If a resize has added the group, it is still unknown here. The next retry fetches it.
             let members = held
                 .groups
                 .get(usize::from(group.0))
@@ -405,7 +412,8 @@ impl Probe {
                 read.blocks = vec![absent; range.count() as usize];
                 read.complete = Some(self.questions);
             }
-            // Any such quorum has all that was acknowledged. A newer write that another can't read is no error.
+            // Any such quorum has every acknowledged write. A newer write that another device can't read is therefore
+            // no error.
             if read.complete.is_none() && read.sound.0.len() >= self.settings.quorums.seal(members.len()).max(1) {
                 read.blocks = std::mem::take(&mut read.sound.1);
                 read.complete = Some(self.questions);
@@ -465,14 +473,14 @@ impl Peer {
     }
 }
 
-/// Whether data that was read under `before` is current under `now`: no other holder and no other members. Another
-/// key of this client counts as a change too, because it needs new connections.
+/// Returns whether data read under `before` is still current under `now`: holder and members are unchanged. A new
+/// client key also counts as a change, because it needs new connections.
 fn is_same(before: &HeldVolume, now: &HeldVolume) -> bool {
     let epochs = |held: &HeldVolume| held.groups.iter().map(|group| group.epoch).collect::<Vec<_>>();
     before.generation == now.generation && epochs(before) == epochs(now) && before.capability.key == now.capability.key
 }
 
-/// Cuts data into blocks.
+/// Splits `piece` into blocks.
 fn blocks_of(piece: &Bytes) -> impl Iterator<Item = Bytes> {
     (0..piece.len() / BLOCK_BYTES).map(|i| piece.slice(i * BLOCK_BYTES..(i + 1) * BLOCK_BYTES))
 }

@@ -1,4 +1,5 @@
-//! How the core serves probes: when a volume is probed and not attached, and the connections of probes.
+//! Integrates probes (reads without an attachment) into the client core: decides whether a volume is probed or
+//! attached, and manages the probes' connections.
 
 use std::collections::VecDeque;
 
@@ -14,8 +15,8 @@ use super::phase::{Phase, Probing};
 use super::probe::{Probe, ProbeAction};
 
 impl ClientCore {
-    /// The volume's layer has taken an operation. The first one that is no probe attaches the volume, and takes all
-    /// unfinished probes along.
+    /// Selects probing or attaching after the volume has accepted an operation. The first operation that is not a probe
+    /// attaches the volume, and the attachment takes over all pending probes.
     pub(super) fn choose_phase(&mut self, handle: VolumeHandle, is_probe: bool) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         volume.only_probes &= is_probe;
@@ -26,7 +27,8 @@ impl ClientCore {
                 volume.phase = Phase::Probing(Box::new(Probing { probe, asked: None }));
             }
             (Phase::Probing(_), false) => self.attach_instead(handle),
-            // The key comes with the grant, and the layer starts no write without it. A clone waits for its origins.
+            // The key arrives with the grant, and the volume layer starts no write without it. A clone likewise waits
+            // for its origins.
             (Phase::Idle, false) if volume.layer.lacks_key() || volume.resolver.is_some() => {
                 self.ask_attach(handle, VecDeque::new())
             }
@@ -39,7 +41,7 @@ impl ClientCore {
         self.ask_attach(handle, held);
     }
 
-    /// Ends probing. Returns the unfinished operations, which an attachment is to do instead.
+    /// Stops probing, and returns the pending operations so that an attachment can perform them.
     fn stop_probing(&mut self, handle: VolumeHandle) -> VecDeque<(OpToken, Operation)> {
         let probe = self.probe(handle).expect("the caller checked the phase");
         let held = probe.take_operations().collect();
@@ -47,13 +49,13 @@ impl ClientCore {
         held
     }
 
-    /// Another client has taken a volume that was attached here only for probes. They go on beside the new holder.
+    /// Returns to probing after another client has taken over a volume that was attached here only to serve probes.
     pub(super) fn probe_again(&mut self, handle: VolumeHandle) {
         self.leave_attachment(handle);
         self.choose_phase(handle, true);
     }
 
-    /// Closes connections of probes.
+    /// Closes the probe connections whose volume and device match the predicate `which`.
     pub(super) fn close_probes(&mut self, which: impl Fn(VolumeHandle, DeviceId) -> bool) {
         self.probes.retain(|conn, (volume, device)| {
             let is_over = which(*volume, *device);
@@ -92,7 +94,7 @@ impl ClientCore {
             ProbeAction::Send(device, id, message) => {
                 let conns = self.probes.iter().filter(|(_, of)| **of == (handle, device));
                 let to = conns.map(|(conn, _)| *conn).collect();
-                // The holder's guest comes before a probe.
+                // Use the repair class, so that devices serve the holder's guest first.
                 let envelope = Envelope {
                     class: Class::Repair,
                     ..Envelope::new(Correlation(id), message)
@@ -111,7 +113,7 @@ impl ClientCore {
         }
     }
 
-    /// Meta has answered a probe, or could not be reached.
+    /// Handles the response to a probe's metadata request, or its failure.
     pub(super) fn told_probe(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
         let now = self.now;
         let Some(probe) = self.probe(handle) else { return };
@@ -127,10 +129,10 @@ impl ClientCore {
                 let held = self.stop_probing(handle);
                 self.attached(handle, (grant, described, *lineage, groups, devices), held);
             }
-            // Asking for the attachment ends all operations with the reason of the refusal.
+            // The attach request will be refused too, which fails all operations with the reason.
             Err(MetaError::NotFound(_) | MetaError::Refused(_)) => self.attach_instead(handle),
             Err(MetaError::KeyUnavailable(why)) => self.refused(handle, why),
-            // The probe asks again later.
+            // The probe retries later.
             Ok(_)
             | Err(
                 MetaError::Unreachable(_)
@@ -148,7 +150,7 @@ impl ClientCore {
         }
     }
 
-    /// A probe's connection is open. Its hello carries the holder's capability, like that of a device that reads from
+    /// Sends the `Hello` on a probe's new connection. It carries the holder's capability, as when one device reads from
     /// another.
     pub(super) fn greet_for_probe(&mut self, conn: ConnId) {
         let Some((handle, device)) = self.probes.get(&conn).copied() else {

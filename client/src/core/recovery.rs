@@ -1,8 +1,11 @@
-//! How a holder outlasts a recovery of the metadata (rules 60 and 66). Its guest's I/O goes on all the time.
+//! Keeps a volume's attachment alive through a recovery of lost metadata (rules 60 and 66). Guest I/O continues
+//! throughout.
 //!
-//! 1. A device or meta shows a higher incarnation, or meta says that it recovers.
-//! 2. The holder reports its grant, descriptor and configurations, and keeps asking for its groups.
-//! 3. After the recovery the answer has a new capability, descriptor and configurations. The members get them.
+//! 1. A device or metadata server presents a higher cluster incarnation, or the metadata servers report that they are
+//!    recovering.
+//! 2. The holder reports its grant, descriptor and configurations, and keeps polling for its group configurations.
+//! 3. After the recovery, the response has a new capability, descriptor and configurations, which the holder sends to
+//!    the members.
 
 use cairn_proto::ids::{ClusterIncarnation, Correlation};
 use cairn_proto::incarnation::IncarnationCard;
@@ -15,20 +18,20 @@ use super::limits::HOLDING_INTERVAL;
 use super::phase::Attachment;
 use super::volume::Volume;
 
-/// Whether a recovery knows the holder.
+/// Whether the holder has reported its attachment to recovering metadata servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Reported {
-    /// No recovery has asked.
+    /// No recovery has requested a report.
     #[default]
     NotAsked,
-    /// The next question to meta is the report.
+    /// The report must be sent as the next metadata request.
     Due,
-    /// Meta has noted the report at this time.
+    /// The metadata servers acknowledged the report at this time.
     At(Time),
 }
 
 impl Attachment {
-    /// Meta has said that it recovers.
+    /// Schedules the holder's report, after the metadata servers have responded that they are recovering.
     pub(super) fn meta_recovers(&mut self, now: Time) {
         let refresh = &mut self.refresh;
         refresh.is_wanted = true;
@@ -39,7 +42,7 @@ impl Attachment {
         }
     }
 
-    /// The next question for the groups, or the report that has to come before it.
+    /// Returns the next metadata request: the holder's recovery report if it is due, otherwise `Refresh`.
     pub(super) fn refresh_question(&self, is_repair_worker: bool) -> MetaCall {
         if self.refresh.reported != Reported::Due {
             return MetaCall::Refresh;
@@ -57,23 +60,25 @@ impl Attachment {
 }
 
 impl ClientCore {
-    /// The highest incarnation that the client has heard of; zero if none.
+    /// Returns the highest cluster incarnation known to this client; zero if none.
     pub(super) fn incarnation(&self) -> ClusterIncarnation {
         self.card.as_ref().map(IncarnationCard::incarnation).unwrap_or_default()
     }
 
-    /// A device has sent a card. Only the driver can verify it.
+    /// Passes an incarnation card received from a device to the driver for verification, if it is newer than the known
+    /// one.
     pub(super) fn card_shown(&mut self, card: &IncarnationCard) {
         if card.incarnation() > self.incarnation() {
             self.actions.push_back(Action::Incarnation(card.clone()));
         }
     }
 
-    /// Follows a higher incarnation: all devices hear of it, and older attachments ask its servers at once.
+    /// Adopts a higher cluster incarnation: forwards its card to all connected devices, and makes older attachments
+    /// refresh at once.
     pub(super) fn hear_of(&mut self, card: IncarnationCard) {
         let incarnation = card.incarnation();
         if incarnation <= self.incarnation() {
-            // A new root signs the same incarnation anew.
+            // After a root key rotation, the same incarnation has a newly signed card.
             if let Some(known) = self.card.as_mut().filter(|known| known.incarnation() == incarnation) {
                 *known = card;
             }
@@ -84,14 +89,14 @@ impl ClientCore {
         self.show_card(connected.filter_map(|device| device.conn()).collect());
         for attachment in self.volumes.values_mut().filter_map(Volume::attachment) {
             if attachment.capabilities.newest().incarnation < incarnation {
-                // An open question may wait long for servers that are gone.
+                // Abandon a request in flight, which may wait a long time for servers that no longer exist.
                 attachment.refresh = Default::default();
                 attachment.refresh.is_wanted = true;
             }
         }
     }
 
-    /// Sends the client's card on these connections.
+    /// Sends the highest known incarnation card on the connections `to`.
     pub(super) fn show_card(&mut self, to: Vec<ConnId>) {
         if let Some(card) = self.card.clone().filter(|_| !to.is_empty()) {
             let envelope = Envelope::new(Correlation(0), Message::Incarnation(card.into()));
@@ -102,7 +107,8 @@ impl ClientCore {
         }
     }
 
-    /// Turns what says nothing about the volume into silence: an answer of replaced servers, and an unknown key.
+    /// Converts responses that say nothing about the volume into `Unreachable`: those from servers replaced by a
+    /// recovery, and "unknown key" errors unless the key is revoked.
     pub(super) fn believe(&self, result: Result<MetaReply, MetaError>) -> Result<MetaReply, MetaError> {
         match result {
             Ok(reply) if incarnation_of(&reply).is_some_and(|of| of < self.incarnation()) => Err(
@@ -115,9 +121,10 @@ impl ClientCore {
     }
 }
 
-/// The incarnation that gave an answer with configurations.
+/// Returns the cluster incarnation that produced `reply`, if the reply contains group configurations.
 ///
-/// A grant is taken from any: the holder must report it, or the recovery would not let the client renew it.
+/// A grant is accepted from any incarnation, so it gives `None`: the holder must report the grant, or the recovery
+/// would not let the client renew it.
 fn incarnation_of(reply: &MetaReply) -> Option<ClusterIncarnation> {
     let config = match reply {
         MetaReply::Refreshed { groups, .. } => groups.first()?,

@@ -1,4 +1,5 @@
-//! Reports to meta about attached volumes, its advice, and when the repair of a volume is over.
+//! Sends periodic status reports of attached volumes to the metadata servers, handles their responses, and decides when
+//! a repair worker is finished.
 
 use std::collections::VecDeque;
 
@@ -13,12 +14,13 @@ use super::phase::Phase;
 use super::volume::Volume;
 use super::waits::compared_percent;
 
-/// While meta confirms the digest, it stands for the reports of healthy volumes (rule H2).
+/// The state of the digest: one checksum that replaces the reports of all healthy volumes, as long as the metadata
+/// servers confirm it (rule H2).
 #[derive(Debug, Default)]
 pub(super) struct Digests {
-    /// The last one, and when it was sent.
+    /// The last digest sent, and the time at which it was sent.
     sent: (u64, Time),
-    /// When the one was sent that meta has confirmed last.
+    /// Send time of the digest that the metadata servers confirmed last; `None` after a mismatch.
     confirmed: Option<Time>,
 }
 
@@ -28,7 +30,7 @@ impl Digests {
     }
 }
 
-/// Covers all that meta keeps of a healthy volume's report.
+/// Hashes all fields of a healthy volume's report that the metadata servers keep.
 fn mark_of(report: &AttachmentReport) -> u64 {
     let head = [
         report.id.0,
@@ -53,7 +55,7 @@ impl ClientCore {
         self.ask_attach(handle, VecDeque::new());
     }
 
-    /// Tells meta of the attachments that are due for a report, all with one message. Closes volumes that are repaired.
+    /// Sends the status reports that are due, in batches. Closes volumes whose repair is finished.
     pub(super) fn report_due(&mut self) {
         let (now, limits) = (self.now, self.config.limits);
         let mut reports = Vec::new();
@@ -77,7 +79,7 @@ impl ClientCore {
                 repaired.push(*handle);
             }
             let is_recent = |at| is_whole && !has_chores && now.saturating_since(at) < limits.report_interval_whole;
-            // A volume that has just become whole is reported at once.
+            // A volume that has just become healthy is reported at once.
             if reporting.last_at.is_some_and(is_recent) && whole_for.is_some_and(|span| !span.is_zero()) {
                 continue;
             }
@@ -123,7 +125,8 @@ impl ClientCore {
         }
     }
 
-    /// A group is compared. Until meta hears of that, it does not call the volume healthy.
+    /// Schedules an early report after a group's replicas have been compared. The metadata servers don't show the
+    /// volume as healthy until they receive it.
     pub(super) fn report_soon(&mut self, handle: VolumeHandle) {
         if let Some(attachment) = self.volumes.get_mut(&handle).and_then(Volume::attachment) {
             let next_at = &mut attachment.reporting.next_at;
@@ -131,7 +134,7 @@ impl ClientCore {
         }
     }
 
-    /// Meta has answered a report.
+    /// Handles the metadata servers' response to a status report.
     pub(super) fn advised(&mut self, advice: &[Advice]) {
         let now = self.now;
         let mut give_way = Vec::new();
@@ -146,7 +149,7 @@ impl ClientCore {
                         attachment.meta_recovers(now);
                     }
                 }
-                // An idle block device would not notice that it was fenced.
+                // An idle block device would otherwise not notice that it was fenced.
                 let is_old = volume
                     .coordinator()
                     .is_some_and(|it| it.generation() < advice.generation);

@@ -1,4 +1,5 @@
-//! Snapshots and origins on their way between meta and the coordinator of a volume.
+//! Forwards snapshot tasks and lineage updates (a volume's snapshots and origin) from the metadata servers to the
+//! volume's coordinator.
 
 use cairn_proto::ids::Generation;
 use cairn_proto::replication;
@@ -9,7 +10,8 @@ use super::api::{Encryption, GroupConfig, Lineage, VolumeHandle};
 use super::volume::Volume;
 
 impl Volume {
-    /// The lineage without what this holder can't do. A repair worker has no keys to flatten an encrypted clone.
+    /// Returns `lineage` without the work that this holder can't do: a repair worker has no keys to flatten an
+    /// encrypted clone.
     pub(super) fn feasible(&self, mut lineage: Lineage) -> Lineage {
         lineage.flattens &= !self.is_repair || self.description.encryption == Encryption::None;
         lineage
@@ -17,7 +19,8 @@ impl Volume {
 }
 
 impl ClientCore {
-    /// Gives a task to the attachment that it names. If there is none yet, the leader repeats the task.
+    /// Passes a task to the attachment with the task's volume and generation. If there is none yet, the task is
+    /// dropped, and the metadata leader resends it.
     pub(super) fn take_task(&mut self, task: &Task) {
         for (handle, volume) in self
             .volumes
@@ -39,7 +42,7 @@ impl ClientCore {
         }
     }
 
-    /// Takes the lineage of an answer that has named this generation and these groups.
+    /// Applies the `lineage` (snapshots and origin) from a metadata response whose latest generation is `seen`.
     pub(super) fn take_lineage(
         &mut self,
         handle: VolumeHandle,
@@ -52,7 +55,7 @@ impl ClientCore {
         };
         let has_origin = lineage.origin_size.is_some();
         let event = replication::Event::Lineage(group.origin.incarnation, volume.feasible(lineage));
-        // A later holder's table may have cuts that this one knows nothing of.
+        // Ignore the lineage of a later generation: its snapshot table may have cuts unknown to this holder.
         if let Some(coordinator) = volume
             .coordinator()
             .filter(|coordinator| coordinator.generation() == seen)
@@ -64,7 +67,7 @@ impl ClientCore {
         }
     }
 
-    /// A repair worker for which a rollback waits releases its volume as soon as the copies are equal.
+    /// Closes a repair worker's volume as soon as its replicas are equal, if a rollback is waiting for the release.
     pub(super) fn check_settled(&mut self, handle: VolumeHandle) {
         let attachment = self.volumes.get_mut(&handle).and_then(Volume::attachment);
         if attachment.is_some_and(|attachment| attachment.settles && attachment.has_equal_replicas()) {

@@ -1,4 +1,5 @@
-//! Where the time of a volume's requests goes. Nothing is decided by it.
+//! Breaks down the latency of a volume's requests by device and by stage (network, queue, disk, flush). Used only for
+//! reporting.
 
 use cairn_proto::collections::Map;
 use cairn_proto::frame::Class;
@@ -10,33 +11,34 @@ use super::ClientCore;
 use super::api::VolumeHandle;
 use super::limits::{TRIPS_EXACT, TRIPS_THINNING};
 
-/// The sums of one volume.
+/// Accumulated latency statistics of one volume, by device and by stage.
 #[derive(Debug, Default)]
 pub struct Trips {
-    /// Of reads, and of writes.
+    /// Latency totals of the responses that completed an operation: index 0 for reads, 1 for writes.
     pub(crate) awaited: [Awaited; 2],
-    /// The waits of reads, and of writes, for the volume's limit.
+    /// Total time spent waiting for the volume's rate limit, in microseconds: index 0 for reads, 1 for writes.
     pub(crate) limited_us: [u64; 2],
     pub(crate) paths: Map<DeviceId, Path>,
     answers: u64,
     last: Option<Trip>,
 }
 
-/// The answers that have ended an operation. Of a write that is the one that completes the quorum.
+/// Latency totals of the responses that completed an operation. For a write, that is the response that completes the
+/// quorum.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Awaited {
     pub(crate) count: u64,
-    /// Network, queue, device and flush.
+    /// Total microseconds spent in the network, the node's queue, the device, and the flush.
     pub(crate) stages_us: [u64; 4],
 }
 
-/// All answers of one device.
+/// Latency totals of all responses from one device.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Path {
     pub(crate) answers: u64,
     pub(crate) network_us: u64,
     pub(crate) node_us: u64,
-    /// The round trips of those that were awaited.
+    /// Total round-trip time of this device's responses that completed an operation, in microseconds.
     pub(crate) awaited_us: u64,
 }
 
@@ -45,13 +47,13 @@ struct Trip {
     device: DeviceId,
     answered: Time,
     is_write: bool,
-    /// How many answers it stands for.
+    /// Sampling weight: the number of responses that this sample represents.
     weight: u64,
     stages_us: [u64; 4],
 }
 
 impl Trips {
-    /// A device has answered what was sent at `sent`.
+    /// Records the response of `device` to a request that was sent at `sent`.
     #[inline]
     pub(super) fn answered(&mut self, now: Time, sent: Time, device: DeviceId, envelope: &Envelope) {
         self.answers += 1;
@@ -82,7 +84,8 @@ impl Trips {
         });
     }
 
-    /// The coordinator has ended an operation. If an answer has just come, the operation waited for that.
+    /// Records that an operation has completed. If a response arrived at the same instant, it counts as the one that
+    /// the operation waited for.
     #[inline]
     pub(super) fn ended(&mut self, now: Time) {
         let Some(trip) = self.last.take().filter(|trip| trip.answered == now) else {
@@ -98,7 +101,7 @@ impl Trips {
 }
 
 impl ClientCore {
-    /// The sums of an attached volume since the last call.
+    /// Returns and resets the latency statistics of a volume; `None` unless it is attached.
     pub fn take_trips(&mut self, volume: VolumeHandle) -> Option<(VolumeId, Trips)> {
         let volume = self.volumes.get_mut(&volume)?;
         let trips = Trips {

@@ -1,4 +1,4 @@
-//! One open volume: its data path, how far its attachment is, and how far it is closed.
+//! The client core's state for one open volume: its data path, its attachment phase, and the progress of closing it.
 
 use cairn_proto::collections::Map;
 use cairn_proto::replication::{Coordinator, VolumeSettings};
@@ -12,45 +12,46 @@ use crate::fencing::api::SessionId;
 use crate::volume::VolumeLayer;
 use crate::volume::api::{OpId, VolumeOp};
 
-/// An open volume.
+/// The client core's state for one open volume.
 pub(super) struct Volume {
     pub(super) description: VolumeDescription,
     pub(super) layer: VolumeLayer,
-    /// Only snapshots and clones have one.
+    /// Resolves reads through the chain of snapshots; `None` for a plain volume.
     pub(super) resolver: Option<Box<Resolver>>,
     pub(super) phase: Phase,
     pub(super) trips: super::Trips,
-    /// Whether it was opened to be repaired, and not for a guest.
+    /// Whether the volume was opened by a repair worker rather than for a guest.
     pub(super) is_repair: bool,
-    /// Whether all operations so far were probes.
+    /// Whether all operations so far were probes (reads that need no attachment).
     pub(super) only_probes: bool,
-    /// The running writes that have passed the gate.
+    /// The guest writes in flight that have passed the gate, each with its session.
     pub(super) guest_writes: Map<OpId, SessionId>,
-    /// The running reads that the gate has made probes. They outlast the attachment of another guest.
+    /// Reads in flight that the gate has started as probes. Kept so that they can be resubmitted if the attachment is
+    /// fenced.
     pub(super) guest_probes: Map<OpId, VolumeOp>,
-    /// When the layer's scan is aged next.
+    /// Time of the next check whether the read-ahead scan has gone idle.
     pub(super) scan_at: Option<Time>,
-    /// When writes that wait for space are tried next.
+    /// Time of the next retry of writes that wait for free space.
     pub(super) retry_at: Option<Time>,
-    /// `None` until it is to be closed.
+    /// Progress of closing the volume; `None` until a close is requested.
     pub(super) closing: Option<Closing>,
 }
 
-/// A volume that is being closed.
+/// The state of a volume that is being closed.
 pub(super) struct Closing {
-    /// When it is closed, in order or not.
+    /// Deadline at which the volume is closed, even if the graceful close is unfinished.
     pub(super) by: Time,
     pub(super) step: ClosingStep,
 }
 
-/// How far closing in order is.
+/// The current step of closing a volume gracefully.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ClosingStep {
-    /// Operations run.
+    /// Waiting for the submitted operations to finish.
     FinishOperations,
-    /// Some in-sync members have not answered the last writes. They have until then.
+    /// Waiting, at most until `until`, for in-sync members to acknowledge the last writes.
     EqualizeReplicas { until: Time },
-    /// The attachment, if there is one, is released.
+    /// Releasing the attachment, if there is one.
     Release,
 }
 
@@ -98,7 +99,7 @@ impl Volume {
         self.attachment().map(|attachment| &mut attachment.coordinator)
     }
 
-    /// When something is due.
+    /// Returns the earliest deadline of the volume's timers.
     pub(super) fn timeout(&self, limits: &CoreLimits) -> Option<Time> {
         let closing = self.closing.as_ref().map(|closing| match closing.step {
             ClosingStep::EqualizeReplicas { until } => until.min(closing.by),

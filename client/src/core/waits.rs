@@ -1,6 +1,7 @@
-//! Guests that wait for long: meta hears which volume it is, what it waits for, and the progress (promise 9).
+//! Reports stalled guest I/O to the metadata servers: the volume, the cause, and the progress (promise 9).
 //!
-//! Operations only note when they came. One timer looks at all volumes, when the oldest operation is due.
+//! Operations only record their submission time. A single timer checks all volumes when the oldest operation reaches
+//! the reporting threshold.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,26 +19,27 @@ use super::volume::Volume;
 
 #[derive(Default)]
 pub(super) struct Waits {
-    /// `None` while no operation is open.
+    /// Time of the next check for stalled operations; `None` while no operation is pending.
     tick_at: Option<Time>,
-    /// The volumes of the last report.
+    /// The volumes that were reported as stalled in the last report.
     reported: BTreeSet<VolumeId>,
 }
 
 impl Waits {
-    /// An operation is open.
+    /// Arms the stall timer for a new pending operation, unless it is already set.
     pub(super) fn watch(&mut self, now: Time) {
         self.tick_at.get_or_insert(now + WAIT_REPORTED_AFTER);
     }
 
-    /// When the next look is due. Without open volumes only the ends of waits are left to report.
+    /// Returns the time of the next check for stalls. Without open volumes, a check is needed only to report that
+    /// earlier stalls have ended.
     pub(super) fn timeout(&self, has_volumes: bool) -> Option<Time> {
         self.tick_at.filter(|_| has_volumes || !self.reported.is_empty())
     }
 }
 
 impl ClientCore {
-    /// Reports the long waits, and the end of those that were reported, if that is due.
+    /// Reports stalled volumes, and those whose reported stall has ended, if the timer has expired.
     pub(super) fn waits_due(&mut self) {
         let now = self.now;
         if self.waits.tick_at.is_none_or(|at| at > now) {
@@ -48,7 +50,7 @@ impl ClientCore {
         let mut open: Vec<_> = running
             .chain(self.gates.waiting().map(|(id, since)| (id, since, None)))
             .collect();
-        // The oldest wait of a volume counts.
+        // Sort the oldest last, so that it overwrites the other entries of its volume.
         open.sort_by_key(|(_, since, _)| std::cmp::Reverse(*since));
         let (long, short) = open
             .iter()
@@ -75,7 +77,7 @@ impl ClientCore {
 }
 
 impl Volume {
-    /// The gravest of the reasons that its open operations have.
+    /// Returns the most severe reason for which the volume's pending operations are waiting.
     fn wait_reason(&self) -> WaitReason {
         let (groups, awaited) = match &self.phase {
             Phase::Asking(_) => return WaitReason::Attachment,
@@ -112,7 +114,7 @@ impl Volume {
     }
 }
 
-/// How much of a group's comparison is done, in a volume of so many bytes.
+/// Returns the progress of a group's replica comparison in percent, for a volume of size `bytes`.
 pub(super) fn compared_percent(group: &GroupStatus, bytes: u64) -> u8 {
     let chunks = bytes.div_ceil(CHUNK_BYTES).max(1);
     match group.phase {

@@ -1,5 +1,5 @@
-//! The sessions with devices that share one connection to a node, and their windows. Nothing here does I/O.
-//! `proto/DESIGN.md`, "Channels", has the rules.
+//! Multiplexes sessions with several devices over one connection to their node, with a flow-control window per channel.
+//! Performs no I/O. `proto/DESIGN.md`, "Channels", specifies the protocol.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,51 +12,52 @@ use cairn_wire::outbox::Outbox;
 use super::limits::{DEVICE_OUTBOX_BYTES_MAX, SHARED_OUTBOX_BYTES_MAX};
 use crate::core::api::ConnId;
 
-/// What the core takes for a connection to a device.
+/// A logical connection to one device, which the core sees as an ordinary connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Session {
     pub(super) conn: ConnId,
     pub(super) device: DeviceId,
 }
 
-/// Whether the node shares this connection among its devices. Its first frame tells.
+/// Whether the node multiplexes this connection among its devices, as revealed by its first frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Sharing {
-    /// Only the first session speaks.
+    /// No frame has arrived yet, so only the first session may send.
     #[default]
     Unknown,
     Shared,
-    /// It belongs to the first session, which needs no window.
+    /// The connection serves only the first session, and needs no flow-control window.
     Exclusive,
 }
 
 struct Channel {
     session: Session,
-    /// Whether the node has answered its hello with a credit.
+    /// Whether the node has confirmed the channel, by responding to its `Hello` with a credit.
     is_confirmed: bool,
     window_used: usize,
-    /// Frames beyond the window, and their bytes.
+    /// Frames held back because the flow-control window is full. `held_bytes` is their total size.
     held: VecDeque<EncodedFrame>,
     held_bytes: u64,
 }
 
-/// The channels of one connection.
+/// The channels multiplexed over one connection to a node.
 #[derive(Default)]
 pub(super) struct Channels {
     pub(super) sharing: Sharing,
     open: BTreeMap<ChannelId, Channel>,
     next: u32,
-    /// The node has not confirmed a channel in time, and has said nothing since. The connection may be dead.
+    /// Whether the connection may be dead: the node has not confirmed a channel in time, and has sent nothing since.
     pub(super) is_suspect: bool,
 }
 
 impl Channels {
-    /// Whether a session with this device should use the connection.
+    /// Returns whether a new session with `device` should use this connection.
     pub(super) fn admits(&self, device: DeviceId) -> bool {
         let has_room = self.open.len() < CHANNELS_MAX && self.next < u32::MAX;
         has_room
             && match self.sharing {
-                // The node may have no other device. Then the wait would be in vain.
+                // Wait for the first frame only for a different device: the node may have just one, and then waiting
+                // would be useless.
                 Sharing::Unknown => self
                     .session(ChannelId::FIRST)
                     .is_some_and(|first| first.device != device),
@@ -87,7 +88,8 @@ impl Channels {
         self.open.values().map(|channel| channel.session)
     }
 
-    /// Takes the node's first frame. Returns the sessions that waited for it. They have left, unless it is shared.
+    /// Determines from the node's `first` frame whether the connection is shared. Returns the sessions that waited for
+    /// this; they are removed from the connection unless it is shared.
     pub(super) fn learn(&mut self, first: &Message) -> Vec<Session> {
         let waiting = self.sessions().skip(1).collect();
         if matches!(first, Message::Credit(_)) {
@@ -116,7 +118,7 @@ impl Channels {
         }
     }
 
-    /// Takes a credit, and queues what fits the window now.
+    /// Adds a credit of `bytes` to the channel's window, and queues the held frames that now fit.
     pub(super) fn credit(&mut self, id: ChannelId, bytes: u64, outbox: &mut Outbox) {
         let Some(channel) = self.open.get_mut(&id) else { return };
         channel.is_confirmed = true;
@@ -130,15 +132,15 @@ impl Channels {
         }
     }
 
-    /// The node has closed a channel.
+    /// Removes a channel that the node has closed.
     pub(super) fn closed(&mut self, id: ChannelId) {
         self.open.remove(&id);
     }
 
-    /// Closes a channel, and tells the node.
+    /// Closes a channel, and notifies the node.
     pub(super) fn close(&mut self, id: ChannelId, outbox: &mut Outbox) {
         let closed = self.open.remove(&id).filter(|_| self.sharing == Sharing::Shared);
-        // Without a hello the node does not know it.
+        // The node does not know a channel on which no `Hello` was sent.
         if let Some(channel) = closed.filter(|it| it.is_confirmed || it.window_used > 0) {
             self.is_suspect |= !channel.is_confirmed;
             outbox.push_frame(
@@ -157,7 +159,7 @@ impl Channels {
         }
     }
 
-    /// Whether more waits to be sent than any device may ask for.
+    /// Returns whether more bytes are waiting to be sent than any device's flow-control limits can justify.
     pub(super) fn is_overfull(&self, outbox: &Outbox) -> bool {
         if self.sharing != Sharing::Shared {
             return outbox.bytes() > DEVICE_OUTBOX_BYTES_MAX;

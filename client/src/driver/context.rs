@@ -1,4 +1,5 @@
-//! What a frontend borrows from its driver.
+//! The services that the driver offers to a frontend: watching files, opening a volume, guest sessions, and submitting
+//! I/O.
 
 use std::fmt::Display;
 use std::io;
@@ -27,39 +28,41 @@ use crate::fencing::api::{Carried, ClaimMode, GuestEvent, SessionId};
 use crate::frontend::{BlockDevice, Departure, DeviceState, Event, Frontend, Lookup, Tag};
 use crate::volume::api::VolumeOp;
 
-/// What a [`Frontend`] borrows from its thread for one event. No call blocks: answers come as later
+/// A [`Frontend`]'s access to its driver thread while it handles one event. No method blocks: results arrive as later
 /// [events](crate::frontend::Event).
 pub struct Context<'a> {
     pub(super) driver: &'a mut Driver,
     pub(super) slot: &'a mut Slot,
 }
 
-/// The thread and its files.
+/// Methods for the driver thread's state and for watching file descriptors.
 impl Context<'_> {
-    /// When this turn of the thread's loop began.
+    /// Returns the time at which the current iteration of the event loop began.
     #[inline]
     pub fn now(&self) -> Time {
         self.driver.now
     }
 
-    /// Whether the client ends. A frontend then takes no new requests, and closes when it has answered the open ones.
+    /// Returns whether the client is shutting down. A frontend then accepts no new requests, and closes once it has
+    /// answered those in flight.
     #[inline]
     pub fn is_draining(&self) -> bool {
         self.driver.phase != Phase::Running
     }
 
-    /// The keys of this process, and those that it knows as revoked.
+    /// Returns this process's keys and its list of revoked keys.
     pub fn identity(&self) -> &Identity {
         &self.driver.keyring.identity
     }
 
-    /// Where to count system calls.
+    /// Returns the thread's system call counters, for the frontend to increment.
     #[inline]
     pub fn calls(&mut self) -> &mut Calls {
         &mut self.driver.calls
     }
 
-    /// Whether to log one more warning that a peer can repeat at will. Peers must not fill the disk.
+    /// Rate-limits warnings that a peer can trigger at will, so that peers can't fill the disk. Returns whether one
+    /// more may be logged.
     pub fn may_log(&mut self) -> bool {
         let (count, until) = &mut self.driver.warnings;
         if self.driver.now >= *until {
@@ -69,7 +72,8 @@ impl Context<'_> {
         *count <= WARNINGS_MAX
     }
 
-    /// Where this frontend gets messages, until [`open`](Self::open) moves it to another thread.
+    /// Returns the address at which this frontend receives messages. Valid until [`open`](Self::open) moves the
+    /// frontend to another thread.
     pub fn address(&self) -> Address {
         Address::new(self.slot.id, self.driver.peers.own_mailbox().clone())
     }
@@ -77,16 +81,17 @@ impl Context<'_> {
     /// Starts another frontend on this thread.
     ///
     /// # Errors
-    /// Those of its [`start`](Frontend::start).
+    /// The frontend's [`start`](Frontend::start) fails.
     pub fn add(&mut self, frontend: impl Frontend) -> io::Result<()> {
         self.driver.add(Box::new(frontend))
     }
 
-    /// Has the kernel report changes of a file (edge-triggered), under a number that the frontend chooses. Another
-    /// call changes the interest. The file must stay open until [`unwatch`](Self::unwatch) or the frontend's end.
+    /// Registers `file` for edge-triggered readiness events, under a `number` that the frontend chooses. Calling it
+    /// again changes the interest. The file must stay open until [`unwatch`](Self::unwatch) is called or the frontend
+    /// ends.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// The kernel rejects the registration.
     pub fn watch(&mut self, number: usize, file: impl AsFd, interest: Interest) -> io::Result<()> {
         let (fd, registry) = (file.as_fd().as_raw_fd(), self.driver.poll.registry());
         let token = file_token(self.slot.id.key, number);
@@ -98,66 +103,71 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// Ends the reports of a file. Closing it is not enough while another process has it too.
+    /// Deregisters the file watched under `number`. Closing a file is not enough while another process has it open too.
     pub fn unwatch(&mut self, number: usize) {
         if let Some((fd, _)) = self.slot.files.remove(&number) {
             let _ = self.driver.poll.registry().deregister(&mut SourceFd(&fd));
         }
     }
 
-    /// Has [`Frontend::poll`] called while the thread is awake, until [`Frontend::rest`].
+    /// Makes the driver call [`Frontend::poll`] repeatedly while the thread is awake, until it calls
+    /// [`Frontend::rest`].
     pub fn keep_polling(&mut self) {
         self.driver.polled.insert(self.slot.id.key);
     }
 }
 
-/// The way to a volume.
+/// Methods for looking up, opening and leaving a volume.
 impl Context<'_> {
-    /// Finds `VOLUME` or `VOLUME@SNAPSHOT`, checks access, and gets its key.
+    /// Looks up `VOLUME` or `VOLUME@SNAPSHOT`, checks access, and obtains its encryption key. The result arrives as
+    /// `Event::Described`.
     pub fn describe(&mut self, name: &str, lookup: Lookup) {
         self.driver.describe(self.slot.id, name, lookup);
     }
 
-    /// Lists all volumes and snapshots, whoever may open them.
+    /// Lists all volumes and snapshots, without checking access. The result arrives as `Event::Listed`.
     pub fn list(&mut self) {
         self.driver.list(self.slot.id);
     }
 
-    /// Lists the snapshots and bookmarks since which a disk can tell its changes. Without a name it is the open disk.
+    /// Lists the snapshots and bookmarks relative to which the disk `name` can report changed blocks. `None` means the
+    /// open disk. The result arrives as `Event::Bases`.
     ///
     /// # Errors
-    /// Too many requests wait for meta. No event follows.
+    /// Too many metadata requests are queued. No event follows.
     pub fn list_bases(&mut self, tag: Tag, name: Option<&str>, timeout: Duration) -> Result<(), MetaError> {
         let disk = name.map_or_else(|| select_id(disk_id(self.volume())), select_name);
         let asker = (self.slot.id, tag);
         self.driver.ask(Job::Bases(BasesRequest { disk, asker, timeout }))
     }
 
-    /// Opens a volume as it was described, on that volume's thread. The frontend's next event is the answer, unless
-    /// it is closed first. This takes the volume from nobody: the first operation that is no probe does.
+    /// Opens a described volume, moving the frontend to that volume's thread if necessary. The frontend's next event is
+    /// `Event::Opened`, unless it is closed first. Opening does not take the volume from its holder; the first
+    /// operation that is not a probe does.
     pub fn open(&mut self, volume: Box<VolumeDescription>) {
         assert!(self.slot.volume.is_none(), "a frontend has one volume at a time");
         self.slot.opening = Some(volume);
     }
 
-    /// Whether the opened volume takes operations. It does not while it is still being closed for its former users.
-    /// The frontend is resumed after that.
+    /// Returns whether the opened volume accepts operations. It does not while it is still being closed for its
+    /// previous users; the frontend gets `Event::Resume` afterwards.
     pub fn is_open(&self) -> bool {
         self.driver.volumes.handle_of_user(self.slot.id.key).is_some()
     }
 
-    /// The size of the open volume now, in bytes.
+    /// Returns the current size of the open volume in bytes; `None` if no volume is open.
     pub fn size(&self) -> Option<u64> {
         let handle = self.driver.volumes.handle_of_user(self.slot.id.key)?;
         self.driver.core.size(handle)
     }
 
-    /// Leaves the volume. The last user's going releases its attachment.
+    /// Stops using the volume. Its attachment is released when its last user leaves.
     pub fn leave(&mut self) {
         self.leave_volume();
     }
 
-    /// Leaves the volume, and tells when its attachment is released, or at once if others use it.
+    /// Stops using the volume, and signals `reply` once its attachment is released, or immediately if it has other
+    /// users.
     pub fn leave_and_tell(&mut self, reply: oneshot::Sender<()>) {
         if let Some(entry) = self.leave_volume() {
             self.driver.volumes.when_closed(entry, reply);
@@ -175,15 +185,17 @@ impl Context<'_> {
     }
 }
 
-/// One disk, one guest.
+/// Methods for guest sessions, which ensure that only one guest uses a disk at a time.
 impl Context<'_> {
-    /// Names a guest by its ID, or else by its process on this host. `peer` describes one that has neither.
+    /// Builds a guest's identity from its `id`, or else from its `process` on this host. `peer` describes a guest that
+    /// has neither.
     pub fn name_guest(&self, id: Option<&str>, process: Option<u32>, peer: impl Display) -> Guest {
         self.driver.name_guest(id, process, peer)
     }
 
-    /// Tells the fencing who uses the opened volume. The guest must not have sent a request before the volume was
-    /// described. `rings` is where its rings begin, if it has some and they have moved (rule D6).
+    /// Registers `guest` as a user of the opened volume with the fencing layer. The guest must not have sent a request
+    /// before the volume was described. `rings` is the starting position of its vhost-user rings, if it has rings and
+    /// they have advanced (rule D6).
     pub fn begin_session(&mut self, guest: Guest, mode: ClaimMode, rings: Option<RingPosition>) {
         assert!(!self.slot.is_in_session, "a frontend has one session at a time");
         let volume = self.slot.volume.as_ref().expect("the frontend has opened a volume");
@@ -212,8 +224,9 @@ impl Context<'_> {
         (self.slot.session, self.slot.is_in_session) = (Some(session), true);
     }
 
-    /// Begins the session of a block device, in place of [`begin_session`](Self::begin_session). It claims and holds
-    /// the volume without a request. It begins as [`DeviceState::Waiting`], and [`Event::Device`] tells each change.
+    /// Begins the session of a block device; used instead of [`begin_session`](Self::begin_session). The device claims
+    /// and holds the volume without waiting for an I/O request. Its initial state is [`DeviceState::Waiting`], and
+    /// [`Event::Device`] reports each change.
     ///
     /// # Panics
     /// The volume is not [open](Self::is_open).
@@ -236,7 +249,8 @@ impl Context<'_> {
         self.begin_session(guest, ClaimMode::Device(device.plug), None);
     }
 
-    /// What another process must know to go on with the session. `None` if only this one can serve it (rule D5).
+    /// Returns the state that another process needs to continue this session. `None` if only this process can serve the
+    /// session (rule D5).
     pub fn carried(&self) -> Option<Carried> {
         match self.slot.session.filter(|_| self.slot.is_in_session) {
             Some(session) => self.driver.core.carried(self.volume().id, session),
@@ -244,7 +258,7 @@ impl Context<'_> {
         }
     }
 
-    /// The session that has just begun goes on with one of another process (rule D9).
+    /// Marks the session that has just begun as the continuation of a session handed over by another process (rule D9).
     pub fn carry_on(&mut self, carried: Carried) {
         if let Some(session) = self.slot.session {
             self.driver
@@ -252,7 +266,8 @@ impl Context<'_> {
         }
     }
 
-    /// Ends the session, if there is one. The end of a frontend that has not called this is [`Departure::Lost`].
+    /// Ends the guest session, if there is one. A frontend that ends without calling this counts as
+    /// [`Departure::Lost`].
     pub fn end_session(&mut self, departure: Departure) {
         let Some(session) = self.slot.session.filter(|_| self.slot.is_in_session) else {
             return;
@@ -271,7 +286,8 @@ impl Context<'_> {
         self.driver.tell_gate(self.volume().id, event);
     }
 
-    /// Says the goodbye of a guest that has left without one, to the fencing on whichever thread.
+    /// Reports that the guest `name`, which disconnected without a shutdown notice, has ended permanently. Forwarded to
+    /// the thread that serves `volume`.
     pub fn guest_ended(&mut self, volume: VolumeId, name: GuestName) {
         match self.driver.peers.elsewhere(volume) {
             Some(home) => self.driver.peers.send(home, Command::GuestEnded(volume, name)),
@@ -280,18 +296,19 @@ impl Context<'_> {
     }
 }
 
-/// The data path.
+/// Methods for submitting I/O and for backpressure.
 impl Context<'_> {
-    /// Whether to take another request from the guest. If not, the frontend is resumed when that may have changed.
-    /// `is_idle` says that it has no open request.
+    /// Returns whether the frontend may accept another request from its guest. If not, it gets `Event::Resume` when
+    /// that may have changed. `is_idle` means that the frontend has no request in flight.
     pub fn has_room(&mut self, is_idle: bool) -> bool {
         let (driver, key) = (&mut *self.driver, self.slot.id.key);
-        // One request is always let in: what others hold may stay for as long as their volumes can't be served.
+        // Always admit one request: other guests may hold their memory for as long as their volumes are unavailable.
         if driver.guest_bytes > GUEST_BYTES_MAX && !is_idle && self.slot.held >= GUEST_BYTES_KEPT {
             driver.starved.insert(key);
             return false;
         }
-        // An error would reach the guest as a broken disk. A request that was not taken is repeated at the next export.
+        // An error would look like a broken disk to the guest. A request that is not accepted is resent to the next
+        // export process.
         if driver.phase != Phase::Running {
             return false;
         }
@@ -305,7 +322,8 @@ impl Context<'_> {
         has_room
     }
 
-    /// Tells how many bytes of payload the frontend holds now. [`has_room`](Self::has_room) bounds the thread's sum.
+    /// Reports that the frontend now buffers `bytes` bytes of payload. [`has_room`](Self::has_room) limits the total
+    /// for the thread.
     #[inline]
     pub fn hold(&mut self, bytes: u64) {
         let driver = &mut *self.driver;
@@ -315,7 +333,8 @@ impl Context<'_> {
         }
     }
 
-    /// Starts an operation. Its one result comes to [`Frontend::complete`]. A *probe* leaves the volume to its holder.
+    /// Submits an I/O operation. Exactly one result is delivered to [`Frontend::complete`]. If `is_probe` is set, the
+    /// operation does not take the volume from its holder.
     ///
     /// # Panics
     /// The volume is not [open](Self::is_open), or no session has begun.

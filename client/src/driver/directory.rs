@@ -1,6 +1,7 @@
-//! What the threads of one export know together: which thread serves a volume, and which disks are open.
+//! State shared by the threads of one export: the thread that serves each volume, and the open disks.
 //!
-//! No I/O of a guest looks here. The lock is taken when a connection chooses its disk, and when a disk is closed.
+//! Guest I/O never accesses this state. The lock is taken only when a connection selects its disk, and when a disk is
+//! closed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,12 +15,12 @@ use super::volumes::{DiskId, disk_id};
 use crate::core::api::VolumeDescription;
 use crate::volume::crypt::Encryption;
 
-/// One of an export's threads, counted from 0. The first one has the listeners.
+/// Zero-based index of one of an export's threads. Thread 0 owns the listeners.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct ThreadIndex(pub(super) usize);
 
 impl ThreadIndex {
-    /// Its number for people, from 1.
+    /// Returns the one-based thread number shown to users.
     pub(super) fn number(self) -> usize {
         self.0 + 1
     }
@@ -28,10 +29,10 @@ impl ThreadIndex {
 pub(super) struct Directory(Mutex<Entries>);
 
 struct Entries {
-    /// Entries are never changed or removed. A thread knows the guests of a volume also after it has closed the volume,
-    /// and two threads would take a volume from each other.
+    /// The thread assigned to each volume. Entries never change, because a thread remembers a volume's guests even
+    /// after closing it, and two threads would take the volume from each other.
     homes: BTreeMap<VolumeId, ThreadIndex>,
-    /// How many homes each thread has.
+    /// Number of volumes assigned to each thread.
     homed: Vec<usize>,
     open: BTreeMap<DiskId, VolumeDescription>,
 }
@@ -50,8 +51,9 @@ impl Directory {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The thread that serves a volume and its snapshots. A new volume goes to the thread with the fewest volumes.
-    /// An open volume counts twice. A closed one counts too: tools open volumes one by one, and their VMs start later.
+    /// Returns the thread that serves `volume` and its snapshots. A new volume goes to the thread with the fewest
+    /// volumes, where open ones count double. Closed ones still count, because tools open volumes one by one before
+    /// their VMs start.
     pub(super) fn home_of(&self, volume: VolumeId) -> ThreadIndex {
         let Entries { homes, homed, open } = &mut *self.entries();
         if let Some(home) = homes.get(&volume) {
@@ -64,7 +66,7 @@ impl Directory {
         for home in open.keys().filter_map(|(volume, _)| homes.get(volume)) {
             load[home.0] += 1;
         }
-        // Among equals the first thread comes last, because it does all handshakes.
+        // Break ties against the first thread, because it also does all handshakes.
         let index = (0..homed.len()).min_by_key(|index| (load[*index], Reverse(*index)));
         let home = ThreadIndex(index.expect("a client has a thread"));
         homed[home.0] += 1;
@@ -72,10 +74,11 @@ impl Directory {
         home
     }
 
-    /// Notes an open disk as it is now.
+    /// Records or updates the description of an open disk.
     pub(super) fn opened(&self, disk: &VolumeDescription) {
         let open = &mut self.entries().open;
-        // After a rename, a guest that connects while meta is away must not get the former owner of its name.
+        // After a rename, a guest that connects while the metadata servers are down must not get the volume that had
+        // the name before.
         for other in open.values_mut().filter(|other| other.name == disk.name) {
             other.name.push_str(" (former)");
         }
@@ -92,12 +95,12 @@ impl Directory {
         self.entries().open.remove(&id);
     }
 
-    /// The open disk of this name.
+    /// Returns the description of the open disk called `name`, if any.
     pub(super) fn known(&self, name: &str) -> Option<VolumeDescription> {
         self.entries().open.values().find(|disk| disk.name == name).cloned()
     }
 
-    /// The key of an open, encrypted disk.
+    /// Returns the key of the disk `id`, if it is open, encrypted and unlocked.
     pub(super) fn key_of(&self, id: DiskId) -> Option<VolumeKey> {
         match &self.entries().open.get(&id)?.encryption {
             Encryption::Unlocked(key) => Some(key.clone()),

@@ -1,4 +1,4 @@
-//! The life of a frontend on the driver's threads: it starts, finds its volume, moves to that volume's thread, and ends.
+//! The life cycle of a frontend in the driver: it starts, looks up its volume, moves to that volume's thread, and ends.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,53 +19,55 @@ use crate::core::api::{Encryption, VolumeDescription};
 use crate::fencing::api::SessionId;
 use crate::frontend::{Cause, Event, Flow, Frontend, Lookup};
 
-/// A frontend of one thread. The serial tells it from others that had its key before.
+/// Identifies a frontend within a thread. `serial` distinguishes it from earlier frontends that had the same table
+/// `key`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct FrontendId {
     pub(super) key: usize,
     pub(super) serial: u64,
 }
 
-/// A frontend in the driver's table.
+/// A frontend together with the driver's state for it.
 pub(super) struct Entry {
     pub(super) frontend: Box<dyn Frontend>,
     slot: Slot,
 }
 
-/// What the driver keeps about a frontend.
+/// The driver's bookkeeping for one frontend.
 pub(super) struct Slot {
     pub(super) id: FrontendId,
-    /// Its watched files, by their numbers.
+    /// The file descriptors that the frontend watches, keyed by the numbers that it chose.
     pub(super) files: BTreeMap<usize, (RawFd, Interest)>,
-    /// It waits for its turn.
+    /// Whether the frontend is in the driver's ready queue.
     is_queued: bool,
-    /// The volume that it has asked to open.
+    /// The volume that the frontend has asked to open, until the driver opens it.
     pub(super) opening: Option<Box<VolumeDescription>>,
-    /// It has come from another thread, and gets no event until the kernel has reported this file.
+    /// An eventfd, set after a move from another thread. The frontend gets no events until epoll has reported this
+    /// file.
     arrival: Option<OwnedFd>,
-    /// The volume that it uses, as it was described.
+    /// Description of the volume that the frontend uses, as of the time it was opened.
     pub(super) volume: Option<Box<VolumeDescription>>,
-    /// Its last session.
+    /// The frontend's most recent guest session.
     pub(super) session: Option<SessionId>,
     pub(super) is_in_session: bool,
-    /// Its share of the bytes that all guests hold.
+    /// Number of payload bytes that this frontend buffers; part of `Driver::guest_bytes`.
     pub(super) held: u64,
 }
 
-/// A frontend's request to meta.
+/// A frontend's pending request to the metadata servers.
 pub(super) struct MetaTicket {
     pub(super) from: FrontendId,
     name: String,
     lookup: Lookup,
 }
 
-/// The token of a frontend's file.
+/// Returns the epoll token for the file `number` of the frontend `key`.
 pub(super) fn file_token(key: usize, number: usize) -> Token {
     Token(token_of(key).0 | (number + 1) << FILE_SHIFT)
 }
 
 impl Entry {
-    /// Takes a report of the kernel. Returns whether the frontend is to be queued for a turn.
+    /// Records an epoll event. Returns whether the frontend must be added to the ready queue.
     pub(super) fn note(&mut self, file: Option<usize>, event: &mio::event::Event) -> bool {
         match file {
             Some(number) => self.frontend.note(number, event),
@@ -110,19 +112,19 @@ impl Driver {
         }
     }
 
-    /// The frontend, if it is still there.
+    /// Returns the frontend `id`, if it still exists.
     pub(super) fn entry(&mut self, id: FrontendId) -> Option<&mut Entry> {
         self.entry_at(id.key).filter(|entry| entry.slot.id == id)
     }
 
-    /// Gives an event to a frontend, if it is still there.
+    /// Delivers an event to the frontend `id`, if it still exists.
     pub(super) fn tell(&mut self, id: FrontendId, event: Event) {
         if self.entry(id).is_some() {
             self.tell_at(id.key, event);
         }
     }
 
-    /// Gives an event to the frontend whose last session this is.
+    /// Delivers an event to the frontend whose most recent session is `session`.
     pub(super) fn tell_session(&mut self, session: SessionId, event: Event) {
         let has_it = |key: &&usize| matches!(&self.sources[**key], Some(Source::Frontend(it)) if it.slot.session == Some(session));
         if let Some(&key) = self.frontends.iter().find(has_it) {
@@ -130,14 +132,14 @@ impl Driver {
         }
     }
 
-    /// Gives an event to each frontend.
+    /// Delivers an event to every frontend.
     pub(super) fn tell_all(&mut self, event: impl Fn() -> Event) {
         for key in self.frontends.clone() {
             self.tell_at(key, event());
         }
     }
 
-    /// Gives an event to whichever frontend has this key now.
+    /// Delivers an event to the frontend that currently has the table key `key`.
     pub(super) fn tell_at(&mut self, key: usize, event: Event) {
         let is_due = |source: &mut Source| match source {
             Source::Frontend(entry) => entry.slot.opening.is_none() || matches!(event, Event::Close(_)),
@@ -148,7 +150,8 @@ impl Driver {
         }
     }
 
-    /// Gives its turn to a frontend that was taken out of the table. After a move that opens its volume.
+    /// Runs a frontend from the ready queue, which the caller has taken out of the table. For one that has just moved
+    /// here, opens its volume.
     pub(super) fn give_turn(&mut self, mut entry: Box<Entry>) {
         entry.slot.is_queued = false;
         match entry.slot.opening {
@@ -163,7 +166,7 @@ impl Driver {
         self.follow(entry, if is_last { Flow::Close } else { flow });
     }
 
-    /// Does what a frontend wants, and puts it back into the table unless it ends or moves.
+    /// Acts on the `flow` that a frontend returned, and puts the frontend back into the table unless it ends or moves.
     fn follow(&mut self, mut entry: Box<Entry>, flow: Flow) {
         let slot = &mut entry.slot;
         if flow == Flow::Close {
@@ -179,7 +182,7 @@ impl Driver {
         self.sources[key] = Some(Source::Frontend(entry));
     }
 
-    /// Forgets a frontend on this thread.
+    /// Removes all of this thread's state for a frontend.
     fn remove(&mut self, slot: &mut Slot) {
         let mut cx = Context { driver: self, slot };
         cx.leave();
@@ -204,7 +207,8 @@ impl Driver {
     }
 
     pub(super) fn describe(&mut self, from: FrontendId, name: &str, lookup: Lookup) {
-        // Short if there is an answer already: an open volume is served with all metadata servers down.
+        // Use a short timeout if a cached description exists, so that an open volume is served even with all metadata
+        // servers down.
         let deadline = match lookup == Lookup::NameOrOpen && self.peers.directory.known(name).is_some() {
             true => DESCRIBE_AGAIN_DEADLINE,
             false => DESCRIBE_DEADLINE,
@@ -233,13 +237,13 @@ impl Driver {
 
     fn send_for_description(&mut self, ticket: usize, job: Job) {
         if let Err(error) = self.ask(job) {
-            // Not at once: the frontend may be out of the table.
+            // Deliver the error through the mailbox, because the frontend may currently be out of the table.
             let answer = Err(error.into());
             self.peers.own_mailbox().send(Command::Described { ticket, answer });
         }
     }
 
-    /// Takes meta's description of a volume, or the same again with its key.
+    /// Handles the result of a volume lookup, or of the subsequent key unlock, and passes it to the frontend.
     pub(super) fn described(&mut self, ticket: usize, answer: Result<VolumeDescription, OpenError>) {
         let MetaTicket { from, name, lookup } = &self.tickets[ticket];
         let (from, name) = (*from, name.clone());
@@ -250,13 +254,13 @@ impl Driver {
             answer => answer,
         };
         let answer = match answer {
-            // Before the key: only who may open a volume may have a key command run, or hear of a KEK.
+            // Check access before unlocking: only an authorized guest may trigger a key command or learn a KEK's name.
             Ok(volume) if !self.entry(from).is_some_and(|entry| entry.frontend.may_open(&volume)) => {
                 Err(OpenError::NotFound(name))
             }
             Ok(volume) if !self.volumes.has_room(disk_id(&volume)) => Err(OpenError::TooMany),
             Ok(mut volume) if matches!(volume.encryption, Encryption::Locked(_)) => {
-                // An open volume needs no KEK.
+                // If the volume is already open, reuse its key, so that no KEK is needed.
                 let Some(key) = self.peers.directory.key_of(disk_id(&volume)) else {
                     return self.send_for_description(ticket, Job::Unlock { ticket, volume });
                 };
@@ -287,7 +291,7 @@ impl Driver {
         self.peers.send(home, Command::Moved(entry));
     }
 
-    /// Takes a frontend from another thread.
+    /// Adopts a frontend that has moved here from another thread.
     pub(super) fn take_over(&mut self, mut entry: Box<Entry>) {
         entry.slot.id.key = self.insert();
         match self.watch_arrival(&mut entry.slot) {
@@ -296,8 +300,9 @@ impl Driver {
         }
     }
 
-    /// The kernel reports files in the order in which they became ready. So when it reports the new eventfd, this
-    /// thread has seen the end of each older connection, and a guest's old session ends before its new one begins.
+    /// Registers a moved frontend's files, plus a new eventfd as a barrier. Epoll reports files in the order in which
+    /// they became ready. So once it reports the eventfd, this thread has seen the close of every older connection, and
+    /// a guest's old session ends before its new one begins.
     fn watch_arrival(&self, slot: &mut Slot) -> io::Result<()> {
         let (registry, key) = (self.poll.registry(), slot.id.key);
         for (number, (fd, interest)) in &slot.files {
@@ -307,7 +312,7 @@ impl Driver {
         registry.register(&mut SourceFd(&arrival.as_raw_fd()), token_of(key), Interest::READABLE)
     }
 
-    /// Queues each polled frontend that wants a turn. Returns whether there is one.
+    /// Polls the frontends that use busy polling, and queues those that have work. Returns whether any was queued.
     pub(super) fn poll_frontends(&mut self) -> bool {
         let before = self.ready.len();
         for key in &self.polled {
@@ -322,7 +327,7 @@ impl Driver {
         self.ready.len() > before
     }
 
-    /// Ends all polling, before the thread sleeps. Returns whether a request came meanwhile.
+    /// Stops busy polling before the thread sleeps. Returns whether a request arrived in the meantime.
     pub(super) fn rest_frontends(&mut self) -> bool {
         for key in &self.polled {
             if let Some(Source::Frontend(entry)) = &mut self.sources[*key] {

@@ -1,7 +1,8 @@
-//! Guests that are processes of this host: their names, their ends, and their marks.
+//! Tracks guests that are processes on this host: derives their names, detects their exit, and keeps their marks.
 //!
-//! A *mark* is an empty file `SOCKET.readers/VOLUME.PROCESS.NAME`. It says that this process reads beside another guest,
-//! and that meta does not know it (D5). It needs no flush: the process does not outlive the host.
+//! A *mark* is an empty file `SOCKET.readers/VOLUME.PROCESS.NAME`. It records that this process reads a volume while
+//! another guest holds it, and that the metadata servers don't know of this (D5). A mark needs no fsync, because the
+//! process does not survive a host crash.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::Read as _;
@@ -16,7 +17,7 @@ use rustix::process::{Pid, geteuid, test_kill_process};
 
 use super::limits::{COMMAND_LINE_BYTES_MAX, GUEST_ID_SHOWN_MAX, WATCHED_MAX};
 
-/// A process as the guest of a volume.
+/// A local process that is a guest of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct LocalGuest {
     pub(super) volume: VolumeId,
@@ -24,23 +25,24 @@ pub(super) struct LocalGuest {
     pub(super) process: u32,
 }
 
-/// What an export knows of its host. Without a Unix socket or without `/proc` it names no process.
+/// An export's state about the guest processes on its host. Without a Unix socket or without `/proc`, guests are not
+/// identified by process.
 #[derive(Clone, Default)]
 pub(super) struct Host {
     boot_id: Option<String>,
     pub(super) export: ExportId,
     marks_dir: PathBuf,
     marks: BTreeSet<LocalGuest>,
-    /// Processes whose end is a goodbye, in the order in which they are looked at.
+    /// Guest processes whose exit counts as a shutdown notice, in the order in which they are checked.
     watched: VecDeque<LocalGuest>,
 }
 
-/// The parts of `/proc/PID/stat` that matter here.
+/// The fields of `/proc/PID/stat` that identify a process and show whether it has exited.
 #[derive(PartialEq, Eq, Debug)]
 struct Stat {
     program: String,
     start_ticks: u64,
-    /// All its threads have ended, and its parent has not collected it yet.
+    /// Whether the process is a zombie: all its threads have exited, but its parent has not reaped it.
     is_defunct: bool,
 }
 
@@ -63,7 +65,8 @@ impl Stat {
     }
 }
 
-/// Names this process to other processes of its host: see [`has_ended`]. Empty if `/proc` does not show it.
+/// Returns a string that identifies this process to other processes on its host; see [`has_ended`]. Empty if `/proc`
+/// does not show this process.
 pub(super) fn own_process() -> String {
     let process = std::process::id();
     let named = process_space().zip(Stat::of(process));
@@ -72,8 +75,8 @@ pub(super) fn own_process() -> String {
     })
 }
 
-/// Whether the process of a volume's holder has ended. `None` if this process can't know: the other one is on another
-/// host or in another container.
+/// Returns whether the process of a volume's holder has exited. `None` if that can't be determined, because it ran on
+/// another host or in another container.
 pub fn has_ended(holder_process: &str) -> Option<bool> {
     let (process, start_ticks) = holder_process.strip_prefix(&process_space()?)?.trim().split_once(' ')?;
     let (process, start_ticks): (u32, u64) = (process.parse().ok()?, start_ticks.parse().ok()?);
@@ -83,7 +86,8 @@ pub fn has_ended(holder_process: &str) -> Option<bool> {
     })
 }
 
-/// Whether the process of a guest of this host has ended for sure, also by a reboot. One that is only hidden has not.
+/// Returns whether the process of a local guest has definitely exited, including by a reboot. A process that is merely
+/// hidden in `/proc` counts as running.
 pub fn has_guest_ended(name: GuestName, process: u32) -> bool {
     match (boot_id(), Stat::of(process)) {
         (Some(boot_id), Some(stat)) => {
@@ -98,14 +102,15 @@ fn boot_id() -> Option<&'static str> {
     ID.as_deref()
 }
 
-/// The values of `key` in each `FLAG key=value,…` of a QEMU process. Other programs have none. A process can lie here.
+/// Returns the value of `key` in each `FLAG key=value,…` argument of a QEMU process; empty for other programs. The
+/// values are untrusted, because a process can fake its command line.
 pub fn qemu_options(process: u32, flag: &str, key: &str) -> Vec<String> {
     let program = fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();
     let mut line = Vec::new();
     if (program.starts_with("qemu-system") || matches!(program.trim(), "qemu-kvm" | "kvm"))
         && let Ok(file) = fs::File::open(format!("/proc/{process}/cmdline"))
     {
-        // The process may end meanwhile.
+        // Ignore errors: the process may exit meanwhile.
         let _ = file.take(COMMAND_LINE_BYTES_MAX).read_to_end(&mut line);
     }
     let line = String::from_utf8_lossy(&line);
@@ -114,7 +119,7 @@ pub fn qemu_options(process: u32, flag: &str, key: &str) -> Vec<String> {
         .zip(line.split('\0').skip(1))
         .filter(|(word, _)| *word == flag);
     let value = |list: &str| {
-        // Two commas stand for one.
+        // QEMU escapes a comma by doubling it.
         let list = list.replace(",,", "\0");
         let value = list
             .split(',')
@@ -124,7 +129,7 @@ pub fn qemu_options(process: u32, flag: &str, key: &str) -> Vec<String> {
     lists.filter_map(|(_, list)| value(list)).collect()
 }
 
-/// Names the set of processes in which an id has one meaning: the boot, and the namespace.
+/// Identifies the scope in which process ids are meaningful: the boot id and the PID namespace.
 fn process_space() -> Option<String> {
     let is_own_proc = fs::read_link("/proc/self").ok()? == Path::new(&std::process::id().to_string());
     let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
@@ -132,7 +137,7 @@ fn process_space() -> Option<String> {
     is_own_proc.then(|| format!("{} {}", boot_id.trim(), namespace.display()))
 }
 
-/// Whether no process has this id. One that `/proc` only hides is not gone.
+/// Returns whether no process has this id. Uses signal 0, which also finds processes that `/proc` hides.
 fn is_gone(process: u32) -> bool {
     let process = i32::try_from(process).ok().and_then(Pid::from_raw);
     process.is_some_and(|process| test_kill_process(process) == Err(rustix::io::Errno::SRCH))
@@ -154,12 +159,12 @@ impl LocalGuest {
 }
 
 impl Host {
-    /// An export is known by its first Unix socket.
+    /// Creates the host state for an export, which is identified by its first Unix `socket`.
     pub(super) fn of(socket: Option<&Path>) -> io::Result<Host> {
         socket.map_or_else(|| Ok(Host::default()), Host::new)
     }
 
-    /// A copy for one thread, with only the marks and watched processes of that thread's volumes.
+    /// Returns a copy for one thread, with only the marks and watched processes of that thread's volumes.
     pub(super) fn part(&self, is_own: impl Fn(VolumeId) -> bool) -> Host {
         let mut part = self.clone();
         part.marks.retain(|guest| is_own(guest.volume));
@@ -167,7 +172,7 @@ impl Host {
         part
     }
 
-    /// Reads the marks of the export's earlier runs.
+    /// Creates the host state, and loads the marks left by earlier runs of the export.
     fn new(socket: &Path) -> io::Result<Host> {
         let mut path = fs::canonicalize(socket)
             .unwrap_or_else(|_| socket.to_path_buf())
@@ -196,7 +201,8 @@ impl Host {
         Ok(host)
     }
 
-    /// The name of a process and that of its domain or program, if the export can see the process.
+    /// Returns the guest name of `process`, and its QEMU domain or program name for display. `None` if the export can't
+    /// see the process.
     pub(super) fn name_of(&self, process: u32) -> Option<(GuestName, String)> {
         let (boot_id, stat) = (self.boot_id.as_ref()?, Stat::of(process)?);
         let shown = qemu_options(process, "-name", "guest")
@@ -210,14 +216,14 @@ impl Host {
         Some((GuestName::of_process(boot_id, process, stat.start_ticks), shown))
     }
 
-    /// Looks at this process first in [`ended`](Self::ended).
+    /// Starts watching a guest process for its exit. It is the first one that [`ended`](Self::ended) checks.
     pub(super) fn watch(&mut self, guest: LocalGuest) {
         self.watched.retain(|other| *other != guest);
         self.watched.push_front(guest);
         self.watched.truncate(WATCHED_MAX);
     }
 
-    /// Looks at the next `count` watched processes. Returns those that have ended, and forgets them.
+    /// Checks the next `count` watched processes. Returns those that have exited, and stops watching them.
     pub(super) fn ended(&mut self, count: usize) -> Vec<LocalGuest> {
         let next: Vec<LocalGuest> = self.watched.drain(..count.min(self.watched.len())).collect();
         let (ended, alive): (Vec<_>, Vec<_>) = next
@@ -228,7 +234,8 @@ impl Host {
         ended
     }
 
-    /// During a take-over the former run may leave a mark after this one has started.
+    /// Loads the mark of `guest` from disk, if it exists. During a takeover, the export's previous process may create a
+    /// mark after this one has started.
     pub(super) fn find_mark(&mut self, guest: LocalGuest) {
         if self.marks_dir.join(guest.file_name()).exists() && self.check_marks_dir().is_ok() {
             self.marks.insert(guest);
@@ -265,7 +272,8 @@ impl Host {
         }
     }
 
-    /// The socket may lie in a directory that other users can write.
+    /// Verifies that the marks directory belongs to this user, because other users may be able to write to the socket's
+    /// directory.
     fn check_marks_dir(&self) -> io::Result<()> {
         let found = fs::symlink_metadata(&self.marks_dir)?;
         match found.is_dir() && found.uid() == geteuid().as_raw() {

@@ -1,4 +1,4 @@
-//! The client's keys on connections to devices. Tells the core of rotations, and acts on revoked keys.
+//! Manages the client's keys for connections to devices: notifies the core of key rotations, and acts on revoked keys.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -15,21 +15,21 @@ use super::thread::Driver;
 use crate::core::api::Event;
 use crate::core::limits::OWN_KEYS_MAX;
 
-/// The identity of the process, as far as the driver has acted on it.
+/// The process's keys and revocation list, as last processed by this driver thread.
 pub(super) struct Keyring {
     pub(super) identity: Identity,
-    /// The newest is first. The core may use an older one during a rotation.
+    /// The client's own keys, newest first. The core may use an older one during a rotation.
     own: VecDeque<Arc<OwnKey>>,
     revoked: Arc<RevokedKeys>,
-    /// The step to a new root that the core has begun, and the one that it has finished.
+    /// The step of a root key rotation that the core has begun. `finished` is the last step that it has completed.
     begun: RootStep,
     finished: RootStep,
     progress: RootProgress,
-    /// Whether the newest key is revoked, or has expired.
+    /// Whether the client's newest key is revoked or has expired.
     is_refused: bool,
-    /// Whether devices on this machine are reached over TLS too.
+    /// Whether devices on this machine are also reached over TLS, instead of their Unix sockets.
     pub(super) is_tls_only: bool,
-    /// Devices for which the log has named an unauthenticated peer since their last good handshake.
+    /// Devices for which an unauthenticated peer has been logged since their last successful handshake.
     pub(super) impersonated: BTreeSet<DeviceId>,
 }
 
@@ -48,7 +48,8 @@ impl Keyring {
         }
     }
 
-    /// A session with a device that has one of these keys. The client shows `own_key`, or else its newest key.
+    /// Creates a TLS client session that accepts a device with one of `keys`. The client authenticates with `own_key`,
+    /// or else with its newest key.
     pub(super) fn call(&self, own_key: Fingerprint, keys: &[Fingerprint]) -> Wire {
         let own = self.own.iter().find(|key| key.fingerprint == own_key);
         let config = client_config(&self.identity, own.unwrap_or(&self.own[0]), Expect::Keys(keys.to_vec()));
@@ -59,14 +60,14 @@ impl Keyring {
         self.own[0].fingerprint
     }
 
-    /// Whether none of a device's keys can be trusted.
+    /// Returns whether all of a device's `keys` are revoked.
     pub(super) fn are_revoked(&self, keys: &[Fingerprint]) -> bool {
         keys.iter().all(|key| self.revoked.contains(key))
     }
 }
 
 impl Driver {
-    /// Acts on a new key or root of the process, and on newly revoked keys.
+    /// Checks for changes of the process's key, the root key and the revocation list, and acts on them.
     pub(super) fn follow_identity(&mut self) {
         let keyring = &mut self.keyring;
         let (revoked, key) = (keyring.identity.revoked(), keyring.identity.key());
@@ -92,7 +93,7 @@ impl Driver {
         let own = Peer {
             fingerprint: key.fingerprint,
             claims: key.claims.clone(),
-            // The root may change between two looks. That is no refusal.
+            // Use the newest root, so that a root change between two checks is not mistaken for a refusal.
             issuer: keyring.identity.roots().newest(),
         };
         let refusal = keyring.identity.recheck(&own).err();

@@ -1,4 +1,4 @@
-//! Volumes for programs: an asynchronous face of the driver.
+//! The async API through which programs use volumes: `Client` and `Volume`, built on the driver.
 
 mod changes;
 mod handle;
@@ -23,7 +23,8 @@ use crate::frontend::{Event, disk_id};
 use crate::keys::Keks;
 use crate::volume::api::{OP_BYTES_MAX, StatusExtent, VolumeError, VolumeOp, VolumeReply};
 
-/// A client of one cluster: a thread that serves any number of volumes. It is one guest of each of them.
+/// A client of one cluster, with one thread that serves any number of volumes. It counts as a single guest of each
+/// volume.
 #[derive(Clone, Debug)]
 pub struct Client {
     running: Arc<Running>,
@@ -31,49 +32,51 @@ pub struct Client {
 }
 
 impl Client {
-    /// Starts a client of the credential's cluster. It needs role `hypervisor`. `words` is what it says of
-    /// itself to people who ask who holds a volume. Must be called within a tokio runtime.
+    /// Starts a client for the credential's cluster. The credential needs the role `hypervisor`. `words` describes this
+    /// client to operators who look up a volume's holder. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// The metadata servers refuse the credential, or the system gives no thread.
+    /// The metadata servers refuse the credential, or the thread can't be spawned.
     pub async fn start(credential: &Credential, words: &str) -> Result<Client, StartError> {
         Client::start_with_keys(credential, words, Keks::default()).await
     }
 
-    /// Like [`start`](Self::start), for a client that can also open the volumes that are encrypted under these keys.
+    /// Like [`start`](Self::start), but the client can also open volumes encrypted under the key-encryption keys
+    /// `keys`.
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// As for [`start`](Self::start).
     pub async fn start_with_keys(credential: &Credential, words: &str, keys: Keks) -> Result<Client, StartError> {
         let name = GuestName(*cairn_trust::random());
         Client::start_program(credential, words, keys, Program::Drawn(name)).await
     }
 
-    /// Like [`start_with_keys`](Self::start_with_keys), for a program that stays the same guest when it restarts. If
-    /// another guest has taken a volume meanwhile, its operations end in [`VolumeError::Lost`]. Each volume stays in
-    /// use until [`Volume::close`]. Only one client at a time may have this name; people see it too.
+    /// Like [`start_with_keys`](Self::start_with_keys), for a program that keeps its guest identity `name` across
+    /// restarts. If another guest has taken a volume meanwhile, operations on it fail with [`VolumeError::Lost`]. Each
+    /// volume stays in use until [`Volume::close`]. Only one client at a time may use `name`, which is also shown to
+    /// operators.
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// As for [`start`](Self::start).
     pub async fn start_as(credential: &Credential, name: &str, keys: Keks) -> Result<Client, StartError> {
         let words: String = name.chars().take(GUEST_ID_SHOWN_MAX).collect();
         Client::start_program(credential, &words, keys, Program::Named(GuestName::of_id(name))).await
     }
 
-    /// Like [`start_with_keys`](Self::start_with_keys), for a command that must take no volume from a guest. On a
-    /// volume that is in use, its operations end in [`VolumeError::Gone`].
+    /// Like [`start_with_keys`](Self::start_with_keys), for a command that must never take a volume from a guest.
+    /// Operations on a volume that is in use fail with [`VolumeError::Gone`].
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// As for [`start`](Self::start).
     pub async fn start_command(credential: &Credential, words: &str, keys: Keks) -> Result<Client, StartError> {
         Client::start_program(credential, words, keys, Program::Command).await
     }
 
-    /// Like [`start_command`](Self::start_command), for a job of a server. Its reads of snapshots give way to guests,
-    /// and it follows the key and the addresses of `meta`.
+    /// Like [`start_command`](Self::start_command), for a background job in a server. Its snapshot reads have lower
+    /// priority than guest I/O, and it tracks the key and server addresses of `meta`.
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// As for [`start`](Self::start).
     pub async fn start_in_background(meta: MetaClient, words: &str, keys: Keks) -> Result<Client, StartError> {
         let settings = Settings {
             is_command: true,
@@ -105,19 +108,19 @@ impl Client {
         Ok(Client { running, program })
     }
 
-    /// Goes on with the credential that `cairn access rotate` has made. Open volumes notice nothing.
+    /// Switches to the new credential that `cairn access rotate` has created. Open volumes are not interrupted.
     ///
     /// # Errors
-    /// The credential is of another principal or cluster, or is revoked. The client keeps its key.
+    /// The credential belongs to another principal or cluster, or is revoked. The client then keeps its current key.
     pub fn rotate(&self, credential: &Credential) -> Result<(), String> {
         self.running.identity.rotate(credential).map(drop)
     }
 
-    /// Opens a volume. Its attachment is taken at the first operation, from whoever has it then.
-    /// `VOLUME@SNAPSHOT` opens a snapshot for reading, which needs no attachment.
+    /// Opens a volume. The first operation attaches it, taking it from its current holder. `VOLUME@SNAPSHOT` opens a
+    /// snapshot for reading, which needs no attachment.
     ///
     /// # Errors
-    /// There is no such volume, its key-encryption key is missing or wrong, or the metadata servers can't be asked.
+    /// There is no such volume, its key-encryption key is missing or wrong, or the metadata servers are unreachable.
     pub async fn open(&self, name: &str) -> Result<Volume, OpenError> {
         self.open_as(name, false).await
     }
@@ -137,19 +140,20 @@ impl Client {
         })
     }
 
-    /// Opens a volume for reading, and takes it from no guest. A read beside a guest may see a write in progress.
+    /// Opens a volume for reading, without taking it from any guest. While a guest holds the volume, a read may see a
+    /// write in progress.
     ///
     /// # Errors
-    /// As [`open`](Self::open).
+    /// As for [`open`](Self::open).
     pub async fn open_read_only(&self, name: &str) -> Result<Volume, OpenError> {
         self.open_as(name, true).await
     }
 
-    /// Ends the client in order: what is in flight ends, attachments are released. Other clones, and volumes, are of no
-    /// use afterwards.
+    /// Shuts the client down gracefully: operations in flight finish, and attachments are released. All clones of this
+    /// client, and their volumes, are unusable afterwards.
     ///
     /// # Errors
-    /// The thread had ended before.
+    /// The client's thread had already died.
     pub async fn shut_down(self) -> Result<Ended, Died> {
         self.running.stop();
         self.running.ended().await
@@ -166,9 +170,9 @@ impl From<Running> for Client {
     }
 }
 
-/// An open volume. Offsets and lengths are in bytes, within the volume. A write is durable, and seen
-/// by every reader, when it has ended. An operation waits while too few replicas can be reached; it fails only as
-/// [`VolumeError`] says. Dropping the future of an operation does not undo it.
+/// An open volume. Offsets and lengths are in bytes, and must lie within the volume. A completed write is durable and
+/// visible to every reader. An operation waits while too few replicas are reachable, and fails only for the reasons in
+/// [`VolumeError`]. Dropping an operation's future does not undo the operation.
 #[derive(Debug)]
 pub struct Volume {
     client: Client,
@@ -180,32 +184,33 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Opens a volume with a client, and a thread, of its own; see [`Client::open`] for many.
+    /// Opens a volume with a dedicated client and thread. To open many volumes, use [`Client::open`].
     ///
     /// # Errors
-    /// There is no such volume, or the metadata servers can't be asked.
+    /// There is no such volume, or the metadata servers are unreachable.
     pub async fn open(credential: &Credential, name: &str) -> Result<Volume, OpenError> {
         let client = Client::start(credential, "library").await;
         let client = client.map_err(|error| OpenError::Unreachable(error.to_string()))?;
         client.open(name).await
     }
 
-    /// Its name.
+    /// Returns the name of the volume.
     pub fn name(&self) -> &str {
         &self.description.name
     }
 
-    /// The id of the volume, and the layer if this is a snapshot. Unlike names, they never pass to another disk.
+    /// Returns the volume's id, and the layer if this is a snapshot. Unlike a name, this pair is never reused for
+    /// another disk.
     pub fn id(&self) -> (VolumeId, Option<Layer>) {
         disk_id(&self.description)
     }
 
-    /// Its size when it was opened.
+    /// Returns the size that the volume had when it was opened.
     pub fn size(&self) -> ByteSize {
         self.description.size
     }
 
-    /// Reads; at most 32 MiB.
+    /// Reads `length` bytes at `offset`; at most 32 MiB.
     ///
     /// # Errors
     /// See [`VolumeError`].
@@ -216,7 +221,8 @@ impl Volume {
         }
     }
 
-    /// Writes; at most 32 MiB. Block-aligned memory at a block-aligned offset is sent without a copy.
+    /// Writes `data` at `offset`; at most 32 MiB. Block-aligned memory at a block-aligned offset is sent without
+    /// copying.
     ///
     /// # Errors
     /// See [`VolumeError`].
@@ -225,7 +231,7 @@ impl Volume {
         self.run(VolumeOp::Write { offset, data }, length).await.map(drop)
     }
 
-    /// Waits until everything that has ended before is durable, which it is.
+    /// Flushes the volume. There is nothing to wait for, because every completed write is already durable.
     ///
     /// # Errors
     /// See [`VolumeError`].
@@ -233,7 +239,7 @@ impl Volume {
         self.run(VolumeOp::Flush, 0).await.map(drop)
     }
 
-    /// Gives space back. The range reads as zeroes afterwards.
+    /// Discards a range to free its space. The range reads as zeroes afterwards.
     ///
     /// # Errors
     /// See [`VolumeError`].
@@ -241,7 +247,7 @@ impl Volume {
         self.run(VolumeOp::Discard { offset, length }, 0).await.map(drop)
     }
 
-    /// Makes the range read as zeroes; `may_discard`: also by giving its space back.
+    /// Sets a range to zeroes. If `may_discard` is set, its space may also be freed.
     ///
     /// # Errors
     /// See [`VolumeError`].
@@ -254,7 +260,7 @@ impl Volume {
         self.run(op, 0).await.map(drop)
     }
 
-    /// Tells data from holes, from `offset` on; perhaps of less than was asked.
+    /// Returns the extents of data and holes from `offset` on. They may cover less than `length` bytes.
     ///
     /// # Errors
     /// See [`VolumeError`].
@@ -265,10 +271,11 @@ impl Volume {
         }
     }
 
-    /// Ends its use: waits for what is in flight, releases the attachment. With its last handle the guest says goodbye:
-    /// it may take the volume again later, so it must forget what it knew of the content.
+    /// Closes the volume: waits for operations in flight, and releases the attachment. Closing the last handle
+    /// unregisters the program as the volume's guest. It may open the volume again later, but must then discard any
+    /// cached content.
     pub async fn close(self) {
-        // No answer means that the thread has ended, and released the attachment if it could.
+        // An error means that the thread has exited, after releasing the attachment if it could.
         let _ = self.usage.end().await;
     }
 

@@ -1,4 +1,4 @@
-//! Every bound of the driver.
+//! Timeouts, intervals and resource limits of the driver.
 
 use std::time::Duration;
 
@@ -9,98 +9,103 @@ use cairn_proto::limits::{
 use crate::core::limits::CoreLimits;
 use crate::volume::api::OP_BYTES_MAX;
 
-/// Events taken from the kernel at once.
+/// Maximum number of events fetched by one `epoll_wait` call.
 pub const EVENTS_MAX: usize = 256;
-/// Connections accepted or reads done for one socket before the others have their turn.
+/// Maximum number of accepts or reads on one socket before other sockets are served.
 pub const ROUNDS_MAX: usize = 16;
-/// Pieces written with one call.
+/// Maximum number of buffers in one vectored write.
 pub const SLICES_MAX: usize = 64;
-/// How often deadlines of connections are looked at: also how late timers are at the most after a suspended machine has
-/// woken up.
+/// Interval at which connection deadlines are checked. Also the maximum delay of timers after the machine resumes from
+/// suspend.
 pub const DEADLINE_CHECK: Duration = Duration::from_millis(250);
 
-/// How often an attachment is asked for when the volume's generation has changed since it was read.
+/// Maximum number of attempts of an attach request that fails because the volume's generation changed after it was
+/// read.
 pub const ATTACH_TRIES: u32 = 4;
-/// How long one claim for a guest may take. It is sent again only if the guest is still there.
+/// Timeout for one request that claims a volume for a guest. The claim is retried only if the guest is still present.
 pub const CLAIM_DEADLINE: Duration = Duration::from_secs(5);
-/// Processes whose end the export looks for, and marks of readers.
+/// Maximum number of guest processes that an export watches for exit, and of marker files for reading guests.
 pub const WATCHED_MAX: usize = 2048;
-/// Bytes of a QEMU's command line that are read.
+/// Maximum number of bytes read from a QEMU process's command line.
 pub const COMMAND_LINE_BYTES_MAX: u64 = 256 << 10;
-/// Watched processes that it looks at in one [`DEADLINE_CHECK`].
+/// Number of watched guest processes checked for exit in each [`DEADLINE_CHECK`] interval.
 pub const WATCHED_PER_CHECK: usize = 8;
-/// Characters of a guest's ID in logs and events.
+/// Maximum number of characters of a guest's ID shown in logs and events.
 pub const GUEST_ID_SHOWN_MAX: usize = 40;
 
-/// Warnings about peers that one thread logs in a [`WARNING_PERIOD`].
+/// Maximum number of warnings about peers that one thread logs per [`WARNING_PERIOD`].
 pub const WARNINGS_MAX: u32 = 64;
-/// See [`WARNINGS_MAX`].
+/// The period to which the log rate limit [`WARNINGS_MAX`] applies.
 pub const WARNING_PERIOD: Duration = Duration::from_secs(60);
-/// Volumes after which a list for a frontend ends.
+/// Number of volumes after which a volume listing for a frontend is truncated.
 pub const LISTED_VOLUMES_MAX: usize = 16384;
-/// How long a client waits at its start to hear whether its credential is refused.
+/// Time for which a starting client waits to learn whether the metadata servers refuse its credential.
 pub const START_DEADLINE: Duration = Duration::from_secs(1);
-/// How long an export with a TCP port waits at its start for the list of revoked keys.
+/// Time for which a starting export with a TCP port waits for the list of revoked keys.
 pub const REVOKED_KEYS_DEADLINE: Duration = Duration::from_secs(5);
-/// Bytes of payload that all guests of one thread hold before each is kept to [`GUEST_BYTES_KEPT`].
+/// Total payload bytes that the guests of one thread may buffer before each guest is limited to [`GUEST_BYTES_KEPT`].
 pub const GUEST_BYTES_MAX: u64 = 256 << 20;
-/// A guest that holds less gets another request, whatever the others hold.
+/// Payload bytes guaranteed to each guest: below this, its next request is accepted regardless of other guests' usage.
 pub const GUEST_BYTES_KEPT: u64 = 1 << 20;
-/// Members of a group that meta is told of at the most.
+/// Maximum number of members per group in a status report to the metadata servers.
 pub const REPORTED_MEMBERS_MAX: usize = 16;
-/// Volumes that are only repaired, at a time.
+/// Maximum number of volumes that a driver thread has open for repair at a time.
 pub const REPAIRING_MAX: usize = 8;
-/// Threads of one export.
+/// Maximum number of driver threads in one export.
 pub const THREADS_MAX: usize = 8;
-/// Volumes whose thread an export remembers. Further ones get a thread by their id.
+/// Maximum number of volumes whose assigned thread an export remembers. Further volumes get a thread computed from
+/// their id.
 pub const HOMES_MAX: usize = 65_536;
-/// Open volumes of one thread at a time.
+/// Maximum number of open volumes per thread.
 pub const VOLUMES_MAX: usize = 1024;
-/// Devices that the metrics of one thread name. Further ones share their series.
+/// Maximum number of devices with their own metric series, per thread. Further devices share one series.
 pub const NAMED_DEVICES_MAX: usize = 128;
-/// Open volumes that the metrics of one process name. Further ones share their series.
+/// Maximum number of open volumes with their own metric series, per process. Further volumes share one series.
 pub const NAMED_VOLUMES_MAX: usize = 512;
 
-/// Bytes read ahead on a device's connection.
+/// Size of the receive buffer of a connection to a storage node.
 pub const FRAME_READ_AHEAD_BYTES: usize = 128 << 10;
 const _: () = assert!(FRAME_READ_AHEAD_BYTES >= FRAME_HEADER_BYTES + FRAME_CONTROL_BYTES_MAX);
-/// Bytes queued for one device. The core keeps well below: beyond it the connection is closed.
+/// Maximum bytes queued for sending to one device; beyond this the connection is closed. The core's flow control stays
+/// well below it.
 pub const DEVICE_OUTBOX_BYTES_MAX: u64 = 2 * REQUEST_BYTES_IN_FLIGHT_MAX;
-/// Bytes queued for a shared connection. The windows of its channels keep below.
+/// Maximum bytes queued on a connection shared by several devices. The flow-control windows of its channels stay below
+/// it.
 pub const SHARED_OUTBOX_BYTES_MAX: u64 = 2 * (CHANNELS_MAX * CHANNEL_WINDOW_BYTES) as u64;
-/// How long one address of a device may take to answer before the next is tried.
+/// Connect timeout for one address of a device, after which the next address is tried.
 pub const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// For how long a device that was lost is reached again with a pause that is drawn at random.
+/// Period after a lost connection during which reconnects to that device get a random delay.
 pub const LOST_LATELY: Duration = Duration::from_secs(5);
-/// The longest such pause, on top of the core's own, which doubles.
+/// Maximum random delay before reconnecting to a recently lost device, in addition to the core's exponential backoff.
 pub const RECONNECT_JITTER_MAX: Duration = Duration::from_millis(50);
-/// Devices that are remembered as lost.
+/// Maximum number of devices remembered as recently disconnected.
 pub const LOST_MAX: usize = 1024;
-/// Addresses of one device that are tried.
+/// Maximum number of addresses tried for one device.
 pub const ADDRESSES_MAX: usize = 8;
 
-/// Questions to the metadata servers that wait, of each kind.
+/// Maximum number of queued requests to the metadata servers, per request lane.
 pub const META_QUEUE_MAX: usize = 256;
-/// Questions of all threads to the metadata servers at a time, of each kind.
+/// Maximum number of concurrent requests to the metadata servers, per request lane and across all threads.
 pub const META_CONCURRENCY_MAX: usize = 32;
-// The threads share one connection. One kind of question and their `Watch` streams must leave room for other kinds.
+// The threads share one connection. One lane's requests plus the threads' `Watch` streams must leave capacity for other
+// lanes.
 const _: () = assert!(META_CONCURRENCY_MAX + THREADS_MAX < cairn_api::limits::RPCS_PER_CONNECTION_MAX as usize);
-/// How long one question for the description of an export may take.
+/// Timeout for fetching a volume's description from the metadata servers.
 pub const DESCRIBE_DEADLINE: Duration = Duration::from_secs(5);
-/// How long it may take when an older description would do.
+/// Timeout for fetching a volume's description when a cached one is available as a fallback.
 pub const DESCRIBE_AGAIN_DEADLINE: Duration = Duration::from_millis(500);
 
-/// Operations of one volume handle of the library at a time; more wait for a permit.
+/// Maximum number of concurrent operations on one library `Volume`. Further operations wait.
 pub const LIBRARY_OPS_MAX: usize = 256;
-/// Bytes of payload of one volume handle of the library, in units of [`LIBRARY_PERMIT_BYTES`].
+/// Maximum payload bytes in flight on one library `Volume`, accounted in units of [`LIBRARY_PERMIT_BYTES`].
 pub const LIBRARY_BYTES_MAX: usize = 64 << 20;
-/// Bytes that one permit stands for.
+/// Number of payload bytes that one permit of a library `Volume`'s semaphore represents.
 pub const LIBRARY_PERMIT_BYTES: usize = 4096;
 
-/// How long an orderly end waits for operations in flight. Longer than it takes to notice that a device is silent, and
-/// to go on without it.
+/// Time for which a graceful shutdown waits for operations in flight. Longer than it takes to detect an unresponsive
+/// device and continue without it.
 pub const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
-/// How long it then waits for attachments to be released.
+/// Time for which a graceful shutdown waits for attachments to be released, after `DRAIN_DEADLINE`.
 pub const RELEASE_DEADLINE: Duration = Duration::from_secs(2);
 
 const _: () = assert!(DRAIN_DEADLINE.as_millis() > CoreLimits::DEFAULT.silence_timeout.as_millis());
@@ -108,12 +113,12 @@ const _: () = assert!(GUEST_BYTES_MAX >= OP_BYTES_MAX as u64);
 const _: () = assert!(LIBRARY_BYTES_MAX >= OP_BYTES_MAX as usize);
 const _: () = assert!(DESCRIBE_AGAIN_DEADLINE.as_millis() < DESCRIBE_DEADLINE.as_millis());
 
-/// How long the answer to a task may take. The leader repeats a task that has no answer.
+/// Timeout for sending the response to a task of the metadata leader. The leader resends unanswered tasks.
 pub const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
-/// Batches of tasks that wait for the driver's thread.
+/// Maximum number of batches of the metadata leader's tasks queued for a driver thread.
 pub const TASK_BATCHES_MAX: usize = 64;
 
-/// How often meta is told which snapshots are open.
+/// Interval at which the client reports its open snapshots to the metadata servers.
 pub const READING_INTERVAL: Duration = Duration::from_secs(2);
-/// How long that report may take. Closing a snapshot waits for it.
+/// Timeout for reporting the open snapshots to the metadata servers. Closing a snapshot waits for this report.
 pub const READING_DEADLINE: Duration = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! Tells meta's leader how busy the volumes of a thread are, and where their time goes.
+//! Reports the load and the latency breakdown of a thread's volumes to the metadata leader.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use super::thread::Driver;
 use crate::core::Trips;
 use crate::core::api::VolumeHandle;
 
-/// What was counted since the last report.
+/// Load statistics of a driver thread, accumulated since its last load report.
 pub(super) struct Load {
-    /// Reads and writes.
+    /// Latency statistics of each volume: index 0 for reads, 1 for writes.
     volumes: Map<VolumeHandle, Box<[Latencies; 2]>>,
     since: Time,
     busy: Duration,
     run_queue: RunQueue,
-    /// As the leader wants it.
+    /// Interval between load reports, as requested by the metadata leader.
     pub(super) interval: Duration,
 }
 
@@ -48,7 +48,7 @@ impl Load {
 }
 
 impl Driver {
-    /// Reports if that is due. The thread had work for `busy` since the last call.
+    /// Sends a load report if one is due. `busy` is the thread's working time since the last call.
     pub(super) fn report_load(&mut self, busy: Duration) {
         let load = &mut self.load;
         load.busy += busy;
@@ -95,7 +95,8 @@ fn stages(trips: &Trips, kind: usize, operations: u64) -> admin::Stages {
     }
 }
 
-/// The devices that the volume waited for most, and of the others those with the slowest network.
+/// Selects the per-device samples to report: the devices that the volume waited for most, and then those with the
+/// highest network latency.
 fn paths(trips: &Trips) -> Vec<PathSample> {
     let awaited_us = trips.paths.values().map(|path| path.awaited_us).sum();
     let mut paths = Vec::from_iter(trips.paths.iter().map(|(device, path)| PathSample {
@@ -112,7 +113,8 @@ fn paths(trips: &Trips) -> Vec<PathSample> {
     paths
 }
 
-/// Gives up before the next report is due, so that reports don't pile up while meta is away.
+/// Sends load samples to the metadata leader. Times out before the next report is due, so that reports don't pile up
+/// while the leader is unreachable.
 pub(super) async fn report(client: MetaClient, samples: &[VolumeSample]) -> Command {
     let (client, mut command) = (client.with_deadline(LOAD_INTERVAL_MIN), Command::Answered);
     for page in samples.chunks(LOAD_SAMPLES_MAX) {

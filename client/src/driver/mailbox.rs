@@ -1,4 +1,4 @@
-//! How other threads speak to the driver's thread.
+//! The mailbox through which other threads send commands to a driver thread and wake it.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -20,7 +20,8 @@ use crate::core::api::{Advice, ConnId, MetaAnswer, MetaError, VolumeDescription,
 use crate::frontend::{Event, Frontend, Tag};
 use crate::volume::api::{VolumeError, VolumeReply};
 
-/// Where a frontend gets messages from any thread. What comes after its end is dropped.
+/// A handle for sending messages to a frontend from any thread. Messages that arrive after the frontend has ended are
+/// dropped.
 #[derive(Clone)]
 pub struct Address {
     id: FrontendId,
@@ -32,7 +33,8 @@ impl Address {
         Address { id, mailbox }
     }
 
-    /// Sends an [`Event::Message`]. The sender must bound how many of them wait.
+    /// Sends `message` to the frontend as an [`Event::Message`]. The queue is unbounded, so the sender must limit the
+    /// number of pending messages.
     pub fn send(&self, message: impl Any + Send) {
         self.tell(Event::Message(Box::new(message)));
     }
@@ -54,8 +56,8 @@ impl fmt::Debug for Address {
     }
 }
 
-/// Who waits on another thread for an operation, with the permits for it: given back when it is done, not when nobody
-/// waits any more.
+/// The reply channel of a caller on another thread that awaits an operation, with the operation's permits. The permits
+/// are released when the operation completes, even if the caller has stopped waiting earlier.
 #[derive(Debug)]
 pub struct Waiter {
     pub(super) reply: oneshot::Sender<Result<VolumeReply, VolumeError>>,
@@ -63,77 +65,77 @@ pub struct Waiter {
 }
 
 impl Waiter {
-    /// Ends the wait.
+    /// Releases the permits and delivers `result` to the waiting caller.
     pub fn tell(self, result: Result<VolumeReply, VolumeError>) {
         drop(self.permits);
         let _ = self.reply.send(result);
     }
 }
 
-/// How repairing a volume has ended.
+/// The outcome of an attempt to repair a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RepairEnded {
-    /// The attachment that was granted for it; `None` if none was.
+    /// Generation of the attachment granted for the repair; `None` if none was granted.
     pub(crate) granted: Option<Generation>,
 }
 
-/// What the driver's thread is told.
+/// A message to a driver thread from another thread.
 pub(super) enum Command {
-    /// An answer to [`Job::Describe`](super::meta::Job::Describe).
+    /// The result of [`Job::Describe`](super::meta::Job::Describe).
     Described {
         ticket: usize,
         answer: Result<VolumeDescription, OpenError>,
     },
-    /// An answer to [`Job::Catalogue`](super::meta::Job::Catalogue).
+    /// The result of [`Job::Catalogue`](super::meta::Job::Catalogue).
     Catalogue {
         ticket: usize,
         answer: Result<Vec<(String, VolumeId)>, MetaError>,
     },
-    /// An answer to [`Job::Core`](super::meta::Job::Core).
+    /// The result of [`Job::Core`](super::meta::Job::Core).
     Meta(MetaAnswer),
-    /// The same, with the key that the volume needs first.
+    /// The result of `Job::Core`, with the volume's encryption key, which the core must receive first.
     MetaWithKey(MetaAnswer, VolumeHandle, VolumeKey),
-    /// An answer to [`Job::Claim`](super::meta::Job::Claim).
+    /// The result of [`Job::Claim`](super::meta::Job::Claim).
     Ruled(VolumeId, Result<Ruling, MetaError>),
-    /// An answer to [`Job::Resolve`](super::meta::Job::Resolve).
+    /// The result of [`Job::Resolve`](super::meta::Job::Resolve).
     Resolved { conn: ConnId, addresses: Vec<SocketAddr> },
-    /// An answer to [`Job::Bases`](super::meta::Job::Bases).
+    /// The result of [`Job::Bases`](super::meta::Job::Bases).
     Bases((FrontendId, Tag), Result<Bases, MetaError>),
-    /// [`Job::Reading`](super::meta::Job::Reading) has ended.
+    /// A [`Job::Reading`](super::meta::Job::Reading) has finished.
     ReadingReported,
-    /// An answer to [`Job::Report`](super::meta::Job::Report).
+    /// The result of [`Job::Report`](super::meta::Job::Report).
     Advice(Vec<Advice>),
-    /// An answer to [`Job::Digest`](super::meta::Job::Digest).
+    /// The result of [`Job::Digest`](super::meta::Job::Digest).
     Digest(u64),
-    /// Tasks of the leader. The next ones come when the sender is dropped.
+    /// A batch of tasks from the metadata leader. The next batch is delivered after the sender is dropped.
     Tasks(Vec<Task>, oneshot::Sender<()>),
-    /// A [`Job::Answer`](super::meta::Job::Answer) has ended.
+    /// A [`Job::Answer`](super::meta::Job::Answer) has finished.
     Answered,
-    /// The leader wants reports of the load so often.
+    /// The interval at which the metadata leader wants load reports.
     LoadInterval(std::time::Duration),
-    /// The cluster has this incarnation. The card is verified.
+    /// The verified card of the cluster's current incarnation.
     Incarnation(IncarnationCard),
-    /// Repair a volume; answered when that has ended.
+    /// Repair a volume, and send the outcome to `reply` when the repair has ended.
     Repair {
         description: VolumeDescription,
         reply: oneshot::Sender<RepairEnded>,
     },
-    /// A new frontend.
+    /// Start a new frontend on this thread.
     Add(Box<dyn Frontend>),
-    /// A frontend that opens a volume of this thread.
+    /// Adopt a frontend that has moved here to open one of this thread's volumes.
     Moved(Box<Entry>),
-    /// An event for a frontend.
+    /// Deliver an event to a frontend.
     Tell(FrontendId, Event),
-    /// A guest of a volume of this thread has ended for good.
+    /// A guest of one of this thread's volumes has ended permanently.
     GuestEnded(VolumeId, GuestName),
-    /// End in order.
+    /// Shut down gracefully.
     Shutdown,
 }
 
-/// Commands on their way, and the means to wake the thread. What is in it is bounded by those who send: questions to
-/// meta and connections by their number at a time, operations by permits.
+/// The command queue of a driver thread, with its waker. The senders bound the queue's length: metadata requests and
+/// connections by their concurrency limits, operations by permits.
 pub(super) struct Mailbox {
-    /// `None` once the thread has ended.
+    /// The pending commands; `None` once the thread has exited.
     queue: Mutex<Option<VecDeque<Command>>>,
     waker: mio::Waker,
 }
@@ -146,14 +148,16 @@ impl Mailbox {
         }
     }
 
-    /// Drops the command when nobody will take it: who waits for an answer is told so by the end of its channel.
+    /// Enqueues `command` and wakes the thread. If the thread has exited, drops the command, which closes any reply
+    /// channel in it.
     pub(super) fn send(&self, command: Command) {
         let mut queue = self.queue();
         let Some(commands) = queue.as_mut() else { return };
         let was_empty = commands.is_empty();
         commands.push_back(command);
         drop(queue);
-        // One wake-up serves all that is queued. The thread is gone if it fails, and closes the mailbox.
+        // One wake-up covers the whole queue. It can fail only if the thread is exiting, and the thread then closes the
+        // mailbox.
         if was_empty {
             let _ = self.waker.wake();
         }
@@ -163,7 +167,7 @@ impl Mailbox {
         self.queue().as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// The thread has ended: drops what it did not take, and all that comes.
+    /// Closes the mailbox when its thread exits. Pending and future commands are dropped.
     pub(super) fn close(&self) {
         let left = self.queue().take();
         drop(left);

@@ -1,4 +1,5 @@
-//! Questions to the metadata servers, asked on the tokio runtime and answered through the mailbox.
+//! Executes the driver's requests to the metadata servers on the tokio runtime, and returns the results through the
+//! driver's mailbox.
 
 mod recovery;
 pub(crate) mod snapshots;
@@ -43,25 +44,25 @@ use crate::core::api::{
 use crate::keys::{Keks, get_volume};
 use crate::volume::crypt::{Draft, Encryption};
 
-/// Why a volume can't be opened.
+/// The reason why a volume or snapshot can't be opened.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OpenError {
-    /// There is no volume or snapshot of that name.
+    /// No volume or snapshot has the given name.
     #[error("{}", not_found(.0))]
     NotFound(String),
-    /// The metadata servers can't be asked.
+    /// The metadata servers are unreachable.
     #[error("the metadata servers can't be reached: {0}")]
     Unreachable(String),
-    /// They refused, or what they said makes no sense here.
+    /// The metadata servers refused the request, or sent a response that this client can't interpret.
     #[error("{0}")]
     Refused(String),
     /// The volume is encrypted, and its key-encryption key is missing or wrong.
     #[error("{0}")]
     KeyUnavailable(String),
-    /// Changes can't be listed since this mark, in words. A full backup is due.
+    /// Changes can't be listed since the requested bookmark, so a full backup is needed. Holds the error message.
     #[error("{0}")]
     MarkUnusable(String),
-    /// A take-over has not reached this volume yet.
+    /// The export's old process still serves this volume, and has not yet handed it over.
     #[error("the export's old process still serves the volume")]
     Withheld,
     /// Too many volumes are open in this process.
@@ -90,65 +91,67 @@ impl From<MetaError> for OpenError {
     }
 }
 
-/// A question.
+/// A request that the driver thread hands to the tokio runtime, usually a call to the metadata servers.
 #[derive(Debug)]
 pub(super) enum Job {
-    /// What is the volume of this name?
+    /// Look up a volume or snapshot by name.
     Describe {
         ticket: usize,
         name: String,
         deadline: Duration,
     },
-    /// The same for the volume of this id.
+    /// Look up a volume by id.
     DescribeId {
         ticket: usize,
         id: VolumeId,
         only_live: bool,
     },
-    /// Which volumes are there?
+    /// List all volumes and snapshots.
     Catalogue { ticket: usize },
-    /// What is this snapshot? Answered like [`Job::Describe`].
+    /// Look up a snapshot by id. The result has the same form as for [`Job::Describe`].
     DescribeSnapshot {
         ticket: usize,
         name: String,
         disk: super::volumes::DiskId,
     },
-    /// What is the key of this encrypted volume? Answered like [`Job::Describe`].
+    /// Obtain the key of an encrypted volume. The result has the same form as for [`Job::Describe`].
     Unlock { ticket: usize, volume: VolumeDescription },
-    /// For the core, with the draft of an encrypted volume that has no key here yet.
+    /// Execute a request of the client core. Includes the proposed key (draft) if the volume is encrypted and this
+    /// client has no committed key for it yet.
     Core(MetaRequest, Option<Arc<Draft>>, Wanted),
-    /// Since which snapshots and bookmarks can a disk list its changes?
+    /// List the snapshots and bookmarks relative to which a disk can report changed blocks.
     Bases(BasesRequest),
-    /// Tell which snapshots are open.
+    /// Report the snapshots that this client has open.
     Reading(Vec<(VolumeId, Layer)>),
-    /// Judge a guest of this volume.
+    /// Submit a guest's claim to this volume for a decision.
     Claim(VolumeId, Claim),
-    /// Where is a device whose addresses are names? Not meta's business, but as slow.
+    /// Resolve the host names among a device's addresses. Not a metadata request, but can be just as slow.
     Resolve { conn: ConnId, addresses: Vec<String> },
-    /// A device has shown this incarnation: ask its servers from now on.
+    /// Adopt the cluster incarnation that a device has presented, and use its metadata servers from now on.
     Follow(IncarnationCard),
-    /// Tell how volumes are.
+    /// Report the status of attached volumes.
     Report(Vec<AttachmentReport>),
-    /// Tell the digest of the healthy volumes.
+    /// Report the checksum that stands for all healthy volumes.
     Digest(u64),
-    /// Tells of guests that wait.
+    /// Report guests whose I/O is stalled.
     Waits(Vec<WaitReport>),
-    /// Tell the load of volumes.
+    /// Report the load of volumes.
     Load(Vec<internal::VolumeSample>),
-    /// Answer a task of the leader.
+    /// Respond to a task of the metadata leader.
     Answer(TaskAnswer),
 }
 
-/// Questions with different timeouts wait apart from each other. Without a metadata server those of the core take as
-/// long as a call may, and there are several for each volume; a device that is back is to be found all the same, and a
-/// volume that is open to be served to new connections. A silent key service must delay only the volumes that need it.
+/// Number of independent request queues (lanes), which keep slow jobs from blocking others. While the metadata servers
+/// are down, the core's requests run until their timeout, several per volume; a returning device must still be
+/// resolved, and an open volume must still accept new connections. An unresponsive key service must delay only the
+/// volumes that need it.
 const LANES: usize = 5;
 
 impl Job {
     fn lane(&self) -> usize {
         match self {
             Job::Describe { deadline, .. } if *deadline < DESCRIBE_DEADLINE => 4,
-            // Guests may wait for it, so it stands behind no patient question.
+            // Guests may be waiting for this response, so keep it out of lanes with long timeouts.
             Job::Answer(_) => 4,
             Job::Follow(_) | Job::Reading(_) | Job::Load(_) | Job::Resolve { .. } => 0,
             Job::Describe { .. } | Job::DescribeId { .. } | Job::DescribeSnapshot { .. } | Job::Bases(_) => 1,
@@ -163,20 +166,20 @@ impl Job {
     }
 }
 
-/// Where the driver's thread puts its questions.
+/// The sending ends of the job queues, one per lane, held by the driver thread.
 pub(super) struct Asked([mpsc::Sender<Job>; LANES]);
 
-/// Where they are taken from, lane by lane.
+/// The receiving ends of the job queues, one per lane.
 pub(super) type Jobs = [mpsc::Receiver<Job>; LANES];
 
-/// A bounded way for questions.
+/// Creates the bounded job queues, one per lane.
 pub(super) fn lanes() -> (Asked, Jobs) {
     let [a, b, c, d, e] = [(); LANES].map(|()| mpsc::channel(META_QUEUE_MAX));
     (Asked([a.0, b.0, c.0, d.0, e.0]), [a.1, b.1, c.1, d.1, e.1])
 }
 
 impl Asked {
-    /// Puts a question to the others of its lane, if there is room.
+    /// Enqueues `job` in its lane. Fails if the queue is full or the client is shutting down.
     pub(super) fn put(&self, job: Job) -> Result<(), MetaError> {
         self.0[job.lane()].try_send(job).map_err(|error| {
             MetaError::Unreachable(match error {
@@ -187,19 +190,19 @@ impl Asked {
     }
 }
 
-/// Who asks.
+/// The identity and keys with which one driver thread calls the metadata servers.
 #[derive(Clone, Debug)]
 pub(super) struct Identity {
     pub(super) cluster: ClusterId,
     pub(super) client: ClientId,
-    /// What the client says of itself, for people.
+    /// Human-readable description of this client, shown to operators.
     pub(super) words: String,
-    /// Of repair workers: the node that they run on; else 0.
+    /// For a repair worker, the id of the node that it runs on; otherwise 0.
     pub(super) node_id: u64,
-    /// Whether it is a command, which has no guest.
+    /// Whether the client is an administrative command rather than a server of guests.
     pub(super) is_command: bool,
     pub(super) keys: Keks,
-    /// Whether servers of another cluster answered the last report.
+    /// Whether the last status report was answered by servers of another cluster.
     pub(super) is_wrong_cluster: Arc<AtomicBool>,
 }
 
@@ -214,14 +217,14 @@ impl Identity {
     }
 }
 
-/// Bounds the questions at a time in each lane. All threads of a client share it.
+/// Semaphores that limit the concurrent requests in each lane. Shared by all threads of a client.
 pub(super) type Permits = [Arc<Semaphore>; LANES];
 
 pub(super) fn permits() -> Permits {
     [(); LANES].map(|()| Arc::new(Semaphore::new(META_CONCURRENCY_MAX)))
 }
 
-/// Has jobs answered on the tokio runtime until the driver's thread has gone.
+/// Spawns the tokio tasks that execute a driver thread's jobs until that thread exits.
 pub(super) fn answer_jobs(meta: &MetaClient, identity: Identity, jobs: Jobs, permits: Permits, mailbox: &Arc<Mailbox>) {
     let identity = Arc::new(identity);
     for (lane, permits) in jobs.into_iter().zip(permits) {
@@ -297,7 +300,7 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
             let (result, key) = match (result, key) {
                 (Ok(reply), Ok(Some(key))) => match recovery::describe_key(&client, identity, asked.id, reply).await {
                     Ok(reply) => (Ok(reply), Ok(Some(key))),
-                    // The volume keeps its draft: a recovery may lose a key that no device has.
+                    // Keep the draft instead of using the key: a metadata recovery may lose a key that no device has.
                     Err(error) => (Err(error), Ok(None)),
                 },
                 other => other,
@@ -349,7 +352,8 @@ async fn claim(client: MetaClient, identity: &Identity, id: VolumeId, mut claim:
     response.map_err(failed)?.known().ok_or_else(|| nonsense("verdict"))
 }
 
-/// Tells meta how volumes are. Without an answer there is no advice: it is told again soon.
+/// Sends volume status reports to the metadata servers. On failure, returns an empty response; the next report follows
+/// soon.
 async fn report(
     client: &MetaClient,
     identity: &Identity,
@@ -373,7 +377,7 @@ async fn report(
     recovery::note_cluster(identity, answer.as_ref().err());
     match answer {
         Ok(answer) => {
-            // Those that it was started with may all be gone by and by.
+            // Track the current servers, because those known at startup may all be replaced over time.
             client.set_endpoints(answer.members.clone());
             answer
         }
@@ -422,7 +426,7 @@ fn wire_group((group, compared_percent): (&GroupStatus, &u8)) -> internal::Group
         MemberRole::Joining => internal::MemberRole::Joining,
         MemberRole::Stale => internal::MemberRole::Stale,
     };
-    // Those that count come first.
+    // Sort in-sync members first, so that truncation drops the least important ones.
     let mut members: Vec<&MemberStatus> = group.members.iter().collect();
     members.sort_by_key(|member| member.role);
     members.truncate(REPORTED_MEMBERS_MAX);
@@ -445,13 +449,13 @@ fn wire_group((group, compared_percent): (&GroupStatus, &u8)) -> internal::Group
     }
 }
 
-/// What a volume is, by its id.
+/// Fetches the description of the volume `id`.
 pub(crate) async fn describe_id(client: &MetaClient, id: VolumeId) -> Result<VolumeDescription, MetaError> {
     description(&get_volume(client, id).await.map_err(failed)?)
 }
 
-/// A guest waits for the end of an import, which may be undone. So it must not see that the import has grown the
-/// volume.
+/// Builds a volume's description for a guest, with the size from before any running import. The guest waits for the
+/// import, which may be rolled back, so it must not see the growth.
 fn description_for_guest(mut volume: admin::Volume) -> Result<VolumeDescription, MetaError> {
     volume.size_bytes = volume.size_before_import.unwrap_or(volume.size_bytes);
     description(&volume)
@@ -584,11 +588,11 @@ async fn refresh(client: &MetaClient, identity: &Identity, id: VolumeId) -> Resu
     })
 }
 
-/// Asks for a grant, by force: the last holder may have died, and a migration's target takes over from a living one.
-/// That no two write is the generation's business, not that of who asked first.
+/// Requests an attachment, by force unless it is for a repair worker: the previous holder may have died, and a
+/// migration's target takes over from a live one. Generations, not the order of requests, prevent concurrent writers.
 ///
-/// It is asked for *after* the generation that was just read. So if this process dies and its question comes late, it
-/// takes nothing from whoever has attached since; and of a question that is asked twice only one is granted.
+/// The request is conditional on the generation that was just read. So a delayed request of a dead process can't
+/// displace a client that has attached since, and a duplicated request is granted only once.
 async fn attach(
     client: &MetaClient,
     identity: &Identity,
@@ -602,7 +606,7 @@ async fn attach(
         let seen = client.get_volume(volume.clone().into()).await;
         let seen = seen.map_err(failed)?;
         let generation = Generation::new(seen.generation).ok_or_else(|| nonsense("generation"))?;
-        // This comes after the look. A grant for a later question then makes `after` stale.
+        // Check only after reading the generation: a grant to any later request then makes `after` stale.
         if wanted.is_withdrawn() {
             return Err(MetaError::Unreachable("the question was withdrawn".to_string()));
         }
@@ -628,7 +632,7 @@ async fn attach(
                 recovery::follow(client, &response.incarnation);
                 return attached(identity, response);
             }
-            // Somebody else was faster, or an earlier question of this client was granted after all.
+            // Another client attached first, or an earlier request of this client was granted after all.
             Err(error) if error.code == Code::StaleGeneration => {}
             Err(error) if error.code == Code::LostDisk => return Err(MetaError::Superseded(generation)),
             Err(error) => return Err(failed(error)),
@@ -639,13 +643,14 @@ async fn attach(
     ))
 }
 
-/// Who holds a volume, but for repair workers, which give way.
+/// Returns the client that holds `volume`, ignoring repair workers, which yield to guests.
 fn guest_of(volume: &admin::Volume) -> Option<ClientId> {
     let holder = volume.attachment.as_ref().filter(|holder| !holder.repair_worker)?;
     Some(holder.client_id.parse().unwrap_or_default())
 }
 
-/// What there is to look at, if it is another guest's. A repair worker gives way, and needs not be spared.
+/// Extracts the information needed to probe a volume that another client holds. Returns `None` if the volume is free,
+/// or held by this client or by a repair worker, which may be displaced.
 fn held(identity: &Identity, response: internal::GetGroupsResponse) -> Result<Option<HeldVolume>, MetaError> {
     let admin::Volume { attachment, layer, .. } = response.volume.unwrap_or_default();
     let is_other =
@@ -654,7 +659,7 @@ fn held(identity: &Identity, response: internal::GetGroupsResponse) -> Result<Op
         return Ok(None);
     };
     if response.read_capability.is_empty() {
-        // The credential may not probe. The attachment that follows is refused in words.
+        // The credential may not probe. The attach request that follows is refused with a proper error message.
         return Ok(None);
     }
     Ok(Some(HeldVolume {
@@ -737,7 +742,7 @@ fn capability(bytes: &[u8]) -> Result<Capability, MetaError> {
         .map_err(|_| nonsense("capability"))
 }
 
-/// The configurations in order of the group index, without a hole.
+/// Converts group configurations, sorted by group index. Fails if an index is missing.
 fn group_configs(mut groups: Vec<internal::GroupConfig>) -> Result<Vec<GroupConfig>, MetaError> {
     groups.sort_by_key(|group| group.index);
     if groups
@@ -821,12 +826,12 @@ fn nonsense(what: &str) -> MetaError {
 pub(super) fn failed(error: ClientError) -> MetaError {
     use Code::{Busy, Internal, MemberChangePending, NotLeader, NotReady, Timeout, Unreachable};
     match error.code {
-        // `Internal`: that one server has failed, or a newer one says what this version does not know. Neither is a
-        // word on the volume, and a guest that is told of errors has lost its disk.
+        // `Internal` means that one server has failed, or that a newer server sent an unknown code. Neither says
+        // anything about the volume, so retry: a guest that gets I/O errors has lost its disk.
         Unreachable | Timeout | NotLeader | Busy | NotReady | MemberChangePending | Internal => {
             MetaError::Unreachable(error.message)
         }
-        // Somebody else answers at an address. That says nothing about the volume.
+        // The wrong server responded at one address, which says nothing about the volume.
         Code::Superseded | Code::Impostor | Code::ForeignCluster => MetaError::Unreachable(error.message),
         Code::Recovering => MetaError::Recovering(error.message),
         Code::Unauthenticated => MetaError::UnknownKey(error.message),

@@ -1,5 +1,5 @@
-//! What the driver counts. Every handle is made once, so that counting allocates nothing; what is counted several times
-//! for each operation is published now and then.
+//! The driver's metrics. Each handle is created once, so that recording allocates nothing. Values updated several times
+//! per operation are accumulated locally and published periodically.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use super::volume_metrics::VolumeMetrics;
 use crate::core::api::Notice;
 use crate::volume::api::{AheadBytes, VolumeOp};
 
-/// The label of all devices or volumes beyond the bound. No name has brackets.
+/// Label value shared by all devices or volumes beyond the limit on metric series. No real name contains parentheses.
 pub(super) const OTHERS: &str = "(other)";
 
-/// The kinds of operations, as metrics tell them apart.
+/// The kinds of I/O operation that metrics distinguish.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
     Read,
@@ -60,7 +60,7 @@ pub(super) struct KindMetrics {
     pub(super) errors: Counter,
 }
 
-/// One thread's part of a gauge. The gauge shows the sum of all threads.
+/// One thread's contribution to a gauge that shows the sum over all threads.
 pub(super) struct Share {
     gauge: Gauge,
     value: f64,
@@ -83,10 +83,11 @@ impl Drop for Share {
 }
 
 pub(super) struct Metrics {
-    /// Time in which the thread has worked, and operations that it has ended. Neither is published yet.
+    /// The thread's working time since metrics were last published. `operations` counts the operations completed in
+    /// that period.
     pub(super) busy: Duration,
     pub(super) operations: u64,
-    /// A counter of seconds. Only the handle of a gauge takes fractions.
+    /// A counter of seconds, held as a `Gauge` because only gauge handles accept fractions.
     thread_busy: Gauge,
     thread_operations: Counter,
     thread_volumes: Share,
@@ -186,7 +187,7 @@ impl Metrics {
         self.device_queued.set(load.queued as f64);
     }
 
-    /// How often the thread has called the kernel since it was told last. A process may have several such threads.
+    /// Adds this thread's system call counts since the last call to the process-wide counters.
     pub(super) fn calls(&self, calls: Calls) {
         self.epoll_wait.increment(calls.epoll_wait);
         self.readv.increment(calls.readv);
@@ -203,7 +204,7 @@ impl Metrics {
         self.written_back_bytes.increment(blocks * BLOCK_BYTES as u64);
     }
 
-    /// Something has happened to a volume.
+    /// Updates the counters of damaged and repaired bytes from a volume's `notice`.
     pub(super) fn notice(&self, notice: &Notice) {
         match notice {
             Notice::Damage { .. } => self.damaged.increment(BLOCK_BYTES as u64),
@@ -212,7 +213,7 @@ impl Metrics {
         }
     }
 
-    /// A message is sent to a device: counts what is copied to one that lacks it, again if it is sent again.
+    /// Counts the bytes in `message` if it is a repair copy to a device. Retransmissions are counted again.
     pub(super) fn sent(&self, message: &Message) {
         match message {
             Message::Copy(copy) => self.copied_bytes.increment(copy.bytes.len() as u64),
@@ -238,7 +239,7 @@ impl Metrics {
         seconds.record(took);
     }
 
-    /// What a device says of where an operation's time went.
+    /// Records the queue, disk and flush times that a device reports in its response.
     pub(super) fn answer(&mut self, message: &Message) {
         let record = |stage: &mut Seconds, micros: u32| stage.record(Duration::from_micros(micros.into()));
         match message {
@@ -259,7 +260,7 @@ impl Metrics {
         &mut self.kinds[kind as usize]
     }
 
-    /// Shows what was counted since the last time.
+    /// Publishes the values accumulated since the last call.
     pub(super) fn publish(&mut self) {
         self.by_volume.publish();
         self.thread_busy.increment(std::mem::take(&mut self.busy).as_secs_f64());

@@ -1,15 +1,15 @@
 //! The driver: a thread that runs the client's [core](crate::core) and its [frontends](crate::frontend), and owns the
 //! sockets to devices. An export has several such threads, each with its own core and volumes.
 //!
-//! Everything that decides is in the core, without I/O. Here bytes are moved: an epoll loop over non-blocking sockets,
-//! vectored reads straight into block-aligned memory, vectored writes of what was queued, deadlines by a clock that
-//! goes on while the machine sleeps. What may wait for long (metadata servers, names of hosts) is sent to the tokio
-//! runtime, through a bounded channel, and answered through a mailbox that wakes the thread.
+//! All decisions are made in the core, without I/O. The driver performs the I/O: an epoll loop over non-blocking
+//! sockets, vectored reads directly into block-aligned memory, vectored writes of queued frames, and deadlines on a
+//! clock that keeps running during suspend. Work that may block (metadata requests, host name lookups) is sent to the
+//! tokio runtime through a bounded channel. Its results return through a mailbox that wakes the thread.
 //!
-//! Reading order: `thread` (the loop), `frontends` and `context` (the guests' side), `nodes` and `channels`,
-//! `volumes` (who uses which), `meta`, `unlock` and `mailbox` (the other threads), [`library`] (the frontend for
-//! programs). `sessions` and `host` give guests their names. `running` starts the threads; `peers` and `directory` are
-//! all that they share.
+//! Reading order: `thread` (the loop), `frontends` and `context` (the guest side), `nodes` and `channels` (the device
+//! side), `volumes` (open volumes and their users), `meta`, `unlock` and `mailbox` (work on other threads), [`library`]
+//! (the frontend for programs). `sessions` and `host` identify guests. `running` starts the threads; `peers` and
+//! `directory` are their only shared state.
 
 pub mod library;
 pub mod limits;
@@ -54,40 +54,42 @@ use crate::core::{ClientCore, Trips};
 use crate::fencing::api::{Carried, SessionId};
 use crate::volume::api::AheadBytes;
 
-/// What the driver drives: [`ClientCore`], or a stand-in in tests.
+/// The state machine that a driver thread runs: [`ClientCore`], or a mock in tests.
 pub trait Core: Send + 'static {
-    /// Takes an event.
+    /// Processes one event at time `now`.
     fn handle(&mut self, now: Time, event: Event);
-    /// Takes the passing of time, at or after [`poll_timeout`](Core::poll_timeout).
+    /// Runs expired timers. Called at or after the time returned by [`poll_timeout`](Core::poll_timeout).
     fn handle_timeout(&mut self, now: Time);
-    /// The next thing to do.
+    /// Returns the next action that the driver must execute, if any.
     fn poll_action(&mut self) -> Option<Action>;
-    /// When it wants to be told of the passing of time.
+    /// Returns the time at which `handle_timeout` should next be called, if any.
     fn poll_timeout(&self) -> Option<Time>;
-    /// Whether the frontends of a volume should go on to submit. If not they wait for the next reply.
+    /// Returns whether the volume's frontends may submit more operations. If not, they wait for the next reply.
     fn has_room(&self, volume: VolumeHandle) -> bool;
-    /// Whether the attachment of a volume has ended for good: everything ends with an error until the volume is opened
-    /// anew.
+    /// Returns whether the volume's attachment has ended permanently, so that all operations fail until the volume is
+    /// reopened.
     fn is_over(&self, volume: VolumeHandle) -> bool;
-    /// Whether an attachment still has a capability of the root that retires.
+    /// Returns whether any attachment still uses a capability signed by the root key that is being retired.
     fn needs_old_root(&self) -> bool;
     /// The size of an open volume, in bytes.
     fn size(&self, volume: VolumeHandle) -> Option<u64>;
-    /// See [`Gate::carried`](crate::fencing::Gate::carried).
+    /// Returns the state needed to hand a session over to a new process of the export. See
+    /// [`Gate::carried`](crate::fencing::Gate::carried).
     fn carried(&self, _volume: VolumeId, _session: SessionId) -> Option<Carried> {
         Some(Carried::default())
     }
-    /// Where the time of an attached volume has gone since the last call.
+    /// Returns and resets the latency statistics of an attached volume.
     fn take_trips(&mut self, _volume: VolumeHandle) -> Option<(VolumeId, Trips)> {
         None
     }
-    /// How it stands with the devices, for metrics.
+    /// Returns the counts of device connections and requests, for metrics.
     fn device_load(&self) -> DeviceLoad;
-    /// How much was read ahead and used since the last call, for metrics.
+    /// Returns and resets the counts of bytes read ahead and used, for metrics.
     fn take_ahead_bytes(&mut self) -> AheadBytes;
-    /// Blocks that early reads have written back since the last call, for metrics.
+    /// Returns and resets the number of blocks written back by reads served before the replicas were compared (rule
+    /// 70), for metrics.
     fn take_written_back_blocks(&mut self) -> u64;
-    /// Operations that limits have delayed since the last call, for metrics.
+    /// Returns and resets the number of operations delayed by rate limits, for metrics.
     fn take_throttled(&mut self) -> u64;
 }
 
@@ -155,16 +157,16 @@ impl Core for ClientCore {
     }
 }
 
-/// How it stands with the devices of a client.
+/// Counts of a client's device connections and of the requests on them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DeviceLoad {
-    /// Devices whose connection stands.
+    /// Number of connected devices.
     pub up: usize,
-    /// Devices that can't be reached.
+    /// Number of devices that are not connected.
     pub down: usize,
-    /// Requests on their way.
+    /// Number of requests in flight.
     pub in_flight: usize,
-    /// Requests that wait for room on a connection.
+    /// Number of requests queued by flow control.
     pub queued: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Connections to nodes. Each carries the core's sessions with one or more devices.
+//! The driver's connections to storage nodes. Each carries the core's sessions with one or more devices.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -33,21 +33,22 @@ use super::thread::{Driver, Source, token_of};
 use crate::core::api::{ConnId, Event};
 
 enum Stage {
-    /// Its addresses are names that are being looked up.
+    /// The node's host names are being resolved.
     Resolving,
-    /// It was lost a moment ago; so that not all clients of a node that comes back do so at the same instant.
+    /// The connection was lost recently, so the attempt waits for a random delay. This keeps all clients from
+    /// reconnecting at the same instant.
     Holding {
         addresses: VecDeque<SocketAddr>,
         until: Time,
     },
-    /// One address is tried, the rest come after it.
+    /// Connecting to `address`. The addresses in `rest` are tried next.
     Connecting {
         stream: Stream,
         address: SocketAddr,
         rest: VecDeque<SocketAddr>,
         deadline: Time,
     },
-    /// The socket is connected. The rest is tried if an unauthenticated peer answers the handshake.
+    /// The socket is connected. The addresses in `rest` are tried if the peer fails authentication.
     Up {
         stream: Stream,
         reader: FrameReader<BlockBuf>,
@@ -56,7 +57,8 @@ enum Stage {
     },
 }
 
-/// What sessions have in common that may share a connection. All devices of a node have the same addresses and keys.
+/// The connection parameters that sessions must have in common to share a connection. All devices of a node have the
+/// same addresses and keys.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
     pub(super) addresses: Vec<String>,
@@ -70,20 +72,21 @@ pub(super) struct Target {
 pub(super) struct Link {
     pub(super) readiness: Readiness,
     target: Target,
-    /// The session for which it was made.
+    /// The session for which the connection was opened.
     first: Session,
     channels: Channels,
     stage: Stage,
-    /// The keys that the node may have. After a handshake only the one that it has proved.
+    /// The keys accepted for the node. After the TLS handshake, only the key with which it authenticated.
     keys: Vec<Fingerprint>,
     wire: Wire,
     records: Records,
     outbox: Outbox,
-    /// A request whose round trip is being measured: one at a time, so that measuring costs next to nothing.
+    /// The request whose round-trip time is being sampled, with its send time. Only one at a time, to keep the overhead
+    /// low.
     measured: Option<(Correlation, Time)>,
 }
 
-/// Why a connection is over.
+/// The reason why a connection to a node has ended.
 #[derive(Debug, thiserror::Error)]
 enum Over {
     #[error("the node closed it")]
@@ -96,13 +99,13 @@ enum Over {
     Tls(TlsError),
     #[error("the key of its node is revoked")]
     Revoked,
-    /// It takes nothing.
+    /// The node is not reading, and the send queue has exceeded its limit.
     #[error("more waits to be sent than any device may ask for")]
     Stuck,
 }
 
 impl Link {
-    /// Until when the attempt is put off, if it is.
+    /// Returns the time until which the connection attempt is delayed, if it is.
     pub(super) fn held_until(&self) -> Option<Time> {
         match self.stage {
             Stage::Holding { until, .. } => Some(until),
@@ -110,7 +113,7 @@ impl Link {
         }
     }
 
-    /// Whether its socket would take something now.
+    /// Returns whether the socket is connected and writable.
     fn takes_more(&self) -> bool {
         matches!(self.stage, Stage::Up { .. }) && self.readiness.writable
     }
@@ -124,7 +127,7 @@ impl Link {
 }
 
 impl Driver {
-    /// Gives a session a channel: of a connection that is there, or else of a new one.
+    /// Assigns `session` a channel on a suitable existing connection, or else opens a new connection.
     pub(super) fn connect(&mut self, session: Session, target: Target) {
         for (_, key) in self.links.range((target.clone(), 0)..=(target.clone(), usize::MAX)) {
             if let Some(Source::Node(link)) = &mut self.sources[*key]
@@ -175,7 +178,7 @@ impl Driver {
         }
     }
 
-    /// Connects at once, or a moment later to a device that was lost lately.
+    /// Starts connecting, after a random delay if the device's connection was lost recently.
     fn begin(&mut self, key: usize, mut link: Box<Link>, addresses: VecDeque<SocketAddr>) {
         let lost_lately = self
             .lost
@@ -191,7 +194,7 @@ impl Driver {
         self.sources[key] = Some(Source::Node(link));
     }
 
-    /// Tries the first address that does not fail at once.
+    /// Starts connecting to the first address in `rest` that does not fail immediately.
     fn try_addresses(&mut self, key: usize, mut link: Box<Link>, mut rest: VecDeque<SocketAddr>) {
         while let Some(address) = rest.pop_front() {
             let interests = Interest::READABLE | Interest::WRITABLE;
@@ -221,7 +224,7 @@ impl Driver {
         self.link_gone(key, &link, true);
     }
 
-    /// The address that is being tried does not answer, or it is time to try the first.
+    /// Tries the next address, after the current attempt has failed or timed out, or the reconnect delay has elapsed.
     pub(super) fn try_next_address(&mut self, key: usize, mut link: Box<Link>) {
         match std::mem::replace(&mut link.stage, Stage::Resolving) {
             Stage::Connecting { rest, .. } => self.try_addresses(key, link, rest),
@@ -230,7 +233,8 @@ impl Driver {
         }
     }
 
-    /// Drives a connection that was taken out of the table, and puts it back or ends it.
+    /// Handles the readiness of a connection that the caller has taken out of the table, and then puts it back or
+    /// closes it.
     pub(super) fn with_link(&mut self, key: usize, mut link: Box<Link>) {
         if let Stage::Connecting { stream, .. } = &link.stage {
             if !link.readiness.writable {
@@ -256,7 +260,8 @@ impl Driver {
         }
     }
 
-    /// Somebody without the device's key has answered. Nothing was sent to it. The next address may be the right one.
+    /// Handles a peer that failed to authenticate with the device's key, and tries the next address. No requests were
+    /// sent to that peer.
     fn met_unauthenticated_peer(&mut self, key: usize, mut link: Box<Link>, why: &Distrust) {
         let Stage::Up { address, rest, .. } = std::mem::replace(&mut link.stage, Stage::Resolving) else {
             unreachable!("a handshake was under way")
@@ -273,7 +278,7 @@ impl Driver {
         self.try_addresses(key, link, rest);
     }
 
-    /// The socket is connected. The core hears of a TCP connection only after the handshake.
+    /// Handles a newly connected socket. For TCP, the core is notified only after the TLS handshake.
     fn link_up(&mut self, link: &mut Link) {
         let stage = std::mem::replace(&mut link.stage, Stage::Resolving);
         let Stage::Connecting {
@@ -341,7 +346,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Gives the core every frame that is complete, except those about channels.
+    /// Passes all completely received frames to the core, except channel control frames, which are handled here.
     fn deliver(&mut self, link: &mut Link) -> Result<(), Over> {
         while let Stage::Up { reader, .. } = &mut link.stage
             && let Some(envelope) = next_frame(reader)?
@@ -356,7 +361,7 @@ impl Driver {
                     }
                 }
             }
-            // The node may have sent it before it heard of the channel's end.
+            // The node may have sent the frame before it learned that the channel was closed.
             let Some(Session { conn, device }) = link.channels.session(channel) else {
                 continue;
             };
@@ -393,7 +398,7 @@ impl Driver {
         }
     }
 
-    /// Queues one encoding for all of them.
+    /// Encodes `envelope` once, and queues it on each connection in `to`.
     pub(super) fn send(&mut self, to: &[ConnId], envelope: &Envelope) {
         let frame = encode(envelope);
         for conn in to {
@@ -412,7 +417,7 @@ impl Driver {
         }
     }
 
-    /// Writes to all devices that something is queued for.
+    /// Writes queued frames to the node connections, up to `FAN_OUT_MAX` connections per call.
     pub(super) fn flush_devices(&mut self) {
         let mut links = Vec::with_capacity(FAN_OUT_MAX);
         while links.len() < FAN_OUT_MAX
@@ -433,8 +438,8 @@ impl Driver {
         }
     }
 
-    /// Sends with one call what the sockets take at once. The rest, and what is wrong with a connection, is left to its
-    /// own next write.
+    /// Sends on all `links` with a single system call, as much as the sockets accept immediately. Remaining data and
+    /// errors are left to each connection's next write.
     fn send_together(&mut self, links: &mut [(usize, Box<Link>)]) {
         let Some(fan_out) = self
             .fan_out
@@ -512,7 +517,7 @@ impl Driver {
         self.sources[key] = Some(Source::Node(link));
     }
 
-    /// The core ends a session. The connection ends with its last one.
+    /// Closes the core's session `conn`. The connection is closed with its last session.
     pub(super) fn disconnect(&mut self, conn: ConnId) {
         let Some((key, channel)) = self.by_conn.remove(&conn) else {
             return;
@@ -555,7 +560,7 @@ impl Driver {
     }
 }
 
-/// Encodes a frame. A hello offers to share the connection.
+/// Encodes a frame. In a `Hello`, adds the feature flag that offers to multiplex the connection.
 fn encode(envelope: &Envelope) -> EncodedFrame {
     let Message::Hello(hello) = &envelope.message else {
         return envelope.encode();
@@ -576,7 +581,7 @@ fn next_frame(reader: &mut FrameReader<BlockBuf>) -> Result<Option<Envelope>, Ov
     }
 }
 
-/// Begins to connect: to a device on this machine by its Unix socket, if it has one.
+/// Starts a non-blocking connect to `address`, preferring the device's Unix socket if it is on this machine.
 fn connect(address: SocketAddr, is_tls_only: bool) -> io::Result<Stream> {
     for name in names_at(address).into_iter().filter(|_| !is_tls_only) {
         let local = UnixStream::connect_addr(&name).and_then(|stream| {
@@ -594,7 +599,7 @@ fn connect(address: SocketAddr, is_tls_only: bool) -> io::Result<Stream> {
     Ok(Stream::Tcp(stream))
 }
 
-/// Whether an attempt has come to a good end; an error if to a bad one.
+/// Returns whether a non-blocking connect has completed, or the error if it has failed.
 fn connected(stream: &Stream) -> io::Result<bool> {
     let Stream::Tcp(stream) = stream else {
         return Ok(true);
@@ -603,7 +608,7 @@ fn connected(stream: &Stream) -> io::Result<bool> {
         return Err(error);
     }
     match stream.peer_addr() {
-        // A port nobody listens on may be given to the very socket that asks for it.
+        // Reject a TCP self-connection: the kernel may assign the unused destination port as this socket's source port.
         Ok(peer) if stream.local_addr()? == peer => Err(io::ErrorKind::ConnectionRefused.into()),
         Ok(_) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotConnected => Ok(false),

@@ -1,4 +1,4 @@
-//! The threads of one client, as each of them sees the others. `DESIGN.md`, "Threads", has the invariants.
+//! Communication between the driver threads of one client. `DESIGN.md`, "Threads", lists the invariants.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +8,7 @@ use cairn_proto::ids::VolumeId;
 use super::directory::{Directory, ThreadIndex};
 use super::mailbox::{Command, Mailbox};
 
-/// One thread's ways to the others.
+/// One driver thread's access to the other threads' mailboxes and to their shared state.
 pub(super) struct Peers {
     pub(super) own: ThreadIndex,
     pub(super) directory: Arc<Directory>,
@@ -17,7 +17,7 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    /// One for each mailbox, in their order.
+    /// Creates one `Peers` value per mailbox, in the order of `mailboxes`.
     pub(super) fn of(mailboxes: &[Arc<Mailbox>]) -> impl Iterator<Item = Peers> {
         let mailboxes: Arc<[Arc<Mailbox>]> = mailboxes.into();
         let (directory, last_serial) = (Arc::new(Directory::new(mailboxes.len())), Arc::<AtomicU64>::default());
@@ -33,17 +33,19 @@ impl Peers {
         &self.mailboxes[self.own.0]
     }
 
-    /// A number above all that any thread has got. Connections keep theirs when they move.
+    /// Returns the next serial number, increasing across all threads. A connection keeps its number when it moves
+    /// between threads.
     pub(super) fn next_serial(&self) -> u64 {
         self.last_serial.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// The thread that serves this volume, if it is another one.
+    /// Returns the thread that serves `volume`; `None` if it is this thread.
     pub(super) fn elsewhere(&self, volume: VolumeId) -> Option<ThreadIndex> {
         Some(self.directory.home_of(volume)).filter(|home| *home != self.own)
     }
 
-    /// The first thread tells the others to end. So they get all that it has sent them before, such as a goodbye.
+    /// Forwards the shutdown from the first thread to the others. They thus receive everything that it sent earlier,
+    /// such as a guest's shutdown notice.
     pub(super) fn pass_on_shutdown(&self) {
         if self.own == ThreadIndex(0) {
             for mailbox in &self.mailboxes[1..] {
@@ -52,7 +54,8 @@ impl Peers {
         }
     }
 
-    /// A thread that has ended drops the command, and so closes a connection in it.
+    /// Sends `command` to the thread `to`. If that thread has exited, the command is dropped, which closes any
+    /// connection in it.
     pub(super) fn send(&self, to: ThreadIndex, command: Command) {
         self.mailboxes[to.0].send(command);
     }

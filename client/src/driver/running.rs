@@ -1,4 +1,4 @@
-//! Starts the threads of a client, and tells how they have ended.
+//! Starts and stops the driver threads of a client, and reports how they exited.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,59 +27,61 @@ use crate::core::limits::CoreLimits;
 use crate::frontend::Frontend;
 use crate::keys::Keks;
 
-/// How a client runs.
+/// Startup options of a client.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// How many threads serve the volumes; one if this is zero.
+    /// Number of threads that serve volumes; 0 means one.
     pub threads: usize,
-    /// How long a thread looks for work before it sleeps, at the most; zero to sleep at once.
+    /// Maximum time for which a thread busy-polls for work before it sleeps; zero disables busy polling.
     pub busy_poll: Duration,
-    /// The size of each thread's cache for origins, if it is not the default.
+    /// Size of each thread's cache for the origin snapshots of clones; `None` uses the default.
     pub snapshot_cache: Option<ByteSize>,
-    /// Opens encrypted volumes.
+    /// Key-encryption keys, used to open encrypted volumes.
     pub keys: Keks,
-    /// The Unix socket by which an export is known across its restarts. Without one, no guest is named by its process.
+    /// Path of the Unix socket that identifies an export across its restarts. Without it, guests are not identified by
+    /// process.
     pub socket: Option<PathBuf>,
-    /// Whether a frontend checks certificates. The start then waits a while for the list of revoked keys.
+    /// Whether a frontend verifies its guests' certificates. If so, startup waits briefly for the list of revoked keys.
     pub checks_certificates: bool,
-    /// It is a command, which has no guest.
+    /// Whether the client is an administrative command rather than a server of guests.
     pub is_command: bool,
-    /// Its reads of snapshots give way to guests, as repairs do.
+    /// Whether the client's snapshot reads have lower priority than guest I/O, like repair traffic.
     pub is_background: bool,
-    /// Of a repair worker: the node that it runs on; else 0.
+    /// For a repair worker, the id of the node that it runs on; otherwise 0.
     pub node_id: u64,
 }
 
-/// Why a client could not start.
+/// The reason why a client could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The metadata servers refuse the credential.
     #[error("the metadata servers can't be used: {0}")]
     Meta(ClientError),
-    /// The system refused a thread or a descriptor.
+    /// The operating system could not provide a thread or a file descriptor.
     #[error("the client can't start: {0}")]
     System(#[source] io::Error),
 }
 
-/// A driver's thread has ended without being told to.
+/// The error for a driver thread that has exited unexpectedly.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a thread that serves I/O has ended: {0}; start the process again")]
 pub struct Died(String);
 
-/// How the threads have ended so far.
+/// The combined exit status of the driver threads so far.
 struct Ends {
     running: usize,
     sum: Result<Ended, Died>,
 }
 
 impl Ends {
-    /// One death is the end of all: the volumes of that thread are served only after a restart.
+    /// Returns whether the outcome is final: all threads have exited, or one has died. A dead thread's volumes can be
+    /// served only after a process restart.
     fn are_known(&self) -> bool {
         self.running == 0 || self.sum.is_err()
     }
 }
 
-/// Tells the end of a thread when it is dropped, also by a panic.
+/// A guard that reports a thread's exit when it is dropped, including on a panic.
 struct End {
     ends: watch::Sender<Ends>,
     result: Result<Ended, Died>,
@@ -107,24 +109,25 @@ impl Drop for End {
     }
 }
 
-/// The running threads of a client. Dropping this tells them to end, and does not wait.
+/// A handle to the running driver threads of a client. Dropping it requests a shutdown without waiting for it.
 pub struct Running {
     pub(super) identity: cairn_trust::Identity,
     ids: Vec<[u8; 16]>,
     export: ExportId,
-    /// Of the first thread.
+    /// The mailbox of the first thread.
     mailbox: Arc<Mailbox>,
     threads: Vec<JoinHandle<()>>,
     ends: watch::Receiver<Ends>,
 }
 
-/// The ends of the channels of questions: a thread asks, [`meta::answer_jobs`] answers.
+/// The runtime's side of one driver thread's job queues and mailbox, to be served by [`meta::answer_jobs`].
 pub(crate) struct Questions {
     pub(super) jobs: meta::Jobs,
     pub(super) mailbox: Arc<Mailbox>,
 }
 
-/// Starts a thread for each core. The caller answers the questions of each thread.
+/// Starts one driver thread for each of `cores`. The caller must execute each thread's jobs, using the returned
+/// `Questions`.
 pub(crate) fn spawn<C: Core>(
     cores: Vec<C>,
     identity: cairn_trust::Identity,
@@ -177,26 +180,27 @@ pub(crate) fn spawn<C: Core>(
 }
 
 impl Running {
-    /// Starts the threads for the cluster of these metadata servers, with these frontends on the first. Each thread is a
-    /// client of its own to meta. `description` is what people read who ask who holds a volume. Must be called within a
-    /// tokio runtime, which then speaks to meta.
+    /// Starts the driver threads for the cluster of `meta`, with `frontends` on the first thread. The metadata servers
+    /// see each thread as a separate client. `description` is shown to operators who look up a volume's holder. Must be
+    /// called within a tokio runtime, which then runs the metadata requests.
     ///
     /// # Errors
-    /// The metadata servers refuse the credential, the system gives no thread, or a frontend can't start.
+    /// The metadata servers refuse the credential, a thread can't be spawned, or a frontend can't start.
     pub async fn start(
         meta: MetaClient,
         description: &str,
         settings: Settings,
         frontends: Vec<Box<dyn Frontend>>,
     ) -> Result<Running, StartError> {
-        // Silence is no reason not to start: after a loss of power the metadata servers may come last.
-        // Nor is an impostor at one of their addresses.
+        // Start even if no server responds: after a power loss the metadata servers may come up last. An impostor at
+        // one of their addresses must not prevent the start either.
         if let Ok(Err(error)) = tokio::time::timeout(START_DEADLINE, meta.status()).await
             && matches!(error.code, Code::Unauthenticated | Code::Denied)
         {
             return Err(StartError::Meta(error));
         }
-        // Guests' certificates are refused until the revoked keys are known. Early guests rather wait in the listen queue.
+        // Guests' certificates are refused until the revoked keys are known, so let early guests wait in the listen
+        // queue instead.
         if settings.checks_certificates {
             tokio::select! {
                 _ = tokio::time::timeout(REVOKED_KEYS_DEADLINE, meta.identity().wait_revoked_known()) => {}
@@ -249,7 +253,7 @@ impl Running {
         Ok(running)
     }
 
-    /// Waits until all threads have ended, or one has died.
+    /// Waits until all threads have exited, or one has died.
     ///
     /// # Errors
     /// A thread has died.
@@ -261,14 +265,14 @@ impl Running {
         }
     }
 
-    /// Lets what is in flight end, releases the attachments, and ends the threads.
+    /// Shuts down gracefully: finishes the operations in flight, releases the attachments, and joins the threads.
     ///
     /// # Errors
-    /// A thread had died before.
+    /// A thread had already died.
     pub async fn shut_down(mut self) -> Result<Ended, Died> {
         self.stop();
         let ended = self.ended().await?;
-        // They have nothing left to do but return.
+        // Joining does not block for long: the threads have already reported their exit.
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
         Ok(ended)
     }
@@ -278,27 +282,29 @@ impl Running {
         self.mailbox.send(command);
     }
 
-    /// What meta knows its guests and attachments by: its export id if it has one, and the client id of each thread.
+    /// Returns the ids under which the metadata servers record this client's guests and attachments: its export id, if
+    /// any, and the client id of each thread.
     pub fn ids(&self) -> &[[u8; 16]] {
         &self.ids
     }
 
-    /// What meta knows as the export of this client's guests, if it has a Unix socket.
+    /// Returns the export id under which the metadata servers record this client's guests; `None` without a Unix
+    /// socket.
     pub fn export_id(&self) -> Option<ExportId> {
         Some(self.export).filter(|id| *id != ExportId::default())
     }
 
-    /// Whether the threads have ended.
+    /// Returns whether all threads have exited, or one has died.
     pub fn is_over(&self) -> bool {
         self.ends.borrow().are_known()
     }
 
-    /// Tells the threads to end in order, and does not wait.
+    /// Requests a graceful shutdown of the threads, without waiting for it.
     pub fn stop(&self) {
         self.send(Command::Shutdown);
     }
 
-    /// Repairs a volume, until it is whole or somebody else holds it.
+    /// Repairs a volume, and returns when it is healthy or another client holds it.
     pub(crate) async fn repair(&self, description: VolumeDescription) -> RepairEnded {
         let (reply, ended) = oneshot::channel();
         self.send(Command::Repair { description, reply });

@@ -1,4 +1,5 @@
-//! The driver's part of "one disk, one guest": it names guests, and does what their [gates](crate::fencing) want.
+//! The driver's part in ensuring that only one guest uses a disk: identifies guests, and executes the actions of the
+//! volumes' [gates](crate::fencing).
 
 use std::fmt::Display;
 
@@ -14,7 +15,8 @@ use crate::fencing::api::{Arrival, ClaimMode, GuestAction, GuestEvent};
 use crate::frontend::{self, Cause};
 
 impl Driver {
-    /// Names a guest by its ID, or else by its process. `caller` describes one that has neither.
+    /// Builds a guest's identity from its `id`, or else from its `process`. `caller` describes a guest that has
+    /// neither.
     pub(super) fn name_guest(&self, id: Option<&str>, process: Option<u32>, caller: impl Display) -> Guest {
         let seen = process.and_then(|process| Some((process, self.host.name_of(process)?)));
         let (name, process, words) = match (id, seen) {
@@ -33,7 +35,8 @@ impl Driver {
         }
     }
 
-    /// Prepares a session. The guest must not have sent a request before `volume` was read.
+    /// Builds the `Arrival` that starts a guest session. The guest must not have sent a request before `volume` was
+    /// fetched.
     pub(super) fn arrival(
         &mut self,
         volume: &VolumeDescription,
@@ -42,7 +45,7 @@ impl Driver {
         rings: Option<RingPosition>,
     ) -> Arrival {
         guest.export = self.host.export;
-        // The guest that meta knows may have ended while this export was down.
+        // The guest on record may have exited while this export was down.
         if let Some(known) = volume.guest.as_ref().filter(|known| known.export == self.host.export)
             && let Some(process) = known.process
         {
@@ -93,7 +96,7 @@ impl Driver {
         self.look_at_processes(1);
     }
 
-    /// Looks whether the next `count` watched processes have ended.
+    /// Checks the next `count` watched guest processes, and notifies the gates of those that have exited.
     pub(super) fn look_at_processes(&mut self, count: usize) {
         for guest in self.host.ended(count) {
             self.tell_gate(guest.volume, GuestEvent::Ended(guest.name));

@@ -1,4 +1,5 @@
-//! What the driver's thread does for snapshots: it reports the open ones, and asks since when changes can be listed.
+//! Reports a driver thread's open snapshots to the metadata servers, and defines the request for a disk's base
+//! snapshots.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use super::thread::Driver;
 use crate::core::api::VolumeHandle;
 use crate::frontend::Tag;
 
-/// Asks for the [`Bases`](crate::frontend::Bases) of a disk.
+/// A frontend's request for the [`Bases`](crate::frontend::Bases) of a disk.
 #[derive(Debug)]
 pub(super) struct BasesRequest {
     pub(super) disk: admin::SnapshotSelector,
@@ -21,20 +22,22 @@ pub(super) struct BasesRequest {
     pub(super) timeout: Duration,
 }
 
-/// What meta knows of the open snapshots. One report is under way at a time, so that none overtakes another.
+/// The state of reporting open snapshots to the metadata servers. Only one report is in flight at a time, so that
+/// reports are not reordered.
 #[derive(Default)]
 pub(super) struct Reading {
     reported: Vec<(VolumeId, Layer)>,
     next_at: Time,
     is_under_way: bool,
-    /// Snapshots that count as closed only when meta has heard of it. So their last user can delete them at once.
+    /// Closed snapshots that await the next report. The close completes only after the report, so that the last user
+    /// can then delete the snapshot at once.
     closed: Vec<VolumeHandle>,
-    /// Those that wait for the report that is under way.
+    /// Closed snapshots that await the completion of the report in flight.
     closed_in_report: Vec<VolumeHandle>,
 }
 
 impl Driver {
-    /// Sends a report if the open snapshots have changed, or if it is time.
+    /// Sends a report if the set of open snapshots has changed, or the report interval has elapsed.
     pub(super) fn report_reading(&mut self) {
         if self.reading.is_under_way {
             return;

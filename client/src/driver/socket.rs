@@ -1,4 +1,4 @@
-//! Non-blocking stream sockets of either kind.
+//! Non-blocking TCP and Unix stream sockets, with tracking of their edge-triggered readiness.
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -10,29 +10,29 @@ use mio::{Interest, Registry, Token};
 
 use super::limits::SLICES_MAX;
 
-/// A connected socket.
+/// A connected TCP or Unix stream socket.
 pub enum Stream {
-    /// Over TCP.
+    /// A TCP connection.
     Tcp(TcpStream),
-    /// Within this host.
+    /// A Unix domain socket connection.
     Unix(UnixStream),
 }
 
-/// What one read gave.
+/// The result of one non-blocking read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadOutcome {
-    /// So many bytes; there may be more.
+    /// This many bytes were read, filling the buffers. More data may be available.
     Bytes(usize),
-    /// So many bytes, and then nothing for now.
+    /// This many bytes were read, fewer than requested, so the socket is drained for now.
     BytesThenNothing(usize),
-    /// Nothing for now.
+    /// No data is available; the read would block.
     Nothing,
-    /// The other side will send no more.
+    /// End of stream: the peer will send no more data.
     End,
 }
 
 impl ReadOutcome {
-    /// The bytes that were read.
+    /// Returns the number of bytes read.
     pub fn count(self) -> usize {
         match self {
             ReadOutcome::Bytes(count) | ReadOutcome::BytesThenNothing(count) => count,
@@ -41,22 +41,22 @@ impl ReadOutcome {
     }
 }
 
-/// System calls of the driver's thread. Plain numbers, told to the metrics now and then, so that counting costs an I/O
-/// nothing.
+/// System call counters of a driver thread. They are plain integers, published to the metrics periodically, so that
+/// counting adds no cost to I/O.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Calls {
-    /// Of `epoll_wait`.
+    /// Number of `epoll_wait` calls.
     pub(super) epoll_wait: u64,
-    /// Of `readv`.
+    /// Number of `readv` calls.
     pub(super) readv: u64,
-    /// Of `writev`.
+    /// Number of `writev` calls.
     pub(super) writev: u64,
-    /// Of `io_uring_enter`: sends to several devices at once.
+    /// Number of `io_uring_enter` calls, each of which sends to several devices at once.
     pub(super) io_uring_enter: u64,
 }
 
 impl Stream {
-    /// Reads into the two in turn, which together are not empty.
+    /// Reads into `first` and then `second` with one vectored read. At least one of them must be non-empty.
     pub fn read_into(&mut self, first: &mut [u8], second: &mut [u8], calls: &mut Calls) -> io::Result<ReadOutcome> {
         let room = first.len() + second.len();
         assert!(room > 0, "a read needs room");
@@ -83,7 +83,7 @@ impl Stream {
         }
     }
 
-    /// Writes as much as the socket takes. Gives whether it takes more.
+    /// Writes from `outbox` until it is empty or the socket would block. Returns whether the socket is still writable.
     pub fn write_from(&mut self, outbox: &mut Outbox, calls: &mut Calls) -> io::Result<bool> {
         while !outbox.is_empty() {
             calls.writev += 1;
@@ -137,25 +137,26 @@ impl Source for Stream {
     }
 }
 
-/// What the kernel last said of a socket that reports changes only.
+/// The last known readiness of a socket that is registered for edge-triggered events.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Readiness {
-    /// A read may give something.
+    /// Whether a read may return data.
     pub readable: bool,
-    /// A write may find room.
+    /// Whether a write may succeed without blocking.
     pub writable: bool,
-    /// The other side has closed: a short read is not the end of what there is to see.
+    /// Whether the peer has closed its sending side, so that another read is needed after a short read to see the end
+    /// of the stream.
     pub closed: bool,
-    /// The other side has gone altogether: it takes nothing any more either.
+    /// Whether the peer has closed the connection completely, and accepts no more data either.
     pub gone: bool,
-    /// It waits in the list of sockets to be served.
+    /// Whether the socket is in the driver's ready queue.
     pub(super) queued: bool,
-    /// The kernel was told not to say when it is writable.
+    /// Whether writability events are currently disabled for the socket.
     pub(super) unwatched: bool,
 }
 
 impl Readiness {
-    /// Takes a report of the kernel.
+    /// Updates the readiness flags from an epoll event.
     pub fn note(&mut self, event: &mio::event::Event) {
         self.readable |= event.is_readable() || event.is_read_closed() || event.is_error();
         self.writable |= event.is_writable() || event.is_write_closed() || event.is_error();
@@ -163,9 +164,9 @@ impl Readiness {
         self.gone |= event.is_write_closed() || event.is_error();
     }
 
-    /// The interest that the socket must be watched with from now on, if that has changed. The kernel is to say that a
-    /// Unix socket is writable only while that is waited for: else it wakes the thread each time that the other side
-    /// has read something. TCP says it only after a write that found no room.
+    /// Returns the epoll interest to register for the socket, if it has changed. A Unix socket is watched for
+    /// writability only while a write is blocked; otherwise the thread would wake each time the peer reads. TCP needs
+    /// no change, because it reports writability only after a blocked write.
     pub fn new_interest(&mut self, stream: &Stream) -> Option<Interest> {
         if self.unwatched == self.writable || matches!(stream, Stream::Tcp(_)) {
             return None;
@@ -177,13 +178,13 @@ impl Readiness {
         })
     }
 
-    /// Tells the kernel of a [new interest](Self::new_interest).
+    /// Re-registers the socket if it has a [new interest](Self::new_interest).
     pub(super) fn watch(&mut self, stream: &mut Stream, registry: &Registry, token: Token) -> io::Result<()> {
         let interest = self.new_interest(stream);
         interest.map_or(Ok(()), |interest| registry.reregister(stream, token, interest))
     }
 
-    /// After a read: whether another one is worth it.
+    /// Updates `readable` from the `outcome` of a read. Returns whether another read is worthwhile.
     pub fn after_read(&mut self, outcome: ReadOutcome) -> bool {
         self.readable = match outcome {
             ReadOutcome::Bytes(_) => true,

@@ -1,4 +1,5 @@
-//! A driver with stand-ins for its core and for meta: volumes in memory, and whatever a test wants to be done.
+//! A test rig that runs the real driver with a mock core and mock metadata servers. Volumes are kept in memory, and
+//! tests can inject actions.
 
 #![allow(
     clippy::unwrap_used,
@@ -29,7 +30,7 @@ use crate::core::api::{Action, ConnId, Event, MetaError, VolumeDescription, Volu
 use crate::frontend::Frontend;
 use crate::volume::api::{AheadBytes, StatusExtent, VolumeError, VolumeOp, VolumeReply};
 
-/// The identity of the driver, and of the devices that tests play.
+/// The identity used by the driver and by the mock devices in tests.
 pub static HOST: LazyLock<Identity> = LazyLock::new(|| {
     let claims = Claims::new("host", &[Role::Node, Role::Hypervisor]);
     Identity::new(&Authority::new(ClusterId([1; 16]), &ClusterKey([1; 32])).issue(&claims, &[]))
@@ -40,25 +41,25 @@ pub const BOUND: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
 pub struct Shared {
-    /// Everything the core was told, in short.
+    /// Short descriptions of all events that the mock core has received.
     pub told: Vec<String>,
     pub frames: Vec<(ConnId, Envelope)>,
     pub actions: VecDeque<Action>,
     pub handles: BTreeMap<VolumeHandle, VolumeId>,
     pub content: BTreeMap<VolumeId, Vec<u8>>,
-    /// Replies wait until it is lifted.
+    /// While set, the mock core holds back replies.
     pub hold: bool,
     pub held: Vec<Action>,
-    /// So many operations and no more.
+    /// Number of held replies at which `has_room` becomes false; `None` for no limit.
     pub room: Option<usize>,
-    /// Closing takes until it is lifted.
+    /// While set, closing a volume does not complete.
     pub hold_closing: bool,
     pub closing: Vec<VolumeHandle>,
     /// Volumes that another client has taken over.
     pub fenced: Vec<VolumeHandle>,
-    /// How many operations were told that they may only probe.
+    /// Number of operations that were submitted as probes.
     pub probes: usize,
-    /// No metadata server answers.
+    /// While set, the mock metadata servers are unreachable.
     pub meta_down: bool,
 }
 
@@ -225,10 +226,10 @@ pub(super) fn description(name: &str) -> Option<VolumeDescription> {
     })
 }
 
-/// A driver with the volumes `disk` and `other`, and threads that play meta.
+/// A test driver with the volumes `disk` and `other`, and threads that mock the metadata servers.
 pub struct Rig {
     pub identity: Identity,
-    /// The core of each thread, and the last one again.
+    /// The mock core's state for each thread. `shared` is the last of them.
     pub cores: Vec<Arc<Mutex<Shared>>>,
     pub shared: Arc<Mutex<Shared>>,
     mailbox: Arc<Mailbox>,
@@ -261,10 +262,10 @@ impl Rig {
         self.shared.lock().unwrap()
     }
 
-    /// Changes what the core does, and has the driver look.
+    /// Modifies the mock core's state, and wakes the driver.
     pub fn change(&self, change: impl FnOnce(&mut Shared)) {
         change(&mut self.shared());
-        // A command that means nothing.
+        // A no-op command, sent only to wake the driver.
         let nothing = Command::Resolved {
             conn: ConnId(u64::MAX),
             addresses: Vec::new(),
@@ -284,7 +285,7 @@ impl Rig {
         self.shared().told.iter().filter(|told| *told == what).count()
     }
 
-    /// Ends the driver on another thread, as the caller has something to do meanwhile.
+    /// Shuts the driver down on another thread, so that the test can continue meanwhile.
     pub fn shut_down(&mut self) -> std::thread::JoinHandle<Result<Ended, Died>> {
         let running = self.running.take().unwrap();
         std::thread::spawn(move || {

@@ -1,4 +1,5 @@
-//! The driver's thread: one loop over sockets, commands, deadlines and the core.
+//! The driver thread's event loop: handles socket events, commands from other threads and timers, and executes the
+//! core's actions.
 
 mod ending;
 
@@ -36,17 +37,17 @@ use crate::fencing::api::{GuestEvent, SessionId};
 use crate::frontend::{self, Tag};
 use crate::volume::api::{OpId, VolumeError, VolumeOp, VolumeReply};
 
-/// The token of the mailbox's waker; sockets come after it.
+/// The epoll token of the mailbox's waker. Sockets use higher tokens.
 pub(super) const WAKER: Token = Token(0);
-/// A token has the key of its source below this bit, and above it the number of a frontend's file.
+/// Bit position that splits an epoll token: the lower bits identify the event source, the upper bits a frontend's file.
 pub(super) const FILE_SHIFT: u32 = 24;
 
-/// How the thread ended.
+/// Summary of the work that a shutdown left unfinished.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Ended {
-    /// Operations that were given up.
+    /// Number of operations abandoned because they did not finish in time.
     pub unfinished: usize,
-    /// Volumes whose attachment could not be released in time.
+    /// Number of volumes whose attachment could not be released in time.
     pub unreleased: usize,
 }
 
@@ -55,7 +56,7 @@ pub(super) enum Source {
     Node(Box<Link>),
 }
 
-/// A volume that is only repaired, and who waits for the end of that.
+/// A volume that is open for repair, with the channel that receives the outcome.
 struct Repairing {
     name: String,
     ended: RepairEnded,
@@ -73,9 +74,9 @@ struct Pending {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Phase {
     Running,
-    /// Nothing new is taken; what is in flight may end until then.
+    /// Shutting down: no new requests are accepted, and those in flight may finish until this deadline.
     Draining(Time),
-    /// Attachments are released until then.
+    /// Shutting down: attachments are being released until this deadline.
     Releasing(Time),
 }
 
@@ -84,28 +85,28 @@ pub(super) struct Driver {
     pub(super) poll: Poll,
     pub(super) now: Time,
     pub(super) sources: Slab<Option<Source>>,
-    /// The keys of all frontends among them.
+    /// The keys of all frontends in `sources`.
     pub(super) frontends: BTreeSet<usize>,
-    /// The connection and the channel of each session of the core.
+    /// For each of the core's device sessions, the key of its node connection and its channel.
     pub(super) by_conn: BTreeMap<ConnId, (usize, ChannelId)>,
-    /// The keys of all connections to nodes.
+    /// The keys of all connections to nodes, ordered by target.
     pub(super) links: BTreeSet<(Target, usize)>,
-    /// Sockets that are to be served again.
+    /// The ready queue: keys of frontends and connections that have work to do.
     pub(super) ready: VecDeque<usize>,
-    /// Frontends with results to be written, or that may go on.
+    /// Frontends due for `Event::Resume`, because they have results to send or may accept requests again.
     pub(super) resumed: BTreeSet<usize>,
-    /// Frontends that wait for others to hold less.
+    /// Frontends blocked by the thread's limit on buffered payload.
     pub(super) starved: BTreeSet<usize>,
-    /// Frontends whose volume has no room for more; the next reply may make some.
+    /// Frontends blocked because their volume is at its limit. They are resumed at the next reply.
     pub(super) crowded: BTreeSet<usize>,
-    /// Frontends that may get requests without a word of the kernel.
+    /// Frontends that are busy-polled, because they can get requests without an epoll event.
     pub(super) polled: BTreeSet<usize>,
-    /// Device connections with frames to be written.
+    /// Node connections with frames waiting to be written.
     pub(super) unsent: BTreeSet<usize>,
-    /// Sends to several of them at once; `None` where the kernel does not.
+    /// Sends on several connections with one system call; `None` if io_uring is unavailable.
     pub(super) fan_out: Option<FanOut>,
     pub(super) volumes: Volumes,
-    /// Volumes that are only repaired.
+    /// Volumes that are open for repair rather than for a guest.
     repairing: BTreeMap<VolumeHandle, Repairing>,
     pub(super) tickets: Slab<MetaTicket>,
     pub(super) phase: Phase,
@@ -113,22 +114,23 @@ pub(super) struct Driver {
     pub(super) calls: Calls,
     pub(super) busy_poll: BusyPoll,
     pub(super) load: Load,
-    /// Bytes that all guests hold.
+    /// Total payload bytes buffered by this thread's frontends.
     pub(super) guest_bytes: u64,
-    /// Warnings about peers in the period that ends then.
+    /// Number of warnings about peers in the current rate-limit period, and the end of that period.
     pub(super) warnings: (u32, Time),
     pub(super) reading: Reading,
     pub(super) peers: Peers,
     asked: Asked,
     pending: Slab<Pending>,
     unfinished: usize,
-    /// When deadlines are looked at next.
+    /// Time of the next periodic check of deadlines.
     pub(super) next_check: Time,
-    /// Devices whose connection was lost lately, and when.
+    /// Devices whose connection was lost recently, with the time of the loss.
     pub(super) lost: BTreeMap<DeviceId, Time>,
     pub(super) keyring: Keyring,
     pub(super) host: Host,
-    /// Claims in flight. An orderly end waits for them, because they may be goodbyes.
+    /// Number of claim requests in flight. A graceful shutdown waits for them, because they may carry guests' shutdown
+    /// notices.
     pub(super) claims: usize,
 }
 
@@ -182,7 +184,7 @@ impl Driver {
         }
     }
 
-    /// Runs until it was told to end and has.
+    /// Runs the event loop until a requested shutdown is complete.
     pub(super) fn run(mut self) -> io::Result<Ended> {
         let mut events = Events::with_capacity(EVENTS_MAX);
         let pulse = cairn_wire::pulse::Pulse::vital();
@@ -216,7 +218,7 @@ impl Driver {
         }
     }
 
-    /// Waits until there is something to do: awake while that has been worth it lately, then asleep.
+    /// Waits for work: busy-polls first, if that has paid off recently, and then sleeps in epoll.
     fn wait(&mut self, events: &mut Events) -> io::Result<()> {
         self.poll_frontends();
         let sleep = self.sleep();
@@ -241,7 +243,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Asks the kernel what has happened, and sleeps for at most so long if nothing has.
+    /// Calls `epoll_wait` with the timeout `sleep`.
     fn look(&mut self, events: &mut Events, sleep: Duration) -> io::Result<()> {
         self.calls.epoll_wait += 1;
         match self.poll.poll(events, Some(sleep)) {
@@ -258,7 +260,7 @@ impl Driver {
             .core
             .poll_timeout()
             .map_or(DEADLINE_CHECK, |at| at.saturating_since(self.now));
-        // Rounded up to what the kernel can tell apart, so that no turn is made in vain just before the time.
+        // Round up to epoll's millisecond resolution, to avoid a useless wake-up just before the deadline.
         let millis = core.as_nanos().div_ceil(1_000_000) as u64;
         let check = self.next_check.saturating_since(self.now).max(Duration::from_millis(1));
         Duration::from_millis(millis).min(check)
@@ -283,7 +285,7 @@ impl Driver {
         }
     }
 
-    /// Serves one frontend or device for a bounded number of rounds.
+    /// Serves one frontend or node connection for a bounded number of rounds.
     fn serve(&mut self, key: usize) {
         match self.sources.get_mut(key).and_then(Option::take) {
             None => {}
@@ -295,7 +297,7 @@ impl Driver {
         }
     }
 
-    /// Does what the core wants, gives results to those who wait, and writes, until nothing is left to do.
+    /// Executes the core's actions, resumes frontends, and writes queued frames, until no work is left.
     fn settle(&mut self) {
         loop {
             while let Some(action) = self.core.poll_action() {
@@ -348,16 +350,16 @@ impl Driver {
                         .handle(self.now, Event::Meta(MetaAnswer { request: id, result }));
                 }
             }
-            // When the channel is full it is told again soon.
+            // If the queue is full, drop the report; the next one follows soon.
             Action::Report(reports) => drop(self.ask(Job::Report(reports))),
             Action::Digest(sum) => drop(self.ask(Job::Digest(sum))),
             Action::Waits(waits) => drop(self.ask(Job::Waits(waits))),
-            // When the channel is full, the leader repeats its task.
+            // If the queue is full, drop the response; the leader resends its task.
             Action::Answer(answer) => drop(self.ask(Job::Answer(answer))),
             Action::Incarnation(card) => {
                 let identity = &self.keyring.identity;
                 if card.is_valid(&identity.roots(), identity.cluster()) {
-                    // When the channel is full, another device or meta shows the card again.
+                    // If the queue is full, drop the card; another device or a metadata server presents it again.
                     drop(self.ask(Job::Follow(card)));
                 }
             }
@@ -396,7 +398,7 @@ impl Driver {
         self.core.handle(self.now, Event::RepairVolume { volume, description });
     }
 
-    /// Hands a question over to those who may wait for an answer.
+    /// Enqueues `job` for the tokio runtime. Fails if its queue is full or closed.
     pub(super) fn ask(&mut self, job: Job) -> Result<(), MetaError> {
         self.metrics.meta_calls.increment(1);
         self.asked.put(job)
@@ -410,7 +412,7 @@ impl Driver {
                 self.tell(from, frontend::Event::Listed(answer));
             }
             Command::Meta(answer) => {
-                // The answer may name a key that the core does not know yet.
+                // The response may name a rotated key that the core does not know yet.
                 self.follow_identity();
                 self.core.handle(self.now, Event::Meta(answer));
             }
@@ -475,10 +477,10 @@ impl Driver {
         self.core.handle(self.now, event);
     }
 
-    /// Gives the result of an operation to its frontend, which answers the guest.
+    /// Passes the result of an operation to its frontend, which responds to the guest.
     fn reply(&mut self, op: OpId, result: Result<VolumeReply, VolumeError>) {
         self.resumed.append(&mut self.crowded);
-        // What was given up at an end in haste has nobody waiting.
+        // An operation abandoned at the shutdown deadline has already been answered.
         let Some(pending) = self.pending.try_remove(op.0 as usize) else {
             return;
         };
@@ -500,7 +502,7 @@ impl Driver {
         }
     }
 
-    /// Makes `user` a user of the volume, which is opened for the first.
+    /// Adds `user` to the volume's users, opening the volume if it is the first.
     pub(super) fn enter(&mut self, user: User, description: &VolumeDescription) -> Result<(), OpenError> {
         let is_over = |volume| self.core.is_over(volume);
         for event in self.volumes.enter(user, description, is_over)? {
@@ -512,7 +514,7 @@ impl Driver {
         Ok(())
     }
 
-    /// The last user's going closes the volume, which releases its attachment.
+    /// Removes `user` from its volume. If it was the last user, closes the volume, which releases its attachment.
     pub(super) fn leave(&mut self, user: User) -> Option<usize> {
         let (key, event) = self.volumes.leave(user)?;
         if let Some(event) = event {
@@ -555,7 +557,7 @@ impl Driver {
                 _ => {}
             }
         }
-        // A thread that never sleeps would poll idle guests for ever.
+        // Otherwise a thread that never sleeps would busy-poll idle guests forever.
         self.rest_frontends();
         self.tell_all(|| frontend::Event::Tick);
         self.report_load(self.metrics.busy);
@@ -572,14 +574,14 @@ impl Driver {
 }
 
 impl Drop for Driver {
-    /// However the thread ends, by a panic too: nobody waits for an answer that can't come.
+    /// Closes the mailbox and forwards the shutdown, even on a panic, so that no caller waits forever for a response.
     fn drop(&mut self) {
         self.peers.own_mailbox().close();
         self.peers.pass_on_shutdown();
     }
 }
 
-/// The token of a socket in the table.
+/// Returns the epoll token for the event source with the table key `key`.
 pub(super) fn token_of(key: usize) -> Token {
     Token(key + 1)
 }

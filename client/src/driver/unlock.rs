@@ -1,4 +1,5 @@
-//! How an encrypted volume gets its key. This runs on the tokio runtime; `crypt/DESIGN.md` has the invariants.
+//! Obtains the keys of encrypted volumes: unwraps a stored key, or generates and commits a new one. Runs on the tokio
+//! runtime. `crypt/DESIGN.md` lists the invariants.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use crate::keys::limits::STORE_TRIES;
 use crate::keys::{Keeper, Keks, by_id, get_volume};
 use crate::volume::crypt::{Draft, Encryption, StoredKey};
 
-/// What a client needs to get the keys of its volumes.
+/// The metadata client, key-encryption keys and ids needed to obtain the keys of encrypted volumes.
 pub(super) struct Unlocker<'a> {
     pub(super) meta: &'a MetaClient,
     pub(super) keys: &'a Keks,
@@ -21,7 +22,8 @@ pub(super) struct Unlocker<'a> {
 }
 
 impl Unlocker<'_> {
-    /// Unwraps the key of a volume that is being opened. If it has none yet, drafts one.
+    /// Unwraps the key of a volume that is being opened. If the volume has no key yet, generates a draft key to commit
+    /// later.
     pub(super) async fn open(&self, mut volume: VolumeDescription) -> Result<VolumeDescription, OpenError> {
         let Encryption::Locked(stored) = &volume.encryption else {
             return Ok(volume);
@@ -34,7 +36,8 @@ impl Unlocker<'_> {
         Ok(volume)
     }
 
-    /// The key that the core must have before it hears this reply about a volume with a draft.
+    /// Obtains the committed key that the core needs before it processes `reply`, for a volume that so far has only a
+    /// draft key. `None` if no key is needed or none exists.
     pub(super) async fn key_for(
         &self,
         id: VolumeId,
@@ -51,7 +54,8 @@ impl Unlocker<'_> {
         }
     }
 
-    /// The key for a new holder. If the holder can't get it, the grant ends.
+    /// Obtains the volume's key after the attachment `generation` was granted. Releases the attachment if the key is
+    /// unavailable.
     async fn granted(&self, id: VolumeId, draft: Arc<Draft>, generation: Generation) -> Result<VolumeKey, MetaError> {
         let key = self.commit(id, draft, generation).await;
         if matches!(key, Err(MetaError::KeyUnavailable(_) | MetaError::Refused(_))) {
@@ -60,7 +64,7 @@ impl Unlocker<'_> {
         key
     }
 
-    /// Offers the draft to meta. Returns the volume's key, which may be that of an earlier holder.
+    /// Tries to commit `draft` as the volume's key. Returns the committed key, which may be that of an earlier holder.
     async fn commit(
         &self,
         id: VolumeId,
@@ -81,7 +85,7 @@ impl Unlocker<'_> {
             let volume = get_volume(self.meta, id).await.map_err(failed)?;
             match &volume.attachment {
                 Some(holder) if holder.generation == generation.get() => {}
-                // A late question of this client was granted too. The core asks again.
+                // A delayed attach request of this client was granted too. The core retries.
                 Some(holder) if holder.client_id == self.client.to_string() => break,
                 _ => {
                     return Err(MetaError::Superseded(
@@ -92,7 +96,7 @@ impl Unlocker<'_> {
             if let Some(key) = self.committed(&volume).await? {
                 return Ok(key);
             }
-            // An operator has named another KEK since the volume was opened.
+            // An operator has selected another KEK since the volume was opened.
             let kek = volume.key.unwrap_or_default().kek;
             draft = Arc::new(self.keeper(id, &volume.name).draft(&kek).await.map_err(unavailable)?);
         }
@@ -101,7 +105,7 @@ impl Unlocker<'_> {
         ))
     }
 
-    /// The volume's key, if it has one.
+    /// Unwraps the volume's committed key; `None` if it has none.
     pub(super) async fn committed(&self, volume: &admin::Volume) -> Result<Option<VolumeKey>, MetaError> {
         let Some(stored) = volume.key.clone().filter(|key| !key.wrapped.is_empty()) else {
             return Ok(None);
@@ -114,7 +118,8 @@ impl Unlocker<'_> {
             .map_err(unavailable)
     }
 
-    /// Ends a grant that the core never hears of. If that fails, meta treats this client like a holder that has died.
+    /// Releases an attachment that was never passed to the core. If that fails, the metadata servers treat this client
+    /// as a holder that has died.
     async fn give_back(&self, id: VolumeId, generation: Generation) {
         let request = internal::DetachRequest {
             told_revision: None,
@@ -133,7 +138,7 @@ impl Unlocker<'_> {
     }
 }
 
-/// Logs the words too, because not every client shows them.
+/// Converts a key error into `KeyUnavailable`. Also logs the message, because not every client displays it.
 fn unavailable(error: ClientError) -> MetaError {
     tracing::warn!("{error}");
     MetaError::KeyUnavailable(error.message)

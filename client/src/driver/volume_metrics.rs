@@ -1,4 +1,4 @@
-//! The metrics that name a volume. Its series exist while it is open.
+//! Per-volume metrics. A volume's series exist only while it is open.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -11,17 +11,17 @@ use super::limits::NAMED_VOLUMES_MAX;
 use super::metrics::{Kind, OTHERS};
 use crate::core::api::{Event, VolumeHandle};
 
-/// How many volumes all threads name.
+/// Number of volumes that have their own metric series, across all threads.
 static NAMED: AtomicUsize = AtomicUsize::new(0);
 
-/// Those of one thread.
+/// The per-volume metrics of one driver thread.
 #[derive(Default)]
 pub(super) struct VolumeMetrics(Map<VolumeHandle, Box<Meters>>);
 
 struct Meters {
-    /// Reads and writes.
+    /// Operation metrics: index 0 for reads, 1 for writes.
     ops: [OpMeters; 2],
-    /// A counter of seconds. Only the handle of a gauge takes fractions.
+    /// Counter of seconds spent waiting for rate limits, held as a `Gauge` because only gauge handles accept fractions.
     limited: Gauge,
     _slot: Option<Slot>,
 }
@@ -33,7 +33,7 @@ struct OpMeters {
     errors: Counter,
 }
 
-/// The right of a volume to series of its own.
+/// One of the `NAMED_VOLUMES_MAX` slots that entitle a volume to its own metric series. Released on drop.
 struct Slot(&'static AtomicUsize);
 
 impl Slot {
@@ -51,12 +51,13 @@ impl Drop for Slot {
 }
 
 impl VolumeMetrics {
-    /// Begins to count if the event opens a volume.
+    /// Creates a volume's metrics if `event` opens a volume.
     pub(super) fn follow(&mut self, event: &Event) {
         let Event::OpenVolume { volume, description } = event else {
             return;
         };
-        // Each backup reads a snapshot with a new name, and Prometheus would keep them all.
+        // Snapshots get no series of their own: each backup reads one with a new name, and Prometheus would keep them
+        // all.
         let slot = Slot::take(&NAMED).filter(|_| description.kind.snapshot().is_none());
         let name = Label::new(
             "volume",
@@ -92,7 +93,7 @@ impl VolumeMetrics {
         }
     }
 
-    /// Counts an operation. One that has failed has no `bytes`.
+    /// Records a completed operation. `bytes` is `None` if it failed.
     #[inline]
     pub(super) fn ended(&mut self, volume: VolumeHandle, kind: Kind, bytes: Option<u64>, took: Duration) {
         if let (Kind::Read | Kind::Write, Some(meters)) = (kind, self.0.get_mut(&volume)) {

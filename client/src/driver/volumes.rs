@@ -1,4 +1,4 @@
-//! The open volumes of one driver and who uses them.
+//! Tracks the open volumes of one driver thread, and the frontends that use each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -14,25 +14,25 @@ use super::meta::OpenError;
 use crate::core::api::{Event, MetaRequest, VolumeDescription, VolumeHandle};
 use crate::volume::crypt::{Draft, Encryption};
 
-/// A volume, or one of its snapshots.
+/// Identifies a volume, or one of its snapshots if the layer is set.
 pub type DiskId = (VolumeId, Option<Layer>);
 
-/// Which disk a description is of.
+/// Returns the id of the volume or snapshot that `description` describes.
 pub fn disk_id(description: &VolumeDescription) -> DiskId {
     (description.id, description.kind.snapshot())
 }
 
-/// Who uses a volume: the key of a frontend.
+/// A user of a volume, identified by its frontend's table key.
 pub(super) type User = usize;
 
 struct Entry {
     handle: VolumeHandle,
     description: VolumeDescription,
     users: BTreeSet<User>,
-    /// It is being closed; who has come since then waits until it can be opened again.
+    /// Whether the volume is being closed. Users that arrive meanwhile wait until it is reopened.
     closing: bool,
     leaving: Vec<oneshot::Sender<()>>,
-    /// Lives while the last question for a grant is [`Wanted`].
+    /// Token for the latest attach request. Dropping it cancels the request; see [`Wanted`].
     question: Option<Arc<()>>,
 }
 
@@ -49,7 +49,7 @@ impl Entry {
     }
 }
 
-/// Tells the task that asks meta for a grant whether the volume still waits for it.
+/// A cancellation token that tells the task executing an attach request whether the volume still needs it.
 #[derive(Debug, Default)]
 pub(super) struct Wanted(Option<Weak<()>>);
 
@@ -59,13 +59,14 @@ impl Wanted {
     }
 }
 
-/// A volume is open while it has users. Its attachment comes with its first operation and goes with its last user. One whose attachment
-/// has ended for good stays with the users that it has, and their errors; whoever comes then gets it opened anew.
+/// The open volumes of a driver thread. A volume is open while it has users; it is attached at its first operation, and
+/// released when its last user leaves. If an attachment ends permanently, existing users keep getting errors, while new
+/// users get the volume reopened.
 pub(super) struct Volumes {
-    /// Has a copy of each description in `by_id`, for the other threads.
+    /// State shared with the other threads, which holds a copy of each description in `by_id`.
     directory: Arc<Directory>,
     entries: Slab<Entry>,
-    /// The entry that new users of a volume share.
+    /// For each disk, the key of the entry that new users join.
     by_id: BTreeMap<DiskId, usize>,
     by_user: BTreeMap<User, usize>,
     last_handle: u32,
@@ -86,7 +87,7 @@ impl Volumes {
         self.entries.len()
     }
 
-    /// A handle that no volume has had.
+    /// Allocates a new, unused volume handle.
     pub(super) fn next_handle(&mut self) -> VolumeHandle {
         self.last_handle += 1;
         VolumeHandle(self.last_handle)
@@ -110,7 +111,7 @@ impl Volumes {
             .any(|(_, entry)| entry.handle == handle && entry.description.kind.snapshot().is_some())
     }
 
-    /// The snapshots that have users.
+    /// Returns the snapshots that have users.
     pub(super) fn open_snapshots(&self) -> Vec<(VolumeId, Layer)> {
         let used = self
             .by_id
@@ -120,7 +121,7 @@ impl Volumes {
             .collect()
     }
 
-    /// The draft of an encrypted volume that has no key here yet.
+    /// Returns the draft (proposed key) of an encrypted volume for which this client has no committed key yet.
     pub(super) fn draft_of(&self, handle: VolumeHandle) -> Option<Arc<Draft>> {
         let (_, entry) = self.entries.iter().find(|(_, entry)| entry.handle == handle)?;
         match &entry.description.encryption {
@@ -129,8 +130,8 @@ impl Volumes {
         }
     }
 
-    /// Notes a question to meta. One that [may fence](crate::core::api::MetaQuestion::may_fence) a guest withdraws the
-    /// one before it.
+    /// Returns the cancellation token for a metadata request. A request that may fence a guest (`MetaCall::may_fence`)
+    /// cancels the volume's previous such request.
     pub(super) fn want(&mut self, request: &MetaRequest) -> Wanted {
         if !request.question.may_fence() {
             return Wanted::default();
@@ -139,7 +140,7 @@ impl Volumes {
         Wanted(entry.map(|(_, entry)| Arc::downgrade(entry.question.insert(Arc::default()))))
     }
 
-    /// Replaces the draft of a volume by the key that meta has committed.
+    /// Replaces a volume's draft key with the key that the metadata servers have committed.
     pub(super) fn unlock(&mut self, handle: VolumeHandle, key: &VolumeKey) {
         if let Some((_, entry)) = self.entries.iter_mut().find(|(_, entry)| entry.handle == handle) {
             entry.description.encryption = Encryption::Unlocked(key.clone());
@@ -147,12 +148,14 @@ impl Volumes {
         }
     }
 
-    /// Whether one more user of this volume is possible.
+    /// Returns whether the disk `id` can get another user: it is already open, or the limit on open volumes is not
+    /// reached.
     pub(super) fn has_room(&self, id: DiskId) -> bool {
         self.by_id.contains_key(&id) || self.entries.len() < VOLUMES_MAX
     }
 
-    /// Adds a user; gives what the core must be told. `is_over`: whether the attachment of an open volume has ended for good.
+    /// Adds `user` to a volume, and returns the events to pass to the core. `is_over` tells whether an open volume's
+    /// attachment has ended permanently.
     pub(super) fn enter(
         &mut self,
         user: User,
@@ -184,7 +187,7 @@ impl Volumes {
         };
         let entry = &mut self.entries[key];
         entry.description.name.clone_from(&description.name);
-        // A volume that is opened anew may have been rolled back to a smaller size.
+        // A volume that is being reopened may have been rolled back to a smaller size.
         if description.size > entry.description.size || entry.closing {
             entry.description.size = description.size;
             if !entry.closing {
@@ -199,13 +202,14 @@ impl Volumes {
         Ok(events)
     }
 
-    /// The volume that operations of this user go to; `None` while it is being closed, or when the user has left.
+    /// Returns the handle of the volume that `user` uses; `None` while it is being closed, or if the user has left.
     pub(super) fn handle_of_user(&self, user: User) -> Option<VolumeHandle> {
         let entry = &self.entries[*self.by_user.get(&user)?];
         (!entry.closing).then_some(entry.handle)
     }
 
-    /// Takes a user away; gives a number for [`when_closed`](Self::when_closed), and what the core must be told.
+    /// Removes `user` from its volume. Returns the entry's key for [`when_closed`](Self::when_closed), and the close
+    /// event for the core if this was the last user.
     pub(super) fn leave(&mut self, user: User) -> Option<(usize, Option<Event>)> {
         let key = self.by_user.remove(&user)?;
         let entry = &mut self.entries[key];
@@ -217,7 +221,7 @@ impl Volumes {
         Some((key, close.then_some(Event::CloseVolume { volume })))
     }
 
-    /// Tells who left when the volume is closed, or at once if others use it.
+    /// Signals `reply` when the volume with the entry `key` is closed, or immediately if it still has users.
     pub(super) fn when_closed(&mut self, key: usize, reply: oneshot::Sender<()>) {
         match self.entries.get_mut(key) {
             Some(entry) if entry.closing => entry.leaving.push(reply),
@@ -225,7 +229,8 @@ impl Volumes {
         }
     }
 
-    /// A volume is closed. If users have come meanwhile it is opened again; they, and what the core must be told.
+    /// Handles the completed close of a volume, and reopens it if users have arrived meanwhile. Returns these users,
+    /// the first one with the open event for the core.
     pub(super) fn closed(&mut self, handle: VolumeHandle) -> Vec<(User, Option<Event>)> {
         let Some((key, entry)) = self.entries.iter_mut().find(|(_, entry)| entry.handle == handle) else {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! What a [`Gate`](super::Gate) is told, and what it wants done.
+//! The input events and output effects of a [`Gate`](super::Gate), which decides which guest may use a volume.
 
 use cairn_proto::guests::{Claim, Guest, Ruling};
 use cairn_proto::ids::{Generation, GuestName, GuestTurn, RingPosition};
@@ -6,55 +6,58 @@ use cairn_proto::ids::{Generation, GuestName, GuestTurn, RingPosition};
 use crate::core::api::MetaError;
 use crate::volume::api::{VolumeError, VolumeOp};
 
-/// One connection of a guest, or one volume handle of the library. Later sessions have higher numbers.
+/// Identifies one connection of a guest, or one volume handle of the library. Later sessions have higher numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SessionId(pub u64);
 
-/// How a session gets the disk.
+/// The policy by which a session obtains access to the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClaimMode {
-    /// A named guest on a Unix socket. It may read beside another guest (D5).
+    /// A named guest on a Unix socket. It may read while another guest owns the disk (D5).
     Local,
-    /// A named guest over TCP. Each connection claims for itself (D4).
+    /// A named guest over TCP. Each of its connections claims the disk separately (D4).
     Remote,
     /// The library, or a guest without a name. Its first operation takes the disk.
     Direct,
-    /// A command that writes. It takes only a disk that is not in use (D3).
+    /// An administrative command that writes. It takes the disk only if no guest is using it (D3).
     Command,
-    /// A block device of the host. It claims at once, and keeps the volume attached (D7, D8).
+    /// A block device of the host. It claims the disk immediately, and keeps the volume attached (D7, D8).
     Device(Plug),
 }
 
-/// How a block device comes to its disk.
+/// The policy by which a host block device obtains its disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Plug {
-    /// It takes the disk from no living guest (D7), and follows one of its own family (D8).
+    /// A new device. It never takes the disk from a live guest (D7), but may read alongside another instance of the
+    /// same VM during migration (D8).
     New,
-    /// It takes the disk from whoever has it.
+    /// The device takes the disk from any current guest.
     Forced,
-    /// It was served in an earlier session, and gets only what meta still knows as its own.
+    /// The device was served in an earlier session, and gets the disk only if the metadata servers still record it as
+    /// the user.
     Resumed,
-    /// It reads by probes, and takes nothing.
+    /// The device only reads, and never takes the disk from its holder.
     ReadOnly,
 }
 
-/// How a block device is.
+/// The state of a host block device's access to its volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DeviceState {
-    /// Its requests wait for meta.
+    /// The device's requests wait for the metadata servers.
     Waiting,
-    /// It has the disk, or is read-only.
+    /// The device serves I/O: it owns the disk, or is read-only.
     Serving,
-    /// It reads by probes. Its first write takes the disk (D8).
+    /// The device reads while another instance of the same VM owns the disk. Its first write takes the disk (D8).
     Following,
-    /// It is new, and a living guest keeps the disk (D7). The words say who, and what to do. This is final.
+    /// The new device was refused because a live guest keeps the disk (D7). The message names that guest and gives
+    /// advice. This state is final.
     Busy(String),
-    /// All its requests fail, for this reason. This is final.
+    /// All requests of the device fail, for the given reason. This state is final.
     Lost(String),
 }
 
 impl DeviceState {
-    /// What commands call it.
+    /// Returns the name of the state in command output.
     pub fn as_str(&self) -> &'static str {
         match self {
             DeviceState::Waiting => "waiting",
@@ -65,45 +68,45 @@ impl DeviceState {
     }
 }
 
-/// A new session.
+/// The description of a new guest session.
 #[derive(Clone, Debug)]
 pub struct Arrival {
-    /// Whose it is.
+    /// The guest to which the session belongs.
     pub guest: Guest,
-    /// How it gets the disk.
+    /// The policy by which the session obtains the disk.
     pub mode: ClaimMode,
-    /// A turn that meta named before the guest could send a request.
+    /// The volume's guest turn (its count of grants to guests), as fetched before the guest could send a request.
     pub turn: GuestTurn,
-    /// Whether the guest has a mark: see [`GuestAction::Mark`].
+    /// Whether a marker file records the guest as a reader; see [`GuestAction::Mark`].
     pub is_marked: bool,
-    /// Where its rings begin, if not at zero (D6).
+    /// The starting position of the guest's vhost-user rings; `None` if they start at zero (D6).
     pub rings: Option<RingPosition>,
 }
 
-/// The standing of a session that goes from one run of its export to the next (D9).
+/// The access state of a session that is handed from one process of an export to its successor (D9).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Carried {
-    /// All its operations fail.
+    /// Whether all operations of the session fail.
     pub is_refused: bool,
-    /// It has the disk, as far as its run knows.
+    /// Whether the session owns the disk, as far as the old process knows.
     pub has_disk: bool,
-    /// It may claim only in this turn.
+    /// The only guest turn in which the session may claim the disk; `None` if unrestricted.
     pub turn: Option<GuestTurn>,
 }
 
-/// What an operation needs.
+/// The access to the disk that an operation requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Need {
-    /// Nothing: it is a probe or a flush.
+    /// No access rights are needed: the operation is a flush, or a probe (a read without an attachment).
     Nothing,
-    /// The right to read.
+    /// The operation needs the right to read.
     Read,
-    /// The disk.
+    /// The operation needs ownership of the disk.
     Write,
 }
 
 impl Need {
-    /// What this operation needs.
+    /// Returns the access that `op` requires.
     pub fn of(op: &VolumeOp, is_probe: bool) -> Need {
         match op {
             VolumeOp::Write { .. } | VolumeOp::Discard { .. } | VolumeOp::WriteZeroes { .. } => Need::Write,
@@ -113,77 +116,80 @@ impl Need {
     }
 }
 
-/// What the driver tells about the guests of a volume.
+/// An event from the driver about the guests of a volume.
 #[derive(Clone, Debug)]
 pub enum GuestEvent {
-    /// A session begins.
+    /// A guest session has begun.
     Arrived(SessionId, Arrival),
-    /// The session that has just arrived comes from the former run.
+    /// The session that has just arrived was handed over by the export's previous process.
     CarriedIn(SessionId, Carried),
-    /// A session goes on in the next run.
+    /// The session was handed over to the export's next process.
     CarriedOut(SessionId),
-    /// A session has ended.
+    /// A guest session has ended.
     Left {
-        /// Which one.
+        /// The session that has ended.
         session: SessionId,
-        /// Whether the guest ended it on purpose (D2).
+        /// Whether the guest ended the session deliberately, giving up the disk (D2).
         said_goodbye: bool,
     },
-    /// A session has ended after its guest had stopped all its rings (D6).
+    /// A session has ended after its guest stopped all its vhost-user rings (D6).
     Stopped {
-        /// Which one.
+        /// The session that has ended.
         session: SessionId,
-        /// Where the rings stand.
+        /// The position at which the guest's rings stopped.
         rings: Option<RingPosition>,
-        /// The guest is migrated, and may come back. [`GuestAction::HandedOver`] follows. Otherwise this is a goodbye.
+        /// Whether the guest is being migrated and may return; if so, [`GuestAction::HandedOver`] follows. Otherwise
+        /// the guest has given up the disk.
         is_handover: bool,
     },
-    /// The process of this name has ended.
+    /// The process of the guest with this name has exited.
     Ended(GuestName),
-    /// The answer to [`GuestAction::Claim`].
+    /// The metadata servers' response to a [`GuestAction::Claim`].
     Ruled(Result<Ruling, MetaError>),
-    /// [`GuestAction::Mark`] has succeeded.
+    /// The marker file requested by [`GuestAction::Mark`] was created.
     Marked(GuestName),
 }
 
-/// What the driver is to do for the guests of a volume.
+/// An action that a volume's gate asks the driver to perform.
 #[derive(Clone, Debug)]
 pub enum GuestAction {
-    /// Ask meta, and answer with exactly one [`GuestEvent::Ruled`]. A volume has one claim in flight at a time.
+    /// Send a guest's claim to the metadata servers, and deliver exactly one [`GuestEvent::Ruled`]. A volume has at
+    /// most one claim in flight.
     Claim(Claim),
-    /// Close this connection without an answer (D4).
+    /// Close this session's connection without responding to its requests (D4).
     Close(SessionId),
-    /// Meta has heard the handover of this session, or need not hear it.
+    /// Notify the session that the metadata servers have recorded its migration handover, or need no record of it.
     HandedOver(SessionId),
-    /// The state of this block device has changed.
+    /// Notify the session of a block device that its state has changed.
     Device(SessionId, DeviceState),
-    /// Tell when this process has ended.
+    /// Watch the guest's process with this id, and deliver `GuestEvent::Ended` when it exits.
     Watch(GuestName, u32),
-    /// Meta is silent. Leave word for the export's next run that this process reads beside another guest.
+    /// Create a marker file that tells the export's next run that this process reads alongside another guest. Used when
+    /// the metadata servers are unresponsive.
     Mark(GuestName, u32),
-    /// Remove that mark.
+    /// Remove the marker file that `Mark` created for this guest.
     Unmark(GuestName),
     /// Log a warning.
     Warn(String),
 }
 
-/// What the gate wants done, in this order. `T` is the caller's operation.
+/// An output of the gate, to be executed in the order returned. `T` is the caller's operation type.
 #[derive(Clone, Debug)]
 pub enum Effect<T> {
-    /// Start the operation. Tell [`Gate::written`](super::Gate::written) when one with [`Need::Write`] has ended.
+    /// Start the operation. If it has [`Need::Write`], call [`Gate::written`](super::Gate::written) when it has ended.
     Start(SessionId, Need, T),
-    /// End the operation with this error.
+    /// Fail the operation with this error.
     Fail(T, VolumeError),
-    /// Get an attachment. Then tell [`Gate::attached`](super::Gate::attached), or
-    /// [`Gate::detached`](super::Gate::detached) if meta refuses it.
+    /// Attach the volume. Then call [`Gate::attached`](super::Gate::attached), or
+    /// [`Gate::detached`](super::Gate::detached) if the metadata servers refuse.
     Attach {
-        /// Meta must grant it in this turn only.
+        /// The attachment may be granted only while the volume's guest turn has this value.
         turn: GuestTurn,
-        /// An attachment of this generation will do.
+        /// If the volume is already attached with this generation, that attachment can be reused.
         held: Option<Generation>,
     },
-    /// End the attachment: meta knows another holder.
+    /// End the attachment, because the metadata servers have another holder on record.
     Fence,
-    /// For the driver.
+    /// Pass this action on to the driver.
     Driver(GuestAction),
 }

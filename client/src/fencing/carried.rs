@@ -1,4 +1,4 @@
-//! Sessions that go on in the next run of their export, over the same connection (D9).
+//! Hands guest sessions over to the next process of an export, keeping their connections open (D9).
 
 use cairn_proto::ids::GuestName;
 
@@ -7,7 +7,8 @@ use super::{Gate, Stage, Standing};
 use crate::volume::api::VolumeError;
 
 impl<T> Gate<T> {
-    /// What the next run must know of a session. `None` for a reader beside another guest: only this run can serve it.
+    /// Returns the state that the export's next process needs to continue the session `id`. `None` for a guest that
+    /// reads alongside the owner, which only this process can serve.
     pub fn carried(&self, id: SessionId) -> Option<Carried> {
         let session = &self.sessions[&id];
         let is_refused = match (&session.stage, self.guests[&session.arrival.guest.name].standing) {
@@ -17,7 +18,7 @@ impl<T> Gate<T> {
         };
         let has_disk = !is_refused && (session.stage == Stage::Served || self.is_entitled(session));
         let turn = match session.arrival.mode {
-            // Meta judges these by their names.
+            // The metadata servers decide on these guests by name, so no turn is needed.
             ClaimMode::Local | ClaimMode::Device(_) if !self.is_shared => None,
             _ if has_disk => Some(self.granted_turn),
             ClaimMode::Remote if !self.is_shared => session.only_in.or(Some(session.arrival.turn)),
@@ -42,8 +43,9 @@ impl<T> Gate<T> {
         }
     }
 
-    /// The guest is still connected. So this run says no goodbye for it, and does not watch its process. One without
-    /// a name loses nothing by its goodbye, and meta would else report that another guest has taken its disk.
+    /// Removes a session that was handed to the next process. The guest is still connected, so this run sends no
+    /// shutdown notice for it and does not watch its process. A nameless guest does get a notice: that costs it
+    /// nothing, and the metadata servers would otherwise report that another guest has taken its disk.
     pub(super) fn carried_out(&mut self, id: SessionId) {
         let name = self.sessions[&id].arrival.guest.name;
         self.known(name).is_answered &= name == GuestName::NONE;

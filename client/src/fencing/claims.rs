@@ -1,4 +1,5 @@
-//! What the gate asks of meta, and what it does with the rulings.
+//! The gate's claims (requests to the metadata servers for access to a disk), and the handling of their responses
+//! (rulings).
 
 use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
 use cairn_proto::ids::{ClaimNumber, GuestName, RingPosition};
@@ -10,33 +11,33 @@ use super::{Gate, Link, Session, Stage, Standing};
 use crate::core::api::MetaError;
 use crate::volume::api::VolumeError;
 
-/// What meta must hear of a guest that has left.
+/// A notice to the metadata servers that a guest has left.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Goodbye {
     pub(super) name: GuestName,
     pub(super) want: Want,
     pub(super) rings: Option<RingPosition>,
-    /// Of a handover: the driver waits for it under this name.
+    /// For a migration handover, the session that waits for the confirmation.
     pub(super) session: Option<SessionId>,
 }
 
-/// A claim without a ruling.
+/// A claim that has not been decided yet.
 pub(super) struct Pending {
     claim: Claim,
-    /// Who needs it; `None` for a goodbye.
+    /// The session for which the claim was sent; `None` for a notice that a guest has left.
     session: Option<SessionId>,
-    /// The session whose handover it is.
+    /// For a migration handover, the session that waits for the confirmation.
     handover_of: Option<SessionId>,
-    /// A reader takes the disk, so the owner's writes wait. *Why:* 1. The reader's claim is on its way. 2. The owner
-    /// writes. 3. Meta gives the disk to a guest whose reads are out of date.
+    /// Whether the owner's writes must wait because a reading guest is taking the disk. Otherwise: (1) The reader's
+    /// claim is in flight. (2) The owner writes. (3) The disk is granted to a guest whose reads are stale.
     pauses_owner: bool,
-    /// `None` while the claim is in flight.
+    /// Time at which to resend the claim after a failure; `None` while it is in flight.
     pub(super) retry_at: Option<Time>,
     has_failed: bool,
 }
 
 impl<T> Gate<T> {
-    /// Whether a claim is in flight.
+    /// Returns whether a claim to the metadata servers is in flight.
     pub fn is_asking(&self) -> bool {
         self.pending.as_ref().is_some_and(|pending| pending.retry_at.is_none())
     }
@@ -45,13 +46,14 @@ impl<T> Gate<T> {
         self.pending.as_ref().is_some_and(|pending| pending.pauses_owner)
     }
 
-    /// Whether meta may be giving the disk to this guest just now.
+    /// Returns whether a pending claim may be transferring the disk to the guest `name`.
     pub(super) fn is_taking(&self, name: GuestName) -> bool {
         let claim = self.pending.as_ref().map(|pending| &pending.claim);
         claim.is_some_and(|claim| claim.guest.name == name && matches!(claim.want, Want::Take | Want::Read))
     }
 
-    /// Sends the next claim. Goodbyes come first: their guests may be back already.
+    /// Sends the next claim, unless one is pending. Notices of departed guests go first, because these guests may
+    /// already have reconnected.
     pub(super) fn claim(&mut self, has_just_looked: bool) {
         if self.pending.is_some() {
             return;
@@ -63,7 +65,7 @@ impl<T> Gate<T> {
             };
             return self.send(guest, goodbye.want, None, Some(goodbye));
         }
-        // A grant would end the turn in which the attachment is asked for.
+        // A grant now would end the guest turn for which the attachment is being requested.
         if self.link == Link::Attaching {
             return;
         }
@@ -77,7 +79,8 @@ impl<T> Gate<T> {
             return self.claim(has_just_looked);
         }
         let guest = self.sessions[&id].arrival.guest.clone();
-        // While meta is away, a second writer must leave the owner alone.
+        // First check that the metadata servers respond. While they are down, a second writer must not disturb the
+        // owner.
         let looks_first = want == Want::Take && self.has_other_owner(guest.name) && !has_just_looked;
         self.send(guest, if looks_first { Want::Look } else { want }, Some(id), None);
     }
@@ -100,7 +103,8 @@ impl<T> Gate<T> {
             (Standing::None, ..) => Some(Want::Take),
             (_, Some(Need::Write), _) if !self.is_stale(name) => Some(Want::Take),
             _ if known.is_marked => Some(Want::Beside),
-            // The first guest has left. As a reader, this one would not outlive a restart of the export.
+            // The first guest has left, so take the disk. As a mere reader, this guest would not survive a restart of
+            // the export.
             (_, _, ClaimMode::Local) if self.is_vacant && self.owner.is_none() && !self.is_stale(name) => {
                 Some(Want::Read)
             }
@@ -147,7 +151,7 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Nothing is asked again for a session that has gone: its guest may be at work elsewhere.
+    /// Drops a failed claim whose session has ended, instead of retrying it: its guest may now be running elsewhere.
     pub(super) fn abandon_claim(&mut self) {
         let is_needless = |pending: &Pending| pending.session.is_some() && self.claimant(pending).is_none();
         if !self.is_asking() && self.pending.as_ref().is_some_and(is_needless) {
@@ -156,7 +160,8 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Meta may have granted the claim, or may still do so. If it was a reader's, the owner must ask who has the disk.
+    /// Handles an abandoned claim, which may have been granted or may still be. If it was a reader's claim to take the
+    /// disk, the owner must claim the disk again.
     fn give_up(&mut self, pending: &Pending) {
         if pending.pauses_owner {
             self.owner = None;
@@ -164,7 +169,7 @@ impl<T> Gate<T> {
         }
     }
 
-    /// The session of a claim, if it can still use the ruling.
+    /// Returns the session of a pending claim, if it can still use the response.
     fn claimant(&self, pending: &Pending) -> Option<SessionId> {
         pending.session.filter(|id| {
             self.sessions
@@ -175,7 +180,7 @@ impl<T> Gate<T> {
 
     pub(super) fn ruled(&mut self, now: Time, result: Result<Ruling, MetaError>) {
         let mut pending = self.pending.take().expect("a ruling answers a claim");
-        // Servers that were restored from an old copy know nothing of this attachment. That must not end it.
+        // Servers restored from an old backup don't know this attachment. That must not end it.
         let result = result.and_then(|ruling| {
             match self.link == Link::Attached && ruling.held.is_none() && ruling.turn < self.turn {
                 true => Err(MetaError::Unreachable(
@@ -217,7 +222,8 @@ impl<T> Gate<T> {
         let was_shared = std::mem::replace(&mut self.is_shared, ruling.is_shared);
         let is_fenced = self.link == Link::Attached && ruling.held.is_none();
         if is_fenced && self.device_turn() == Some(ruling.turn) {
-            // The claim of another session must not end the requests of a block device that still has the disk.
+            // Re-attach instead of fencing: another session's claim must not fail the requests of a block device that
+            // still owns the disk.
             self.link = Link::Attaching;
             self.effects.push_back(Effect::Attach {
                 turn: ruling.turn,
@@ -234,7 +240,7 @@ impl<T> Gate<T> {
         }
         let Some(id) = self.claimant(pending) else { return };
         let session = &self.sessions[&id];
-        // D4. The claim for a volume that seemed shared did not name the connection's own turn.
+        // D4. While the volume seemed shared, the claim did not carry the connection's own turn.
         let is_remote = session.arrival.mode == ClaimMode::Remote && !ruling.is_shared;
         let is_old = was_shared || (ruling.verdict == Verdict::Nothing && ruling.turn != session.arrival.turn);
         if is_remote && is_old {
@@ -242,7 +248,7 @@ impl<T> Gate<T> {
         }
         let is_needless = self.link == Link::Free && session.waiting.is_empty() && session.device.is_none();
         match ruling.verdict {
-            // D6: the source has not handed over yet.
+            // D6: the migration source has not handed over yet.
             Verdict::Nothing if claim.may_wait && claim.want != Want::Look && ruling.turn == claim.turn => {
                 self.session(id).ask_at = Some(now + HANDOVER_PAUSE);
                 return;
@@ -288,7 +294,7 @@ impl<T> Gate<T> {
         }
     }
 
-    /// The present sessions of this guest get errors for good. Meta judges its later ones.
+    /// Permanently fails the current sessions of the guest `name`. The metadata servers decide on its later sessions.
     fn refuse(&mut self, name: GuestName, why: String) {
         let refused = Stage::Refused(VolumeError::Lost(why));
         self.restage(|_, session| (session.arrival.guest.name == name).then(|| refused.clone()));

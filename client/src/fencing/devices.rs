@@ -1,4 +1,5 @@
-//! Sessions of block devices (D7, D8). Unlike other guests they claim without a request, and are told how they are.
+//! Gate sessions of host block devices (D7, D8). Unlike other guests, they claim the disk without waiting for a
+//! request, and are notified of their state.
 
 use cairn_proto::guests::Want;
 use cairn_proto::ids::GuestTurn;
@@ -7,11 +8,11 @@ use super::api::{ClaimMode, DeviceState, Effect, GuestAction, Need, Plug};
 use super::{Gate, Link, Session, Stage, Step};
 use crate::volume::api::VolumeError;
 
-/// What a session knows as a block device.
+/// The additional state of a session that belongs to a block device.
 pub(super) struct Device {
     plug: Plug,
     is_following: bool,
-    /// Meta has refused it by D7.
+    /// Whether the device was refused because a live guest has the disk (D7).
     pub(super) is_busy: bool,
     told: DeviceState,
 }
@@ -27,7 +28,8 @@ impl Device {
         })
     }
 
-    /// `need` is that of its oldest waiting operation.
+    /// Returns the claim that the device should send now, if any. `need` is the access that its oldest waiting
+    /// operation requires.
     pub(super) fn want(&self, need: Option<Need>, is_due: bool) -> Option<Want> {
         match self.plug {
             Plug::New => Some(Want::Plug),
@@ -38,12 +40,13 @@ impl Device {
         }
     }
 
-    /// Its name never comes back, so its goodbye counts at any run of the export.
+    /// Returns the notice to send when the device leaves. Its name is never reused, so the notice counts from any run
+    /// of the export.
     pub(super) fn goodbye(&self) -> Option<Want> {
         (self.plug != Plug::ReadOnly).then_some(Want::Ended)
     }
 
-    /// What becomes of an operation that needs no grant.
+    /// Decides on an operation that needs no grant. Returns `None` if the operation does need one.
     pub(super) fn step(&self, need: Need) -> Option<Step> {
         let is_read_only = self.plug == Plug::ReadOnly;
         match need {
@@ -54,15 +57,16 @@ impl Device {
 }
 
 impl<T> Session<T> {
-    /// Meta knows the name now. A block device may have read from here on, so it never asks as a new one again.
+    /// Records that the metadata servers have accepted a block device. It may have read from now on, so it never claims
+    /// as a new device again.
     pub(super) fn note_admitted(&mut self, is_following: bool) {
         if let Some(device) = &mut self.device {
             (device.plug, device.is_following) = (Plug::Resumed, is_following);
         }
     }
 
-    /// Whether the end of the attachment ends it too. A block device asks meta instead. On a shared volume it must
-    /// not: two exports would take the volume from each other for ever.
+    /// Returns whether the session fails when the attachment ends. A block device claims the disk again instead, except
+    /// on a shared volume, where two exports would take the volume from each other forever.
     pub(super) fn ends_with_attachment(&self, is_shared: bool) -> bool {
         match &self.device {
             Some(device) => is_shared && device.plug != Plug::ReadOnly && device.told == DeviceState::Serving,
@@ -72,14 +76,14 @@ impl<T> Session<T> {
 }
 
 impl<T> Gate<T> {
-    /// The turn of the grant, if a block device has the disk. While that turn lasts no other guest has had it. So a
-    /// fenced attachment may be replaced in that turn, with its running operations.
+    /// Returns the guest turn of the grant, if a block device owns the disk. While that turn lasts, no other guest has
+    /// had the disk, so a fenced attachment may be replaced without failing its operations in flight.
     pub fn device_turn(&self) -> Option<GuestTurn> {
         let is_owner = |it: &Session<T>| it.device.is_some() && self.owner == Some(it.arrival.guest.name);
         self.sessions.values().any(is_owner).then_some(self.granted_turn)
     }
 
-    /// Tells the driver of each block device whose state has changed.
+    /// Notifies the driver of each block device whose state has changed.
     pub(super) fn tell_devices(&mut self) {
         for (id, session) in &mut self.sessions {
             let Some(device) = &mut session.device else { continue };

@@ -1,15 +1,15 @@
-//! The export's half of "one disk, one guest" (`proto/RULES.md`, D1 to D9), without I/O.
+//! The export's part in ensuring that only one guest uses a disk (`proto/RULES.md`, D1 to D9). Performs no I/O.
 //!
-//! Each operation of a guest passes the gate of its volume. The gate starts it, refuses it, or holds it back until meta
-//! has judged the guest. Invariants:
+//! Every operation of a guest passes the *gate* of its volume. The gate starts it, rejects it, or queues it until the
+//! metadata servers have decided on the guest's claim to the disk. Invariants:
 //!
-//! 1. Only the owner's writes start. The owner is the guest of this run's last grant.
-//! 2. No session is served for the first time while writes of a former session run.
+//! 1. Only the owner's writes start. The owner is the guest that this run of the export was last granted the disk for.
+//! 2. No session is served for the first time while writes of a former session are in flight.
 //! 3. A reader becomes the owner only if no write has run since its first read, all under one attachment.
-//! 4. The owner waits for meta only while a reader takes the disk, and meta has answered just before.
+//! 4. The owner waits for the metadata servers only while a reader takes the disk, and they have responded just before.
 //!
-//! Reading order: [`api`], this file (sessions and their operations), `claims` (what is asked of meta), `devices`,
-//! `carried`.
+//! Reading order: [`api`], this file (sessions and their operations), `claims` (requests to the metadata servers),
+//! `devices` (block devices), `carried` (sessions handed to a new process).
 
 pub mod api;
 mod carried;
@@ -31,22 +31,51 @@ use self::devices::Device;
 use self::limits::{ABSENT_MAX, GOODBYES_MAX, HANDOVER_TIMEOUT, READER_TIMEOUT};
 use crate::volume::api::VolumeError;
 
-/// The guests of one volume in one run of an export. `T` is an operation.
+/// The state machine that decides which guest may read and write one volume, within one run of an export. It keeps a VM
+/// that has lost its disk to another from writing again. `T` is the caller's operation type, which the gate only
+/// queues. The gate performs no I/O.
+///
+/// A gate owns:
+///
+/// - The sessions (guest connections), each with its access state and its queue of waiting operations.
+/// - The known guests by name: the *owner*, which may write, and any guests that only read alongside it.
+/// - At most one pending *claim*, a request to the metadata servers for the disk, and a queue of notices that guests
+///   have left.
+///
+/// Inputs are `handle` (a session begins or ends, a claim is answered), `submit` (an operation), `written` (a write has
+/// completed), `attached`, `detached` and `fail` (the state of the volume's attachment), and `handle_timeout`. Outputs
+/// are `Effect` values: start or fail an operation, attach the volume, end the attachment, or an action for the driver.
+///
+/// After each input, the caller invokes `poll_effect` until it returns `None`, and then `poll_timeout` for the next
+/// deadline. The gate can be dropped once `finished` returns `Some`.
+///
+/// The first write of a new guest proceeds as follows:
+///
+/// 1. `GuestEvent::Arrived` registers the session. `submit` queues the write and returns `None`.
+/// 2. The gate emits `GuestAction::Claim`. If another guest is the owner, it first checks that the metadata servers
+///    respond at all.
+/// 3. `GuestEvent::Ruled` brings the grant. The guest becomes the owner, and the previous owner's sessions fail from
+///    now on.
+/// 4. If the volume is not attached, the gate emits `Effect::Attach` and waits for `attached`.
+/// 5. When all writes of former sessions have completed, the gate emits `Effect::Start`. The caller performs the write
+///    and calls `written`.
+///
+/// For later operations of the owner, `submit` returns the operation immediately.
 pub struct Gate<T> {
     run: ClientId,
     sessions: BTreeMap<SessionId, Session<T>>,
     guests: BTreeMap<GuestName, Known>,
     owner: Option<GuestName>,
-    /// The turn of the owner's grant.
+    /// The guest turn (the volume's count of grants to guests) in which the current owner was granted the disk.
     granted_turn: GuestTurn,
     link: Link,
-    /// The newest turn that meta has named.
+    /// The highest guest turn that the metadata servers have reported.
     turn: GuestTurn,
     is_shared: bool,
-    /// Whether meta knew no guest in that turn.
+    /// Whether the metadata servers had no guest on record in `turn`.
     is_vacant: bool,
     writes_started: u64,
-    /// Running writes of sessions that are not served any more.
+    /// Number of writes in flight from sessions that are no longer served.
     orphans: usize,
     next_claim: ClaimNumber,
     pending: Option<Pending>,
@@ -54,7 +83,7 @@ pub struct Gate<T> {
     effects: VecDeque<Effect<T>>,
 }
 
-/// Whether the volume is attached for guests. An attachment for probes does not count.
+/// Whether the volume is attached for guests. An attachment made only for probes does not count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Link {
     Free,
@@ -67,68 +96,71 @@ struct Session<T> {
     device: Option<Device>,
     stage: Stage,
     waiting: VecDeque<(Need, T)>,
-    /// Since when some of its operations have waited without a break.
+    /// Time since which the `waiting` queue has been continuously non-empty.
     waits_since: Time,
-    /// Its writes that run.
+    /// Number of this session's writes in flight.
     writes: usize,
-    /// When its read stops waiting for meta.
+    /// Time at which a waiting read stops waiting for the metadata servers, and a local marker file is requested
+    /// instead.
     mark_at: Option<Time>,
-    /// Until when it may wait for its handover (D6).
+    /// Deadline until which a migrated guest may wait for the source's handover (D6).
     patient_until: Option<Time>,
-    /// When it asks again: for its handover, or as a follower.
+    /// Time of the next claim, for a session that waits for a handover or follows another guest.
     ask_at: Option<Time>,
-    /// It is closed if it has to claim in another turn (D9).
+    /// The only guest turn in which this handed-over session may claim the disk. In any other turn it is closed (D9).
     only_in: Option<GuestTurn>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Stage {
-    /// It has no right of its own. Readers stay here.
+    /// The session has not been granted the disk. Sessions that only read alongside the owner stay in this stage.
     Fresh,
-    /// Meta has granted its claim.
+    /// The metadata servers have granted the session's claim, but it is not served yet.
     Granted,
-    /// Its operations start.
+    /// The session's operations start immediately.
     Served,
-    /// All its operations fail.
+    /// All operations of the session fail with this error.
     Refused(VolumeError),
-    /// The driver closes it.
+    /// The driver has been asked to close the session.
     Closed,
 }
 
-/// What this run knows of a name.
+/// The gate's state for one guest name.
 struct Known {
     standing: Standing,
-    /// The first claim that this knowledge covers.
+    /// The first claim number that this record covers.
     since: ClaimNumber,
-    /// Whether this run has judged one of its requests. Only then its goodbye counts (D2).
+    /// Whether this run of the export has handled a request of the guest. Only then does the guest's shutdown notice
+    /// count (D2).
     is_answered: bool,
     is_marked: bool,
 }
 
-/// How far a guest is as a reader beside another one (D5).
+/// The state of a guest that reads a volume while another guest owns it (D5).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Standing {
-    /// It is no reader.
+    /// The guest is not reading alongside another guest.
     None,
-    /// It may read, and has not yet.
+    /// The guest may read alongside the owner, but has not done so yet.
     Beside,
-    /// It has read: after so many writes, or (`None`) while one ran.
+    /// The guest has read. Holds `writes_started` at its first read, or `None` if a write was in flight then.
     Reading(Option<u64>),
-    /// It has read under an attachment that has ended. Nobody knows what was written since.
+    /// The guest has read under an attachment that has since ended, so later writes are unknown.
     Spoiled,
 }
 
-/// What becomes of the oldest operation of a session.
+/// The gate's decision about a session's oldest waiting operation.
 enum Step {
     Start,
-    /// It starts as a probe.
+    /// Start the operation as a probe, which does not take the volume from its holder.
     Probe,
     Wait,
     Fail(VolumeError),
 }
 
 impl<T> Gate<T> {
-    /// A gate without sessions. `next_claim` is above all earlier claims of this run for the volume.
+    /// Creates a gate without sessions. `next_claim` must be higher than all earlier claim numbers of this run for the
+    /// volume.
     pub fn new(run: ClientId, next_claim: ClaimNumber) -> Gate<T> {
         Gate {
             run,
@@ -149,7 +181,7 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Takes an event of the driver.
+    /// Processes an event from the driver.
     pub fn handle(&mut self, now: Time, event: GuestEvent) {
         match event {
             GuestEvent::Arrived(id, arrival) => self.arrived(now, id, arrival),
@@ -164,7 +196,7 @@ impl<T> Gate<T> {
                 is_handover: false,
             } => self.left(session, Some(Want::Goodbye), rings),
             GuestEvent::Stopped { session, rings, .. } => self.hand_over(session, rings),
-            // A process may have passed its socket on.
+            // The guest is still connected: the exited process may have passed its socket to another one.
             GuestEvent::Ended(name) if self.is_present(name) => {}
             GuestEvent::Ended(name) => self.say_goodbye(Goodbye {
                 name,
@@ -178,7 +210,8 @@ impl<T> Gate<T> {
         self.advance();
     }
 
-    /// Takes an operation. Returns it if it starts at once, in place of an [`Effect::Start`].
+    /// Submits an operation of the session `id`. Returns `op` if it may start immediately, in which case no
+    /// [`Effect::Start`] follows; otherwise queues it.
     pub fn submit(&mut self, now: Time, id: SessionId, need: Need, op: T) -> Option<T> {
         let is_paused = self.is_paused();
         let session = self.sessions.get_mut(&id).expect("a session arrives before it submits");
@@ -192,7 +225,7 @@ impl<T> Gate<T> {
             self.writes_started += u64::from(need == Need::Write);
             return Some(op);
         }
-        // Only meta knows whether a moved guest may read.
+        // Only the metadata servers can decide whether a migrated guest may read.
         if session.waiting.is_empty() && need == Need::Read && session.arrival.rings.is_none() {
             session.mark_at = Some(now + READER_TIMEOUT);
         }
@@ -206,18 +239,19 @@ impl<T> Gate<T> {
         None
     }
 
-    /// Since when an operation has waited here.
+    /// Returns the time since which operations have been waiting at the gate; `None` if none is waiting.
     pub fn waits_since(&self) -> Option<Time> {
         let waiting = self.sessions.values().filter(|session| !session.waiting.is_empty());
         waiting.map(|session| session.waits_since).min()
     }
 
-    /// Whether the running writes of this session belong to a guest that has left, or has lost the disk.
+    /// Returns whether the writes in flight from session `id` belong to a guest that has left or has lost the disk.
     pub fn is_orphaned(&self, id: SessionId) -> bool {
         self.sessions.get(&id).is_none_or(|session| session.writes == 0)
     }
 
-    /// A write of this session has ended, in success or not. Returns whether there may be new effects.
+    /// Records that a write of the session `id` has completed or failed. Returns whether there may be new effects to
+    /// poll.
     pub fn written(&mut self, id: SessionId) -> bool {
         if let Some(session) = self.sessions.get_mut(&id).filter(|session| session.writes > 0) {
             session.writes -= 1;
@@ -228,7 +262,7 @@ impl<T> Gate<T> {
         true
     }
 
-    /// The volume has an attachment.
+    /// Notifies the gate that the volume is now attached.
     pub fn attached(&mut self) {
         if self.link == Link::Attaching {
             self.link = Link::Attached;
@@ -236,19 +270,19 @@ impl<T> Gate<T> {
         }
     }
 
-    /// The attachment was released, taken over, or not granted.
+    /// Notifies the gate that the attachment was released, taken over, or not granted.
     pub fn detached(&mut self) {
         self.lose_link();
         self.advance();
     }
 
-    /// The volume can't be used: all present sessions end with this error.
+    /// Fails all current sessions with `error`, because the volume is unusable.
     pub fn fail(&mut self, error: &VolumeError) {
         self.restage(|_, _| Some(Stage::Refused(error.clone())));
         self.detached();
     }
 
-    /// Does what is due.
+    /// Runs all timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Time) {
         let (mut readers, mut asks_again) = (Vec::new(), false);
         for session in self.sessions.values_mut() {
@@ -272,7 +306,7 @@ impl<T> Gate<T> {
         }
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) wants to be called.
+    /// Returns the time at which [`handle_timeout`](Self::handle_timeout) should next be called, if any.
     pub fn poll_timeout(&self) -> Option<Time> {
         let times = self
             .sessions
@@ -284,12 +318,13 @@ impl<T> Gate<T> {
             .min()
     }
 
-    /// The next thing to do.
+    /// Returns the next effect that the caller must execute, if any.
     pub fn poll_effect(&mut self) -> Option<Effect<T>> {
         self.effects.pop_front()
     }
 
-    /// If the gate can be dropped: the number with which the next one begins.
+    /// Returns `Some` if the gate is idle and can be dropped. The value is the first claim number for the volume's next
+    /// gate.
     pub fn finished(&self) -> Option<ClaimNumber> {
         let is_idle = self.sessions.is_empty() && self.pending.is_none() && self.effects.is_empty();
         (is_idle && self.orphans == 0 && self.link == Link::Free).then_some(self.next_claim)
@@ -299,7 +334,7 @@ impl<T> Gate<T> {
         if arrival.turn > self.turn {
             (self.turn, self.is_vacant) = (arrival.turn, false);
         }
-        // If meta was slow, the description is an old one.
+        // The arrival's turn may come from an old cached description, if the metadata servers were slow.
         arrival.turn = self.turn;
         self.guests.entry(arrival.guest.name).or_insert(Known {
             standing: if arrival.is_marked {
@@ -335,7 +370,7 @@ impl<T> Gate<T> {
         }
     }
 
-    /// `said` is what the guest has said at the end, if anything.
+    /// Removes a session. `said` is the notice with which the guest left, such as a shutdown or handover, if any.
     fn left(&mut self, id: SessionId, said: Option<Want>, rings: Option<RingPosition>) {
         let Some(session) = self.sessions.remove(&id) else {
             return;
@@ -354,7 +389,7 @@ impl<T> Gate<T> {
             if let Some(process) = process.filter(|_| said != Some(Want::Goodbye)) {
                 self.tell(GuestAction::Watch(name, process));
             }
-            // A guest without a name can't come back.
+            // A guest without a name can't reconnect, so its disconnect counts as a shutdown notice.
             if let Some(want) = said.or((name == GuestName::NONE).then_some(Want::Goodbye)) {
                 let session = (want == Want::Handover).then_some(id);
                 return self.say_goodbye(Goodbye {
@@ -371,7 +406,8 @@ impl<T> Gate<T> {
         }
     }
 
-    /// The gate forgets the guest after a handover too. So the guest's next session claims, which ends the handover.
+    /// Queues the notice that a guest has left, and forgets the guest. This applies to a handover too, so that the
+    /// guest's next session must claim the disk, which ends the handover.
     fn say_goodbye(&mut self, goodbye: Goodbye) {
         self.unmark(goodbye.name);
         self.forget(goodbye.name);
@@ -385,7 +421,8 @@ impl<T> Gate<T> {
         self.owner.take_if(|owner| *owner == name);
     }
 
-    /// Whether a mark may stand in for meta's note of this reader.
+    /// Returns whether a local marker file may replace the metadata servers' record that `name` reads alongside the
+    /// owner.
     fn may_mark(&self, name: GuestName) -> bool {
         let is_new = self
             .guests
@@ -433,7 +470,8 @@ impl<T> Gate<T> {
         });
     }
 
-    /// Takes their rights from the sessions that `choose` gives a stage. Refused and closed sessions stay so.
+    /// Revokes the access of each session for which `choose` returns a new stage. Refused and closed sessions are left
+    /// unchanged.
     fn restage(&mut self, choose: impl Fn(SessionId, &Session<T>) -> Option<Stage>) {
         for (id, session) in &mut self.sessions {
             let is_over = matches!(session.stage, Stage::Refused(_) | Stage::Closed);
@@ -448,7 +486,8 @@ impl<T> Gate<T> {
         }
     }
 
-    /// D4: the guest has given up its other TCP connections. What waits in them must never be written.
+    /// Closes a guest's TCP sessions other than `newest` (D4). The guest has abandoned them, so their queued writes
+    /// must never be executed.
     fn close_former(&mut self, name: GuestName, newest: SessionId) {
         self.restage(|id, session| {
             let is_former = id < newest || (id > newest && session.stage != Stage::Fresh);
@@ -457,7 +496,7 @@ impl<T> Gate<T> {
         });
     }
 
-    /// Starts or refuses what can be decided, and asks meta about the rest.
+    /// Starts or fails the waiting operations that can be decided locally, and sends a claim for the rest.
     fn advance(&mut self) {
         self.abandon_claim();
         self.serve();
@@ -535,13 +574,13 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Whether the session needs no claim.
+    /// Returns whether the session may use the disk without sending a claim.
     fn is_entitled(&self, session: &Session<T>) -> bool {
         let is_owner = self.owner == Some(session.arrival.guest.name) && session.arrival.mode != ClaimMode::Remote;
         is_owner || session.stage == Stage::Granted || (self.is_shared && self.link != Link::Free)
     }
 
-    /// Whether the disk may have changed since this reader's first read.
+    /// Returns whether the disk may have been written since the first read of the guest `name`.
     fn is_stale(&self, name: GuestName) -> bool {
         match self.guests[&name].standing {
             Standing::None | Standing::Beside => false,

@@ -1,7 +1,7 @@
-//! Key commands: programs that wrap and unwrap for Cairn, with a KMS or a TPM behind them.
+//! Runs key commands: external programs that wrap and unwrap secrets for Cairn, backed by a KMS or a TPM.
 //!
-//! A command reads one line of JSON, prints one JSON object, and ends. It shares this process's standard error. Errors
-//! never quote its answer, which may have a key in it.
+//! A command reads one line of JSON, prints one JSON object, and exits. It inherits this process's standard error.
+//! Error messages never quote its output, which may contain a key.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 
 use super::limits::{ANSWER_BYTES_MAX, COMMAND_DEADLINE};
 
-/// Has the command wrap `secret` under its key `name`. Returns the ticket for [`unwrap`].
+/// Runs the command `line` to wrap `secret` under its key `name`. Returns the ticket to pass to [`unwrap`].
 pub(super) async fn wrap(line: &[String], name: &str, secret: &Kek) -> Result<String, String> {
     let key = Zeroizing::new(BASE64.encode(&secret.0));
     let name = json!(name).to_string();
@@ -32,7 +32,7 @@ pub(super) async fn wrap(line: &[String], name: &str, secret: &Kek) -> Result<St
     }
 }
 
-/// Has the command return the secret for which it gave this ticket.
+/// Runs the command `line` to recover the secret for which it issued `ticket`.
 pub(super) async fn unwrap(line: &[String], name: &str, ticket: &str) -> Result<Kek, String> {
     let request = format!("{}\n", json!({ "op": "unwrap", "kek": name, "wrapped": ticket }));
     let answer = run(line, &request, COMMAND_DEADLINE).await?;
@@ -50,14 +50,14 @@ fn field(answer: &[u8], name: &str) -> Option<Zeroizing<String>> {
     }
 }
 
-/// Runs the command, and returns what it has printed.
+/// Runs the command `line` with `request` on its standard input, and returns its standard output.
 async fn run(line: &[String], request: &str, deadline: Duration) -> Result<Zeroizing<Vec<u8>>, String> {
     let (program, arguments) = line.split_first().ok_or("its `command` is empty: name a program")?;
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
     let child = command.process_group(0).spawn();
     let mut running = Running(child.map_err(|error| format!("can't run {program}: {error}"))?);
-    // A buffer that grows would leave copies of the secret behind.
+    // Preallocate, because growing the buffer would leave copies of the secret in freed memory.
     let mut answer = Zeroizing::new(Vec::with_capacity(2 * ANSWER_BYTES_MAX));
     match tokio::time::timeout(deadline, running.talk(request, &mut answer)).await {
         Ok(Ok(status)) if status.success() => Ok(answer),
@@ -69,13 +69,13 @@ async fn run(line: &[String], request: &str, deadline: Duration) -> Result<Zeroi
     }
 }
 
-/// A command that leads its own process group. If it is dropped before its end, the whole group is killed.
+/// A key command running in its own process group. Dropping it before it has exited kills the whole group.
 struct Running(Child);
 
 impl Running {
     async fn talk(&mut self, request: &str, answer: &mut Vec<u8>) -> io::Result<ExitStatus> {
         let mut input = self.0.stdin.take().expect("it is a pipe");
-        // If the command has ended without reading, its status says more than this error.
+        // If the command has exited without reading, its exit status is more informative than this error.
         let _ = input.write_all(request.as_bytes()).await;
         drop(input);
         let output = self.0.stdout.take().expect("it is a pipe");
@@ -88,7 +88,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // A child has an id only until it was waited for, so the id can't be another process's.
+        // `id` returns `None` once the child has been reaped, so this can't kill an unrelated process.
         if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
             let _ = kill_process_group(group, Signal::KILL);
         }

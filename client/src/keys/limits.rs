@@ -1,10 +1,10 @@
-//! Every bound of the work with keys.
+//! Timeouts and limits for handling encryption keys.
 
 use std::time::Duration;
 
-/// How long a key command may take.
+/// Timeout for one run of an external key command.
 pub const COMMAND_DEADLINE: Duration = Duration::from_secs(10);
-/// Bytes of a key command's answer at the most.
+/// Maximum size of a key command's output, in bytes.
 pub const ANSWER_BYTES_MAX: usize = 16 << 10;
-/// How often a client tries to store a wrapped key while other clients change it.
+/// Maximum number of attempts to store a wrapped key while other clients change it concurrently.
 pub const STORE_TRIES: u32 = 4;

@@ -1,7 +1,7 @@
-//! Key-encryption keys (KEKs): where a client finds them, and how it wraps the keys of volumes with them.
+//! Key-encryption keys (KEKs): locating them, and using them to wrap and unwrap the keys of volumes.
 //!
-//! Give [`Keks`] to [`Client::start_with_keys`](crate::Client::start_with_keys). `guide/use/encryption.md` is the page
-//! for users; [`cairn_crypt`] has the invariants and formats.
+//! Pass [`Keks`] to [`Client::start_with_keys`](crate::Client::start_with_keys). `guide/use/encryption.md` is the user
+//! guide; [`cairn_crypt`] documents the invariants and formats.
 
 mod command;
 pub mod limits;
@@ -20,35 +20,37 @@ use cairn_trust::{random, secret_file};
 use self::limits::STORE_TRIES;
 use crate::volume::crypt::{Draft, StoredKey};
 
-/// Where one KEK is.
+/// The location of one key-encryption key.
 #[derive(Clone, Debug)]
 pub enum KekSource {
-    /// In memory.
+    /// The key itself, held in memory.
     Given(Kek),
-    /// In a file of 64 hexadecimal digits that other users can't read. The file is read at each use.
+    /// A file of 64 hexadecimal digits that other users can't read. The file is reread at each use.
     File(PathBuf),
-    /// Behind a program, with its arguments. `guide/use/encryption.md` says what the program reads and answers.
+    /// An external program, with its arguments, that wraps and unwraps keys. `guide/use/encryption.md` describes its
+    /// input and output.
     Command(Vec<String>),
 }
 
 type Lookup = dyn Fn(&str) -> Result<Option<KekSource>, String> + Send + Sync;
 
-/// The KEKs of a client, by name. The default has none. Collect them from pairs of a name and a [`KekSource`].
+/// A client's key-encryption keys, by name. The default is empty. Can be collected from an iterator of name and
+/// [`KekSource`] pairs.
 #[derive(Clone)]
 pub struct Keks(Arc<Lookup>);
 
 impl Keks {
-    /// Calls `lookup` with the name each time a KEK is needed, so KEKs can come and go while the client
-    /// runs. `lookup` may block. Its error is shown to people.
+    /// Creates a key set that calls `lookup` with the key's name each time a key is needed, so keys can be added and
+    /// removed while the client runs. `lookup` may block. Its error message is shown to the user.
     pub fn new(lookup: impl Fn(&str) -> Result<Option<KekSource>, String> + Send + Sync + 'static) -> Keks {
         Keks(Arc::new(lookup))
     }
 
-    /// Wraps the key of a volume under the KEK named `kek`, and returns the volume. It touches no data, and guests
-    /// notice nothing. It needs the old and the new KEK.
+    /// Rewraps a volume's key under the key-encryption key named `kek`, and returns the updated volume. No data is
+    /// rewritten, and guests are unaffected. Needs both the old and the new KEK.
     ///
     /// # Errors
-    /// [`Code::KeyUnavailable`] if a KEK is missing or wrong; else what the metadata servers say.
+    /// [`Code::KeyUnavailable`] if a KEK is missing or wrong; otherwise the error from the metadata servers.
     pub async fn rekey(&self, meta: &MetaClient, volume: VolumeId, kek: &str) -> Result<admin::Volume, ClientError> {
         let cluster = meta.identity().cluster();
         let mut tries = 1;
@@ -60,9 +62,9 @@ impl Keks {
                 wrapped: Vec::new(),
             };
             let new = match seen.key.clone().map(StoredKey::from) {
-                // Meta refuses this, and says why.
+                // The volume is not encrypted. The metadata servers refuse the request and explain why.
                 None => keyless,
-                // The draft only shows that the new KEK works.
+                // The volume has no key yet. The draft only verifies that the new KEK works.
                 Some(old) if old.wrapped.is_empty() => keeper.draft(kek).await.map(|_| keyless)?,
                 Some(old) => keeper.wrap(&keeper.open(&old).await?, kek).await?,
             };
@@ -78,10 +80,11 @@ impl Keks {
         }
     }
 
-    /// A KEK to wrap a key with, and the ticket that gets it again. The ticket is empty unless a command made it.
+    /// Returns the key-encryption key `name` for wrapping, and the ticket that retrieves it again. The ticket is empty
+    /// unless the key comes from a command.
     ///
     /// # Errors
-    /// Why the KEK is unavailable, for people.
+    /// A human-readable reason why the KEK is unavailable.
     pub async fn for_wrapping(&self, name: &str) -> Result<(Kek, String), String> {
         match self.find(name).await? {
             Found::Kek(kek) => Ok((kek, String::new())),
@@ -93,10 +96,10 @@ impl Keks {
         }
     }
 
-    /// The KEK that came with this ticket.
+    /// Retrieves the key-encryption key `name`, using the `ticket` that `for_wrapping` returned with it.
     ///
     /// # Errors
-    /// Why the KEK is unavailable, for people.
+    /// A human-readable reason why the KEK is unavailable.
     pub async fn for_unwrapping(&self, name: &str, ticket: &str) -> Result<Kek, String> {
         match (self.find(name).await?, ticket) {
             (Found::Kek(kek), "") => Ok(kek),
@@ -147,7 +150,7 @@ impl fmt::Debug for Keks {
     }
 }
 
-/// A KEK that is ready for use.
+/// A resolved key source: the key-encryption key itself, or the command that provides it.
 enum Found {
     Kek(Kek),
     Command(Vec<String>),
@@ -162,19 +165,19 @@ fn read(path: &Path) -> Result<Kek, String> {
 pub(crate) struct Keeper<'a> {
     keys: &'a Keks,
     owner: Owner,
-    /// The volume's name, for errors.
+    /// The volume's name, for error messages.
     name: &'a str,
 }
 
 impl Keeper<'_> {
-    /// Generates a key, and wraps it.
+    /// Generates a new volume key, and wraps it under the key-encryption key named `kek`.
     pub(crate) async fn draft(&self, kek: &str) -> Result<Draft, ClientError> {
         let key = VolumeKey::new(&random());
         let stored = self.wrap(&key, kek).await?;
         Ok(Draft { key, stored })
     }
 
-    /// Unwraps a key.
+    /// Unwraps the volume key `stored`.
     pub(crate) async fn open(&self, stored: &StoredKey) -> Result<VolumeKey, ClientError> {
         let opened = self.try_open(stored).await;
         opened.map_err(|why| self.unavailable(&stored.kek, &why))
@@ -187,7 +190,7 @@ impl Keeper<'_> {
             kek: name.to_string(),
             wrapped: Wrapping::new(key, self.owner, &kek, ticket, *random()).encode(),
         };
-        // A wrapping that can't be opened would lose the volume.
+        // Verify the round trip, because a key that can't be unwrapped would make the volume unreadable.
         self.open(&stored).await?;
         Ok(stored)
     }
@@ -204,7 +207,7 @@ impl Keeper<'_> {
         let code = Code::KeyUnavailable;
         ClientError {
             code,
-            // A guest's protocol may have no other place for the code.
+            // Include the code in the text, because a guest's protocol may have no other field for it.
             message: format!(
                 "volume `{}` needs the key `{kek}`: {why} ({})",
                 self.name,

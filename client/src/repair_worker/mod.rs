@@ -1,15 +1,15 @@
-//! The repair worker: a storage node repairs volumes that no guest holds.
+//! The repair worker, with which a storage node repairs volumes that no guest holds.
 //!
-//! In the answers to a node's heartbeats meta says which volumes the node shall repair. The node attaches each of them
-//! with the same coordinator that guests use, and submits no operation. That is enough: attaching makes the members of
-//! each group equal, and the coordinator fills joining members by itself. When all groups have been whole for a while
-//! the node releases the volume.
+//! The metadata servers assign volumes to a node in their responses to its heartbeats. The node attaches each volume
+//! with the same coordinator that guests use, and submits no operations. That is enough: attaching makes the members of
+//! each group equal, and the coordinator fills joining members by itself. When all groups have been healthy for a
+//! while, the node releases the volume.
 //!
-//! Meta grants such an attachment only where it can't hurt a guest. A guest that attaches the volume takes it over at
-//! once.
+//! The metadata servers grant such an attachment only if it can't harm a guest. A guest that attaches the volume takes
+//! it over immediately.
 //!
-//! `plan` decides without I/O which volumes are taken. This file does the I/O. The [core](crate::core) serves a volume
-//! once it is attached.
+//! `plan` decides, without I/O, which volumes to attach. This file does the I/O. The [core](crate::core) repairs a
+//! volume once it is attached.
 
 pub mod limits;
 pub mod plan;
@@ -26,33 +26,33 @@ use self::limits::TICK;
 use self::plan::Plan;
 use crate::driver::{RepairEnded, Running, Settings, describe_id};
 
-/// A volume to repair.
+/// An assignment from the metadata servers to repair one volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Task {
-    /// Which.
+    /// The volume to repair.
     pub volume: VolumeId,
-    /// The last generation granted when the task was given.
+    /// The volume's latest granted generation when the task was assigned.
     pub generation_seen: Generation,
 }
 
-/// All volumes that this node shall repair.
+/// The repair tasks currently assigned to this node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Tasks {
-    /// The node, as meta calls it.
+    /// This node's id, as assigned by the metadata servers.
     pub node_id: u64,
-    /// The volumes; at most 4.
+    /// The volumes to repair; at most 4.
     pub tasks: Vec<Task>,
 }
 
-/// The client that attaches the volumes. It is started with the first task.
+/// The client that attaches volumes for repair. Started with the first task.
 struct Client {
     running: std::sync::Arc<Running>,
     node_id: u64,
 }
 
-/// Repairs what meta wants, until `shutdown` ends; then releases what is held. `meta` is the node's client,
-/// `name` the node's name, for people who ask who holds a volume. It never fails: what can't be done now is
-/// tried later.
+/// Repairs the volumes assigned through `tasks` until `shutdown` completes, and then releases those that it holds.
+/// `meta` is the node's metadata client. `name` is the node's name, shown to operators as the volumes' holder. Never
+/// fails: failed repairs are retried later.
 pub async fn run(meta: MetaClient, name: String, tasks: watch::Receiver<Tasks>, shutdown: impl Future<Output = ()>) {
     let mut repair_worker = RepairWorker {
         meta,
@@ -70,7 +70,7 @@ pub async fn run(meta: MetaClient, name: String, tasks: watch::Receiver<Tasks>, 
     }
     if let Some(client) = repair_worker.client.take() {
         client.running.stop();
-        // Each task ends when its volume is released, or when the client's thread has given up releasing it.
+        // Each task ends when its volume is released, or when the client's thread has abandoned the release.
         while repair_worker.work.join_next().await.is_some() {}
     }
 }
@@ -122,7 +122,7 @@ impl RepairWorker {
         self.work.spawn(async move {
             let described = tokio::select! {
                 described = describe_id(&meta, volume) => described,
-                // The process ends, so the volume can't be attached any more.
+                // The client is shutting down, so the volume can no longer be attached.
                 _ = running.ended() => return (volume, RepairEnded { granted: None }),
             };
             let ended = match described {
@@ -136,7 +136,7 @@ impl RepairWorker {
         });
     }
 
-    /// The client, started if necessary. Meta may have given the node a new id since the last task.
+    /// Returns the running client, starting a new one if there is none or if the node has been assigned a new id.
     async fn client(&mut self) -> Option<std::sync::Arc<Running>> {
         let node_id = self.tasks.borrow().node_id;
         if let Some(client) = self

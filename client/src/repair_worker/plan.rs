@@ -1,4 +1,4 @@
-//! Which volumes a repair worker takes, and when: without I/O.
+//! Schedules a repair worker's tasks: decides which volumes to attach, and when. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -8,27 +8,28 @@ use cairn_proto::time::Time;
 use super::Task;
 use super::limits::{HELD_MAX, RETRY_PAUSE, TASKS_MAX};
 
-/// How far a task is.
+/// The state of a repair task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
-    /// It may begin at this time.
+    /// The task may start at this time.
     Due(Time),
-    /// The volume is being attached, or repaired.
+    /// The volume is being attached or repaired.
     Working,
-    /// It has ended. The volume was attached under this generation. If meta names the volume again and has seen no
-    /// later generation, it is still the same task.
+    /// The task has finished, under an attachment with this generation. A repeated assignment with an older
+    /// `generation_seen` still refers to this task.
     Done(Generation),
 }
 
-/// The tasks that meta has given, and how far they are. The client's core decides when a volume is released.
+/// The repair tasks assigned by the metadata servers, and the state of each. The client core decides when a volume is
+/// released.
 #[derive(Debug, Default)]
 pub struct Plan {
     tasks: BTreeMap<VolumeId, (Generation, Step)>,
 }
 
 impl Plan {
-    /// Takes the tasks as meta has them now. A task that is missing there goes on if it has begun: a new leader of meta
-    /// learns of it from its reports, and says then whether it is wanted.
+    /// Updates the plan from the current list of assigned `tasks`. A running task continues even if it is missing from
+    /// the list: a new metadata leader learns of it from its reports, and then decides whether it is still wanted.
     pub fn told(&mut self, now: Time, tasks: &[Task]) {
         let tasks = &tasks[..tasks.len().min(TASKS_MAX)];
         self.tasks
@@ -45,7 +46,8 @@ impl Plan {
         }
     }
 
-    /// Begins the next task, and returns its volume.
+    /// Starts the next task that is due, and returns its volume. `None` if none is due, or `HELD_MAX` tasks are
+    /// running.
     pub fn begin(&mut self, now: Time) -> Option<VolumeId> {
         let working = self.tasks.values().filter(|(_, step)| *step == Step::Working);
         if working.count() >= HELD_MAX {
@@ -57,10 +59,12 @@ impl Plan {
         Some(*volume)
     }
 
-    /// A task has ended. `granted` is the generation under which the volume was attached, if it was.
+    /// Records that the task for `volume` has ended. `granted` is the generation under which the volume was attached,
+    /// if it was.
     ///
-    /// If meta has named the volume again with a later generation, that is another task, and it begins now. A guest has
-    /// taken the volume and released it before the old task had ended here. Meta will not name the volume again.
+    /// If the volume has meanwhile been assigned again with a later generation, that is a new task, which is due
+    /// immediately. This happens when a guest takes and releases the volume before the old task has ended here. The
+    /// metadata servers will not assign the volume again.
     pub fn ended(&mut self, now: Time, volume: VolumeId, granted: Option<Generation>) {
         if let Some((seen, step)) = self.tasks.get_mut(&volume) {
             *step = match granted {
@@ -71,7 +75,7 @@ impl Plan {
         }
     }
 
-    /// When something is to be begun next.
+    /// Returns the earliest start time of a waiting task, if any.
     pub fn wake(&self) -> Option<Time> {
         let due = self.tasks.values().filter_map(|(_, step)| match step {
             Step::Due(at) => Some(*at),

@@ -1,10 +1,10 @@
-//! Finds a guest that reads sequentially, and keeps what was read ahead (rule 67).
+//! Detects sequential reads, and buffers the data that was read ahead (rule 67).
 //!
-//! A *scan* is a run of reads of which each begins where the last one ended. A *window* is what one request reads
-//! ahead. The longer a scan lasts, the more windows lie ahead of it.
+//! A *scan* is a run of reads in which each begins where the previous one ended. A *window* is the data that one
+//! request reads ahead. The longer a scan lasts, the more windows lie ahead of it.
 //!
-//! Invariant: a window holds what a read would return now. So it exists only while this client is the only writer,
-//! and it goes when a write to its blocks begins.
+//! Invariant: a window holds exactly what a read would return now. So windows exist only while this client is the only
+//! writer, and a window is dropped when a write to its blocks begins.
 
 use std::collections::VecDeque;
 
@@ -16,40 +16,41 @@ use super::api::AheadBytes;
 use super::limits::{AHEAD_PAUSE_FACTOR, AheadLimits, WINDOWS_READING_MAX};
 use super::piece::Span;
 
-/// The scan of one volume.
+/// The read-ahead state of one volume, which tracks a single sequential scan.
 pub(super) struct ReadAhead {
     limits: AheadLimits,
     is_allowed: bool,
-    /// Where the scan's next read begins.
+    /// Offset at which the scan's next read is expected.
     next: Option<u64>,
-    /// Bytes of the scan, without its first read.
+    /// Number of bytes read sequentially, excluding the scan's first read.
     scanned: u64,
-    /// Where the next window begins at the earliest.
+    /// Lowest offset at which the next read-ahead window may begin.
     planned: u64,
-    /// No window begins until `scanned` has reached this.
+    /// Read-ahead is paused until `scanned` reaches this value.
     paused_until: u64,
-    /// Whether the scan has gone on since [`age`](Self::age).
+    /// Whether the scan has advanced since the last call of [`age`](Self::age).
     has_moved: bool,
-    /// In order. None is further from the scan than `bytes_max` and a window.
+    /// The read-ahead windows, in offset order. None is further from the scan's position than `bytes_max` plus one
+    /// window.
     windows: VecDeque<Window>,
-    /// Reads that are under way, also those of forgotten windows.
+    /// Number of read-ahead requests in flight, including those of dropped windows.
     reading: usize,
     bytes: AheadBytes,
 }
 
 struct Window {
     span: Span,
-    /// What it holds, or the read that will tell.
+    /// The window's data, or the token of its read while that is in flight.
     content: Result<Vec<Bytes>, OpToken>,
 }
 
-/// What the windows have of a read.
+/// The result of looking up a read in the read-ahead windows.
 pub(super) enum Found {
-    /// Not all of it.
+    /// The windows don't cover the whole read.
     Nothing,
-    /// All of it, when a read under way has ended.
+    /// The windows cover the whole read, but one of them is still being read.
     Soon,
-    /// All of it.
+    /// The complete data of the read.
     Bytes(Vec<Bytes>),
 }
 
@@ -69,12 +70,12 @@ impl ReadAhead {
         }
     }
 
-    /// The client has become the only writer. No read of an earlier attachment is under way.
+    /// Enables read-ahead, once this client is the only writer. No read of an earlier attachment is still in flight.
     pub(super) fn allow(&mut self) {
         (self.is_allowed, self.reading) = (true, 0);
     }
 
-    /// Others may write from now on.
+    /// Disables read-ahead and drops all windows, because other clients may write from now on.
     pub(super) fn forbid(&mut self) {
         self.is_allowed = false;
         self.end_scan();
@@ -84,12 +85,12 @@ impl ReadAhead {
         std::mem::take(&mut self.bytes)
     }
 
-    /// Whether the scan is long enough for read-ahead.
+    /// Returns whether the sequential scan is long enough to trigger read-ahead.
     pub(super) fn is_scanning(&self) -> bool {
         self.scanned >= self.limits.window_bytes
     }
 
-    /// Ends a scan that has not gone on since the last call.
+    /// Ends the scan if it has not advanced since the last call.
     pub(super) fn age(&mut self) {
         if !std::mem::take(&mut self.has_moved) {
             self.end_scan();
@@ -101,7 +102,7 @@ impl ReadAhead {
         self.windows.clear();
     }
 
-    /// The guest reads. Returns whether windows should follow.
+    /// Records a guest read. Returns whether it continues a scan for which windows should be read ahead.
     pub(super) fn note_read(&mut self, offset: u64, length: u64) -> bool {
         if self.next == Some(offset) {
             (self.scanned, self.has_moved) = (self.scanned + length, true);
@@ -116,8 +117,9 @@ impl ReadAhead {
         self.is_allowed && self.is_scanning()
     }
 
-    /// Whether a guest with so many bytes in flight needs windows. With more than `bytes_max` it keeps the devices busy by
-    /// itself. Its queue also runs empty for moments, and windows would then only add requests. So read-ahead pauses.
+    /// Returns whether read-ahead is useful for a guest with `bytes_in_flight`. Above `bytes_max`, the guest keeps the
+    /// devices busy by itself. Read-ahead then pauses for a while, because such a guest's queue also runs empty
+    /// briefly, and windows would only add requests.
     pub(super) fn is_needed(&mut self, bytes_in_flight: u64) -> bool {
         if bytes_in_flight > self.limits.bytes_max {
             self.paused_until = self.scanned + AHEAD_PAUSE_FACTOR * self.limits.bytes_max;
@@ -125,7 +127,7 @@ impl ReadAhead {
         self.scanned >= self.paused_until
     }
 
-    /// The next window that is due in a volume of this size. It never returns a window twice.
+    /// Returns the next window to read ahead in a volume of `size` bytes, if one is due. Never returns a window twice.
     pub(super) fn next_window(&mut self, size: u64) -> Option<Span> {
         let next = self.next.filter(|_| self.reading < WINDOWS_READING_MAX)?;
         let offset = self.planned.max(next) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
@@ -138,7 +140,7 @@ impl ReadAhead {
         Some(Span { offset, length })
     }
 
-    /// The read of a window has begun.
+    /// Records that the read of the window `span` has started.
     pub(super) fn began(&mut self, token: OpToken, span: Span) {
         self.reading += 1;
         self.windows.push_back(Window {
@@ -147,7 +149,7 @@ impl ReadAhead {
         });
     }
 
-    /// The read of a window has ended, with these bytes or without any.
+    /// Records that a window's read has ended. `content` is `None` if the read was skipped or failed.
     pub(super) fn ended(&mut self, token: OpToken, content: Option<Vec<Bytes>>) {
         self.reading -= 1;
         self.bytes.read += content.iter().flatten().map(|bytes| bytes.len() as u64).sum::<u64>();
@@ -159,14 +161,14 @@ impl ReadAhead {
         }
     }
 
-    /// These bytes are about to be written.
+    /// Drops the windows that overlap `span`, which is about to be written.
     pub(super) fn forget(&mut self, span: Span) {
         if !self.windows.is_empty() {
             self.windows.retain(|window| !window.span.overlaps(span));
         }
     }
 
-    /// The bytes of a read. Windows that it has read to their end go.
+    /// Looks up the data of the read `span`. On a hit, drops the windows that the read has consumed to their end.
     pub(super) fn take(&mut self, span: Span) -> Found {
         if self.windows.is_empty() {
             return Found::Nothing;

@@ -1,69 +1,70 @@
-//! What a volume can be asked, and what it answers: the seam between exports and the data path.
+//! The I/O operations on a volume, with their replies and errors: the interface between exports and the data path.
 
 use bytes::Bytes;
 use cairn_proto::ids::Version;
 
-/// Pairs an answer with its request. Chosen by the caller, unique among its requests in flight.
+/// Matches a reply to its operation. Chosen by the caller, and unique among its operations in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct OpId(pub u64);
 
-/// One operation on a volume. Offsets and lengths are in bytes, within the volume; anything else is
-/// answered with [`VolumeError::Invalid`]. Reads and writes are at most [`OP_BYTES_MAX`]; the others at most the
-/// volume.
+/// One I/O operation on a volume. Offsets and lengths are in bytes, and must lie within the volume. Reads and writes
+/// are at most [`OP_BYTES_MAX`] long; other operations may span the whole volume. Violations fail with
+/// [`VolumeError::Invalid`].
 #[derive(Clone, Debug)]
 pub enum VolumeOp {
-    /// Read.
+    /// Reads a range of bytes.
     Read {
-        /// From where.
+        /// Byte offset in the volume at which to start reading.
         offset: u64,
-        /// How much.
+        /// Number of bytes to read.
         length: u32,
     },
-    /// Write. Durable when answered, so a flush has nothing left to do.
+    /// Writes a range of bytes. The write is durable when it is acknowledged, so no flush is needed.
     Write {
-        /// To where.
+        /// Byte offset in the volume at which to start writing.
         offset: u64,
-        /// What. Block-aligned memory at a block-aligned offset goes to the wire without a copy.
+        /// The data to write. Block-aligned memory at a block-aligned offset is sent without copying.
         data: Bytes,
     },
-    /// Everything answered before is durable when this is answered.
+    /// Flushes the volume: when it is acknowledged, all previously acknowledged writes are durable.
     Flush,
-    /// Give the space back; whole blocks within read as zeroes afterwards, partial blocks at the ends are zeroed too.
+    /// Frees the space of a range. The whole range reads as zeroes afterwards, including partial blocks at its ends.
     Discard {
-        /// From where.
+        /// Byte offset of the range to discard.
         offset: u64,
-        /// How much.
+        /// Number of bytes to discard.
         length: u64,
     },
-    /// Make it read as zeroes.
+    /// Sets a range to zeroes.
     WriteZeroes {
-        /// From where.
+        /// Byte offset of the range to zero.
         offset: u64,
-        /// How much.
+        /// Number of bytes to zero.
         length: u64,
-        /// Whether space may be given back (else blocks that had data stay recorded as zero).
+        /// Whether the range may be discarded. Otherwise blocks that had data stay recorded as zero blocks.
         may_discard: bool,
     },
-    /// Tell data from holes.
+    /// Queries which parts of a range hold data and which are holes.
     BlockStatus {
-        /// From where.
+        /// Byte offset of the range to query.
         offset: u64,
-        /// How much.
+        /// Number of bytes to query.
         length: u64,
     },
-    /// Tell what was written, zeroed or discarded since a snapshot. Answered like a block status: `data` means changed.
+    /// Queries which parts of a range were written, zeroed or discarded since a snapshot. The reply is a `BlockStatus`
+    /// in which `data` means changed.
     Changes {
-        /// From where.
+        /// Byte offset of the range to query.
         offset: u64,
-        /// How much.
+        /// Number of bytes to query.
         length: u64,
-        /// The cut of the snapshot. The disk must descend from it.
+        /// The version at which the base snapshot was taken (its cut). The disk must descend from that snapshot.
         above: Version,
     },
 }
 
 impl VolumeOp {
-    /// Whether it changes the volume.
+    /// Returns whether the operation modifies the volume.
     pub fn writes(&self) -> bool {
         matches!(
             self,
@@ -72,52 +73,52 @@ impl VolumeOp {
     }
 }
 
-/// Bytes of one read or write at the most.
+/// Maximum size of one read or write, in bytes.
 pub const OP_BYTES_MAX: u32 = 32 << 20;
 
-/// What an operation gave.
+/// The result of a successful volume operation.
 #[derive(Clone, Debug)]
 pub enum VolumeReply {
-    /// Done: write, flush, discard, write-zeroes.
+    /// A write, flush, discard or write-zeroes operation has completed.
     Done,
-    /// What was read, as pieces that follow each other.
+    /// The data that was read, as consecutive buffers.
     Read(Vec<Bytes>),
-    /// Runs of data and holes that follow each other from the offset on; at least one, at most
-    /// [`STATUS_EXTENTS_MAX`], and then possibly less than was asked.
+    /// Consecutive extents of data and holes, starting at the requested offset. There is at least one. There are at
+    /// most [`STATUS_EXTENTS_MAX`], so they may cover less than the requested length.
     BlockStatus(Vec<StatusExtent>),
 }
 
-/// A run of bytes that are all data or all hole.
+/// A contiguous range that is either all data or all hole.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StatusExtent {
-    /// How long.
+    /// Length of the extent, in bytes.
     pub length: u64,
-    /// Whether there is data. A hole reads as zeroes.
+    /// Whether the extent holds data. A hole reads as zeroes.
     pub data: bool,
 }
 
-/// Runs in one block-status answer at the most.
+/// Maximum number of extents in one block status reply.
 pub const STATUS_EXTENTS_MAX: usize = 1024;
 
-/// Why an operation was not done. Nothing else ever ends one: while a quorum is out of reach it waits.
+/// The reason why a volume operation failed. There is no timeout: an operation waits as long as no quorum is reachable.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum VolumeError {
-    /// It is outside the volume, or too long.
+    /// The request is invalid, for example outside the volume or too long.
     #[error("invalid request: {0}")]
     Invalid(&'static str),
-    /// The devices of its group are full.
+    /// The devices that store this part of the volume are full.
     #[error("the devices that hold this part of the volume are full: add devices")]
     NoSpace,
-    /// A newer attachment has taken the volume over; every operation from now on ends like this.
+    /// A newer attachment has taken the volume over. All further operations fail with this error.
     #[error("another client has taken the volume over: `cairn events` tells which")]
     Fenced,
-    /// The disk belongs to another guest, for this reason (`lost-disk`).
+    /// The disk belongs to another guest, for the given reason (`lost-disk`).
     #[error("this guest may not use the disk: {0}; stop it, or start it anew")]
     Lost(String),
-    /// The volume was deleted, or the client was refused it.
+    /// The volume was deleted, or the client was refused access to it.
     #[error("the volume can't be used: {0}")]
     Gone(String),
-    /// No copy can read the newest version of a block (rule 37).
+    /// No replica can read the newest version of a block (rule 37).
     #[error("every replica of the block is damaged")]
     Damaged,
     /// The client is shutting down.
@@ -125,11 +126,11 @@ pub enum VolumeError {
     Shutdown,
 }
 
-/// Counts of bytes.
+/// Byte counters that show how effective read-ahead is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AheadBytes {
-    /// Those that were read ahead.
+    /// Number of bytes that were read ahead.
     pub read: u64,
-    /// Those that guests got out of them.
+    /// Number of read-ahead bytes that were returned to guests.
     pub used: u64,
 }

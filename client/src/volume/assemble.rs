@@ -1,4 +1,4 @@
-//! Between whole blocks, as devices have them, and the bytes that an operation is about.
+//! Converts between whole blocks, as devices store them, and the byte ranges of operations.
 
 use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
@@ -10,10 +10,11 @@ use super::Piece;
 use super::api::{STATUS_EXTENTS_MAX, StatusExtent};
 use super::piece::Span;
 
-/// The memory that all holes share.
+/// A shared buffer of zeroes, from which all holes are read.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
-/// The blocks of a piece: what partial blocks held, with the operation's bytes (or zeroes) over it.
+/// Builds the whole blocks to write for `piece`: the previous content of its partial blocks, overlaid with `own`, or
+/// with zeroes if that is `None`.
 pub(super) fn merge(piece: &Piece, own: Option<&Bytes>) -> Bytes {
     let (span, range) = (piece.span, piece.span.blocks());
     let mut merged = BlockBuf::zeroed(range.count() as usize);
@@ -31,9 +32,9 @@ pub(super) fn merge(piece: &Piece, own: Option<&Bytes>) -> Bytes {
     merged.freeze()
 }
 
-/// What was read of a piece, without the bytes around it: data as it came, holes from a shared page of zeroes.
+/// Extracts the bytes of `span` from a read of whole blocks, without copying. Holes refer to a shared buffer of zeroes.
 pub(super) fn trimmed(span: Span, read: ReadOutcome) -> Vec<Bytes> {
-    // Whole blocks that all have data are right as they came.
+    // Fast path: an aligned read without holes needs no trimming.
     let data_bytes: usize = read.bytes.iter().map(Bytes::len).sum();
     if span.head() == 0 && span.tail() == 0 && data_bytes as u64 == span.length {
         return read.bytes;
@@ -63,7 +64,7 @@ pub(super) fn trimmed(span: Span, read: ReadOutcome) -> Vec<Bytes> {
     pieces
 }
 
-/// Bytes that lie in pieces, taken from the front.
+/// A cursor that consumes bytes from the front of a list of buffers.
 struct Pieces<'a> {
     pieces: &'a [Bytes],
     index: usize,
@@ -87,7 +88,8 @@ impl Pieces<'_> {
     }
 }
 
-/// Drops bytes at both ends; both are less than a block, and no piece is smaller than one.
+/// Drops `head` bytes from the start of `pieces` and `tail` bytes from the end. Both must be less than a block, and
+/// every buffer at least one block.
 fn cut(pieces: &mut [Bytes], head: usize, tail: usize) {
     if let Some(first) = pieces.first_mut() {
         *first = first.slice(head..);
@@ -97,7 +99,7 @@ fn cut(pieces: &mut [Bytes], head: usize, tail: usize) {
     }
 }
 
-/// Runs of blocks as extents of bytes, within what was asked and as many as fit an answer.
+/// Converts per-chunk runs of blocks into byte extents, clipped to `start..end` and to `STATUS_EXTENTS_MAX` extents.
 pub(super) fn extents(start: u64, end: u64, chunks: &[Vec<(u32, bool)>]) -> Vec<StatusExtent> {
     let mut at = start / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
     let mut extents: Vec<StatusExtent> = Vec::new();

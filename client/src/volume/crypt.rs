@@ -1,4 +1,4 @@
-//! Encryption in the data path. `crypt/DESIGN.md` has its invariants.
+//! Encrypts and decrypts blocks in a volume's data path. `crypt/DESIGN.md` lists the invariants.
 
 use std::sync::Arc;
 
@@ -10,45 +10,46 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::replication::{OpError, ReadOutcome};
 use cairn_proto::units::BlockRange;
 
-/// Whether a volume is encrypted, and what this client knows of its key.
+/// Whether a volume is encrypted, and the state of its key in this client.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Encryption {
     /// The volume is not encrypted.
     #[default]
     None,
-    /// Only what meta stores is known. A repair worker needs no more.
+    /// The volume is encrypted, and only its wrapped key is known. That is sufficient for a repair worker.
     Locked(Arc<StoredKey>),
-    /// The volume had no key when it was opened.
+    /// The volume is encrypted but had no key when it was opened. Holds the key that this client will propose.
     Drafted(Arc<Draft>),
-    /// The key that meta has committed.
+    /// The volume is encrypted, and its committed key has been unwrapped.
     Unlocked(VolumeKey),
 }
 
-/// A volume's key as meta stores it.
+/// A volume's wrapped key, as the metadata servers store it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoredKey {
-    /// The name of the KEK.
+    /// Name of the key-encryption key under which the volume's key is wrapped.
     pub kek: String,
-    /// The bytes of a [`cairn_crypt::Wrapping`]. Empty while the volume has no key.
+    /// An encoded [`cairn_crypt::Wrapping`]. Empty while the volume has no key.
     pub wrapped: Vec<u8>,
 }
 
-/// The key that this client proposes if it becomes the first holder. Until then it encrypts nothing.
+/// A new key that this client proposes if it is the first to attach an encrypted volume. Not used for encryption until
+/// it is committed.
 #[derive(PartialEq, Eq, Debug)]
 pub struct Draft {
-    /// The key.
+    /// The proposed volume key, in plaintext.
     pub key: VolumeKey,
-    /// What meta is to store.
+    /// The wrapped form of the key, for the metadata servers to store.
     pub stored: StoredKey,
 }
 
 impl Encryption {
-    /// Whether the volume is encrypted and its key is not known.
+    /// Returns whether the volume is encrypted and its key is not available yet.
     pub(crate) fn lacks_key(&self) -> bool {
         matches!(self, Encryption::Locked(_) | Encryption::Drafted(_))
     }
 
-    /// The blocks of a range as devices store them.
+    /// Encrypts the blocks of `range` for storage. Returns `plain` unchanged for an unencrypted volume.
     pub(super) fn encrypt(&self, range: BlockRange, plain: Bytes) -> Bytes {
         let key = match self {
             Encryption::None => return plain,
@@ -63,7 +64,7 @@ impl Encryption {
         encrypted.freeze()
     }
 
-    /// Turns what was read of a range into what the guest wrote.
+    /// Decrypts in place the blocks that were read from `range`.
     pub(crate) fn decrypt(&self, range: BlockRange, read: &mut ReadOutcome) -> Result<(), OpError> {
         let states = read.blocks.iter().zip(0..);
         let with_data = states.filter(|(state, _)| matches!(state.content, Content::Data(_)));

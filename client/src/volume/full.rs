@@ -1,9 +1,9 @@
-//! Writes that wait for space instead of failing (`on_full = wait`).
+//! Parks writes that full devices have refused, and retries them instead of failing (`on_full = wait`). Invariants:
 //!
 //! 1. A refused piece has left no trace (rule 40), so it can be written later as a new one.
-//! 2. No piece is written twice. *Why:* 1. Half of a write succeeds, and a guest reads it. 2. It discards these blocks.
-//!    3. The whole write is repeated, and the blocks come back.
-//! 3. A parked operation holds no permit and no blocks, so reads, overwrites and discards pass it.
+//! 2. No piece is written twice. Otherwise: (1) Half of a write succeeds, and a guest reads it. (2) The guest discards
+//!    these blocks. (3) The whole write is repeated, and the blocks come back.
+//! 3. A parked operation holds no permit and no blocks, so reads, overwrites and discards can overtake it.
 
 use std::collections::VecDeque;
 
@@ -13,33 +13,36 @@ use super::api::{OpId, VolumeError};
 use super::limits::{SPACE_RETRY_BYTES, SPACE_WAIT_MAX};
 use super::{Op, OpKey, VolumeLayer};
 
-/// The operations that wait for space. The frontends bound them, as all operations without a reply.
+/// The writes that wait for free space. The frontends bound their number, as for all pending operations.
 #[derive(Default)]
 pub(super) struct Parked {
     pub(super) is_allowed: bool,
-    /// The one that was tried longest ago is first.
+    /// The parked operations, least recently tried first.
     pub(super) ops: VecDeque<Op>,
-    /// One of them has succeeded since the last retry.
+    /// Whether a parked operation has succeeded since the last retry.
     pub(super) has_found_space: bool,
 }
 
 impl VolumeLayer {
-    /// Whether writes wait when devices are full. Those that wait already follow at the next retry.
+    /// Sets whether writes wait, rather than fail, when devices are full. Writes that are already parked follow the new
+    /// setting at their next retry.
     pub fn wait_when_full(&mut self, waits: bool) {
         self.parked.is_allowed = waits;
     }
 
-    /// Whether [`retry_parked`](Self::retry_parked) must be called now and then.
+    /// Returns whether any write waits for free space. If so, [`retry_parked`](Self::retry_parked) must be called
+    /// periodically.
     pub fn has_parked(&self) -> bool {
         !self.parked.ops.is_empty()
     }
 
-    /// Whether an open operation was refused for lack of space.
+    /// Returns whether any pending operation has been refused for lack of space.
     pub fn lacks_space(&self) -> bool {
         self.has_parked() || self.ops.iter().any(|(_, op)| op.space_deadline.is_some())
     }
 
-    /// Tries some parked operations again. Fails those that have waited too long, or that nobody waits for.
+    /// Retries some of the writes that wait for free space. Fails those that have waited too long, or for which
+    /// `is_abandoned` returns true.
     pub fn retry_parked(&mut self, now: Time, is_abandoned: impl Fn(OpId) -> bool) {
         let (tries_all, mut bytes) = (std::mem::take(&mut self.parked.has_found_space), 0);
         for mut op in std::mem::take(&mut self.parked.ops) {

@@ -1,42 +1,43 @@
-//! Bounds of a volume's data path.
+//! Limits and timeouts of a volume's data path.
 
 use std::time::Duration;
 
 use super::api::OP_BYTES_MAX;
 
-/// Bounds of one volume's data path. They can be set tiny for tests.
+/// Concurrency and read-ahead limits of one volume's data path. Tests can set them very low.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VolumeLimits {
-    /// Operations that are worked on at a time; the others wait in order.
+    /// Maximum number of operations in progress. Further operations wait in order.
     pub ops_max: usize,
-    /// Bytes of data of those operations. One operation is always let through.
+    /// Maximum total payload bytes of the operations in progress. A single operation is always admitted.
     pub op_bytes_max: u64,
-    /// Pieces of operations that are worked on at a time.
+    /// Maximum number of pieces (per-chunk parts of operations) in progress.
     pub pieces_max: usize,
-    /// Pieces of one operation that are worked on at a time.
+    /// Maximum number of pieces (per-chunk parts) of a single operation in progress.
     pub pieces_of_op_max: usize,
-    /// Operations that may wait before a well-behaved export stops to submit; see `has_room`.
+    /// Number of queued operations at which `has_room` becomes false, so that the export stops submitting.
     pub waiting_max: usize,
-    /// Bounds of read-ahead.
+    /// Settings for read-ahead.
     pub ahead: AheadLimits,
 }
 
-/// Bounds of read-ahead.
+/// Settings for reading ahead of a guest that reads sequentially.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AheadLimits {
-    /// Bytes that are read ahead in one request: a power of two, from a block to 1 MiB. Read-ahead starts after the
-    /// guest has read this many bytes in order.
+    /// Size of one read-ahead request in bytes: a power of two, from one block to 1 MiB. Read-ahead starts after the
+    /// guest has read this many bytes sequentially.
     pub window_bytes: u64,
-    /// How far the layer reads ahead, in bytes.
+    /// Maximum read-ahead distance, in bytes.
     pub bytes_max: u64,
-    /// A read elsewhere ends a scan if it has so many bytes. Smaller ones may be another program's.
+    /// Minimum size of a non-sequential read that ends a sequential scan. Smaller reads are ignored, because they may
+    /// come from another program.
     pub ending_bytes: u64,
-    /// A scan that stands still ends after one to two times this duration.
+    /// Idle timeout of a sequential scan. The scan ends after one to two times this duration without progress.
     pub timeout: Duration,
 }
 
 impl VolumeLimits {
-    /// What production uses.
+    /// The limits used in production.
     pub const DEFAULT: VolumeLimits = VolumeLimits {
         ops_max: 512,
         op_bytes_max: 64 << 20,
@@ -58,29 +59,31 @@ impl Default for VolumeLimits {
     }
 }
 
-/// How long a write waits for space, if its volume says so.
+/// Maximum time for which a write waits for free space, on a volume with `on_full = wait`.
 pub const SPACE_WAIT_MAX: Duration = Duration::from_secs(600);
-/// How often such writes are tried again.
+/// Interval at which writes that wait for free space are retried.
 pub const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Bytes that are tried each time until one write succeeds. One write may pass it.
+/// Number of bytes of waiting writes retried per interval, until one succeeds. The last write may exceed this limit.
 pub const SPACE_RETRY_BYTES: u64 = 1 << 20;
 
-/// For a limit, each started so many bytes count as one operation.
+/// Size of one operation for the IOPS limit. A larger request counts once for each started multiple of this size.
 pub const BYTES_PER_IO: u64 = 256 << 10;
-/// A bucket holds at least what its rate brings in this time. So a late timer costs the guest nothing.
+/// Minimum capacity of a token bucket, as a duration at its rate. Ensures that a late timer costs the guest no
+/// throughput.
 pub const BUCKET_TIME: Duration = Duration::from_millis(100);
-/// Throttled volumes wake at multiples of this, so that one timeout serves many of them.
+/// Granularity of the wake-up times of rate-limited volumes, so that one timeout serves many of them.
 pub const THROTTLE_TICK: Duration = Duration::from_millis(1);
 
-/// Reads ahead of one volume that are under way at a time.
+/// Maximum number of read-ahead requests in flight per volume.
 pub const WINDOWS_READING_MAX: usize = 8;
-/// After a guest had a deep queue, read-ahead pauses for so many times [`AheadLimits::bytes_max`] of its scan.
+/// Length of the read-ahead pause after a guest had a deep queue, in multiples of [`AheadLimits::bytes_max`] read
+/// sequentially.
 pub const AHEAD_PAUSE_FACTOR: u64 = 8;
 
-/// Chunks that one block-status answer covers at the most.
+/// Maximum number of chunks that one block status reply covers.
 pub const STATUS_CHUNKS_MAX: u64 = 64;
 
 const _: () = assert!(VolumeLimits::DEFAULT.op_bytes_max >= OP_BYTES_MAX as u64);
-// A partial piece has two reads under way at a time, and nothing else has more than one operation.
+// A piece with partial blocks has up to two reads in flight; any other piece has one operation.
 const _: () =
     assert!(2 * VolumeLimits::DEFAULT.pieces_max <= cairn_proto::replication::ReplicationLimits::DEFAULT.queued_max);

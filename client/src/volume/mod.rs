@@ -1,11 +1,12 @@
-//! The data path of a volume above replication.
+//! The volume layer: the part of a volume's data path between the frontends and replication.
 //!
-//! Each operation of an export is split into pieces. A piece lies in one chunk and fits one message. Pieces that
-//! overlap run one after the other. A piece that writes a part of a block reads the block first, and writes all of it
-//! (rule 15). A piece of zeroes first asks whether its blocks are blank, and then writes nothing (rule 54).
+//! Each operation is split into pieces. A piece lies in one chunk and fits in one message. Overlapping pieces run one
+//! after the other. A piece that writes part of a block first reads the block, and then writes all of it (rule 15). A
+//! piece of zeroes first checks whether its blocks are already blank, and if so writes nothing (rule 54).
 //!
-//! Reading order: [`api`] (the seam to exports), `piece` (splitting), `order` (overlaps), this file, `assemble`
-//! (bytes out of blocks), `ahead` (scans), `full` (waits for space), `throttle` (limits), [`crypt`].
+//! Reading order: [`api`] (the interface to exports), `piece` (splitting), `order` (overlaps), this file, `assemble`
+//! (conversion between blocks and bytes), `ahead` (read-ahead), `full` (waiting for free space), `throttle` (rate
+//! limits), [`crypt`] (encryption).
 
 mod ahead;
 pub mod api;
@@ -40,44 +41,70 @@ use self::limits::{STATUS_CHUNKS_MAX, VolumeLimits};
 use self::order::Order;
 use self::piece::{Span, Work};
 
-/// What the layer wants done.
+/// An output of the volume layer, to be routed by its owner.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Give this to the coordinator.
+    /// Submit this block operation to the replication coordinator.
     Start(OpToken, Operation),
-    /// Give this to the export.
+    /// Return this result to the export that submitted the operation.
     Reply(OpId, Result<VolumeReply, VolumeError>),
 }
 
-/// The data path of one volume above replication.
+/// The state machine that turns a guest's byte-addressed operations on one volume into block operations for the
+/// replication coordinator, and assembles their results. Performs no I/O.
+///
+/// The layer owns:
+///
+/// - Admission control. An operation waits in a FIFO queue until it gets a *permit*, within the limits on concurrent
+///   operations and bytes and within the volume's rate limits.
+/// - The *pieces* of admitted operations. A piece lies in one chunk and fits in one message. Overlapping pieces run in
+///   order, unless both only read.
+/// - The volume's encryption key, the read-ahead buffers, and the writes that wait for free space.
+///
+/// Inputs are `submit` (a guest operation), `done` (a result from the coordinator), and changes of the volume such as
+/// `attached`, `grow`, `unlock`, `limit`, `repeat` and `close`. Outputs are `Output::Start`, for the coordinator, and
+/// exactly one `Output::Reply` per operation.
+///
+/// The owner calls `set_time`, then an input method, and then `poll` until it returns `None`. The layer has no timers
+/// of its own. The owner calls `resume` at `throttled_until`, and periodically calls `retry_parked` while `has_parked`
+/// is true and `age_scan` while `is_scanning` is true.
+///
+/// An unaligned write proceeds as follows:
+///
+/// 1. `submit` validates and queues it. Once it has a permit, it is split into pieces.
+/// 2. Each piece waits until earlier overlapping pieces have finished.
+/// 3. A piece that covers a block only partly emits a read of that block, and merges its data into the result.
+/// 4. The piece is encrypted if needed, checksummed, and emitted as a write of whole blocks.
+/// 5. `done` completes the piece and starts the pieces that waited for it. After the last piece, the layer frees the
+///    permit and emits `Output::Reply`.
 pub struct VolumeLayer {
     volume: VolumeId,
     size: u64,
     limits: VolumeLimits,
     encryption: Encryption,
-    /// Pieces that wait for the volume's key before they write.
+    /// Pieces whose write waits for the volume's encryption key.
     keyless: Vec<PieceKey>,
-    /// As it was told last.
+    /// The current time, as last supplied by the owner.
     now: Time,
-    /// Operations without a permit, in order, and when they came.
+    /// Operations waiting for a permit, in order, each with its submission time.
     waiting: VecDeque<(OpId, VolumeOp, Time)>,
     ops: Slab<Op>,
     parked: full::Parked,
-    /// `None` without limits.
+    /// The rate limiter; `None` if the volume has no rate limits.
     throttle: Option<Box<throttle::Throttle>>,
-    /// Operations of which some pieces are not made yet, in order.
+    /// Admitted operations that are not yet completely split into pieces, in order.
     unsplit: VecDeque<OpKey>,
     pieces: Slab<Piece>,
-    /// What each of the coordinator's operations is for. Its token is the key.
+    /// The purpose of each operation in flight at the coordinator, keyed by its `OpToken`.
     parts: Slab<Part>,
     order: Order,
     ahead: ReadAhead,
-    /// Pieces whose blocks are being read ahead.
+    /// Read pieces that wait for a read-ahead of their blocks to finish.
     window_waiters: Vec<PieceKey>,
     planted: Planted,
     op_bytes: u64,
     output: VecDeque<Output>,
-    /// Why nothing is served any more.
+    /// The error with which all operations fail after `close`; `None` while the layer is open.
     closed: Option<VolumeError>,
 }
 
@@ -89,65 +116,65 @@ struct OpKey(usize);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct PieceKey(usize);
 
-/// An operation that has its permit.
+/// An operation that has been admitted (has a permit).
 struct Op {
     id: OpId,
     since: Time,
     work: Work,
     start: u64,
     end: u64,
-    /// Where the next piece starts.
+    /// Byte offset in the volume at which the next piece starts.
     at: u64,
     permit_bytes: u64,
-    /// Pieces made so far.
+    /// Number of pieces created so far.
     made: usize,
-    /// Pieces that have not ended.
+    /// Number of pieces that have not finished.
     active: usize,
     error: Option<VolumeError>,
-    /// Pieces that have ended without effect. They are made again if it waits for space.
+    /// Pieces that failed without effect. They are retried if the operation waits for free space.
     undone: Vec<Span>,
-    /// When that wait ends.
+    /// Deadline for waiting for free space.
     space_deadline: Option<Time>,
-    /// Results of reads, by piece.
+    /// The data read, by piece.
     read: SmallVec<[Vec<Bytes>; 1]>,
-    /// Results of block status, by piece.
+    /// The block status results, by piece.
     status: Vec<Vec<(u32, bool)>>,
 }
 
 impl Op {
-    /// Whether it gets no more pieces.
+    /// Returns whether the operation needs no further pieces, because it is fully split or has failed.
     fn is_split(&self) -> bool {
         (self.at >= self.end && self.undone.is_empty()) || self.error.is_some()
     }
 }
 
-/// A piece of an operation.
+/// The part of an operation that lies in one chunk and fits in one message.
 struct Piece {
     op: OpKey,
-    /// Which of the operation's pieces.
+    /// Position of this piece among its operation's pieces.
     index: usize,
     span: Span,
-    /// Reads of partial blocks that have not ended.
+    /// Number of reads of partly written blocks that are still in flight.
     reading: usize,
-    /// What the partial blocks hold; `None` for zeroes.
+    /// The previous content of the partly written blocks; `None` means zeroes.
     before: Vec<(BlockRange, Option<Bytes>)>,
 }
 
-/// What a coordinator's operation is for.
+/// The purpose of an operation submitted to the coordinator.
 #[derive(Clone, Copy, Debug)]
 enum Part {
-    /// The piece itself.
+    /// The piece's own read, write or status query.
     Whole(PieceKey),
-    /// The question whether its blocks are blank.
+    /// The check whether the blocks of a zeroing piece are already blank.
     Blank(PieceKey),
-    /// The read of one of its partial blocks.
+    /// The read of a block that the piece overwrites only partly.
     Before(PieceKey, BlockRange),
-    /// A window that is read ahead.
+    /// The read of a read-ahead window.
     Ahead(Span),
 }
 
 impl VolumeLayer {
-    /// A volume of so many bytes.
+    /// Creates the layer for a volume of `size` bytes.
     pub fn new(
         volume: VolumeId,
         size: u64,
@@ -179,18 +206,18 @@ impl VolumeLayer {
         }
     }
 
-    /// The volume has grown. A smaller size is ignored.
+    /// Raises the volume's size to `size` bytes. A smaller size is ignored.
     pub fn grow(&mut self, size: u64) {
         self.size = self.size.max(size);
     }
 
-    /// The volume was rolled back. A larger size is ignored.
+    /// Lowers the volume's size to `size` bytes after a rollback. A larger size is ignored.
     pub fn shrink(&mut self, size: u64) {
         self.size = self.size.min(size);
     }
 
-    /// Whether the operation of this token was taken before a [`shrink`](Self::shrink), and goes past the end now. It
-    /// then ends as invalid, whatever error its parts get.
+    /// Returns whether the operation of `token` was accepted before a [`shrink`](Self::shrink) and now extends past the
+    /// end of the volume. If so, it fails as invalid, regardless of the errors of its parts.
     pub(crate) fn refuses(&mut self, token: OpToken) -> bool {
         let Some(Part::Whole(piece) | Part::Blank(piece) | Part::Before(piece, _)) = self.parts.get(token.0 as usize)
         else {
@@ -215,7 +242,7 @@ impl VolumeLayer {
         self.encryption.lacks_key()
     }
 
-    /// Takes the key that meta has committed, and starts the writes that waited for it.
+    /// Supplies the volume's committed encryption key, and starts the writes that waited for it.
     pub fn unlock(&mut self, key: VolumeKey) {
         assert!(
             self.encryption != Encryption::None,
@@ -230,17 +257,18 @@ impl VolumeLayer {
         self.admit();
     }
 
-    /// Operations without a reply.
+    /// Returns the number of operations submitted and not yet replied to.
     pub fn operations(&self) -> usize {
         self.waiting.len() + self.ops.len() + self.parked.ops.len()
     }
 
-    /// Tells the time, before operations are submitted or end.
+    /// Updates the layer's clock. Call before submitting or completing operations.
     pub fn set_time(&mut self, now: Time) {
         self.now = now;
     }
 
-    /// When the oldest operation without a reply has come. Operations get their permits in order.
+    /// Returns the submission time of the oldest admitted operation without a reply. Operations are admitted in order,
+    /// so those still queued are newer.
     pub fn waits_since(&self) -> Option<Time> {
         self.ops
             .iter()
@@ -250,53 +278,55 @@ impl VolumeLayer {
             .min()
     }
 
-    /// Whether it waits for nothing, not even for a read ahead.
+    /// Returns whether no operation and no read-ahead is pending.
     pub fn is_idle(&self) -> bool {
         self.operations() == 0 && self.parts.is_empty()
     }
 
-    /// This client is the volume's only writer until [`repeat`](Self::repeat) or [`close`](Self::close). So the layer
-    /// may read ahead.
+    /// Enables read-ahead, because this client is the volume's only writer until [`repeat`](Self::repeat) or
+    /// [`close`](Self::close) is called.
     pub fn attached(&mut self) {
         self.ahead.allow();
     }
 
-    /// Whether the guest reads sequentially. Then [`age_scan`](Self::age_scan) must be called now and then.
+    /// Returns whether the guest is reading sequentially. If so, [`age_scan`](Self::age_scan) must be called
+    /// periodically.
     pub fn is_scanning(&self) -> bool {
         self.ahead.is_scanning()
     }
 
-    /// Frees what was read ahead, unless the scan has gone on since the last call.
+    /// Frees the read-ahead buffers, unless sequential reading has continued since the last call.
     pub fn age_scan(&mut self) {
         self.ahead.age();
     }
 
-    /// How much was read ahead and used since the last call.
+    /// Returns and resets the counts of bytes read ahead and of those used by the guest.
     pub fn take_ahead_bytes(&mut self) -> AheadBytes {
         self.ahead.take_bytes()
     }
 
-    /// Operations without a permit.
+    /// Returns the number of operations waiting for admission.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Bytes of permits that are taken.
+    /// Returns the total payload bytes of the admitted operations.
     pub fn permit_bytes(&self) -> u64 {
         self.op_bytes
     }
 
-    /// Whether an export should submit more. If it submits more without asking, that is served too, but takes memory.
+    /// Returns whether the volume can accept more operations (backpressure). Operations submitted regardless are still
+    /// served, but use more memory.
     pub fn has_room(&self) -> bool {
         self.waiting.len() < self.limits.waiting_max
     }
 
-    /// The next thing to do.
+    /// Returns the next output that the owner must route, if any.
     pub fn poll(&mut self) -> Option<Output> {
         self.output.pop_front()
     }
 
-    /// Takes an operation.
+    /// Submits a guest operation. Its result is emitted as one `Output::Reply` with `id`.
     pub fn submit(&mut self, id: OpId, request: VolumeOp) {
         if let Some(error) = self.closed.clone() {
             return self.reply(id, Err(error));
@@ -305,7 +335,7 @@ impl VolumeLayer {
             return self.reply(id, Err(error));
         }
         match &request {
-            // Whatever was answered is durable already.
+            // Every acknowledged write is already durable.
             VolumeOp::Flush => return self.reply(id, Ok(VolumeReply::Done)),
             VolumeOp::Read { length: 0, .. } => return self.reply(id, Ok(VolumeReply::Read(Vec::new()))),
             VolumeOp::Write { data, .. } if data.is_empty() => return self.reply(id, Ok(VolumeReply::Done)),
@@ -318,12 +348,12 @@ impl VolumeLayer {
         self.admit();
     }
 
-    /// The coordinator has ended an operation.
+    /// Delivers the coordinator's result for the operation `token`.
     pub fn done(&mut self, token: OpToken, result: Result<Outcome, OpError>) {
         self.done_in_plain(token, self.decrypted(token, result));
     }
 
-    /// Decrypts what an operation has read from this volume's devices.
+    /// Decrypts the data in `result`, which the operation `token` has read from this volume's devices.
     pub(crate) fn decrypted(&self, token: OpToken, mut result: Result<Outcome, OpError>) -> Result<Outcome, OpError> {
         if !matches!(self.encryption, Encryption::None)
             && let Ok(Outcome::Read(read)) = &mut result
@@ -339,7 +369,8 @@ impl VolumeLayer {
         result
     }
 
-    /// Turns plain blocks of an origin, from the start of a range, into what this volume's devices store.
+    /// Converts plaintext blocks read from a clone's origin, a prefix of `range`, into this volume's stored form:
+    /// encrypts them and recomputes their checksums.
     pub(crate) fn make_own(&self, range: BlockRange, read: &mut ReadOutcome) {
         let plain = std::mem::take(&mut read.bytes);
         let mut data = plain
@@ -357,9 +388,9 @@ impl VolumeLayer {
         }
     }
 
-    /// An operation has ended, and what it has read is decrypted.
+    /// Delivers the result for the operation `token`, with any read data already decrypted.
     pub(crate) fn done_in_plain(&mut self, token: OpToken, result: Result<Outcome, OpError>) {
-        // A layer that was closed has answered everybody, and knows no parts.
+        // After `close`, all operations have been answered, and late results are ignored.
         let Some(part) = self.parts.try_remove(token.0 as usize) else {
             return;
         };
@@ -372,14 +403,14 @@ impl VolumeLayer {
             (Part::Whole(piece) | Part::Blank(piece), Err(error)) => self.end_piece(piece, Some(error)),
             (Part::Before(piece, _), Err(error)) => self.before_failed(piece, error),
             (Part::Ahead(window), Ok(Outcome::Read(read))) => self.end_window(token, window, Some(read)),
-            // The guest's own read will tell what is wrong.
+            // Ignore a failed read-ahead: the guest's own read will report any error.
             (Part::Ahead(window), _) => self.end_window(token, window, None),
         }
         self.pump();
         self.admit();
     }
 
-    /// Starts once more what the coordinator has not ended. The next coordinator does it.
+    /// Re-emits all operations that the coordinator has not completed, for the next attachment's coordinator.
     pub fn repeat(&mut self) {
         self.output.retain(|output| matches!(output, Output::Reply(..)));
         self.ahead.forbid();
@@ -393,7 +424,7 @@ impl VolumeLayer {
         }
     }
 
-    /// Ends all operations with this error, and all later ones too.
+    /// Fails all pending and future operations with `error`.
     pub fn close(&mut self, error: &VolumeError) {
         self.closed = Some(error.clone());
         self.parts.clear();
@@ -413,12 +444,12 @@ impl VolumeLayer {
         }
     }
 
-    /// Serves operations again after [`close`](Self::close).
+    /// Accepts operations again after [`close`](Self::close).
     pub fn reopen(&mut self) {
         self.closed = None;
     }
 
-    /// Whether an operation reaches the disk: it is valid, and covers some bytes.
+    /// Returns whether `request` would access the disk: it is valid, and covers at least one byte.
     pub fn has_work(&self, request: &VolumeOp) -> bool {
         match request {
             VolumeOp::Flush | VolumeOp::Read { length: 0, .. } => false,
@@ -455,7 +486,7 @@ impl VolumeLayer {
         Ok(())
     }
 
-    /// Gives permits to waiting operations, in order.
+    /// Admits waiting operations in order, as far as the concurrency and rate limits allow.
     fn admit(&mut self) {
         while let Some((_, request, since)) = self.waiting.front_mut() {
             let bytes = match request {
@@ -472,7 +503,7 @@ impl VolumeLayer {
                     return;
                 }
                 throttle.note_wait(self.now, *since, request);
-                // A wait for the limit is no fault, so nobody reports it.
+                // Waiting for a rate limit is not a fault, so it must not count towards stall reports.
                 *since = self.now;
             }
             let (id, request, since) = self.waiting.pop_front().expect("it was just seen");
@@ -485,12 +516,12 @@ impl VolumeLayer {
         }
     }
 
-    /// Starts the reads that the scan will need next.
+    /// Starts read-ahead of the data that the sequential reader will need next.
     fn read_ahead(&mut self) {
         while let Some(window) = self.ahead.next_window(self.size) {
             let range = window.blocks();
-            // A window never waits for its turn: a read could wait for the window, which waits for a write, which waits
-            // for that read.
+            // Skip a window rather than wait for its blocks. That could deadlock: a read waits for the window, which
+            // waits for a write, which waits for that read.
             if self.order.enter_ahead(range) {
                 let token = OpToken(self.parts.insert(Part::Ahead(window)) as u64);
                 self.output
@@ -500,7 +531,8 @@ impl VolumeLayer {
         }
     }
 
-    /// A window was read, or skipped.
+    /// Completes a read-ahead window, and resumes the pieces that waited for it. `read` is `None` if it was skipped or
+    /// failed.
     fn end_window(&mut self, token: OpToken, window: Span, read: Option<ReadOutcome>) {
         self.ahead.ended(token, read.map(|read| trimmed(window, read)));
         let mut next = Vec::new();
@@ -553,7 +585,7 @@ impl VolumeLayer {
         self.unsplit.push_back(OpKey(self.ops.insert(op)));
     }
 
-    /// Makes pieces, as many as may be worked on.
+    /// Splits admitted operations into pieces and starts them, up to the limits on concurrent pieces.
     fn pump(&mut self) {
         let mut turns = self.unsplit.len();
         while turns > 0 && self.pieces.len() < self.limits.pieces_max {
@@ -571,7 +603,7 @@ impl VolumeLayer {
                 continue;
             }
             if op.active >= self.limits.pieces_of_op_max {
-                // It gets its next turn when one of its pieces has ended. The others need not wait for that.
+                // This operation continues when one of its pieces has finished. Others need not wait for that.
                 self.unsplit.rotate_left(1);
                 turns -= 1;
                 continue;
@@ -604,13 +636,13 @@ impl VolumeLayer {
         }
     }
 
-    /// Starts a piece whose blocks no other piece holds.
+    /// Starts a piece that no longer conflicts with any earlier piece.
     fn start_piece(&mut self, key: PieceKey) {
         let piece = &self.pieces[key.0];
         match &self.ops[piece.op.0].work {
             Work::Read | Work::Status | Work::Changes(_) => self.ask_piece(key),
             Work::Write(_) => self.read_partial_blocks(key),
-            // Parts of blocks too: most zeroes of `qemu-img convert` begin and end within a block.
+            // Check partial blocks too: most zero ranges from `qemu-img convert` begin and end inside a block.
             Work::Zero | Work::Discard => self.start(
                 Part::Blank(key),
                 Operation::Blank {
@@ -620,7 +652,7 @@ impl VolumeLayer {
         }
     }
 
-    /// Reads the blocks that a piece writes in part. Its write follows.
+    /// Reads the blocks that a piece overwrites only partly. The piece's write follows.
     fn read_partial_blocks(&mut self, key: PieceKey) {
         let piece = self.pieces.get_mut(key.0).expect("a piece whose turn it is");
         let partial = piece.span.partial_blocks();
@@ -633,7 +665,7 @@ impl VolumeLayer {
         }
     }
 
-    /// Has the coordinator do what a piece is for. What its partial blocks hold is known by now.
+    /// Issues the piece's own operation to the coordinator. Any partly written blocks must already have been read.
     fn ask_piece(&mut self, key: PieceKey) {
         let piece = &self.pieces[key.0];
         let range = piece.span.blocks();
@@ -660,7 +692,7 @@ impl VolumeLayer {
         self.output.push_back(Output::Start(token, operation));
     }
 
-    /// Writes a piece, merged with what its partial blocks held.
+    /// Writes a piece, merged with the previous content of its partly written blocks.
     fn write_piece(&mut self, key: PieceKey) {
         if self.lacks_key() {
             return self.keyless.push(key);
@@ -678,7 +710,7 @@ impl VolumeLayer {
             }
             Work::Zero | Work::Discard if is_partial => {
                 if piece.before.iter().all(|(_, before)| before.is_none()) {
-                    // It reads as zeroes already.
+                    // The blocks already read as zeroes, so there is nothing to write.
                     return self.end_piece(key, None);
                 }
                 let bytes = merge(piece, None);
@@ -691,7 +723,8 @@ impl VolumeLayer {
         self.start(Part::Whole(key), operation);
     }
 
-    /// The write of whole blocks. Checksums cover what devices store, so that they find damage without a key.
+    /// Builds the write of whole blocks. Checksums cover the encrypted data, so that devices can detect damage without
+    /// the key.
     fn write_of(&self, range: BlockRange, plain: Bytes) -> Operation {
         let bytes = self.encryption.encrypt(range, plain);
         let checksums = range_checksums(self.volume, range, &bytes);
@@ -702,7 +735,7 @@ impl VolumeLayer {
         }
     }
 
-    /// A partial block was read, so it is known what the piece must keep of it.
+    /// Stores the previous content of a block that the piece overwrites only partly.
     fn before_read(&mut self, key: PieceKey, block: BlockRange, read: &ReadOutcome) {
         let piece = self.pieces.get_mut(key.0).expect("a piece waits for its reads");
         let held = matches!(read.blocks[0].content, Content::Data(_)).then(|| read.bytes[0].slice(..BLOCK_BYTES));
@@ -748,7 +781,7 @@ impl VolumeLayer {
         self.end_piece(key, None);
     }
 
-    /// A piece has ended: starts the pieces that waited for its blocks.
+    /// Finishes a piece, and starts the pieces that waited for its blocks.
     fn end_piece(&mut self, key: PieceKey, error: Option<OpError>) {
         let piece = self.pieces.remove(key.0);
         let mut next = Vec::new();
@@ -766,7 +799,7 @@ impl VolumeLayer {
         }
     }
 
-    /// Replies to the operation, if all its pieces have ended.
+    /// Replies to the operation if all its pieces have finished, or parks it if it must wait for free space.
     fn end_op(&mut self, key: OpKey) {
         let op = &self.ops[key.0];
         if op.active > 0 || !op.is_split() {

@@ -1,5 +1,5 @@
-//! The order of pieces that overlap. A later piece waits for the earlier one, unless both only read. Pieces are served
-//! in the order in which they came, so none waits for ever.
+//! Serializes overlapping pieces of operations, like a range lock. A later piece waits for an earlier one, unless both
+//! only read. Pieces are served in arrival order, so none starves.
 
 use std::collections::BTreeMap;
 
@@ -8,22 +8,22 @@ use cairn_proto::units::BlockRange;
 
 use super::PieceKey;
 
-/// The pieces that hold blocks or wait for them.
+/// A FIFO range lock: the pieces that hold block ranges or wait for them.
 #[derive(Default)]
 pub(super) struct Order {
     chunks: BTreeMap<ChunkIndex, Vec<Entry>>,
-    /// Empty lists, kept for other chunks to save allocations.
+    /// Empty lists, kept for reuse by other chunks to save allocations.
     spare: Vec<Vec<Entry>>,
-    /// How many entries are exclusive. Without any, no entry waits.
+    /// Number of exclusive (writing) entries. If it is zero, no entry waits.
     exclusive: usize,
 }
 
 struct Entry {
-    /// `None` for a read ahead.
+    /// The piece that requested the range; `None` for a read-ahead.
     piece: Option<PieceKey>,
     range: BlockRange,
     exclusive: bool,
-    /// How many earlier entries it must wait for.
+    /// Number of earlier conflicting entries that this one waits for.
     blockers: usize,
 }
 
@@ -34,12 +34,12 @@ impl Entry {
 }
 
 impl Order {
-    /// Queues a piece for its blocks. True if it has them at once.
+    /// Requests `range` for `piece`. Returns `true` if it is granted immediately.
     pub(super) fn enter(&mut self, piece: PieceKey, range: BlockRange, exclusive: bool) -> bool {
         self.push(Some(piece), range, exclusive)
     }
 
-    /// Gives blocks to a read ahead, unless it would have to wait for them.
+    /// Locks `range` for a read-ahead, unless that would require waiting. Returns whether it was locked.
     pub(super) fn enter_ahead(&mut self, range: BlockRange) -> bool {
         let mut entries = self.chunks.get(&range.chunk()).into_iter().flatten();
         !entries.any(|entry| entry.exclusive && entry.range.overlaps(&range)) && self.push(None, range, false)
@@ -63,7 +63,8 @@ impl Order {
         free
     }
 
-    /// A piece or a read ahead gives its blocks back. Calls `next` with each piece that has its blocks from now on.
+    /// Releases the `range` of a piece, or of a read-ahead if `piece` is `None`. Calls `next` with each piece that is
+    /// unblocked by this.
     pub(super) fn leave(&mut self, piece: Option<PieceKey>, range: BlockRange, mut next: impl FnMut(PieceKey)) {
         let entries = self.chunks.get_mut(&range.chunk()).expect("who leaves has entered");
         let position = entries
@@ -87,7 +88,7 @@ impl Order {
         }
     }
 
-    /// Whether no piece holds or waits for anything.
+    /// Returns whether no range is held or awaited.
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         self.chunks.is_empty()

@@ -1,27 +1,27 @@
-//! Pieces of an operation: what lies in one chunk and fits one message.
+//! Splits an operation into pieces, each of which lies in one chunk and fits in one message.
 
 use bytes::Bytes;
 use cairn_proto::ids::{ChunkIndex, Version};
 use cairn_proto::limits::{BLOCK_BYTES, CHUNK_BYTES, FRAME_DATA_BYTES_MAX};
 use cairn_proto::units::BlockRange;
 
-/// What is done to the bytes of an operation.
+/// The kind of access that an operation performs on its byte range.
 #[derive(Clone, Debug)]
 pub(super) enum Work {
     Read,
-    /// With the bytes of the whole operation.
+    /// A write, with the data of the whole operation.
     Write(Bytes),
     Zero,
     Discard,
     Status,
-    /// With the version above which a block counts as changed.
+    /// A query for changed blocks, with the version above which a block counts as changed.
     Changes(Version),
 }
 
-/// Bytes within one chunk.
+/// A byte range that lies within one chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Span {
-    /// From the start of the volume.
+    /// Byte offset from the start of the volume.
     pub(super) offset: u64,
     pub(super) length: u64,
 }
@@ -31,7 +31,7 @@ impl Span {
         self.offset + self.length
     }
 
-    /// How many bytes are in both.
+    /// Returns the number of bytes that this span shares with `other`.
     pub(super) fn common_bytes(&self, other: Span) -> u64 {
         self.end()
             .min(other.end())
@@ -42,7 +42,7 @@ impl Span {
         self.common_bytes(other) > 0
     }
 
-    /// The blocks that it touches.
+    /// Returns the range of blocks that the span touches.
     pub(super) fn blocks(&self) -> BlockRange {
         let chunk = self.offset / CHUNK_BYTES;
         let first = (self.offset % CHUNK_BYTES) / BLOCK_BYTES as u64;
@@ -51,17 +51,17 @@ impl Span {
         BlockRange::new(chunk, first as u32, (end - first) as u32).expect("a span lies within its chunk")
     }
 
-    /// Bytes of its first block that lie before it.
+    /// Returns the number of bytes in the span's first block that precede the span.
     pub(super) fn head(&self) -> usize {
         (self.offset % BLOCK_BYTES as u64) as usize
     }
 
-    /// Bytes of its last block that lie after it.
+    /// Returns the number of bytes in the span's last block that follow the span.
     pub(super) fn tail(&self) -> usize {
         (self.end().next_multiple_of(BLOCK_BYTES as u64) - self.end()) as usize
     }
 
-    /// The blocks at its ends of which only a part is in it.
+    /// Returns the blocks at the span's ends that it covers only partly.
     pub(super) fn partial_blocks(&self) -> Vec<BlockRange> {
         let blocks = self.blocks();
         let one = |block| BlockRange::new(blocks.chunk(), block, 1).expect("within the chunk");
@@ -77,7 +77,7 @@ impl Span {
 }
 
 impl Work {
-    /// The first piece of what is left of an operation.
+    /// Returns the first piece of `offset..end`, the remaining range of an operation.
     pub(super) fn next_span(&self, offset: u64, end: u64) -> Span {
         let chunk_end = (offset / CHUNK_BYTES + 1) * CHUNK_BYTES;
         let limit = end.min(chunk_end);
@@ -85,7 +85,8 @@ impl Work {
         let until = match self {
             Work::Read | Work::Write(_) => limit.min(offset / block * block + FRAME_DATA_BYTES_MAX as u64),
             Work::Status | Work::Changes(_) => limit,
-            // Whole blocks go run-length, and what is left at the ends is merged block by block.
+            // Whole blocks are zeroed as one run. Partial blocks at the ends become separate pieces, which need a
+            // merge.
             Work::Zero | Work::Discard => {
                 let aligned = offset.next_multiple_of(block);
                 if aligned > offset {

@@ -1,7 +1,7 @@
-//! The limits of a volume, as token buckets (rule Q1).
+//! Enforces a volume's IOPS and bandwidth limits with token buckets (rule Q1).
 //!
-//! An operation passes when all buckets are above zero, and is then subtracted whole. So a large one is never stuck.
-//! In any time `t`, at most a bucket's size, its rate times `t`, and one operation pass.
+//! An operation passes when all buckets are above zero, and its whole cost is then subtracted. So a large operation is
+//! never stuck. In any time `t`, at most a bucket's size, plus its rate times `t`, plus one operation pass.
 
 use cairn_proto::planted::Planted;
 use cairn_proto::qos::{Rate, Rates};
@@ -13,30 +13,31 @@ use super::limits::{BUCKET_TIME, BYTES_PER_IO, THROTTLE_TICK};
 
 const NANOS: i128 = 1_000_000_000;
 
-/// The buckets of a volume that has a limit.
+/// The token buckets of a volume that has rate limits.
 pub(super) struct Throttle {
     rates: Rates,
-    /// For operations, and for bytes.
+    /// The token buckets: index 0 for operations, 1 for bytes.
     buckets: [Vec<Bucket>; 2],
     filled_at: Time,
-    /// When the operation that was refused last may pass.
+    /// Time at which the most recently throttled operation may pass.
     wake: Option<Time>,
-    /// Operations that had to wait, since they were last counted.
+    /// Number of operations delayed since the last `take_throttled`.
     delayed: u64,
-    /// When an operation was refused last.
+    /// Time at which an operation was last throttled.
     refused_at: Option<Time>,
-    /// How long reads and writes have waited, since that was last reported.
+    /// Microseconds that reads (index 0) and writes (index 1) have waited since the last `take_limited_us`.
     limited_us: [u64; 2],
 }
 
-/// Size and level are in billionths, so each nanosecond adds `per_second`.
+/// A token bucket. `size` and `level` are in billionths of a token, so each nanosecond adds `per_second`.
 struct Bucket {
     per_second: i128,
     size: i128,
     level: i128,
 }
 
-/// One bucket for the sustained rate, and one for that of the burst. They begin full.
+/// Creates one bucket for the sustained rate and one for the burst rate, omitting rates that are not set. Both start
+/// full.
 fn buckets(rate: Rate, unit: i128) -> Vec<Bucket> {
     let saved = i128::from(rate.burst.saturating_sub(rate.per_second)) * i128::from(rate.burst_seconds);
     let both = [(rate.per_second, saved), (rate.burst, 0)].into_iter();
@@ -66,14 +67,15 @@ impl Throttle {
         }
     }
 
-    /// An operation that came at `since` has passed.
+    /// Records the throttling delay of an operation that was submitted at `since` and has now passed.
     pub(super) fn note_wait(&mut self, now: Time, since: Time, request: &VolumeOp) {
         if self.refused_at >= Some(since) && matches!(request, VolumeOp::Read { .. } | VolumeOp::Write { .. }) {
             self.limited_us[usize::from(request.writes())] += (now - since).as_micros() as u64;
         }
     }
 
-    /// Whether an operation passes now. It came at `since`, and reads or writes so many bytes.
+    /// Returns whether an operation of `bytes` bytes, submitted at `since`, may start now. If so, charges its cost to
+    /// the buckets.
     pub(super) fn pass(&mut self, now: Time, since: Time, bytes: u64) -> bool {
         let passed = (now - std::mem::replace(&mut self.filled_at, now)).as_nanos() as i128;
         let mut wait = 0;
@@ -103,7 +105,7 @@ impl Throttle {
 }
 
 impl VolumeLayer {
-    /// Sets the limits. The same ones again give no new burst.
+    /// Sets the volume's rate limits. Setting unchanged limits does not refill the burst allowance.
     pub fn limit(&mut self, now: Time, rates: Rates) {
         let is_known = self.throttle.as_ref().map_or_else(Rates::default, |it| it.rates) == rates;
         if is_known || self.planted.is(Planted::LimitIgnored) {
@@ -113,19 +115,19 @@ impl VolumeLayer {
         self.resume(now);
     }
 
-    /// When [`resume`](Self::resume) must be called.
+    /// Returns the time at which [`resume`](Self::resume) must be called; `None` if no operation is throttled.
     pub fn throttled_until(&self) -> Option<Time> {
         self.throttle.as_ref()?.wake
     }
 
-    /// How long reads and writes have waited for a limit since the last call.
+    /// Returns and resets the microseconds that reads (index 0) and writes (index 1) have waited for rate limits.
     pub fn take_limited_us(&mut self) -> [u64; 2] {
         self.throttle
             .as_mut()
             .map_or([0; 2], |it| std::mem::take(&mut it.limited_us))
     }
 
-    /// Starts the operations that the limits allow by now.
+    /// Starts the throttled operations that the rate limits allow at `now`.
     pub fn resume(&mut self, now: Time) {
         if let Some(throttle) = &mut self.throttle {
             throttle.wake = None;
@@ -134,7 +136,7 @@ impl VolumeLayer {
         self.admit();
     }
 
-    /// How many operations a limit has delayed since the last call.
+    /// Returns and resets the number of operations delayed by rate limits.
     pub fn take_throttled(&mut self) -> u64 {
         self.throttle.as_mut().map_or(0, |it| std::mem::take(&mut it.delayed))
     }

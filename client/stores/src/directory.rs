@@ -1,4 +1,4 @@
-//! A store in a directory, usually on a file server.
+//! An object store backed by a directory, usually on a file server.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -17,13 +17,13 @@ use tokio_stream::StreamExt as _;
 use crate::limits::{DIRECTORY_PAGE, LEFTOVER_AGE, LISTINGS_MAX};
 use crate::link::{Link, Load};
 
-/// The object that each store has.
+/// Name of the marker object that every backup store contains.
 pub(crate) const MARKER: &str = "cairn-store";
 
 pub(crate) struct Directory {
     root: PathBuf,
     files: LocalFileSystem,
-    /// What exists as long as the directory is mounted.
+    /// A path that exists as long as the directory is mounted, used to detect an unmount.
     witness: PathBuf,
     link: Arc<Link>,
 }
@@ -34,7 +34,7 @@ impl Directory {
             Ok(false) => missing(&root),
             _ => failed(&root, error),
         })?;
-        // Without `fsync`, a catalog can survive a power cut that its packs don't (BK1).
+        // Without `fsync`, a catalog could survive a power failure while its packs are lost (BK1).
         let files = files.with_fsync(true).with_automatic_cleanup(true);
         Ok(Directory {
             witness: root.join(MARKER),
@@ -44,7 +44,7 @@ impl Directory {
         })
     }
 
-    /// For a store that does not exist yet.
+    /// Opens the directory for a store that is about to be initialized, creating the directory if it is missing.
     pub(crate) fn create(root: PathBuf, link: Arc<Link>) -> Result<Directory> {
         if !root.is_dir() {
             let made = fs::create_dir(&root).and_then(|()| fs::File::open(root.join(".."))?.sync_all());
@@ -56,7 +56,8 @@ impl Directory {
         })
     }
 
-    /// Below an empty mount point, puts would fill the wrong disk, and all packs would look lost.
+    /// Fails if the directory is no longer mounted. Under an empty mount point, puts would fill the wrong disk and all
+    /// packs would appear lost.
     async fn check_mounted(&self) -> Result<()> {
         let exists = self.checked(tokio::fs::try_exists(&self.witness).await)?;
         exists.then_some(()).ok_or_else(|| missing(&self.root))
@@ -113,8 +114,9 @@ impl ObjectStore for Directory {
         Ok(Some(bytes))
     }
 
-    /// A directory is not read in the order of names. So one walk can miss a new catalog, and also the old one that a
-    /// sweep deletes meanwhile. Nothing replaces a pack, so there one walk is enough.
+    /// Lists objects, repeating the directory walk until two walks agree. Directories are not read in name order, so a
+    /// single walk can miss both a new catalog and the old one that a sweep deletes concurrently. Packs are never
+    /// replaced, so one walk suffices under `data/`.
     async fn list(&self, prefix: &str, after: Option<&str>) -> Result<Listing> {
         self.link.begin(Load::None).await;
         let mut last = self.walk(prefix, after).await?;
@@ -160,8 +162,9 @@ pub(crate) fn object(name: &str, meta: &ObjectMeta) -> Object {
     }
 }
 
-/// A put writes `NAME#1`, and renames it. If it is killed, that file stays, and no listing shows it to the sweep.
-/// Deleting one too early only fails its put.
+/// Deletes old temporary files under a series' directory. A put writes `NAME#1` and then renames it; if the put is
+/// killed, that file remains, and listings hide it from the sweep. Deleting such a file too early only makes its put
+/// fail.
 pub(crate) async fn delete_leftovers(series: PathBuf) -> Result<()> {
     let mut folders = vec![series];
     while let Some(folder) = folders.pop() {

@@ -1,11 +1,11 @@
-//! The key-encryption keys of a host, for a store.
+//! Makes this host's key-encryption keys available for opening and creating backup stores.
 
 use cairn_client::keys::{Kek, Keks};
 use cairn_offsite::{Error, ErrorKind, Keys, Result, async_trait};
 
 pub(crate) struct HostKeys<'a> {
     pub(crate) keks: &'a Keks,
-    /// Unwraps with this key, whatever the store calls its own.
+    /// If set, always unwrap with the key of this name, regardless of the key name recorded in the store.
     pub(crate) only: Option<&'a str>,
 }
 

@@ -1,15 +1,18 @@
-//! Where backups go: the `ObjectStore` of `cairn-offsite`, for S3 buckets and directories.
+//! Backup destinations: implementations of the `ObjectStore` trait of `cairn-offsite` for S3 buckets and for
+//! directories.
 //!
 //! Invariants:
 //!
-//! 1. A put that has returned is durable. A retry sends the same bytes (BK3).
-//! 2. "No such object" is the store's own answer. A missing bucket or an unmounted directory is an error (BK9).
-//! 3. No error and no log has a secret.
-//! 4. Each request to a server has a time limit, and each answer has a bound.
+//! 1. A put is durable once it has returned. A retry sends the same bytes (BK3).
+//! 2. "No such object" is reported only if the store itself says so. A missing bucket or an unmounted directory is an
+//!    error (BK9).
+//! 3. Errors and logs never contain secrets.
+//! 4. Every request to a server has a timeout, and every response has a size limit.
 //!
-//! Reading order: `remote` (the entry), `link` (rate, time limits, retries), `directory`, `s3`.
+//! Reading order: `remote` (entry point), `link` (rate limit, timeouts, retries), `directory`, `s3`.
 //!
-//! Absent: multipart uploads, because objects are small; conditional puts, because some servers ignore the condition.
+//! Deliberately not used: multipart uploads, because objects are small, and conditional puts, because some servers
+//! ignore the condition.
 
 #![forbid(unsafe_code)]
 #![allow(

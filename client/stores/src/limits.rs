@@ -1,51 +1,55 @@
-//! The bounds of this crate.
+//! Limits and timeouts for access to backup stores.
 
 use std::time::Duration;
 
 const DAY_S: u64 = 86_400;
 
-/// How long a request may take, beyond the time for its bytes.
+/// Base timeout of a store request. The expected transfer time for its bytes is added to it.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The bytes a second that a request is expected to get at first, unless the store's rate is lower.
+/// Initial transfer rate in bytes per second assumed for computing timeouts, unless the store's rate limit is lower.
 pub(crate) const EXPECTED_RATE: u64 = 1 << 20;
-/// A get often asks for more than the object has. Its time limit assumes at most so many bytes.
+/// Maximum size in bytes assumed for a get when computing its timeout, because gets often request more than the object
+/// holds.
 pub(crate) const EXPECTED_BYTES_MAX: u64 = 16 << 20;
-/// Each timeout halves the expected rate, at most so many times.
+/// Maximum number of times that the assumed transfer rate is halved. Each timeout halves it once.
 pub(crate) const HALVINGS_MAX: u32 = 5;
-/// The lowest `rate`.
+/// Lowest allowed value of a store's `rate` setting, in bytes per second.
 pub(crate) const RATE_MIN: u64 = 16 << 10;
 
-/// Tries of a request. Their pauses add up to 90 s.
+/// Maximum number of attempts per store request. The delays between them add up to 90 s.
 pub(crate) const TRIES: u32 = 10;
-/// The same while no request has succeeded yet: the address is probably wrong.
+/// Maximum number of attempts while no request to the store has succeeded yet, since the address is then probably
+/// wrong.
 pub(crate) const FIRST_TRIES: u32 = 3;
-/// The pause after the first try. It doubles each time.
+/// Initial retry backoff. It doubles after each failed attempt.
 pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(250);
 pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// An answer that is not an object's data.
+/// Maximum size in bytes of a server response other than object data.
 pub(crate) const ANSWER_BYTES_MAX: u64 = 8 << 20;
-/// How much of a server's complaint is shown.
+/// Maximum number of characters shown of a server's error message.
 pub(crate) const MESSAGE_CHARS_MAX: usize = 400;
-/// Pages that one call reads of a server's listing.
+/// Maximum number of pages that one call reads from a server's listing.
 pub(crate) const PAGES_MAX: usize = 100_000;
-/// Folders at the top of a store.
+/// Maximum number of top-level folders in a store.
 pub(crate) const FOLDERS_MAX: usize = 1 << 22;
-/// Objects whose oldest version is remembered.
+/// Maximum number of objects whose oldest version id is cached.
 pub(crate) const KNOWN_VERSIONS_MAX: usize = 1 << 14;
 
-/// Objects in one page of a directory's listing. Each page walks the whole directory.
+/// Maximum number of objects in one page of a directory store's listing. Each page requires a walk of the entire
+/// directory.
 pub(crate) const DIRECTORY_PAGE: usize = if cfg!(test) { 4 } else { 1 << 17 };
-/// How often a directory is listed until two listings agree.
+/// Maximum number of times that a directory is listed while waiting for two consecutive listings to agree.
 pub(crate) const LISTINGS_MAX: usize = 16;
-/// A half-written file of this age has lost its writer.
+/// Age after which a partially written file is assumed to be abandoned, and is deleted.
 pub(crate) const LEFTOVER_AGE: Duration = Duration::from_secs(DAY_S);
 
-/// Locks are extended once in each such period.
+/// Interval at which the retention locks on a store's objects are extended.
 pub(crate) const LOCK_PERIOD: Duration = Duration::from_secs(7 * DAY_S);
-/// The sweep, which extends them, may come so long after a period has begun.
+/// Extra time added to each retention lock, because the sweep that extends the locks may run this long after a
+/// `LOCK_PERIOD` has begun.
 pub(crate) const LOCK_MARGIN: Duration = Duration::from_secs(DAY_S);
-/// A catalog names an object within this time of its put.
+/// Maximum expected time between an object's upload and the first catalog that references it.
 pub(crate) const COMMIT_MARGIN: Duration = Duration::from_secs(3600);
-/// The longest `lock`. Nobody can take back a slip.
+/// Maximum value of a store's `lock` setting. A retention lock set by mistake cannot be shortened.
 pub(crate) const LOCK_MAX: Duration = Duration::from_secs(3660 * DAY_S);

@@ -1,4 +1,4 @@
-//! The way to a store, which all jobs share: its rate, time limits and retries.
+//! Rate limiting, timeouts and retries for the requests to one backup store, shared by all jobs.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,18 +10,18 @@ use crate::limits::{
     EXPECTED_BYTES_MAX, EXPECTED_RATE, FIRST_TRIES, HALVINGS_MAX, PAUSE_MAX, PAUSE_MIN, REQUEST_TIMEOUT, TRIES,
 };
 
-/// What has passed between this process and a store, with retries.
+/// Counters for the traffic between this process and a backup store, including retries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Traffic {
-    /// Of all kinds.
+    /// Number of requests of any kind.
     pub requests: u64,
-    /// Of objects.
+    /// Bytes of object data uploaded.
     pub sent_bytes: u64,
-    /// Of objects.
+    /// Bytes of object data downloaded.
     pub received_bytes: u64,
 }
 
-/// How much of an object a request carries.
+/// Direction and size in bytes of the object data that a request transfers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Load {
     None,
@@ -38,9 +38,9 @@ pub(crate) struct Link {
 #[derive(Debug, Default)]
 struct State {
     traffic: Traffic,
-    /// When the rate has paid for all bytes so far.
+    /// Earliest time for the next transfer: when the rate limit has covered all bytes so far.
     paid_at: Option<Instant>,
-    /// Of the expected rate.
+    /// Number of times that the assumed transfer rate is currently halved because of timeouts.
     halvings: u32,
     has_succeeded: bool,
 }
@@ -57,7 +57,7 @@ impl Link {
         self.state().traffic
     }
 
-    /// Counts a request, and waits until the rate allows it.
+    /// Counts a request and, for an upload, waits until the rate limit allows it.
     pub(crate) async fn begin(&self, load: Load) {
         self.state().traffic.requests += 1;
         if let Load::Up(bytes) = load {
@@ -66,13 +66,13 @@ impl Link {
         }
     }
 
-    /// Counts the data of an answer, and waits until the rate allows it.
+    /// Counts downloaded bytes, and waits as long as the rate limit requires.
     pub(crate) async fn received(&self, bytes: usize) {
         self.state().traffic.received_bytes += bytes as u64;
         self.pace(bytes as u64).await;
     }
 
-    /// Makes a request, and repeats it while the store is unreachable.
+    /// Runs `attempt` with a timeout, and retries it with backoff while the store is unreachable.
     pub(crate) async fn request<T, F>(&self, url: &str, load: Load, attempt: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
@@ -107,7 +107,8 @@ impl Link {
         }
     }
 
-    /// When so many bytes may pass. `None` if the rate does not apply.
+    /// Reserves bandwidth for `bytes` and returns the time at which the transfer may start. Returns `None` if no rate
+    /// limit applies.
     fn turn(&self, bytes: u64, now: Instant) -> Option<Instant> {
         let (rate, mut state) = (self.rate.filter(|_| bytes > 0)?, self.state());
         let turn = state.paid_at.map_or(now, |at| at.max(now));
@@ -115,7 +116,8 @@ impl Link {
         Some(turn)
     }
 
-    /// With a fixed limit, a pack would never pass a slow line.
+    /// Returns the timeout for a request. It grows with the request's size, because with a fixed timeout a pack could
+    /// never cross a slow link.
     fn time_limit(&self, load: Load) -> Duration {
         let bytes = match load {
             Load::None => 0,
@@ -129,7 +131,8 @@ impl Link {
             )
     }
 
-    /// Only a large put shows that the line is fast again: a get may have got little.
+    /// Adjusts the assumed transfer rate after a request: halves it on a timeout, and doubles it again after a fast,
+    /// large put. Gets do not count as fast, because they may have returned little data.
     fn learn(&self, load: Load, limit: Duration, took: Duration) {
         let mut state = self.state();
         if took >= limit {

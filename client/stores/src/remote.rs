@@ -1,4 +1,4 @@
-//! A store as the configuration names it.
+//! Entry point for accessing a configured backup store: creating, opening, rekeying and maintaining it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,17 +13,18 @@ use crate::link::{Link, Traffic};
 use crate::s3::{Bucket, locked_until_unix_ms};
 use crate::settings::{Place, Settings};
 
-/// A store that may or may not exist. Keep one for each store: its clones share the rate and the counters.
+/// Client for a configured backup store, which need not exist yet. Create only one per store: copies made with `clone`
+/// share the rate limit and traffic counters.
 #[derive(Clone, Debug)]
 pub struct Remote {
     settings: Arc<Settings>,
     link: Arc<Link>,
-    /// To which time this process has extended all locks.
+    /// Time, in Unix milliseconds, up to which this process has extended all retention locks.
     extended_unix_ms: Arc<AtomicU64>,
 }
 
 impl Remote {
-    /// It does no I/O.
+    /// Creates a client for the store described by `settings`. Performs no I/O.
     pub fn new(settings: Settings) -> Remote {
         Remote {
             link: Arc::new(Link::new(settings.rate)),
@@ -32,20 +33,20 @@ impl Remote {
         }
     }
 
-    /// What it was made from.
+    /// Returns the settings that this client was created with.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// The totals since [`new`](Self::new).
+    /// Returns the total traffic to and from the store since [`new`](Self::new).
     pub fn traffic(&self) -> Traffic {
         self.link.traffic()
     }
 
-    /// Makes the store. It makes a missing directory, but neither its parent nor a bucket.
+    /// Initializes a new backup store. Creates a missing directory, but not its parent, and never creates a bucket.
     ///
     /// # Errors
-    /// Something is there already, the key is unavailable, or a kind of request does not work.
+    /// The location is not empty, the key is unavailable, or some kind of request does not work.
     pub async fn init(&self, keks: &Keks) -> Result<Store> {
         let objects: Arc<dyn ObjectStore> = match self.settings.place()? {
             Place::Directory(path) => Arc::new(Directory::create(path, self.link.clone())?),
@@ -57,10 +58,10 @@ impl Remote {
         made.map_err(|error| self.named(error))
     }
 
-    /// Opens the store with the key of the settings, or else with a key whose name the store knows.
+    /// Opens the store with the key named in the settings, or else with any key whose name is recorded in the store.
     ///
     /// # Errors
-    /// The store is missing, unreachable or of a newer format, or a key or the secret is wrong.
+    /// The store is missing, unreachable or of a newer format, or the key or the access credentials are wrong.
     pub async fn open(&self, keks: &Keks, options: OpenOptions) -> Result<Store> {
         let objects = self.objects().await?;
         let keys = [Some(&*self.settings.kek), None].map(|only| HostKeys { keks, only });
@@ -72,19 +73,21 @@ impl Remote {
         opened.map_err(|error| self.named(error))
     }
 
-    /// Wraps the store's key under `kek` alone. Returns the names of the keys that opened it before.
+    /// Rewraps the store's key so that only the key-encryption key `kek` opens it. Returns the names of the keys that
+    /// opened it before.
     ///
     /// # Errors
-    /// As [`open`](Self::open), or the new key is unavailable.
+    /// As for [`open`](Self::open), or the new key is unavailable.
     pub async fn rekey(&self, keks: &Keks, kek: &str) -> Result<Vec<String>> {
         let store = self.open(keks, OpenOptions::default()).await?;
         store.rekey(&HostKeys { keks, only: None }, kek).await
     }
 
-    /// Call it with each sweep. It extends the locks once a week (BK15), and deletes a directory's half-written files.
+    /// Performs periodic maintenance; call this with every sweep. Extends the retention locks once a week (BK15), and
+    /// deletes abandoned temporary files in a directory store.
     ///
     /// # Errors
-    /// The first failure. A damaged series does not stop the others, and the next call tries again.
+    /// Returns the first failure. A damaged series does not stop the others, and the next call tries again.
     pub async fn maintain(&self, store: &Store) -> Result<()> {
         if let Place::Directory(root) = self.settings.place()? {
             for series in store.series().await? {
@@ -108,10 +111,10 @@ impl Remote {
         result.map(|()| self.extended_unix_ms.store(until, Ordering::Relaxed))
     }
 
-    /// The objects themselves, without the format.
+    /// Connects to the underlying object store, for raw access without the backup format.
     ///
     /// # Errors
-    /// A setting is wrong, or the directory or the secret is missing.
+    /// A setting is invalid, or the directory or the access credentials are missing.
     pub async fn objects(&self) -> Result<Arc<dyn ObjectStore>> {
         let link = self.link.clone();
         Ok(match self.settings.place()? {
@@ -120,7 +123,7 @@ impl Remote {
         })
     }
 
-    /// The format does not know where a store is.
+    /// Adds the store's URL to `error`, because `cairn-offsite` does not know the store's location.
     fn named(&self, mut error: Error) -> Error {
         if !error.what.contains(&self.settings.url) {
             error.what = format!("{}: {}", self.settings.url, error.what);
@@ -129,7 +132,8 @@ impl Remote {
     }
 }
 
-/// `--as-of` reads the oldest version of the marker, so it would never find a second store in the same place.
+/// Fails if the bucket still has old versions of a deleted store. `--as-of` reads the oldest version of the marker
+/// object, so it would never find a second store in the same location.
 async fn check_never_used(objects: &dyn ObjectStore) -> Result<()> {
     let oldest = match objects.oldest_versions().await {
         Ok(Some(oldest)) => oldest,

@@ -1,4 +1,4 @@
-//! Where a store is, and how it is used.
+//! Configuration of a backup store, and its validation.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,30 +8,30 @@ use url::Url;
 
 use crate::limits::{LOCK_MAX, RATE_MIN};
 
-/// Where a store is, and how it is used. It holds no secret.
+/// Configuration of one backup store: its location, how to access it, and its retention times. Contains no secrets.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Settings {
-    /// `s3://BUCKET/PREFIX` or `file:///PATH`.
+    /// Location of the store: `s3://BUCKET/PREFIX` or `file:///PATH`.
     pub url: String,
-    /// The URL of the server. `None` for AWS.
+    /// URL of the S3 server. `None` means AWS.
     pub endpoint: Option<String>,
-    /// `None` for `us-east-1`.
+    /// S3 region. `None` means `us-east-1`.
     pub region: Option<String>,
-    /// The certificates to trust, in PEM. `None` for those of the system.
+    /// PEM file with the CA certificates to trust. `None` means the system's certificates.
     pub ca_file: Option<PathBuf>,
-    /// The access key. `None` for the `AWS_…` variables, or the instance's role.
+    /// File with the S3 access key. `None` means the `AWS_…` environment variables or the instance's role.
     pub secret_file: Option<PathBuf>,
-    /// The name of the key-encryption key.
+    /// Name of the key-encryption key that protects the store's key.
     pub kek: String,
-    /// Bytes a second, in both directions together.
+    /// Bandwidth limit in bytes per second, for uploads and downloads combined. `None` means unlimited.
     pub rate: Option<u64>,
-    /// How long the sweep keeps what no backup needs (BK10).
+    /// Grace period for which the sweep keeps objects that no backup needs any more (BK10).
     pub grace: Duration,
-    /// How long objects stay locked after they were last needed (BK15).
+    /// Time for which objects stay under S3 object lock after they were last needed (BK15). `None` disables locking.
     pub lock: Option<Duration>,
 }
 
-/// What the URLs of the settings name.
+/// The parsed location of a backup store.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) enum Place {
     Directory(PathBuf),
@@ -40,19 +40,19 @@ pub(crate) enum Place {
 
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Address {
-    /// Without a slash at its end.
+    /// URL of the S3 server, without a trailing slash.
     pub(crate) endpoint: String,
     pub(crate) region: String,
     pub(crate) bucket: String,
-    /// Empty, or with a slash at its end.
+    /// Key prefix of the store within the bucket; either empty or ending in a slash.
     pub(crate) prefix: String,
 }
 
 impl Settings {
-    /// Checks all that needs no I/O.
+    /// Validates the settings without performing any I/O.
     ///
     /// # Errors
-    /// A value is wrong. The error never repeats it, because people write passwords into URLs.
+    /// A value is invalid. The error never includes the value, because URLs may contain passwords.
     pub fn check(&self) -> Result<()> {
         self.place().map(drop)
     }
@@ -98,12 +98,13 @@ fn directory(text: &str) -> Option<PathBuf> {
     Url::parse(text).ok().filter(|_| is_path)?.to_file_path().ok()
 }
 
-/// Whether no URL and no server changes this part of a name.
+/// Returns whether a path component is simple enough that no URL encoding or server normalization changes it.
 fn is_plain(part: &str) -> bool {
     !["", ".", ".."].contains(&part) && part.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
-/// `None` if the URL has more than a scheme of HTTP, a host and a port.
+/// Normalizes an endpoint URL. Returns `None` unless it consists of only an HTTP(S) scheme, a host and an optional
+/// port.
 fn origin(text: &str) -> Option<String> {
     let url = Url::parse(text).ok()?;
     let origin = url.origin().ascii_serialization();

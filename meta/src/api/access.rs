@@ -1,4 +1,5 @@
-//! The service `Access`.
+//! The gRPC service `Access`: creates, lists and revokes principals (the cluster's users and hosts), and rotates their
+//! keys.
 
 use std::ops::Bound;
 
@@ -61,7 +62,8 @@ fn to_principal(name: &str, principal: &Principal) -> admin::Principal {
     }
 }
 
-/// Proposes a command about a principal. Returns the principal, and the addresses of the metadata servers.
+/// Proposes the command that `make` builds to change a principal. Returns the resulting principal and the addresses of
+/// the metadata servers.
 async fn change(
     call: Call,
     make: impl FnOnce(&mut World<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
@@ -73,7 +75,8 @@ async fn change(
     call.propose(make, then).await
 }
 
-/// The certificate is signed after the commit. So every certified key is in the state, and can be revoked.
+/// Signs a certificate for `key` and builds the credential. Call this only after the commit, so that every certified
+/// key is in the replicated state and can be revoked.
 fn issued(calls: &Calls, name: &str, key: PublicKey, changed: (Principal, Vec<String>)) -> IssuedCredential {
     let (principal, members) = changed;
     let (authority, roots, root_certificates) = calls.succession().signer.roots();
@@ -88,7 +91,8 @@ fn issued(calls: &Calls, name: &str, key: PublicKey, changed: (Principal, Vec<St
     }
 }
 
-/// The dead devices, if they decide whether volumes can do without this principal.
+/// Returns the unresponsive devices, which are needed to check that volumes stay available without the principal
+/// `name`. Empty if that check does not apply: `force` is set, or the principal serves no device.
 fn silent(world: &World<'_>, name: &str, force: bool) -> Result<Vec<cairn_proto::ids::DeviceId>, Refusal> {
     match !force && world.state.lookup().devices_by_principal.of(name).next().is_some() {
         true => world.soft.known_silent(world.state, world.now),
@@ -134,7 +138,8 @@ async fn rotate_principal(call: Call, request: RotatePrincipalRequest) -> Result
         lifetime_ms: request.lifetime_ms,
     };
     let changed = change(call, |world, _| match world.soft.keys.is_pending(&rotate.name) {
-        // The state would take the key in use for a lost one, and revoke it.
+        // The first use of the new key is not committed yet, so the state machine would treat that key as lost and
+        // revoke it.
         true => Err(Refusal::new(
             Code::Busy,
             "the last rotation is just taking effect: try again",

@@ -1,4 +1,5 @@
-//! The way from a request to the driver. Services reach the state only through a [`Call`], which judges the caller.
+//! Passes gRPC requests to the driver, the thread that owns the Raft node and the state. Handlers can access the state
+//! only through a [`Call`], which authorizes the caller.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -30,12 +31,12 @@ use crate::state::access::{Access, Caller, Rpc};
 use crate::state::command::{Command, Logged, ReadmitPrincipal, Selector};
 use crate::state::{Outcome, Refusal};
 
-/// A refusal as gRPC sends it.
+/// Converts a `Refusal` to a gRPC error status.
 pub(crate) fn refuse(refusal: Refusal) -> Status {
     Failure::from(refusal).into()
 }
 
-/// The calls of which a caller may ask only whether they would be done.
+/// RPCs that support a dry run, which only reports whether the request would succeed.
 const CHECKABLE: [Rpc; 15] = [
     Rpc::FinishUpgrade,
     Rpc::EvictVolume,
@@ -54,7 +55,8 @@ const CHECKABLE: [Rpc; 15] = [
     Rpc::DiscardFound,
 ];
 
-/// The calls with which a program begins to use shared formats. The admin API is open to all versions.
+/// RPCs with which a process starts to use the cluster's shared formats, so its feature level is checked. The admin API
+/// accepts all versions.
 const ENTRANCES: [Rpc; 7] = [
     Rpc::AddMember,
     Rpc::RegisterNode,
@@ -65,23 +67,24 @@ const ENTRANCES: [Rpc; 7] = [
     Rpc::OpenSnapshot,
 ];
 
-/// The answer to a check that has passed.
+/// Returns the `Checked` status, which is the response to a successful dry run.
 pub(crate) fn checked() -> Refusal {
     Refusal::new(Code::Checked, "it would be done")
 }
 
-/// By caller and reason: when a refusal was last logged, and how many have followed.
+/// State for rate-limiting the log of rejected requests. Maps (caller, error code) to the time of the last log line and
+/// the number of rejections since.
 type Refusals = BTreeMap<(String, Code), (Instant, u64)>;
 
-/// Makes a [`Call`] of each request.
+/// Context shared by all gRPC handlers. Creates a [`Call`] for each request.
 #[derive(Clone)]
 pub(crate) struct Calls {
     pub(super) handle: Handle,
-    /// This server's number.
+    /// Raft member id of this metadata server.
     pub(super) id: u64,
     identity: Identity,
     pub(super) relay: Arc<Relay>,
-    /// The threads that describe a recovery.
+    /// Limits the threads that compute the overview of a metadata recovery.
     pub(super) overviews: Arc<Pool<Fingerprint>>,
     pub(super) dir: Arc<Path>,
     refusals: Arc<Mutex<Refusals>>,
@@ -100,12 +103,12 @@ impl Calls {
         }
     }
 
-    /// This server.
+    /// Returns this server's TLS identity.
     pub(crate) fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The root that signs now.
+    /// Returns the root authority that currently signs certificates and capabilities.
     pub(crate) fn authority(&self) -> Arc<Authority> {
         self.succession().signer.authority()
     }
@@ -114,7 +117,7 @@ impl Calls {
         &self.handle.succession
     }
 
-    /// Completes when the process is to stop.
+    /// Completes when the server starts to shut down.
     pub(crate) async fn stopping(&self) {
         self.handle.stopping().await;
     }
@@ -124,7 +127,8 @@ impl Calls {
         self.admit(&visitor_of(extensions), rpc).map(drop)
     }
 
-    /// Refuses what even the certificate does not allow. The state has the last word later.
+    /// Rejects a request that the roles in the peer's certificate do not allow. This is only an early check: the
+    /// replicated list of principals decides later.
     fn admit<'a>(&self, visitor: &'a Visitor, rpc: Rpc) -> Result<&'a Peer, Status> {
         let peer = self.peer(visitor)?;
         let claimed = Access {
@@ -138,7 +142,7 @@ impl Calls {
         Ok(peer)
     }
 
-    /// Takes a request apart into its call and its message.
+    /// Checks the certificate and headers of `request`, and splits it into a `Call` and the request message.
     pub(crate) fn begin<T>(&self, rpc: Rpc, request: Request<T>) -> Result<(Call, T), Status> {
         let visitor = visitor_of(request.extensions());
         let Peer {
@@ -157,7 +161,7 @@ impl Calls {
             own_roles: claims.is_self_made().then_some(claims.roles),
         };
         let mut calls = self.clone();
-        // A relay speaks for thousands of nodes, so it does not queue as one caller.
+        // A metadata server relays for thousands of nodes, so it is not limited to one caller's share of the queue.
         let is_member = caller.own_roles.is_some_and(|roles| roles.has(Role::Meta));
         calls.handle.caller = (!is_member).then_some(caller.key);
         Ok((
@@ -189,7 +193,7 @@ impl Calls {
             })
     }
 
-    /// Counts a refusal of access, and logs it.
+    /// Counts and logs `status` if it is an authentication or authorization failure. Returns `status` unchanged.
     fn logged(&self, visitor: &Visitor, status: Status) -> Status {
         let Some(code @ (Code::Unauthenticated | Code::Denied | Code::ForeignCluster)) = code_of(&status) else {
             return status;
@@ -199,7 +203,7 @@ impl Calls {
         status
     }
 
-    /// Logs once a minute for each caller and reason.
+    /// Logs a rejected request, at most once a minute for each caller and error code.
     pub(super) fn log_refusal(&self, visitor: &Visitor, code: Code, message: &str) {
         let who = match &visitor.peer {
             Ok(peer) => peer.claims.name.clone(),
@@ -234,9 +238,9 @@ fn visitor_of(extensions: &Extensions) -> Arc<Visitor> {
 /// each closure of each handler.
 type AnyValue = Box<dyn Any + Send>;
 type PendingValue<'a> = Pin<Box<dyn Future<Output = Result<AnyValue, Status>> + Send + 'a>>;
-/// A closure that runs on the driver's thread, after the caller was authorized.
+/// A closure that runs on the driver thread after the caller has been authorized.
 type Work<T> = Box<dyn FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send>;
-/// A closure that runs on the driver's thread when a proposal was applied.
+/// A callback that runs on the driver thread once a proposed command has been applied.
 type Then = Box<dyn FnOnce(Outcome, &mut World<'_>) -> AnyValue + Send>;
 
 fn erase<T: Send + 'static>(
@@ -249,7 +253,8 @@ async fn downcast<T: 'static>(pending: PendingValue<'_>) -> Result<T, Status> {
     Ok(*pending.await?.downcast().expect("the closure returns this type"))
 }
 
-/// One call of a known peer.
+/// One RPC from an authenticated peer. The handler uses it to read the state and to propose commands on the caller's
+/// behalf.
 #[derive(Clone)]
 pub(crate) struct Call {
     pub(super) calls: Calls,
@@ -258,22 +263,25 @@ pub(crate) struct Call {
     rpc: Rpc,
     volume: Option<Selector>,
     level: Option<Level>,
-    /// The caller only asks whether the change would be made.
+    /// Whether this is a dry run: the caller only wants to know if the change would succeed.
     pub(crate) is_check: bool,
 }
 
 impl Call {
-    /// The level of the caller's program. One that tells none counts as not upgraded.
+    /// Returns the feature level of the caller's binary. A caller that sends none counts as not upgraded, and gets the
+    /// cluster's current level.
     pub(crate) fn level(&self) -> Level {
         self.level.unwrap_or_else(|| self.calls.succession().level())
     }
 
-    /// The call is about this volume, which must be within the caller's reach.
+    /// Records which volume the call targets, and returns its selector. Later reads and proposals check that the caller
+    /// may access that volume.
     pub(crate) fn about(&mut self, volume: Option<VolumeSelector>) -> Result<Selector, Status> {
         Ok(self.volume.insert(convert::selector(volume).map_err(refuse)?).clone())
     }
 
-    /// Proposes the command that `make` builds. When it is applied, returns what `then` derives from its outcome.
+    /// Proposes the command that `make` builds. Once the command is applied, returns the value that `then` computes
+    /// from its outcome.
     pub(crate) fn propose<T: Send + 'static>(
         &self,
         make: impl FnOnce(&mut World<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
@@ -291,7 +299,7 @@ impl Call {
         downcast(self.read_erased(erase(query)))
     }
 
-    /// Runs a read of this member's own state, which may be stale, on the driver's thread.
+    /// Runs `look` on the driver thread against this server's local state. Not linearizable: the state may be stale.
     pub(crate) fn look<T: Send + 'static>(
         &self,
         look: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
@@ -306,7 +314,8 @@ impl Call {
                 world.check_leads()?;
                 let command = make(world, access)?;
                 let time_ms = world.clocks().stamp_ms();
-                // The code that would decide runs on a copy, so that the check can't differ from it.
+                // Apply the real command to a copy of the state, so that a dry run cannot disagree with the real
+                // request.
                 world.state.clone().apply(&Logged { time_ms, by, command })?;
                 Err(checked())
             }));
@@ -337,12 +346,12 @@ impl Call {
         })
     }
 
-    /// A stream lasts, and its key may be revoked meanwhile, or its root replaced.
+    /// Checks the peer's certificate again. During a long-lived stream its key may be revoked or its root replaced.
     pub(crate) fn check_peer(&self) -> Result<(), Status> {
         self.calls.peer(&self.visitor).map(drop)
     }
 
-    /// Refuses a tenant's credential that floods the audit log.
+    /// Rate-limits callers with a tenant's credential, so that they cannot flood the audit log.
     pub(crate) fn check_audit_share(&self) -> Result<(), Status> {
         match self.calls.peer(&self.visitor)?.claims.tenants.is_empty() {
             true => Ok(()),
@@ -355,7 +364,8 @@ impl Call {
         }
     }
 
-    /// During a recovery, lists a caller again that the state has forgotten (rule M9).
+    /// During a metadata recovery, re-adds the caller to the list of principals if the recovered state lacks it (rule
+    /// M9).
     async fn readmit(&self) -> Result<(), Status> {
         if !self.calls.succession().is_recovering() || self.caller.own_roles.is_some() {
             return Ok(());
@@ -404,8 +414,9 @@ impl Call {
         }
     }
 
-    /// Says "unknown" only after a linearizable read. *Why:* 1. This member lags, or was deposed. 2. It has not
-    /// heard of a new key or volume. 3. The client takes the refusal for final, and its guest gets errors.
+    /// Confirms an "unknown key" or "volume not found" error with a linearizable read before it is returned. *Why:* 1.
+    /// This member lags or is no longer the leader. 2. It has not learned of a new key or volume. 3. The client treats
+    /// the error as final, and its guest gets I/O errors.
     async fn confirm(&self, status: Status) -> Status {
         let call = self.clone();
         match code_of(&status) {
@@ -422,7 +433,7 @@ impl Call {
 }
 
 impl World<'_> {
-    /// What a caller may do. The leader notes the use of its key.
+    /// Returns the permissions of `caller`. On the leader, also records that the caller's key was used.
     pub(crate) fn admit(&mut self, caller: &Caller) -> Result<Access, Refusal> {
         let access = self.state.access(caller, self.clocks().passed_ms())?;
         if self.leads {
@@ -431,19 +442,19 @@ impl World<'_> {
         Ok(access)
     }
 
-    /// Whether a call of this caller may touch the volume. False if there is no such volume.
+    /// Whether `access` permits `rpc` on volume `id`. False if the volume does not exist.
     pub(crate) fn reaches(&self, access: &Access, rpc: Rpc, id: VolumeId) -> bool {
         let volume = self.state.volumes().get(&id);
         volume.is_some_and(|volume| access.reaches(rpc, &volume.tenant, self.repairs(access, id)))
     }
 
-    /// Whether the caller's principal holds the volume.
+    /// Whether the caller's principal is the holder (the attached writer) of volume `id`.
     pub(crate) fn holds(&self, access: &Access, id: VolumeId) -> bool {
         let holder = self.state.volumes().get(&id).and_then(|volume| volume.holder.as_ref());
         holder.is_some_and(|holder| holder.principal == access.name)
     }
 
-    /// Whether a node of the caller has the task to repair the volume, or still holds it for that.
+    /// Whether one of the caller's nodes is assigned to repair volume `id`, or the caller still holds the volume.
     pub(crate) fn repairs(&self, access: &Access, id: VolumeId) -> bool {
         let node = self
             .soft

@@ -1,4 +1,5 @@
-//! The service `Cluster`. [`status`] and [`recovery`](super::recovery) have its larger parts.
+//! The gRPC service `Cluster`: status, events, settings, metadata backups and removal of metadata servers. The larger
+//! handlers are in [`status`] and [`recovery`](super::recovery).
 
 use cairn_api::Code;
 use cairn_api::admin::*;
@@ -41,7 +42,7 @@ async fn list_events(call: Call, request: ListEventsRequest) -> Result<ListEvent
         .await
 }
 
-/// The events that a caller may see.
+/// Returns one page of the events that match `request` and that the caller may see.
 fn events_for(world: &World<'_>, access: &Access, request: &ListEventsRequest) -> ListEventsResponse {
     let limit = page(request.limit);
     let of_volume = |event: &events::Event| request.volume.is_empty() || event.name == request.volume;
@@ -54,7 +55,7 @@ fn events_for(world: &World<'_>, access: &Access, request: &ListEventsRequest) -
     let is_visible = |event: &events::Event| match event.volume {
         Some(id) => access.reaches(Rpc::ListEvents, &event.tenant, world.repairs(access, id)),
         None if !event.tenant.is_empty() => access.reaches(Rpc::ListEvents, &event.tenant, false),
-        // The observer of a tenant sees nodes and devices, but no credentials and no settings.
+        // A tenant's observer may see events about nodes and devices, but not about credentials or settings.
         None => sees_cluster && (access.tenants.is_empty() || event.node.is_some()),
     };
     let state = world.state;
@@ -133,12 +134,12 @@ async fn remove_member(
     answer.await
 }
 
-/// Refuses to remove a member if the others could not decide anything without it. A majority of the others must answer
-/// and have nearly all of the log. Dead members are removed first.
+/// Rejects the removal of Raft member `id` if the remaining members could not commit without it. A majority of them
+/// must be responsive and have nearly all of the log. Dead members therefore have to be removed first.
 fn check_left(world: &World<'_>, id: u64) -> Result<(), Refusal> {
     let members = world.state.members();
     if !members.contains_key(&id) || members.len() == 1 {
-        // The state knows what to say.
+        // `State::apply` handles these cases.
         return Ok(());
     }
     let is_ready = |other: u64| {
@@ -153,7 +154,7 @@ fn check_left(world: &World<'_>, id: u64) -> Result<(), Refusal> {
         return Ok(());
     }
     if !world.soft.knows_members(world.now) {
-        // Whoever follows this advice would remove a server that is well: it has not answered the new leader yet.
+        // The error below could make an operator remove a healthy server that has not yet responded to the new leader.
         return Err(Refusal::new(
             Code::NotReady,
             "a new leader is just finding out which metadata servers are there: try again",

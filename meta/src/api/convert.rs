@@ -1,4 +1,4 @@
-//! Between the records of the state and the messages of the control plane.
+//! Conversions between the records of the replicated state and the gRPC messages.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
@@ -20,7 +20,7 @@ pub(crate) fn invalid(message: impl Into<String>) -> Refusal {
     Refusal::new(Code::InvalidArgument, message)
 }
 
-/// How many items a page gets.
+/// Returns the page size for a requested `limit`: at most `PAGE_MAX`, which is also the default if `limit` is 0.
 pub(crate) fn page(limit: u32) -> usize {
     if limit == 0 {
         PAGE_MAX
@@ -35,7 +35,7 @@ pub(crate) fn uuid(bytes: &[u8], what: &str) -> Result<[u8; 16], Refusal> {
         .map_err(|_| invalid(format!("{what} has {} bytes, not 16", bytes.len())))
 }
 
-/// A UUID in text form. `what` names it in the refusal.
+/// Parses a UUID from `text`. `what` names the field in the error message.
 pub(crate) fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, Refusal> {
     text.parse()
         .map_err(|_| invalid(format!("{what} is `{text:.64}`, which is no UUID")))
@@ -49,7 +49,7 @@ pub(crate) fn uuid_text(bytes: [u8; 16]) -> String {
     ClientId(bytes).to_string()
 }
 
-/// The state keeps an absent text as an empty one.
+/// Converts an empty string to `None`. The state stores absent strings as empty ones.
 pub(crate) fn present(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_string())
 }
@@ -144,7 +144,7 @@ pub(crate) fn device_report(report: &internal::DeviceHeartbeat) -> Result<Device
     })
 }
 
-/// What a holder said of a volume.
+/// Validates and converts the report that a volume's holder sends about its replica groups.
 pub(crate) fn attachment_report(report: &internal::AttachmentReport) -> Result<(VolumeId, AttachmentReport), Refusal> {
     if report.groups.len() > usize::from(GROUPS_PER_VOLUME_MAX) {
         return Err(invalid(format!(
@@ -348,7 +348,7 @@ fn health_of_group(group: &GroupCondition) -> admin::Health {
     }
 }
 
-/// The worst of its groups. What is known to be wrong goes before what is not known.
+/// Returns the worst health among the groups of `volume`. A known problem takes precedence over `Unknown`.
 fn health_of(volume: &VolumeCondition) -> admin::Health {
     use admin::Health::{Degraded, Healthy, Unavailable, Unknown};
     let has = |health| volume.groups.iter().any(|group| health_of_group(group) == health);
@@ -430,7 +430,7 @@ fn device_state(id: &DeviceId, device: &model::Device, world: &World<'_>) -> adm
     }
 }
 
-/// A device with what was heard of it lately. Its groups are not counted.
+/// Builds the API message for a device, including data from its latest heartbeat. The `groups` count is left at 0.
 pub(crate) fn to_device(id: &DeviceId, world: &World<'_>) -> Option<admin::Device> {
     let device = world.state.devices().get(id)?;
     let (report, disk) = (world.soft.report(id), &device.life.hardware);
@@ -469,7 +469,7 @@ pub(crate) fn to_device(id: &DeviceId, world: &World<'_>) -> Option<admin::Devic
     })
 }
 
-/// The devices of a volume that this leader hears.
+/// Returns the devices of volume `id` for which this leader receives heartbeats.
 pub(crate) fn heard_devices(world: &World<'_>, id: VolumeId) -> Vec<admin::Device> {
     let named = named(world.state.groups_of(id).map(|(_, group)| group));
     let heard = named.iter().filter(|id| world.hears(id));
@@ -480,7 +480,8 @@ fn named<'a>(groups: impl Iterator<Item = &'a Group>) -> BTreeSet<DeviceId> {
     groups.flat_map(Group::named).copied().collect()
 }
 
-/// How clients reach every device that one of the groups names. The cards are not signed yet.
+/// Returns the addresses and keys that clients need to connect to each device in `groups`. The signed `card` field is
+/// left empty.
 pub(crate) fn routes_of<'a>(groups: impl Iterator<Item = &'a Group>, world: &World<'_>) -> Vec<internal::DeviceRoute> {
     let route = |id: DeviceId| {
         let device = world.state.devices().get(&id)?;
@@ -550,7 +551,7 @@ pub(crate) fn to_node(id: NodeId, node: &Node, world: &World<'_>, devices: Vec<a
     }
 }
 
-/// Where all members are reached.
+/// Returns the addresses of all metadata servers.
 pub(crate) fn addresses(world: &World<'_>) -> Vec<String> {
     world.soft.addresses(world.state, world.status.id, world.now)
 }

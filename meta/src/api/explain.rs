@@ -1,4 +1,5 @@
-//! The answer to `cairn explain stop`.
+//! Implements `cairn explain stop`: predicts how stopping some hosts or a device would affect volumes, guests and the
+//! metadata quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ use crate::state::exports::Export;
 use crate::state::stop::Outage;
 use crate::state::{Refusal, State};
 
-/// A trial on one machine uses these for all its processes. They tell no hosts apart.
+/// Loopback host names. All processes of a single-machine test cluster use them, so they do not identify a host.
 pub(super) const LOCAL_HOSTS: [&str; 3] = ["127.0.0.1", "[::1]", "localhost"];
 
 pub(crate) fn stop(
@@ -77,7 +78,7 @@ pub(crate) fn stop(
     Ok(answer)
 }
 
-/// The exports by the name of their host, and by its address.
+/// Index of the exports (the processes that serve volumes to VMs) by host name and by IP address.
 struct ExportsByHost<'a> {
     state: &'a State,
     exports: BTreeMap<&'a str, Vec<&'a Export>>,
@@ -102,7 +103,7 @@ impl<'a> ExportsByHost<'a> {
         hosts_of_node(self.state, node).flat_map(|host| self.on(host)).copied()
     }
 
-    /// The nodes on the hosts that the request names, and the volumes that the exports there serve.
+    /// Returns the nodes on the hosts that `request` would stop, and the volumes served by the exports on those hosts.
     fn stopping(&self, request: &ExplainStopRequest) -> Result<(BTreeSet<NodeId>, BTreeSet<VolumeId>), Refusal> {
         let state = self.state;
         let mut nodes = BTreeSet::from_iter(request.node_ids.iter().map(|id| NodeId(*id)));
@@ -147,7 +148,8 @@ pub(super) fn hosts_of_node(state: &State, id: NodeId) -> impl Iterator<Item = &
         .chain([state.nodes()[&id].domain.host.as_str()])
 }
 
-/// A clone stops too if a group of an origin has no replica left.
+/// Returns the `stopped` volumes plus the clones that would stop with them. A clone stops if a group of one of its
+/// origin volumes has no readable replica left.
 pub(super) fn with_clones(
     world: &World<'_>,
     stopped: &BTreeSet<VolumeId>,
@@ -164,7 +166,7 @@ pub(super) fn with_clones(
     stopped | &world.state.clones_of(stopped.iter().copied().filter(is_unreadable))
 }
 
-/// For each node, the metadata servers whose addresses name its host.
+/// Maps each node to the metadata servers on the same host, as judged by their addresses.
 fn members_beside(state: &State) -> BTreeMap<NodeId, BTreeSet<u64>> {
     let mut beside: BTreeMap<NodeId, BTreeSet<u64>> = BTreeMap::new();
     for (id, member) in state.members() {

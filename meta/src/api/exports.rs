@@ -1,4 +1,4 @@
-//! The service `Exports`, and what `status` says about exports.
+//! The gRPC service `Exports`, and the problems and metrics about exports (the processes that serve volumes to VMs).
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -32,7 +32,7 @@ impl World<'_> {
         }
     }
 
-    /// The exports in this state that guests depend on.
+    /// Returns the exports that are in the state `wanted` and serve at least one guest.
     pub(crate) fn needed_exports(&self, wanted: State) -> impl Iterator<Item = (&String, &exports::Export)> {
         self.state
             .exports
@@ -41,7 +41,7 @@ impl World<'_> {
     }
 }
 
-/// The first of these volumes that the caller may look at, with their guests.
+/// Returns the name and guest of up to `UNHEALTHY_MAX` of `volumes`, skipping those that the caller may not see.
 pub(super) fn guests(world: &World<'_>, access: &Access, volumes: &BTreeSet<VolumeId>) -> Vec<ExportGuest> {
     let visible = volumes.iter().filter(|id| world.reaches(access, Rpc::GetVolume, **id));
     let shown = visible.take(UNHEALTHY_MAX).map(|id| &world.state.volumes()[id]);
@@ -112,7 +112,8 @@ async fn remove_export(call: Call, request: RemoveExportRequest) -> Result<Remov
     removed.await
 }
 
-/// An export without guests may be down: its host may be off to save power.
+/// Returns a problem for each export that is down and has guests. An export without guests may be down, because its
+/// host may be switched off to save power.
 pub(super) fn problems(world: &World<'_>, access: &Access) -> Vec<Problem> {
     let down = world.needed_exports(State::Down).take(UNHEALTHY_MAX);
     Vec::from_iter(down.map(|export| {

@@ -1,4 +1,4 @@
-//! The service `Loads`.
+//! The gRPC service `Loads`: current and past I/O statistics of volumes and devices, and `cairn explain slow`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -146,7 +146,7 @@ pub(super) fn to_volume_load(world: &World<'_>, sample: &VolumeSample) -> Volume
     }
 }
 
-/// The name of a volume that the caller may look at.
+/// Returns the name of volume `id`, or `None` if the caller may not see it.
 pub(super) fn visible_name(world: &World<'_>, access: &Access, id: VolumeId) -> Option<String> {
     world
         .reaches(access, Rpc::ListVolumeLoads, id)

@@ -1,5 +1,5 @@
-//! Bounds the memory that the calls of one key hold, on all its connections: from the headers of a request until the
-//! last byte of its answer has left.
+//! Limits the memory used by the RPCs of one caller key across all its connections. An RPC counts from the arrival of
+//! its request headers until the last byte of its response has been sent.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -24,12 +24,13 @@ use crate::limits::{CALL_BYTES, CALL_DEADLINE_MS, KEY_BYTES_MAX, REQUEST_BYTES_M
 use crate::server::listener::Visitor;
 use crate::state::Refusal;
 
-/// All services, behind that bound.
+/// Wraps all gRPC services and enforces the memory limit for each caller key.
 #[derive(Clone)]
 pub(crate) struct Metered {
     router: Arc<Router>,
     calls: Arc<Calls>,
-    /// It only counts. A bound for all keys together would have to grow with the cluster.
+    /// Memory in use by each caller key. The pool itself is unlimited, because a total limit would have to grow with
+    /// the cluster.
     memory: Arc<Pool<Fingerprint>>,
 }
 
@@ -55,7 +56,8 @@ impl Service<Request<Body>> for Metered {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let visitor = request.extensions().get::<Arc<Visitor>>().cloned();
         let visitor = visitor.expect("every connection comes through the listener");
-        // The listener bounds unauthenticated peers. Owners of the cluster key need no bound, and Raft's calls last.
+        // The listener limits unauthenticated peers. Owners of the cluster key need no limit, and their Raft streams
+        // are long-lived.
         let Some(peer) = visitor.peer.as_ref().ok().filter(|peer| !peer.claims.is_self_made()) else {
             return self.router.call(request);
         };
@@ -77,7 +79,7 @@ impl Service<Request<Body>> for Metered {
     }
 }
 
-/// A request that fails unless it is complete in time.
+/// A request body that fails if it has not fully arrived by the deadline.
 struct Arriving<F> {
     body: Body,
     deadline: Pin<Box<Sleep>>,
@@ -96,7 +98,8 @@ impl<F: Fn() -> Status + Unpin> http_body::Body for Arriving<F> {
     }
 }
 
-/// An answer or a stream, whose bytes count until the connection has sent them.
+/// A response body, unary or streaming, whose bytes count against the caller's memory limit until the connection has
+/// sent them.
 struct Answer {
     body: Body,
     share: Share,
@@ -113,7 +116,7 @@ impl http_body::Body for Answer {
         };
         self.charge = self.share.charge(CALL_BYTES);
         let bytes = frame.data_ref().map_or(0, Bytes::len);
-        // Admission has reserved enough for a small answer.
+        // A small response is covered by the memory reserved when the request was admitted.
         if bytes > REQUEST_BYTES_MAX && self.share.held() > 2 * KEY_BYTES_MAX {
             return Poll::Ready(Some(Err(Status::unavailable("the caller does not read its answers"))));
         }

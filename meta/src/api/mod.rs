@@ -1,10 +1,11 @@
-//! The gRPC services: one file for each service of `cairn.admin.v1`, and [`internal`].
+//! The metadata server's gRPC services: one file for each service of `cairn.admin.v1`, plus [`internal`].
 //!
-//! A call is a line in its file's `service!`, and a function of the same name. The function reaches the state only
-//! through its [`Call`](call::Call), which judges the caller by the table in `state/access.rs`.
+//! Each RPC consists of a line in its file's `service!` invocation and a handler function of the same name. A handler
+//! can access the replicated state only through its [`Call`](call::Call), which authorizes the caller against the role
+//! table in `state/access.rs`.
 
-/// Declares the methods of a service. Each line has the method's name, which is also its row in the table of roles,
-/// then its kind (a constructor of [`router::Method`]), and its handler.
+/// Declares the methods of a gRPC service. Each line gives the method's name (which also selects its row in the role
+/// table), its kind (a constructor of [`router::Method`]), and its handler.
 macro_rules! service {
     ($name:literal { $($rpc:ident: $kind:ident($handler:path),)* }) => {
         pub(in crate::api) fn service() -> crate::api::router::ServiceMethods {
@@ -45,8 +46,8 @@ use self::router::ServiceMethods;
 use crate::limits::{MEMBER_BYTES_MAX, PAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::state::access::Rpc;
 
-/// All services. Each comes with a method that the caller must be allowed before its request is read, and with the
-/// size of the largest request in bytes.
+/// Returns all gRPC services. Each comes with an RPC that the caller must be authorized for before the request body is
+/// read, and with the maximum request size in bytes.
 fn services() -> Vec<(ServiceMethods, Rpc, usize)> {
     let for_all_roles = [
         volumes::service(),

@@ -1,4 +1,5 @@
-//! The service `Nodes`.
+//! The gRPC service `Nodes`: lists, updates, drains and removes storage nodes and their devices, and manages
+//! maintenance mode.
 
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -33,7 +34,7 @@ service! {
     }
 }
 
-/// The present format of the device with this UUID. It may be removed.
+/// Returns the id of the current incarnation of the device with this UUID. The device may have been removed.
 pub(super) fn device_named(state: &State, uuid: &str) -> Result<DeviceId, Refusal> {
     let uuid: DeviceUuid = parse(uuid, "a device's UUID")?;
     let formats = state
@@ -50,7 +51,7 @@ fn name_of(state: &State, node: NodeId) -> String {
     state.node(node).map(|node| node.name.clone()).unwrap_or_default()
 }
 
-/// The devices that are not removed, by UUID.
+/// Iterates over the devices that have not been removed, in UUID order, starting after `after`.
 fn devices<'a>(world: &'a World<'_>, after: Option<DeviceUuid>) -> impl Iterator<Item = Device> + 'a {
     let incarnation = Incarnation(u64::MAX);
     let after = after.map_or(Unbounded, |uuid| Excluded(DeviceId { uuid, incarnation }));
@@ -58,7 +59,7 @@ fn devices<'a>(world: &'a World<'_>, after: Option<DeviceUuid>) -> impl Iterator
     all.filter_map(|(id, _)| listed_device(world, id))
 }
 
-/// `None` for a device that was removed.
+/// Builds the list entry for a device, or returns `None` if the device was removed.
 fn listed_device(world: &World<'_>, id: &DeviceId) -> Option<Device> {
     (world.state.devices()[id].state != DeviceState::Removed).then_some(())?;
     Some(Device {

@@ -1,4 +1,4 @@
-//! Finds the volumes of one page without visiting those that the caller may not see.
+//! Paginates volume listings without iterating over the volumes that the caller may not see.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, RangeBounds as _};
@@ -10,7 +10,7 @@ use crate::state::access::{Access, Rpc};
 use crate::state::lookup::{Audience, Listing};
 
 impl World<'_> {
-    /// The first `count` keys of a listing from `from` on that the caller may see.
+    /// Returns the first `count` keys of `listing`, starting at `from`, that the caller may see.
     pub(super) fn listed<K: Ord + Clone>(
         &self,
         access: &Access,
@@ -20,7 +20,7 @@ impl World<'_> {
         count: usize,
     ) -> Vec<K> {
         let first = |audience| listing.keys(audience, from.clone()).take(count).cloned();
-        // Only a caller without tenants reaches the volumes without one.
+        // Only a caller that is not limited to tenants can access volumes that have no tenant.
         if access.reaches(rpc, "", false) {
             return first(Audience::All).collect();
         }

@@ -1,4 +1,5 @@
-//! What all problems share: their bound, their start, their mutes and their metric. [`status`] finds them.
+//! Common handling of the health problems that [`status`] detects: limits their number, tracks their start times,
+//! applies mutes and exports the metric.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,21 +19,21 @@ use crate::state::Refusal;
 use crate::state::access::{Access, Rpc};
 use crate::state::mutes::{self, EndMute, Mute, MuteProblem};
 
-/// Code and subject.
+/// Identifies a health problem by its code and its subject (the affected node, device, volume or the like).
 type Key = (String, String);
 
-/// What a server remembers about problems.
+/// A metadata server's in-memory state about health problems, such as the time at which each was first seen.
 #[derive(Default, Debug)]
 pub(crate) struct Tracker {
     pub(crate) backups: Option<Arc<Backups>>,
     pub(crate) changes: SlowChanges,
-    /// What the leader has yet to propose.
+    /// Commands to end mutes, which the leader has yet to propose.
     pub(crate) ended: Vec<EndMute>,
     since_ms: BTreeMap<Key, u64>,
 }
 
 impl Tracker {
-    /// The leader has changed.
+    /// Clears all state except `backups`. Called when the leader changes.
     pub(crate) fn reset(&mut self) {
         *self = Tracker {
             backups: self.backups.take(),
@@ -49,7 +50,8 @@ fn is_meant((code, subject): &Key, problem: &Problem) -> bool {
     *code == problem.code && (subject.is_empty() || *subject == problem.subject)
 }
 
-/// Bounds each code by itself, so that a hundred dead nodes do not hide an unavailable volume. The worst come first.
+/// Limits the number of problems per code, so that a hundred dead nodes do not hide an unavailable volume. Sorts the
+/// result with the most severe first.
 pub(super) fn bounded(mut problems: Vec<Problem>) -> Vec<Problem> {
     let mut counts = BTreeMap::<String, usize>::new();
     problems.retain(|problem| {
@@ -66,7 +68,8 @@ pub(super) fn bounded(mut problems: Vec<Problem>) -> Vec<Problem> {
     problems
 }
 
-/// Why a mute does not hold any more.
+/// Returns the reason why `mute` no longer applies (it expired, or the problem got worse), or `None` if it still
+/// applies.
 fn end_of(key: &Key, mute: &Mute, problems: &[Problem], now_ms: u64) -> Option<&'static str> {
     let is_worse = |it: &Problem| is_meant(key, it) && mute.extents.get(&it.subject) < Some(&it.extent);
     match mute.until_ms <= now_ms {
@@ -86,7 +89,8 @@ fn to_mute(key: &Key, mute: &Mute) -> admin::Mute {
     }
 }
 
-/// Gives each problem its start and its mute, and moves those that do not count to the notices.
+/// Sets the start time and mute of each problem in `status`, and moves muted problems and those of severity `Notice` to
+/// `status.notices`.
 pub(super) fn classify(world: &mut World<'_>, access: &Access, status: &mut ClusterStatus) {
     let (now_ms, tracker) = (world.clocks().stamp_ms(), &mut world.soft.problems);
     for problem in &mut status.problems {
@@ -95,7 +99,8 @@ pub(super) fn classify(world: &mut World<'_>, access: &Access, status: &mut Clus
     let sees_all = access.tenants.is_empty() && access.reaches(Rpc::GetVolume, "", false);
     for (key, mute) in &world.state.settings().mutes {
         if let Some(cause) = end_of(key, mute, &status.problems, now_ms) {
-            // Another caller sees other subjects than the operator did.
+            // A restricted caller sees other subjects than the operator who set the mute, so its view must not end the
+            // mute.
             if sees_all && world.leads && !tracker.ended.iter().any(|end| end.key == *key) {
                 tracker.ended.push(EndMute {
                     key: key.clone(),
@@ -118,7 +123,8 @@ pub(super) fn classify(world: &mut World<'_>, access: &Access, status: &mut Clus
     (status.problems, status.notices) = std::mem::take(&mut status.problems).into_iter().partition(counts);
 }
 
-/// Looks at the problems though nobody asks: for their starts, the ends of mutes, and the metric.
+/// Periodically evaluates the health problems without a status request, to record their start times, end mutes and
+/// update the metric.
 pub(crate) fn review(world: &mut World<'_>) {
     let access = Access {
         name: String::new(),
@@ -174,7 +180,7 @@ pub(super) async fn mute_problem(call: Call, request: admin::MuteProblemRequest)
         .into())
     };
     let answer = call.propose(make, move |_, world| {
-        // A command of the same batch may have ended it.
+        // A command applied in the same batch may already have ended the mute.
         let mute = world.state.settings().mutes.get(&muted);
         mute.map(|mute| to_mute(&muted, mute)).unwrap_or_default()
     });

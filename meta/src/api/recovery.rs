@@ -1,4 +1,4 @@
-//! The calls about a recovery. `state/recovery/` decides.
+//! Handlers for the RPCs that inspect and finish a metadata recovery. The recovery logic is in `state/recovery/`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -83,12 +83,14 @@ pub(crate) async fn discard_found(call: Call, request: DiscardFoundRequest) -> R
     .await
 }
 
-/// Has all nodes report their usage again. What they said of volumes that were not served has been dropped.
+/// Makes all nodes report their space usage again, because reports about volumes that were not yet served were
+/// discarded.
 fn ask_for_usage(world: &mut World<'_>) {
     world.soft.heal.usage = Default::default();
 }
 
-/// Whether running clients may not have called yet. After `finish` an unknown one would need a new credential.
+/// Whether the recovery should still wait for running clients to report. After `finish`, a client that the state does
+/// not know would need a new credential.
 fn awaits_clients(world: &World<'_>) -> bool {
     let (state, view) = (world.state, &world.soft.heal);
     let is_within = |ms| world.now.saturating_since(view.leader_since) < Duration::from_millis(ms);
@@ -98,15 +100,16 @@ fn awaits_clients(world: &World<'_>) -> bool {
     state.is_recovering() && (is_within(any_ms) || is_within(holder_ms) && state.found().iter().any(is_awaited))
 }
 
-/// A copy of the state, and whether clients are awaited.
+/// Returns a copy of the state, and whether the recovery is still waiting for clients to report.
 fn moment(world: &World<'_>) -> (State, bool) {
     (world.state.clone(), awaits_clients(world))
 }
 
-/// It visits all found volumes, so it runs beside the Raft thread.
+/// Builds the overview of a recovery. Iterates over all found volumes, so it runs on a separate thread instead of the
+/// Raft thread.
 async fn overview((state, awaits_clients): (State, bool), place: Option<Charge>) -> Result<Recovery, Status> {
     let described = tokio::task::spawn_blocking(move || {
-        // The thread works on when its caller gives up.
+        // Keep the slot reserved here, because the thread continues even if the request is cancelled.
         let _place = place;
         describe(&state, awaits_clients)
     })
@@ -185,7 +188,7 @@ fn undecided(state: &State) -> Vec<RecoveredVolume> {
         .collect()
 }
 
-/// What `cairn status` says of a recovery.
+/// Passes the recovery-related problems for `cairn status` to the callback `say`.
 pub(crate) fn problems(world: &World<'_>, say: &mut impl FnMut(Problem)) {
     let state = world.state;
     if let Err(refusal) = state.check_not_recovering().and_then(|()| world.check_not_behind()) {

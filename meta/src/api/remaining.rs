@@ -1,7 +1,7 @@
-//! How much repairs have yet to copy, and how long that takes.
+//! Estimates how much data replica rebuilds have left to copy, and how long that will take.
 //!
-//! A holder knows what a replica lacks only as far as it has compared it. A replica that is rebuilt lacks all that the
-//! others hold, which their devices report.
+//! A holder knows which blocks a replica lacks only for the part that it has compared so far. A replica that is being
+//! rebuilt needs everything that the other replicas hold, and their devices report that size.
 
 use cairn_proto::ids::GroupId;
 use cairn_proto::limits::BLOCK_BYTES;
@@ -10,7 +10,7 @@ use cairn_proto::time::Time;
 use crate::heal::View;
 use crate::heal::condition::{Repair, RepairState, VolumeCondition, time_for};
 
-/// Completes the repairs of a volume that are rebuilds, under way or waiting for their turn.
+/// Fills in the estimated remaining blocks and time for each running or queued replica rebuild in `condition`.
 pub(crate) fn estimate(view: &View, now: Time, condition: &mut VolumeCondition) {
     for repair in &mut condition.repairs {
         let is_rebuild = match repair.state {
@@ -25,7 +25,7 @@ pub(crate) fn estimate(view: &View, now: Time, condition: &mut VolumeCondition) 
     }
 }
 
-/// The replica will hold so many blocks.
+/// Updates the remaining blocks and time of `repair`, given that the finished replica will hold `blocks` blocks.
 fn expect(repair: &mut Repair, blocks: u64) {
     repair.lacking_blocks = repair.lacking_blocks.max(blocks.saturating_sub(repair.copied_blocks));
     let rate = repair.bytes_per_second.map(|rate| rate / BLOCK_BYTES as u64);

@@ -1,4 +1,5 @@
-//! The calls that replace the root. `state/root.rs` has the steps, and `server/root_steps.rs` who is waited for.
+//! Handlers for the RPCs that rotate the cluster's root key. `state/root.rs` defines the steps, and
+//! `server/root_steps.rs` tracks which processes each step waits for.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +27,8 @@ pub(super) async fn refresh_credential(
         if state.root_step().is_some() && !request.client_id.is_empty() {
             world.heard_client_step((convert::client_id(&request.client_id)?, access.name.clone()), step);
         }
-        // Such a key lies beside the old cluster key, so the thief has it too.
+        // Exclude keys with the `Meta` role: they are stored next to the old cluster key, so an attacker who stole that
+        // has them too.
         let principal = state
             .principals
             .get(&access.name)
@@ -36,7 +38,8 @@ pub(super) async fn refresh_credential(
             && principal.is_some()
             && !state.refreshed.contains_key(&key)
             && state.root_step().is_some_and(|wanted| step.reaches(wanted));
-        // The root of this very state: a key that is revoked before step 2 must get nothing from the new one.
+        // Take the root that matches this exact state: a key revoked before step 2 must not be certified by the new
+        // root.
         Ok((principal, is_news, convert::addresses(world), calls.authority()))
     });
     let (principal, is_news, members, authority) = read.await?;
@@ -56,7 +59,8 @@ pub(super) async fn refresh_credential(
     })
 }
 
-/// The key that the caller wants certified, if it is the one that it has proved.
+/// Parses the public key that the caller wants certified. Returns `None` if `bytes` is empty or is not the key that the
+/// caller authenticated with.
 fn public_key_of(call: &Call, bytes: &[u8]) -> Result<Option<cairn_proto::keys::PublicKey>, Status> {
     let key = (!bytes.is_empty()).then(|| public_key(bytes)).transpose()?;
     Ok(key.filter(|key| key.fingerprint() == call.caller.key))

@@ -33,7 +33,7 @@ type Erased<In, Out> = Arc<dyn Fn(Call, In) -> Result<Pending<Out>, Status> + Se
 
 /// The handler of one gRPC method.
 pub(crate) struct Method {
-    /// The method's row in the table of roles. It has the same name as the method.
+    /// The method's entry in the role table used for authorization. Has the same name as the gRPC method.
     rpc: Rpc,
     handler: Handler,
     /// The full names of the request's and the response's message types.
@@ -138,7 +138,7 @@ fn encode(message: &impl Message) -> Bytes {
 
 /// The methods of one gRPC service.
 pub(crate) struct ServiceMethods {
-    /// The service's full name, as `cairn.admin.v1.Volumes`.
+    /// The service's full name, such as `cairn.admin.v1.Volumes`.
     pub(crate) name: &'static str,
     pub(crate) methods: Vec<Method>,
 }
@@ -151,7 +151,8 @@ pub(crate) struct Router {
 
 struct Route {
     method: Method,
-    /// A method that every legitimate user of the service may call. It is checked before the request is read.
+    /// An RPC that every legitimate user of the service may call. The caller is authorized against it before the
+    /// request body is read.
     least_privileged: Rpc,
     request_bytes_max: usize,
 }
@@ -217,7 +218,7 @@ fn routes() -> BTreeMap<String, Route> {
     routes
 }
 
-/// One handler in the form that tonic calls: it turns the request into a [`Call`] first.
+/// Adapts one handler to tonic's `Service` interface. Converts the request into a [`Call`] before it runs the handler.
 struct MethodService<In, Out> {
     calls: Calls,
     rpc: Rpc,

@@ -1,4 +1,4 @@
-//! The words of `cairn explain slow`, and of the problem `device-slow`.
+//! Builds the messages of `cairn explain slow` and of the health problem `device-slow`.
 
 use std::cmp::Reverse;
 
@@ -67,7 +67,8 @@ fn explain(world: &World<'_>, access: &Access, sample: &VolumeSample) -> SlowVol
     }
 }
 
-/// "writes take 41 ms, 33 ms of it in the queues of devices", for the kind that the guest waits for most.
+/// Summarizes the latency of reads or writes, whichever the guest waits for most. Example: "writes take 41 ms, 33 ms of
+/// it in the queues of devices".
 fn summary(load: &VolumeLoad) -> String {
     let kinds = [
         ("reads", load.read, load.read_stages),
@@ -95,7 +96,7 @@ fn summary(load: &VolumeLoad) -> String {
     )
 }
 
-/// The name of a device's node, and words for the device.
+/// Returns the name of the device's node, and a description of the device for messages.
 fn place(world: &World<'_>, id: &DeviceId) -> Option<(String, String)> {
     let device = world.state.devices().get(id)?;
     let node = world.state.nodes().get(&device.node)?.name.clone();
@@ -143,7 +144,7 @@ fn to_cause(world: &World<'_>, access: &Access, load: &VolumeLoad, finding: &Fin
 
 const ASK_OPERATOR: &str = "Tell the cluster's operator";
 
-/// What the caller may know of those involved.
+/// Names to use in the explanation of a slow volume. Names that the caller may not see are replaced with generic text.
 struct Names<'a> {
     volume: &'a str,
     export: &'a str,
@@ -153,7 +154,7 @@ struct Names<'a> {
     neighbour: Option<&'a str>,
 }
 
-/// What is wrong, and what to do.
+/// Returns the kind of `cause`, a message that describes it, and a suggested remedy.
 fn words(cause: Cause, names: &Names<'_>) -> (Kind, String, String) {
     let Names {
         volume,
@@ -234,7 +235,8 @@ fn check_disk(uuid: &str) -> String {
     format!("Check the disk, and what else uses it. To give it up, run `cairn device drain {uuid}`")
 }
 
-/// A device that is empty harms nobody, and one that is down has a problem of its own.
+/// Returns a `device-slow` problem for each slow device. Skips empty devices, which affect no volume, and devices that
+/// are down, which are reported separately.
 pub(super) fn problems(world: &World<'_>) -> Vec<Problem> {
     let slow = world.soft.load.speeds.iter().filter_map(|(id, speed)| {
         let slowness = speed.problem(world.now)?;

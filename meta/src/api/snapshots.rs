@@ -1,4 +1,4 @@
-//! The service `Snapshots`.
+//! The gRPC service `Snapshots`: creates, lists, locks, publishes and deletes snapshots, and rolls volumes back.
 
 use std::ops::Bound::Included;
 use std::time::Duration;
@@ -37,7 +37,7 @@ service! {
 }
 
 impl<'a> World<'a> {
-    /// The volume of a snapshot, if it is within the caller's reach.
+    /// Returns the volume of `snapshot` if the caller may access the volume or the snapshot is public. Otherwise fails.
     pub(crate) fn volume_of(
         &self,
         access: &Access,
@@ -55,7 +55,8 @@ impl<'a> World<'a> {
     }
 }
 
-/// The layer that is meant. It may be that of a mark, or of nothing if the caller has named it by number.
+/// Resolves `snapshot` to its layer number. The layer may belong to a bookmark, or may not exist if the caller gave a
+/// number instead of a name.
 pub(crate) fn layer_of(volume: &model::Volume, snapshot: &SnapshotSelector) -> Result<Layer, Refusal> {
     let named = || volume.history.named(&snapshot.name).map(|(layer, _)| layer);
     snapshot
@@ -65,7 +66,8 @@ pub(crate) fn layer_of(volume: &model::Volume, snapshot: &SnapshotSelector) -> R
         .ok_or_else(|| volume.no_snapshot(&format!("`{:.128}`", snapshot.name)))
 }
 
-/// The state learns of a confirmation a moment after the leader.
+/// Whether the devices have yet to confirm that they froze `snapshot`. Also checks the leader's in-memory view, which
+/// learns of a confirmation shortly before the replicated state.
 pub(super) fn is_unconfirmed(world: &World<'_>, id: VolumeId, snapshot: &history::Snapshot) -> bool {
     snapshot.is_unconfirmed() && world.soft.heal.frozen_cut(world.state, id) < snapshot.cut
 }
@@ -114,7 +116,7 @@ pub(crate) fn check_count(count: usize, limit: usize) -> Result<(), Refusal> {
     }
 }
 
-/// The id of a request whose caller has drawn none: FNV-1a with 128 bits.
+/// Derives a request id from the snapshot names (128-bit FNV-1a), for callers that supply no id.
 fn id_of_names(names: &[(VolumeId, String)]) -> [u8; 16] {
     let mut bytes = Vec::new();
     names.iter().for_each(|name| name.encode(&mut bytes));
@@ -173,7 +175,8 @@ async fn create_snapshots(call: Call, request: CreateSnapshotsRequest) -> Result
     }
 }
 
-/// Committed snapshots count as taken when their devices have frozen them (rule T2).
+/// Builds the response for the committed snapshots `names`. They count as taken only once their devices have frozen
+/// them (rule T2); until then the response has only `waits_for`.
 fn confirmed(world: &mut World<'_>, names: &[(VolumeId, String)]) -> Result<CreateSnapshotsResponse, Refusal> {
     world.check_leads()?;
     let (state, mut answer) = (world.state, CreateSnapshotsResponse::default());
@@ -260,7 +263,7 @@ async fn publish_snapshot(call: Call, request: PublishSnapshotRequest) -> Result
     change(call, Rpc::PublishSnapshot, request.snapshot, publish).await
 }
 
-/// Proposes a command about one snapshot, and returns the snapshot as it is then.
+/// Proposes the command that `make` builds for one snapshot, and returns the updated snapshot.
 async fn change(
     call: Call,
     rpc: Rpc,
@@ -282,7 +285,7 @@ async fn change(
 }
 
 async fn delete_snapshots(call: Call, request: DeleteSnapshotsRequest) -> Result<DeleteSnapshotsResponse, Status> {
-    // A reader that has just ended may not have reported that yet.
+    // Retry briefly: a reader that has just closed the snapshot may not have reported that yet.
     let end = Instant::now() + Duration::from_millis(RELEASE_GRACE_MS);
     let (command, snapshots) = loop {
         let request = request.clone();

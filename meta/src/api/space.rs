@@ -1,4 +1,5 @@
-//! The service `Space`, and what `status` says about space.
+//! The gRPC service `Space` (placement profiles, balancing and `cairn explain heal`), and the capacity information in
+//! the cluster status.
 
 use cairn_api::admin::*;
 use cairn_api::{Code, ProblemCode};
@@ -32,7 +33,7 @@ service! {
     }
 }
 
-/// The medium of this name, or `None` for the word `none`.
+/// Parses a storage medium from `name`. Returns `None` if `name` equals the keyword given in `none`.
 pub(super) fn medium(name: &str, none: &str) -> Result<Option<Medium>, Refusal> {
     match Medium::named(name) {
         None if name != none => Err(invalid(format!("a medium is nvme, ssd, hdd, file or {none}"))),
@@ -196,7 +197,8 @@ async fn explain_heal(mut call: Call, request: ExplainHealRequest) -> Result<Exp
     read.await
 }
 
-/// How much of a volume its pool covers.
+/// Returns how much of the size of volume `id` is backed by capacity in its pool, which may be overcommitted. `None` if
+/// the volume does not exist.
 pub(super) fn coverage(state: &State, id: VolumeId) -> Option<Coverage> {
     let commitment = state.commitment(state.medium_of(id));
     Some(Coverage {
@@ -207,7 +209,7 @@ pub(super) fn coverage(state: &State, id: VolumeId) -> Option<Coverage> {
     })
 }
 
-/// The pools, and their problems. Only the leader knows them.
+/// Returns the capacity and balancing status of each storage pool, and the pools' problems. Valid only on the leader.
 pub(super) fn survey(world: &World<'_>) -> (Vec<Pool>, Vec<Problem>) {
     let (state, view) = (world.state, &world.soft.heal);
     let standings = Standings::new(state, view, world.now, &HealSettings::of(state));
@@ -311,14 +313,15 @@ fn problem(state: &State, pool: &space::Pool, shown: &Pool) -> Option<Problem> {
             return Some(Problem::new(ProblemCode::NearlyFull, words));
         }
     };
-    // In steps of 5 %, so that a mute does not end with the next write.
+    // Round down to a multiple of 5 %, so that the next write does not make the problem worse and end its mute.
     Some(
         Problem::new(code, format!("{device} is {percent} % full{others}{effect}. {cure}"))
             .with_extent((percent - percent % 5).into()),
     )
 }
 
-/// Tells of replicas that can't follow their profile, as far as the caller may look at their volumes.
+/// Returns a problem if replicas violate their volume's profile and no device can take them. Considers only volumes
+/// that the caller may see.
 pub(super) fn misplaced(world: &World<'_>, access: &Access) -> Option<Problem> {
     let mut groups = world.soft.heal.balancing.misfits.homeless.iter();
     let group = groups.find(|id| world.reaches(access, Rpc::GetVolume, id.volume))?;
@@ -330,7 +333,7 @@ pub(super) fn misplaced(world: &World<'_>, access: &Access) -> Option<Problem> {
     Some(Problem::new(ProblemCode::ReplicasMisplaced, words))
 }
 
-/// The metrics of the pools. They are 0 on a server that does not lead.
+/// Updates the storage pool metrics. They are 0 on a server that is not the leader.
 pub(super) fn gauge(world: &World<'_>) {
     let pools = if world.leads { survey(world).0 } else { Vec::new() };
     for medium in Medium::ALL.map(Medium::as_str) {

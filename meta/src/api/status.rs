@@ -1,4 +1,4 @@
-//! How the cluster is, in numbers and in words.
+//! Builds the cluster status for `cairn status`: the counters, the list of health problems, and the matching metrics.
 
 use std::collections::BTreeSet;
 
@@ -18,12 +18,12 @@ use crate::state::access::{Access, Rpc};
 use crate::state::model::{self, Device, DeviceState};
 use crate::state::space::percent;
 
-/// Holders in one answer at the most.
+/// Maximum number of attached clients listed in one status response.
 const HOLDERS_MAX: usize = 100;
-/// Volumes that one problem or holder names at the most.
+/// Maximum number of volume names shown for one problem or one client.
 const NAMES_MAX: usize = 3;
 
-/// The numbers are of the whole cluster. Volumes are named only if the caller may look at them.
+/// Builds the cluster status. The counters cover the whole cluster, but only volumes that the caller may see are named.
 pub(crate) fn status(world: &mut World<'_>, access: &Access) -> ClusterStatus {
     let mut status = with_problems(world, access);
     if world.leads {
@@ -46,7 +46,7 @@ pub(crate) fn status(world: &mut World<'_>, access: &Access) -> ClusterStatus {
     status
 }
 
-/// The numbers, and all problems, muted or not.
+/// Returns the cluster status with its counters and all problems, before mutes are applied.
 pub(super) fn with_problems(world: &World<'_>, access: &Access) -> ClusterStatus {
     let mut status = survey(world, access);
     let backups = world.soft.problems.backups.as_ref();
@@ -164,7 +164,8 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
     answer
 }
 
-/// How many clients hold volumes that the caller may look at, and those with the most.
+/// Returns the number of clients that hold volumes visible to the caller, and the `HOLDERS_MAX` clients that hold the
+/// most.
 fn holders(world: &World<'_>, access: &Access) -> (u64, Vec<ClientAttachments>) {
     let reaches = |tenant: &str| access.reaches(Rpc::GetVolume, tenant, false);
     let counted = world.state.watchlist().clients.values().map(|held| {
@@ -189,7 +190,8 @@ fn holders(world: &World<'_>, access: &Access) -> (u64, Vec<ClientAttachments>) 
     (counted.len() as u64, holders)
 }
 
-/// Takes a step of the survey of a backlog. Returns whether there is one.
+/// Advances the incremental health survey by one step. Returns whether there is a backlog, that is, too many unhealthy
+/// volumes to inspect in one pass.
 pub(crate) fn survey_on(world: &mut World<'_>) -> bool {
     let (soft, now) = (&mut *world.soft, world.now);
     soft.heal
@@ -198,7 +200,8 @@ pub(crate) fn survey_on(world: &mut World<'_>) -> bool {
         })
 }
 
-/// A clone with all its replicas still waits while an origin can't be read.
+/// Returns a problem if clones are blocked because their origin volume is unreadable. That can happen even if a clone
+/// has all its own replicas.
 fn clone_problem(world: &World<'_>, access: &Access, unwell: &[VolumeCondition]) -> Option<Problem> {
     let unreadable = unwell
         .iter()
@@ -211,10 +214,10 @@ fn clone_problem(world: &World<'_>, access: &Access, unwell: &[VolumeCondition])
     Some(Problem::new(ProblemCode::OriginUnreachable, message).with_extent(count as u64))
 }
 
-/// How far nodes and devices are emptied.
+/// Returns the progress of each node or device that is being drained.
 fn drains(world: &World<'_>) -> Vec<Drain> {
     if world.state.is_recovering() {
-        // No group is served, so each node would seem empty.
+        // During a recovery no group is served, so every node would appear empty.
         return Vec::new();
     }
     let (state, mut conditions) = (world.state, conditions(world));
@@ -300,7 +303,7 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
         .state
         .nodes()
         .iter()
-        // Nobody waits for a revoked node.
+        // A node whose credential was revoked is not expected to return.
         .filter(|(_, node)| world.state.principals.contains_key(&node.principal))
         .filter(|(id, node)| node.maintenance_until_ms.is_none() && !world.soft.is_alive(**id, world.now))
     {
@@ -357,7 +360,7 @@ fn member_problems(world: &World<'_>, say: &mut impl FnMut(Problem)) {
         .about(id));
     }
     let members = world.state.members();
-    // No other host could join a server on loopback.
+    // A single server on loopback is a test setup: no other host could join it.
     let is_local = |address: &str| {
         address
             .parse::<std::net::SocketAddr>()
@@ -375,13 +378,14 @@ fn member_problems(world: &World<'_>, say: &mut impl FnMut(Problem)) {
     }
 }
 
-/// The next step that gets rid of a lost device. It names a command only if meta would carry it out now.
+/// Returns advice for the operator on the next step to remove the lost device `id`. Suggests a command only if meta
+/// would accept it now.
 fn way_out(world: &World<'_>, id: &DeviceId) -> String {
     let silent = || world.soft.silent(world.state, world.now);
     if world.state.replicas_on_device(*id).next().is_none() {
         format!("run `cairn device remove {}`", id.uuid)
     } else if world.state.devices().len() > EAGER_DEVICES_MAX {
-        // The check searches a place for each replica, and a large cluster may have many such devices.
+        // Skip the drain check: it searches a target for every replica, and a large cluster may have many lost devices.
         format!("try to give it up with `cairn device drain {}`", id.uuid)
     } else if world.state.check_drain(*id, &silent()).is_ok() {
         format!("give it up with `cairn device drain {}`", id.uuid)
@@ -392,13 +396,13 @@ fn way_out(world: &World<'_>, id: &DeviceId) -> String {
 
 fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(ProblemCode, String)> {
     if matches!(device.state, DeviceState::Replaced | DeviceState::Removed) {
-        // Whatever was wrong with it: what counts from now on is whether its replicas are elsewhere.
+        // The device's own fault no longer matters, only whether its replicas have been rebuilt elsewhere.
         return None;
     }
     let scrub = world.soft.scrub(id).unwrap_or_default();
     let has_failed = device.state == DeviceState::Failed || world.soft.report(id).is_some_and(|it| it.failed);
     let is_damaged = scrub.damaged_blocks + scrub.damaged_metadata > 0;
-    // Nearly all devices end here, so `status` describes only a few.
+    // Nearly all devices return here, so `status` does the expensive work below for only a few.
     if !(has_failed || is_damaged || scrub.overdue || device.forgot || device.silent || world.state.is_shut_out(device))
     {
         return None;
@@ -432,7 +436,7 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
             ),
         ));
     }
-    // A silent node has a problem of its own. An operator who drains the device knows of it.
+    // An unresponsive node is reported separately, and an operator who drains the device already knows about it.
     let is_expected =
         !found.draining && !world.state.is_in_maintenance(id) && world.soft.is_alive(device.node, world.now);
     if device.silent && is_expected && !world.soft.is_served(id, world.now) {
@@ -443,7 +447,7 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
         );
         return Some((ProblemCode::DeviceDown, words));
     }
-    // What a device said before it fell silent is of no use: it may be gone for good, with its damage.
+    // Ignore the scrub results of a device that is not up: it may be gone permanently, along with its damage.
     let scrub = found.scrub.filter(|_| found.state() == admin::State::Up);
     if let Some(scrub) = scrub.filter(|scrub| scrub.damaged_blocks + scrub.damaged_metadata > 0) {
         let metadata = match scrub.damaged_metadata {
@@ -468,12 +472,12 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
     Some((ProblemCode::ScrubOverdue, message))
 }
 
-/// Whether the device refuses writes that need new blocks.
+/// Whether the device is so full that it rejects writes that need new blocks.
 pub(crate) fn is_full(device: &cairn_api::admin::Device) -> bool {
     percent(device.used_bytes, device.capacity_bytes) >= FULL_PERCENT
 }
 
-/// How a volume is, all its groups included.
+/// Returns the health of volume `id` and of all its groups, or `None` if the volume does not exist.
 pub(crate) fn volume(world: &World<'_>, id: VolumeId) -> Option<VolumeHealth> {
     let mut condition = conditions(world).volume(id)?;
     remaining::estimate(&world.soft.heal, world.now, &mut condition);
@@ -494,7 +498,7 @@ fn conditions<'a>(world: &'a World<'_>) -> Conditions<'a> {
     Conditions::new(world.state, &world.soft.heal, world.now, &HealSettings::of(world.state))
 }
 
-/// Names of volumes, a few of them.
+/// Formats the names of up to `NAMES_MAX` of `volumes` for a message, followed by a count of the rest.
 fn names<'a>(world: &World<'_>, volumes: impl Iterator<Item = &'a VolumeCondition>) -> String {
     let names: Vec<String> = volumes
         .filter_map(|condition| world.state.volumes().get(&condition.volume))
@@ -507,7 +511,8 @@ fn names<'a>(world: &World<'_>, volumes: impl Iterator<Item = &'a VolumeConditio
     }
 }
 
-/// "2 volumes are degraded: `a` (2 of 3 replicas), `b` (1 of 3 replicas)".
+/// Describes the volumes that have a group matching `is_hit`. Example: "2 volumes are degraded: `a` (2 of 3 replicas),
+/// `b` (1 of 3 replicas)".
 fn described(
     world: &World<'_>,
     unwell: &[VolumeCondition],
@@ -539,7 +544,7 @@ fn described(
     }
 }
 
-/// What is to be said about volumes.
+/// Passes the volume-related health problems (unavailable, degraded, damaged and so on) to the callback `say`.
 fn volume_problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition], say: &mut impl FnMut(Problem)) {
     let that = |filter: fn(&&VolumeCondition) -> bool| names(world, unwell.iter().filter(filter));
     if totals.below_quorum > 0 {
@@ -590,7 +595,7 @@ fn volume_problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition
         )
         .with_extent(totals.damaged_volumes));
     }
-    // One that only moves or compares replicas is no problem.
+    // A repair worker that only moves or compares replicas is not a problem.
     let cared_for =
         |it: &&VolumeCondition| it.repair_worker && (it.damaged || it.groups.iter().any(|group| group.is_degraded()));
     if totals.repair_workers > 0 && unwell.iter().any(|condition| cared_for(&condition)) {
@@ -604,7 +609,7 @@ fn volume_problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition
     }
 }
 
-/// The numbers for whoever watches.
+/// Updates the Prometheus gauges for cluster health.
 pub(crate) fn gauge(world: &World<'_>) {
     let totals = match world.leads {
         true => conditions(world).survey().0,

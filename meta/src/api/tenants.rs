@@ -1,4 +1,4 @@
-//! The service `Tenants`, and what `status` says about tenants.
+//! The gRPC service `Tenants`, the leader's periodic quota enforcement, and the tenant problems in the cluster status.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ service! {
     }
 }
 
-/// Whether the devices have told this leader their usage. One that never does is not waited for.
+/// Whether all working devices have reported their space usage to this leader. Also true after `USAGE_WAIT_MS`, in case
+/// a device never reports.
 fn is_usage_known(world: &World<'_>) -> bool {
     let (heal, devices) = (&world.soft.heal, world.state.devices().iter());
     let mut working = devices.filter(|(_, it)| it.state == DeviceState::Active && !it.silent);
@@ -134,14 +135,15 @@ async fn delete_tenant(
         .await
 }
 
-/// Does the leader's periodic work for tenants, and returns what it wants proposed.
+/// Runs the leader's periodic work for tenants (node policies and usage quotas), and returns the commands to propose.
 pub(super) fn enforce(world: &mut World<'_>) -> Vec<Command> {
     world.soft.retention.policies.step(world.state);
     let is_complete = || !world.state.is_recovering() && is_usage_known(world);
     world.soft.heal.usage.tenants.crossings(world.state, is_complete)
 }
 
-/// Tells of tenants at a quota, as far as the caller may look at them. Only the tenant itself gets a warning.
+/// Returns a problem for each tenant that has reached a quota and that the caller may see. The severity is `Warning`
+/// only for the tenant's own credentials.
 pub(super) fn problems(world: &World<'_>, access: &Access) -> Vec<Problem> {
     let all = world.state.tenants().iter();
     let full = all

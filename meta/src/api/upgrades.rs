@@ -1,4 +1,5 @@
-//! The service `Upgrades`, and the leader's part in an upgrade.
+//! The gRPC service `Upgrades` and the leader's side of a rolling upgrade: tracks the version of each process, approves
+//! restarts and raises the feature level.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,8 +42,8 @@ impl World<'_> {
         self.servers().any(|it| it.level >= next).then_some(next)
     }
 
-    /// What a metadata server has told this leader, and the state lacks. A report from before the election may be
-    /// older than the state.
+    /// Returns a command to record a metadata server's version or restart, if this leader has received one that the
+    /// state lacks. Ignores reports from before the election, which may be older than the state.
     fn news_of_programs(&self) -> Option<NoteProgram> {
         let heard = self
             .soft
@@ -55,7 +56,7 @@ impl World<'_> {
         all.find_map(|(id, program)| self.state.news_of_program(id, program))
     }
 
-    /// Whether each process that runs has had the time to tell this leader its level.
+    /// Whether every running process has had time to report its feature level to this leader.
     fn knows_programs(&self) -> bool {
         self.now.saturating_since(self.soft.heal.leader_since) >= Duration::from_millis(FIRST_REPORTS_MS)
             && self.news_of_programs().is_none()
@@ -71,7 +72,8 @@ impl World<'_> {
             .try_for_each(|it| it.check_has(next))
     }
 
-    /// What the leader should propose about programs and levels.
+    /// Returns the command that the leader should propose now, if any, to record a process version or to advance the
+    /// upgrade.
     pub(crate) fn due_upgrade(&self) -> Option<Command> {
         if let Some(news) = self.news_of_programs() {
             return Some(news.into());
@@ -80,10 +82,11 @@ impl World<'_> {
         self.state.due_upgrade(self.check_ready().is_ok(), now_ms)
     }
 
-    /// Adds what only the leader knows to the checks of the state.
+    /// Checks that the servers in `wish` can restart safely, using both the replicated state and the leader's in-memory
+    /// knowledge.
     fn check_restart_of(&self, wish: &ReserveRestart) -> Result<(), Refusal> {
-        // 1. A node restarts within a second, and misses writes. 2. Their holder has not reported that yet.
-        // 3. The next node stops.
+        // Count a device only after it has been up for a while. Otherwise: 1. A node restarts within a second and
+        // misses writes. 2. The holder has not reported that yet. 3. The next node stops.
         let settle = Duration::from_millis(RESTART_SETTLE_MS);
         let has_settled = |id: &DeviceId| {
             let registered = self.soft.registered.get(&self.state.devices()[id].node);
@@ -95,7 +98,7 @@ impl World<'_> {
         let Some(&Server::Meta(id)) = wish.servers.first() else {
             return Ok(());
         };
-        // The note of an earlier start would end the reservation.
+        // Recording an earlier restart after the reservation would end the reservation.
         if let Some(news) = self.news_of_programs() {
             return must_wait(format!("{} has only just started", Who::Meta(news.member)));
         }
@@ -116,7 +119,8 @@ impl World<'_> {
         }
     }
 
-    /// The servers that restart with the host of this name.
+    /// Returns the metadata server and storage nodes that restart with the host `name`. `name` may also identify a
+    /// single process.
     fn servers_on(&self, name: &str) -> Result<BTreeSet<Server>, Refusal> {
         let state = self.state;
         if let Some(one) = self.servers().find(|it| it.who.to_string() == name) {
@@ -297,7 +301,7 @@ async fn finish_upgrade(call: Call, _: FinishUpgradeRequest) -> Result<FinishUpg
     finished.await
 }
 
-/// The versions that servers run, the most common one first.
+/// Returns the software versions that the servers run, with process counts, most common first.
 pub(super) fn versions(world: &World<'_>) -> Vec<VersionCount> {
     let mut counts = BTreeMap::new();
     for it in world.servers().filter(|it| !it.version.is_empty()) {

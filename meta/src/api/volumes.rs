@@ -1,4 +1,5 @@
-//! The service `Volumes`.
+//! The gRPC service `Volumes`: creates, lists, changes, clones and deletes volumes, and manages the trash and the
+//! snapshot schedules.
 
 use std::ops::Bound::{Excluded, Included};
 
@@ -131,13 +132,14 @@ fn created(outcome: Outcome, world: &mut World<'_>) -> Volume {
     }
 }
 
-/// `None` if the request does not say.
+/// Parses the `on_full` field of a request: true if writes wait for free space, false if they fail, `None` if
+/// unspecified.
 fn waits_when_full(on_full: i32) -> Result<Option<bool>, Refusal> {
     let on_full = OnFull::try_from(on_full).map_err(|_| invalid("`on_full` is unknown: say `error` or `wait`"))?;
     Ok((on_full != OnFull::Unspecified).then_some(on_full == OnFull::Wait))
 }
 
-/// A small number of a request that must fit where it goes.
+/// Converts a request field to `u8`. `what` names the field in the error if `number` is too large.
 pub(super) fn small(number: u32, what: &str) -> Result<u8, Refusal> {
     u8::try_from(number).map_err(|_| invalid(format!("{number} is too large for the {what}")))
 }
@@ -333,7 +335,8 @@ async fn list_trash(call: Call, request: ListTrashRequest) -> Result<ListTrashRe
     read.await
 }
 
-/// The first volumes, and whether more follow.
+/// Builds one page of volumes from `ids`, limited to `limit` items and about `PAGE_BYTES_MAX` bytes. Also returns
+/// whether more follow.
 fn page_of(world: &World<'_>, ids: impl Iterator<Item = VolumeId>, limit: usize) -> (Vec<Volume>, bool) {
     let (mut volumes, mut bytes) = (Vec::new(), 0);
     for id in ids {
@@ -347,7 +350,7 @@ fn page_of(world: &World<'_>, ids: impl Iterator<Item = VolumeId>, limit: usize)
     (volumes, false)
 }
 
-/// A volume that exists, with what the nodes have reported of it.
+/// Builds the API message for volume `id`, including the space usage that nodes have reported. The volume must exist.
 pub(crate) fn with_usage(world: &World<'_>, id: VolumeId) -> Volume {
     let mut volume = to_volume(id, &world.state.volumes()[&id]);
     if let Some(guest) = &mut volume.guest {
@@ -401,7 +404,8 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
     call.propose(make, |outcome, _| volume_of(outcome)).await
 }
 
-/// A guest must not see half of a request, and the state changes `shared` in a command of its own.
+/// Changes a volume's `shared` flag. That takes a separate command, so a request with other changes is rejected: a
+/// guest must not see it half applied.
 async fn set_shared(mut call: Call, request: UpdateVolumeRequest, shared: bool) -> Result<Volume, Status> {
     let (volume, shared, force) = (request.volume.clone(), Some(shared), request.force);
     if request
@@ -448,7 +452,8 @@ async fn delete_volume(mut call: Call, request: DeleteVolumeRequest) -> Result<V
     call.propose(make, |outcome, _| volume_of(outcome)).await
 }
 
-/// Refuses a deletion if somebody has plugged the volume in, or reads a snapshot that would go with it.
+/// Rejects the deletion of a volume if a VM has it plugged in, or if a client is reading a snapshot that would be
+/// deleted with it.
 fn check_not_open(world: &World<'_>, selector: &Selector, when_unused: bool) -> Result<(), Refusal> {
     let (id, volume) = world.state.find(selector)?;
     let they_stay = when_unused && volume.has_lasting_snapshots();
@@ -503,7 +508,7 @@ async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result
 }
 
 async fn list_schedules(call: Call, _: ListSchedulesRequest) -> Result<Schedules, Status> {
-    // The schedules of labels belong to no tenant.
+    // Label-based schedules belong to no tenant, so a tenant's credential sees none.
     let read = call.read(|world, access| match access.reaches(Rpc::ListSchedules, "", false) {
         true => Ok(label_schedules(world.state)),
         false => Ok(Schedules::default()),
@@ -545,9 +550,10 @@ fn schedule(
     )
 }
 
-/// Runs the leader's retention work, and returns what it wants proposed.
+/// Runs the leader's periodic work for snapshot schedules, retention, tenants and backups, and returns the commands to
+/// propose.
 pub(crate) fn retention(world: &mut World<'_>) -> Vec<command::Command> {
-    // They leave the world for a moment, because the planner looks at the rest of it.
+    // Move both out of `world` temporarily, because the planner borrows the rest of it.
     let (mut retention, mut snapshot_jobs) = (
         std::mem::take(&mut world.soft.retention),
         std::mem::take(&mut world.soft.snapshot_jobs),
@@ -580,7 +586,7 @@ pub(crate) fn retention(world: &mut World<'_>) -> Vec<command::Command> {
         .collect()
 }
 
-/// Tells of scheduled snapshots that fail, as far as the caller may look at their volumes.
+/// Returns a problem if scheduled snapshots are failing for volumes that the caller may see.
 pub(crate) fn problem(world: &World<'_>, access: &Access) -> Option<Problem> {
     let mut failing = world
         .soft
@@ -602,7 +608,8 @@ pub(crate) fn problem(world: &World<'_>, access: &Access) -> Option<Problem> {
     Some(Problem::new(ProblemCode::ScheduleFailing, message).with_extent(1 + others))
 }
 
-/// Tells of volumes that a command has left unfinished, as far as the caller may look at them.
+/// Returns a problem for each volume that an interrupted import or CLI command has left unfinished. Covers only volumes
+/// that the caller may see.
 pub(crate) fn unfinished(world: &World<'_>, access: &Access) -> Vec<Problem> {
     let settled_ms = world.clocks().passed_ms().saturating_sub(COMMAND_SILENCE_MS);
     let left = world.state.watchlist().unfinished.iter().filter_map(|id| {
@@ -626,7 +633,7 @@ pub(crate) fn unfinished(world: &World<'_>, access: &Access) -> Vec<Problem> {
     left.take(UNHEALTHY_MAX).collect()
 }
 
-/// An old copy of the metadata may lack a restore or a clone, so it must delete nothing.
+/// Fails if the metadata may be an old copy. An old copy may lack a restore or a clone, so it must not delete anything.
 fn check_not_behind(world: &World<'_>, id: VolumeId) -> Result<(), Refusal> {
     world.check_ids_are_new().and_then(|()| world.check_grant_is_new(id))
 }

@@ -1,8 +1,9 @@
-//! How long the cluster has waited for a silent device. The wait goes on over changes of the leader.
+//! Tracks how long the cluster has waited for an unresponsive device before rebuilding its replicas. The wait carries
+//! over to the next leader.
 //!
-//! The state has the time that leaders have waited, not the moment at which the silence began. *Why:* 1. All nodes are
-//! stopped for a night, then the metadata servers. 2. In the morning some nodes start a minute after the others.
-//! 3. By the clock they were silent for hours, so all their replicas would be made again.
+//! The state stores the total time that leaders have waited, not the time at which the device stopped responding.
+//! *Why:* 1. All nodes are stopped for a night, then the metadata servers. 2. In the morning some nodes start a minute
+//! after the others. 3. By the wall clock they were down for hours, so all their replicas would be rebuilt.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use crate::state::command::DeviceNote;
 use crate::state::model::{Device, State};
 
 impl View {
-    /// How long this leader and earlier ones have waited for the device. Time in maintenance does not count.
+    /// Returns the total time that this leader and earlier ones have waited for the device to respond. Time in
+    /// maintenance does not count.
     pub fn absence(&self, id: &DeviceId, device: &Device, now: Time) -> Duration {
         match self.waited.get(id) {
             Some((at, waited)) => *waited + now.saturating_since(*at),
@@ -25,7 +27,8 @@ impl View {
     }
 }
 
-/// The devices that have fallen silent, have come back, or were waited for a step longer.
+/// Returns updates to log for the devices that have become unresponsive, have returned, or whose wait has grown by
+/// another `ABSENCE_STEP_MS`.
 pub(super) fn notes(state: &State, view: &mut View, now: Time) -> Vec<DeviceNote> {
     view.waited.retain(|id, _| state.devices().contains_key(id));
     let mut notes = Vec::new();
@@ -38,7 +41,7 @@ pub(super) fn notes(state: &State, view: &mut View, now: Time) -> Vec<DeviceNote
             if !state.is_in_maintenance(id) {
                 absence = view.absence(id, device, now);
             }
-            // From now on the state includes this leader's own wait, which must not count twice.
+            // From now on the state includes this leader's own wait, which must not be counted twice.
             view.waited.insert(*id, (now, absence));
         }
         notes.extend(note(view, (id, device), absence, now));

@@ -1,7 +1,9 @@
-//! Which groups and volumes a round of healing visits, and the survey of more trouble than one call may visit.
+//! Bounds the work of a healing round by selecting which groups and volumes it inspects. If too many are unhealthy for
+//! one pass (a *backlog*), also runs an incremental health survey.
 //!
-//! A round visits what is under way, the most urgent groups that are known, and the next part of all the rest. So the
-//! groups with the fewest replicas come first after one survey, and those beyond help keep nobody waiting for ever.
+//! With a backlog, a round inspects the groups with a rebuild or move in progress, the most urgent known groups, and
+//! the next slice of the rest. After one survey the groups with the fewest replicas therefore come first, and
+//! unrepairable groups never starve the others.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -22,19 +24,20 @@ pub(super) struct Backlog {
     unsettled: Sweep<VolumeId>,
     damaged: Sweep<VolumeId>,
     pub(super) paused: Sweep<VolumeId>,
-    /// Groups for which the leader can do something, by the replicas that they have.
+    /// Groups that the leader can repair, ordered by their number of reachable replicas.
     urgent: BTreeSet<(usize, GroupId)>,
-    /// Volumes that need a repair worker and have found no free node, by rank.
+    /// Volumes that need a repair worker but found no free node, in priority order.
     pub(super) waiting: Vec<VolumeId>,
-    /// The survey under way: where it goes on, how many spares it may still search, and what it has found.
+    /// The health survey in progress: the volume at which it resumes, the number of spare searches it has left, and its
+    /// results so far.
     open: Option<(VolumeId, usize, Survey)>,
-    /// The last complete one.
+    /// Result of the last completed health survey.
     pub(super) survey: Option<Survey>,
 }
 
 type Keys<'a, K> = Box<dyn Iterator<Item = K> + 'a>;
 
-/// The keys of ordered lists, in order, each once.
+/// Merges the sorted `lists` into one sorted iterator without duplicates.
 fn merged<'a, K: Ord + Copy>(mut lists: Vec<Keys<'a, K>>) -> impl Iterator<Item = K> + use<'a, K> {
     let heads = lists
         .iter_mut()
@@ -50,8 +53,8 @@ fn merged<'a, K: Ord + Copy>(mut lists: Vec<Keys<'a, K>>) -> impl Iterator<Item 
 }
 
 impl Standings {
-    /// The groups that may need healing: those that are not whole, name a device that is not well, or have a replica
-    /// that refuses.
+    /// Iterates, starting at `from`, over the groups that may need healing: those that are not healthy, have a member
+    /// on an unhealthy device, or have a replica that refuses to be compared.
     pub(super) fn troubled_from<'a>(&'a self, state: &'a State, from: GroupId) -> impl Iterator<Item = GroupId> + 'a {
         let mut lists: Vec<Keys<'a, GroupId>> = vec![
             Box::new(state.groups_not_whole().range(from..).copied()),
@@ -63,7 +66,8 @@ impl Standings {
         merged(lists)
     }
 
-    /// The volumes that may add anything but whole groups to the sums of a survey.
+    /// Iterates, starting at `from`, over the volumes that may be unhealthy or under repair. A health survey can skip
+    /// all other volumes.
     pub(super) fn suspects<'a>(
         &'a self,
         state: &'a State,
@@ -82,14 +86,14 @@ impl Standings {
         ])
     }
 
-    /// Whether there is more trouble than one call may visit.
+    /// Whether more than `TROUBLED_MAX` volumes may be unhealthy, which is too many to inspect in one pass.
     pub(super) fn has_backlog(&self, state: &State, view: &View) -> bool {
         self.suspects(state, view, VolumeId(0)).nth(TROUBLED_MAX).is_some()
     }
 }
 
 impl View {
-    /// The groups that this round visits.
+    /// Selects the groups that this healing round inspects.
     pub(super) fn next_groups(&mut self, state: &State, standings: &Standings, now: Time) -> BTreeSet<GroupId> {
         let mut groups = BTreeSet::from_iter(
             standings
@@ -117,7 +121,7 @@ impl View {
         }
     }
 
-    /// The volumes that this round visits, beside those of its groups.
+    /// Selects the volumes that this healing round inspects, in addition to the volumes of the selected groups.
     pub(super) fn next_volumes(&mut self, state: &State, now: Time) -> BTreeSet<VolumeId> {
         let mut volumes = BTreeSet::from_iter(self.next_unconfirmed(state, now));
         volumes.extend(self.backlog.unsettled.next_of(&state.watchlist().unsettled));
@@ -133,7 +137,8 @@ impl View {
         volumes
     }
 
-    /// Takes one step of the survey. Returns false if there is so little trouble that none is needed.
+    /// Advances the incremental health survey by up to `SURVEY_VOLUMES_MAX` volumes. Returns false if so few volumes
+    /// are unhealthy that no incremental survey is needed.
     pub fn survey_on(
         &mut self,
         state: &State,

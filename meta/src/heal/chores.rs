@@ -1,4 +1,5 @@
-//! Work for repair workers that is no repair: telling devices a table, flattening, and holding a volume for a snapshot.
+//! Schedules the repair worker tasks that are not repairs: sending a volume's snapshot table to its devices, flattening
+//! a clone, and attaching a volume for a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,14 +18,15 @@ use crate::state::Refusal;
 
 use crate::state::model::{State, Volume};
 
-/// Ranks in the queue for repair workers. Repairs rank between the first two, by the replicas that they have.
+/// Highest priority in the queue for repair workers; lower ranks go first. Repairs rank between `URGENT` and `TELLING`,
+/// by their number of reachable replicas.
 const URGENT: usize = 0;
 const TELLING: usize = usize::MAX - 1;
 const FLATTENING: usize = usize::MAX;
-/// It leaves each node a place for a repair.
+/// Queue rank of balancing moves. The lowest priority, so each node keeps a slot free for a repair.
 pub(super) const BALANCING: usize = FLATTENING;
 
-/// A node gets a task of this rank only while it has fewer tasks than this.
+/// Returns the task limit for priority `rank`: a node is assigned such a task only while it has fewer tasks than this.
 pub(super) fn places(rank: usize) -> usize {
     match rank {
         URGENT => URGENT_TASKS_PER_NODE_MAX,
@@ -33,14 +35,14 @@ pub(super) fn places(rank: usize) -> usize {
     }
 }
 
-/// What the leader remembers for this work.
+/// The leader's in-memory state for repair worker tasks that are not repairs, such as flattening clones.
 #[derive(Debug, Default)]
 pub(super) struct Chores {
-    /// Until when somebody waits for the volume to get a holder.
+    /// Volumes for which a request is waiting until they get a holder, with the time at which each entry expires.
     wanted: BTreeMap<VolumeId, Time>,
-    /// Until when the volume is left alone, because its last repair worker made no progress.
+    /// Volumes whose last repair worker made no progress, with the time at which each backoff ends.
     resting: BTreeMap<VolumeId, Time>,
-    /// How many bytes of a clone are flattened, and when that has changed last.
+    /// For each clone being flattened: the number of bytes done, and the time at which that number last changed.
     flattened: BTreeMap<VolumeId, (u64, Time)>,
 }
 
@@ -62,7 +64,7 @@ impl Chores {
         self.flattened.get(volume).map_or(Time::ZERO, |(_, moved)| *moved)
     }
 
-    /// Adds those of the volumes that need a holder, with their ranks.
+    /// Adds to `needy` each of `volumes` that needs a repair worker for a non-repair task, with its priority rank.
     pub(super) fn add_to(
         &mut self,
         needy: &mut BTreeMap<VolumeId, usize>,
@@ -80,7 +82,7 @@ impl Chores {
             let Some(rank) = self.rank(state, id, volume, planted) else {
                 continue;
             };
-            // A repair worker ejects a member that is away. Only somebody who waits is worth that.
+            // A repair worker ejects unresponsive members, which is acceptable only if a request is waiting.
             let is_possible = state.groups_of(*id).all(|(_, group)| match rank {
                 URGENT => replicas_within_reach(volume, group, standings).is_some(),
                 _ => group.in_sync.iter().all(|device| standings.is_well(device)),
@@ -94,12 +96,12 @@ impl Chores {
 
     pub(super) fn rank(&self, state: &State, id: &VolumeId, volume: &Volume, planted: Planted) -> Option<usize> {
         let is_untold = volume.history.is_untold() && !planted.is(Planted::LeftUntold);
-        // Guests wait until an import is undone. A living importer keeps its volume.
+        // Urgent because guests wait until an import is undone. An importer that is still alive keeps its volume.
         let is_to_undo = volume.history.import.is_some() && !volume.replicas_equal;
         if volume.is_evicted() || is_to_undo || (self.is_wanted(id) && (is_untold || !volume.replicas_equal)) {
             Some(URGENT)
         } else if !volume.is_at_rest() || self.resting.contains_key(id) {
-            // Replicas that may differ call a repair worker anyway.
+            // A volume whose replicas may differ gets a repair worker anyway.
             None
         } else if volume.history.flatten
             && volume.key.is_none()
@@ -114,10 +116,11 @@ impl Chores {
 }
 
 impl View {
-    /// Checks that a principal may attach a volume as a repair worker, which also reaches the trash (rule T4).
+    /// Checks that `principal` may attach `volume` as a repair worker, which also gives access to volumes in the trash
+    /// (rule T4).
     ///
     /// # Errors
-    /// `denied`, unless its node has the task, or its repair worker renews the attachment.
+    /// `denied`, unless the principal's node is assigned the task, or its repair worker is renewing the attachment.
     pub fn check_repair_worker(&self, state: &State, volume: VolumeId, principal: &str) -> Result<(), Refusal> {
         let node = self.tasks.get(&volume).and_then(|task| state.nodes().get(&task.node));
         let holder = state.volumes().get(&volume).and_then(|volume| volume.holder.as_ref());
@@ -131,14 +134,15 @@ impl View {
         Err(Refusal::new(Code::Denied, words))
     }
 
-    /// Somebody waits until the volume has a living holder.
+    /// Records that a request is waiting for `volume` to have a live holder, which makes a repair worker for it urgent.
     pub(crate) fn want_holder(&mut self, volume: VolumeId, now: Time) {
         self.chores
             .wanted
             .insert(volume, now + Duration::from_millis(HOLDER_WANTED_MS));
     }
 
-    /// Somebody wants to read a snapshot of the volume. Reads wait until a holder has told a member that it is whole.
+    /// Records that a client wants to read a snapshot of `volume`. Requests a holder if needed, because reads wait
+    /// until a holder has notified a replica that it is synced through the snapshot.
     pub fn heard_reader(&mut self, state: &State, volume: VolumeId, now: Time) {
         if state
             .volumes()
@@ -149,14 +153,15 @@ impl View {
         }
     }
 
-    /// The holder of a clone has reported how many bytes it has flattened.
+    /// Records the number of bytes that the holder of the clone `volume` reports as flattened.
     pub fn heard_flatten(&mut self, volume: VolumeId, bytes: u64, now: Time) {
         if self.flattened_bytes(volume) != bytes {
             self.chores.flattened.insert(volume, (bytes, now));
         }
     }
 
-    /// How many bytes of a clone are flattened, as far as this leader has heard.
+    /// Returns the number of flattened bytes of the clone `volume`, as last reported to this leader, or 0 if none were
+    /// reported.
     pub fn flattened_bytes(&self, volume: VolumeId) -> u64 {
         self.chores.flattened.get(&volume).map_or(0, |(bytes, _)| *bytes)
     }

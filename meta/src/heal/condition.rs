@@ -1,5 +1,5 @@
-//! How volumes are, and how far their repairs are. All of it is derived from the state and from what the leader has
-//! heard.
+//! Computes the health of volumes and the progress of their repairs. Everything is derived from the replicated state
+//! and from the reports that the leader has received.
 
 use cairn_proto::ids::{DeviceId, GroupId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
@@ -12,127 +12,129 @@ use crate::limits::{SPARE_SEARCHES_MAX, TROUBLED_MAX};
 use crate::state::model::{Group, State, Volume};
 use crate::state::placement::Spares;
 
-/// How one group is.
+/// Health of one replica group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GroupCondition {
-    /// Which one.
+    /// Index of the group within its volume.
     pub index: GroupIndex,
-    /// Replicas that it should have.
+    /// Number of replicas that the group should have.
     pub wanted: usize,
-    /// Members in sync that lack no blocks, and do not refuse to be compared.
+    /// Number of in-sync members that lack no blocks and do not refuse to be compared.
     pub in_sync: usize,
-    /// Those of them that can be reached, as far as the leader knows.
+    /// Number of the members counted in `in_sync` that are reachable, as far as the leader knows.
     pub reachable: usize,
-    /// Other members whose nodes are in maintenance.
+    /// Number of members that are not counted in `reachable` and whose nodes are in maintenance.
     pub excused: usize,
-    /// Members that are being filled.
+    /// Number of joining members, to which data is being copied.
     pub joining: usize,
-    /// Members that must be filled again, or for the first time.
+    /// Number of stale members, which are waiting to be resynced or to be filled for the first time.
     pub stale: usize,
-    /// Fewer can be reached than acknowledge a write.
+    /// Whether fewer members are reachable than the write quorum requires.
     pub below_quorum: bool,
-    /// What its coordinator has reported, if it has.
+    /// The group's phase as last reported by its coordinator, or `None` if there is no report.
     pub phase: Option<GroupPhase>,
-    /// While its holder has not compared its replicas: how much of that is done, in percent.
+    /// Progress of the holder's comparison of the replicas, in percent. `None` if no comparison is pending.
     pub compared_percent: Option<u8>,
 }
 
 impl GroupCondition {
-    /// Whether it has fewer replicas in sync and within reach than it should.
+    /// Whether the group has fewer reachable in-sync replicas than it should.
     pub fn is_degraded(&self) -> bool {
         self.reachable < self.wanted
     }
 
-    /// Whether it should have more replicas than the one within reach, and maintenance does not explain that.
+    /// Whether the group is down to one reachable replica for a reason other than maintenance.
     pub fn has_one_left(&self) -> bool {
         self.reachable == 1 && 1 + self.excused < self.wanted
     }
 
-    /// Whether it has all its replicas, they were compared, and nobody is to be filled.
+    /// Whether the group is fully healthy: all replicas are reachable and compared, and no member is joining or stale.
     pub fn is_whole(&self) -> bool {
         !self.is_degraded() && self.joining == 0 && self.stale == 0 && self.compared_percent.is_none()
     }
 }
 
-/// How far a repair is.
+/// The stage of one replica's repair.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum RepairState {
-    /// The device is silent and has time to come back.
+    /// The device is unresponsive, and its timeout for returning has not yet expired.
     AwaitingReturn,
-    /// There is no device that could take the replica.
+    /// No device is available to take the replica.
     NoSpare,
-    /// It waits for a holder, for its turn, or for a device that does not answer.
+    /// The repair is waiting for a holder, for its turn in the queue, or for an unresponsive device.
     Waiting,
-    /// Replicas are compared; what differs is copied on the way.
+    /// The replicas are being compared, and differing blocks are copied as they are found.
     Comparing,
-    /// What is known to differ is copied.
+    /// The blocks known to differ are being copied.
     Copying,
 }
 
-/// A replica that is not as it should be.
+/// Status and progress of a replica that needs repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Repair {
-    /// Of which group.
+    /// Index of the replica's group within its volume.
     pub index: GroupIndex,
-    /// On which device.
+    /// Device that has or is receiving the replica.
     pub device: DeviceId,
-    /// How far it is.
+    /// Current stage of the repair.
     pub state: RepairState,
-    /// Whether the device has taken the place of one that was lost.
+    /// Whether this is a rebuild on a spare device that replaces a lost one.
     pub rebuild: bool,
-    /// Whether the replica moves here from a device that works.
+    /// Whether the replica is being moved here from a healthy device.
     pub moving: bool,
-    /// Blocks copied so far.
+    /// Number of blocks copied so far.
     pub copied_blocks: u64,
-    /// Blocks known to be lacking; an upper bound.
+    /// Upper bound on the number of blocks that the replica is known to lack.
     pub lacking_blocks: u64,
-    /// As measured; `None` while it is not known.
+    /// Measured copy rate, or `None` if it is not known yet.
     pub bytes_per_second: Option<u64>,
-    /// About how long it will take, or how long the device is still waited for; `None` while it is not known.
+    /// Estimated time to finish the repair, or for `AwaitingReturn` the time left for the device to return. `None` if
+    /// unknown.
     pub remaining_ms: Option<u64>,
 }
 
-/// How a volume is.
+/// Health of one volume: its groups, repairs and damage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VolumeCondition {
-    /// Which one.
     pub volume: VolumeId,
-    /// In order of their index.
+    /// Health of each of the volume's groups, in index order.
     pub groups: Vec<GroupCondition>,
-    /// In order of groups and devices.
+    /// The volume's replicas that need repair, ordered by group and device.
     pub repairs: Vec<Repair>,
-    /// Whether a device knows of damaged blocks that are not repaired.
+    /// Whether a device has reported damaged blocks of the volume that are not yet repaired.
     pub damaged: bool,
-    /// Whether a repair worker holds it.
+    /// Whether the volume is currently attached by a repair worker.
     pub repair_worker: bool,
-    /// Blocks found to be damaged under the attachment of now, and how many of them were repaired.
+    /// Number of damaged blocks found during the current attachment, and the number of those that were repaired.
     pub damaged_blocks: (u64, u64),
 }
 
 impl VolumeCondition {
-    /// Whether there is anything that an operator may want to know.
+    /// Whether the volume is fully healthy: it has no damage, and all its groups are healthy.
     pub fn is_well(&self) -> bool {
         !self.damaged && self.groups.iter().all(GroupCondition::is_whole)
     }
 
-    /// Replicas in sync and within reach of the group that has the fewest.
+    /// Returns the smallest number of reachable in-sync replicas in any of the volume's groups.
     pub fn fewest_replicas(&self) -> usize {
         self.groups.iter().map(|group| group.reachable).min().unwrap_or(0)
     }
 }
 
-/// How all volumes are.
+/// Health summary of all volumes in the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
-    /// The sums.
+    /// Cluster-wide counts of groups, volumes and repairs.
     pub totals: Totals,
-    /// The volumes that are not well, those with the fewest replicas first. With a backlog, only the first of them.
+    /// The unhealthy volumes, those with the fewest replicas first. Truncated if there are too many to inspect in one
+    /// pass.
     pub unwell: Vec<VolumeCondition>,
-    /// There is a backlog, and its first survey has not ended. The sums are too low.
+    /// Whether the totals are too low, because there are too many unhealthy volumes for one pass and the first
+    /// incremental survey has not finished.
     pub is_partial: bool,
 }
 
-/// Derives the conditions of the volumes at one moment.
+/// Computes the health of volumes at one point in time.
 pub struct Conditions<'a> {
     state: &'a State,
     view: &'a View,
@@ -140,12 +142,12 @@ pub struct Conditions<'a> {
     settings: HealSettings,
     pub(super) standings: Standings,
     spares: Option<Spares<'a>>,
-    /// For how many more copies a spare may be searched.
+    /// Number of searches for a spare device that may still be made. Bounds the CPU time.
     pub(super) spare_searches: usize,
 }
 
 impl<'a> Conditions<'a> {
-    /// At this moment.
+    /// Prepares to evaluate volume health as of `now`.
     pub fn new(state: &'a State, view: &'a View, now: Time, settings: &HealSettings) -> Conditions<'a> {
         Conditions {
             state,
@@ -158,14 +160,14 @@ impl<'a> Conditions<'a> {
         }
     }
 
-    /// Sums over all volumes, and the volumes that are not well: those with the fewest replicas first.
+    /// Returns the cluster-wide totals and the unhealthy volumes, those with the fewest replicas first.
     pub fn survey(&mut self) -> (Totals, Vec<VolumeCondition>) {
         let survey = self.survey_with(|_, _| ());
         (survey.totals, survey.unwell)
     }
 
-    /// The same, after `complete` has added to each condition. With a backlog it is the last result of
-    /// [`View::survey_on`].
+    /// Like `survey`, but calls `complete` to amend each volume's condition before it is counted. With too many
+    /// unhealthy volumes for one pass, returns the last result of [`View::survey_on`].
     pub fn survey_with(&mut self, complete: impl Fn(&View, &mut VolumeCondition)) -> Survey {
         let (state, mut survey) = (self.state, Survey::default());
         let suspects = Vec::from_iter(
@@ -213,7 +215,7 @@ impl<'a> Conditions<'a> {
             .sort_by_key(|condition| (condition.fewest_replicas(), condition.volume));
     }
 
-    /// How a volume is; `None` if there is none with this id.
+    /// Returns the health of volume `id`, or `None` if it does not exist.
     pub fn volume(&mut self, id: VolumeId) -> Option<VolumeCondition> {
         let state = self.state;
         let volume = state.volumes().get(&id)?;
@@ -262,7 +264,7 @@ impl<'a> Conditions<'a> {
             phase: said
                 .map(|said| said.phase)
                 .or_else(|| self.view.healthy_in(id).map(|_| GroupPhase::Serving)),
-            // A release with equal replicas is newer than any report.
+            // If the volume was released with equal replicas, that is newer than any report.
             compared_percent: said
                 .filter(|said| said.is_comparing() && !volume.replicas_equal)
                 .map(|said| said.compared_percent),
@@ -325,9 +327,10 @@ impl<'a> Conditions<'a> {
         }
     }
 
-    /// Whether a spare could replace this device in the group. After too many searches the answer is always true.
+    /// Whether a spare device could replace `lost` in group `id`. Always true once the budget `spare_searches` is used
+    /// up.
     pub fn has_spare(&mut self, id: GroupId, lost: &DeviceId) -> bool {
-        // The replica is then said to wait for a spare, which is true as well.
+        // The replica is then reported as waiting for a spare, which is also true.
         let Some(left) = self.spare_searches.checked_sub(1) else {
             return true;
         };
@@ -340,49 +343,50 @@ impl<'a> Conditions<'a> {
     }
 }
 
-/// Milliseconds for so many blocks at so many a second; `None` if it would never end.
+/// Returns the milliseconds needed to copy `blocks` blocks at `blocks_per_second`, or `None` if the rate is 0 or the
+/// result overflows.
 pub(crate) fn time_for(blocks: u64, blocks_per_second: u64) -> Option<u64> {
     let ms = (u128::from(blocks) * 1000).checked_div(u128::from(blocks_per_second))?;
     u64::try_from(ms).ok()
 }
 
-/// Sums over the volumes of a cluster.
+/// Health counters, summed over all volumes of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Totals {
-    /// Groups.
+    /// Total number of replica groups.
     pub groups: u64,
-    /// Those with fewer replicas in sync and within reach than they should have.
+    /// Number of groups with fewer reachable in-sync replicas than they should have.
     pub degraded: u64,
-    /// Degraded groups that miss only replicas on nodes in maintenance. They are no problem.
+    /// Number of degraded groups that lack only replicas on nodes in maintenance. These are not reported as a problem.
     pub excused: u64,
-    /// Those in which writes wait.
+    /// Number of groups without a write quorum, in which writes are blocked.
     pub below_quorum: u64,
-    /// Degraded groups with one replica within reach, unless maintenance explains that.
+    /// Number of groups that are down to one reachable replica for a reason other than maintenance.
     pub one_left: u64,
-    /// Degraded groups of which a replica is being filled.
+    /// Number of degraded groups in which data is being copied to a joining replica.
     pub filling: u64,
-    /// Replicas that are not as they should be.
+    /// Number of replicas that need repair or are being repaired.
     pub repairs: u64,
-    /// Replicas that are lost, and for which there is no place.
+    /// Number of lost replicas for which no spare device is available.
     pub no_spare: u64,
-    /// Volumes with damage that is known and not repaired.
+    /// Number of volumes with known, unrepaired damage.
     pub damaged_volumes: u64,
-    /// Volumes that a repair worker holds.
+    /// Number of volumes that are attached by a repair worker.
     pub repair_workers: u64,
-    /// Volumes that are not well.
+    /// Number of volumes that are not fully healthy.
     pub unwell_volumes: u64,
-    /// Volumes with a group in which writes wait.
+    /// Number of volumes with at least one group that has no write quorum.
     pub unavailable_volumes: u64,
-    /// What repairs have yet to copy.
+    /// Number of bytes that repairs have yet to copy.
     pub lacking_bytes: u64,
-    /// The part of it that belongs to moves.
+    /// The part of `lacking_bytes` that belongs to replica moves.
     pub moving_bytes: u64,
-    /// How fast they copy.
+    /// Combined copy rate of all repairs.
     pub bytes_per_second: u64,
 }
 
 impl Totals {
-    /// Adds a volume.
+    /// Adds one volume's condition to the totals.
     pub fn add(&mut self, condition: &VolumeCondition) {
         let count = |filter: fn(&&GroupCondition) -> bool| condition.groups.iter().filter(filter).count() as u64;
         self.groups += condition.groups.len() as u64;

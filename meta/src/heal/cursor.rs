@@ -1,8 +1,8 @@
-//! Look-ups in rising order, for what the leader does with every device each second.
+//! Fast lookups of ascending keys in an ordered map, for the leader's once-a-second pass over all devices.
 
 use std::iter::Peekable;
 
-/// Walks through a map once, instead of searching it for each key.
+/// Looks up ascending keys in one pass over an ordered map, instead of searching the map for each key.
 pub(crate) struct Cursor<I: Iterator>(Peekable<I>);
 
 impl<'a, K: Ord + 'a, V: 'a, I: Iterator<Item = (&'a K, &'a V)>> Cursor<I> {
@@ -10,7 +10,7 @@ impl<'a, K: Ord + 'a, V: 'a, I: Iterator<Item = (&'a K, &'a V)>> Cursor<I> {
         Cursor(map.into_iter().peekable())
     }
 
-    /// The value of a key that is greater than all keys asked for before.
+    /// Returns the value of `key`, which must be greater than all keys passed in earlier calls.
     pub(crate) fn seek(&mut self, key: &K) -> Option<&'a V> {
         loop {
             let (found, value) = self.0.next_if(|(found, _)| *found <= key)?;

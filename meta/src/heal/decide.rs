@@ -1,8 +1,10 @@
-//! What the leader does about devices that are silent, failed or gone. It decides once a second, from the state and
-//! from what it has heard.
+//! Decides how to heal after devices become unresponsive, fail or are removed: which members to replace with spares,
+//! and which nodes to assign as repair workers. The leader runs this once a second, on the replicated state and the
+//! reports it has received.
 //!
 //! Safety does not depend on these decisions. [`State::apply`] checks every change of a group, and
-//! [`View::displaceable`] says whom a repair worker may displace. A wrong decision costs time, or a replica too many.
+//! [`View::displaceable`] determines which holder a repair worker may displace. A wrong decision only costs time or a
+//! surplus replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,22 +27,23 @@ use crate::state::model::{DeviceState, Group, Purpose, State, Volume};
 use crate::state::placement::Spares;
 use crate::state::space::Fullness;
 
-/// What an operator decides about healing.
+/// Operator-configurable settings for healing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HealSettings {
-    /// How long a device may be down before its replicas are rebuilt elsewhere.
+    /// Time for which a device may be down before its replicas are rebuilt elsewhere.
     pub rebuild_after: Duration,
 }
 
 impl HealSettings {
-    /// The settings that the state has.
+    /// Reads the healing settings from the replicated state.
     pub fn of(state: &State) -> HealSettings {
         HealSettings {
             rebuild_after: ms(state.settings().rebuild_after_ms),
         }
     }
 
-    /// How long a silent device is waited for: at least the [`NODE_SILENCE_MS`] after which it counts as silent.
+    /// Returns how long to wait for an unresponsive device before rebuilding. At least [`NODE_SILENCE_MS`], the time
+    /// after which a device counts as unresponsive.
     pub fn timeout(&self) -> Duration {
         self.rebuild_after.max(ms(NODE_SILENCE_MS))
     }
@@ -58,25 +61,26 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// How a device is, for those that have replicas on it.
+/// Availability of a device, as healing sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Standing {
-    /// It is heard of, and can be written.
+    /// The device appears in recent heartbeats and accepts writes.
     Well,
-    /// It is silent, and has time to come back.
+    /// The device is unresponsive, but the leader is still waiting for it to return.
     Away,
-    /// It is not waited for any more.
+    /// The device has failed, was removed or replaced, or has been down too long. Its replicas are rebuilt elsewhere.
     Lost,
 }
 
-/// How each device is.
+/// Availability of every device at one point in time, as input to a healing round.
 pub(crate) struct Standings {
     pub(super) unwell: BTreeMap<DeviceId, Standing>,
-    /// The groups that this round of healing visits.
+    /// The groups that this healing round inspects.
     visited: BTreeSet<GroupId>,
-    /// Replicas that can't be compared though their device may be well. Their group is not served.
+    /// Replicas that cannot be compared with the others, even though their device may be healthy. Their group serves no
+    /// I/O.
     pub(super) refusing: BTreeSet<(GroupId, DeviceId)>,
-    /// Replicas that may have blocks which their group has lost.
+    /// Replicas on returned devices that may have good copies of blocks that their group has lost.
     may_mend: BTreeSet<(GroupId, DeviceId)>,
 }
 
@@ -87,7 +91,7 @@ impl Standings {
             DeviceState::Failed | DeviceState::Replaced | DeviceState::Removed => Standing::Lost,
             DeviceState::Active if view.is_served(id, now) => Standing::Well,
             DeviceState::Active if state.is_in_maintenance(id) => Standing::Away,
-            // An operator drains a dead disk to end the wait for it.
+            // Draining a dead disk is how an operator ends the wait for it.
             DeviceState::Active if device.silent && device.life.draining.is_some() => Standing::Lost,
             DeviceState::Active if view.absence(id, device, now) >= timeout => Standing::Lost,
             DeviceState::Active => Standing::Away,
@@ -121,7 +125,8 @@ impl Standings {
         self.refusing.contains(&(id, *device))
     }
 
-    /// The groups that this round of healing visits: all that may need it, unless there is a backlog.
+    /// Returns the groups that this healing round inspects: all that may need healing, or a subset if there are too
+    /// many.
     pub(crate) fn troubled<'a>(&self, state: &'a State) -> BTreeSet<&'a GroupId> {
         let existing = self.visited.iter().filter_map(|id| state.groups().get_key_value(id));
         let troubled: BTreeSet<&GroupId> = existing.map(|(id, _)| id).collect();
@@ -139,7 +144,8 @@ impl Standings {
     }
 }
 
-/// What the leader should propose now, in order. The nodes that shall repair volumes are noted in the view.
+/// Runs one healing round and returns the commands that the leader should propose, in order. Records in `view` which
+/// nodes are assigned to repair which volumes.
 pub fn decide(state: &State, view: &mut View, now: Time, settings: &HealSettings) -> Vec<Command> {
     view.timeout = settings.timeout();
     view.follow(state, now);
@@ -162,27 +168,28 @@ pub fn decide(state: &State, view: &mut View, now: Time, settings: &HealSettings
     commands
 }
 
-/// A change that a group needs.
+/// A membership change that a replica group needs.
 pub(super) enum Want {
-    /// A spare must replace this member.
+    /// Replace this joining or stale member with a spare device.
     Spare(DeviceId),
-    /// A spare must replace this member, which stays in sync until the spare is.
+    /// Replace this member with a spare device, but keep it in the in-sync set until the spare is in sync.
     Move(DeviceId),
-    /// The group has enough replicas without this member.
+    /// Remove this member, because the group has enough replicas without it.
     Release(DeviceId),
 }
 
-/// The next change that a group needs, if any. One at a time, since each changes the epoch.
+/// Returns the next membership change that the group needs, if any. Changes are made one at a time, because each raises
+/// the epoch.
 fn want(state: &State, id: GroupId, volume: &Volume, group: &Group, standings: &Standings) -> Option<Want> {
     let is_idle = group.joining.is_empty() && group.stale.is_empty() && group.moving.is_none();
     if let Some(lost) = kept_though_lost(id, volume, group, standings).filter(|_| is_idle) {
         return Some(Want::Move(lost));
     }
-    // During a move the group has one replica more.
+    // During a move the group has one extra replica.
     let replicas = usize::from(volume.replicas) + usize::from(group.moving.is_some());
     let others = group.joining.iter().chain(&group.stale);
-    // Filling a device that is drained or full would be in vain too.
-    // A placeholder has no data that is worth waiting for.
+    // Draining and full devices count as lost, because filling them is pointless. So does an absent placeholder, which
+    // has no data worth waiting for.
     let is_lost = |device: &DeviceId| {
         standings.is_lost(device)
             || ((state.is_draining(device) || is_full(state, standings, device))
@@ -194,14 +201,14 @@ fn want(state: &State, id: GroupId, volume: &Volume, group: &Group, standings: &
     let rest = others.clone().count() - lost.len();
     let can_go = |device: &&DeviceId| !group.rescue.contains(device);
     if group.in_sync.len() + rest >= replicas {
-        // Lost members can go. If enough are in sync, stale ones can go too.
+        // Lost members can be removed. If enough members are in sync, so can stale ones.
         let all_in_sync = group.in_sync.len() >= replicas;
         let surplus = group.stale.iter().filter(|_| all_in_sync);
         return lost.iter().chain(surplus).find(can_go).copied().map(Want::Release);
     }
-    // Members of the rescue set keep their replicas, and a spare comes beside them.
+    // Members of the rescue set keep their replicas, and a spare is added alongside them.
     let lost = *lost.iter().min_by_key(|device| is_full(state, standings, device))?;
-    // Balancing chooses its targets itself.
+    // Cancel a balancing move instead of choosing a spare, because balancing picks its own targets.
     match group.optional_move().is_some() && is_only_target(volume, group, &lost) {
         true => Some(Want::Release(lost)),
         false => Some(Want::Spare(lost)),
@@ -212,10 +219,11 @@ fn is_full(state: &State, standings: &Standings, device: &DeviceId) -> bool {
     standings.is_well(device) && state.devices()[device].fullness() == Fullness::Full
 }
 
-/// A lost member that can't be ejected, though the group has all its replicas. That happens in volumes that need all
-/// replicas to acknowledge a write. Nothing can be written there until another device has replaced the lost one.
+/// Returns a lost in-sync member that cannot be ejected although the group has its full number of replicas. That
+/// happens in volumes whose write quorum is all replicas, where writes are blocked until another device replaces the
+/// lost one.
 ///
-/// A replica that refuses to be compared counts as lost, if all the other replicas are well.
+/// A replica that refuses to be compared counts as lost if all other replicas are healthy.
 pub(super) fn kept_though_lost(id: GroupId, volume: &Volume, group: &Group, standings: &Standings) -> Option<DeviceId> {
     let is_full = group.in_sync.len() >= usize::from(volume.replicas);
     if !is_full || group.in_sync.len() > volume.quorums().in_sync_min() {
@@ -230,17 +238,17 @@ pub(super) fn kept_though_lost(id: GroupId, volume: &Volume, group: &Group, stan
     lost.copied().or_else(refusing)
 }
 
-/// Whether the device is the target of a move, and the group names enough devices without it.
+/// Whether `device` is only the target of a move, and the group has enough members without it.
 fn is_only_target(volume: &Volume, group: &Group, device: &DeviceId) -> bool {
     let is_target = group.moving.as_ref().is_some_and(|moving| moving.to == *device) && !group.rescue.contains(device);
     is_target && group.in_sync.len() + group.joining.len() + group.stale.len() > usize::from(volume.replicas)
 }
 
-/// The groups that need a change, and the rebuilds that they wait for.
+/// The queue of groups that need a membership change, and the rebuilds in progress that limit how many may start.
 pub(super) struct Queue<'a> {
-    /// Each with its replicas within reach, those with the fewest first.
+    /// Groups that need a change, each preceded by its number of reachable replicas, fewest first.
     pub(super) wanted: Vec<(usize, GroupId, &'a Volume, &'a Group, Want)>,
-    /// Spares that are being filled, on each device.
+    /// Number of rebuilds in progress on each target device.
     filling: BTreeMap<DeviceId, usize>,
     pub(super) under_way: usize,
 }
@@ -266,10 +274,10 @@ impl<'a> Queue<'a> {
                 }
             }
             match (want, copies) {
-                // A spare could not be filled: too few members are within reach.
+                // Too few members are reachable to copy data to a spare.
                 (None, _) | (Some(Want::Spare(_) | Want::Move(_)), None) => {}
                 (Some(Want::Move(_)), _) if view.planted.is(Planted::LeftLost) => {}
-                // One spare is not enough for this group to be written again. Other groups need it more.
+                // One spare would not make this group writable again, so other groups need it more.
                 (Some(Want::Move(_)), Some(copies)) if copies + 1 < volume.quorums().in_sync_min() => {}
                 (Some(want), copies) => wanted.push((copies.unwrap_or(0), id, volume, group, want)),
             }
@@ -287,13 +295,14 @@ impl<'a> Queue<'a> {
         }
     }
 
-    /// Whether one more spare may be filled on the device.
+    /// Whether the per-device limit allows one more rebuild onto `device`.
     pub(super) fn has_turn(&self, device: &DeviceId) -> bool {
         self.filling.get(device).is_none_or(|count| *count < REBUILDS_MAX.1)
     }
 }
 
-/// The members that are replaced now: groups with the fewest replicas first, and no more at once than the limits allow.
+/// Returns the commands that replace or remove group members now. Groups with the fewest replicas come first, up to the
+/// limits on concurrent rebuilds.
 fn replacements(state: &State, view: &View, standings: &Standings, now: Time) -> Vec<Command> {
     let mut queue = Queue::new(state, view, standings, standings.troubled(state));
     let mut spares: Option<Spares<'_>> = None;
@@ -308,7 +317,8 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
             Want::Spare(_) | Want::Move(_) if queue.under_way >= REBUILDS_MAX.0 => continue,
             Want::Spare(lost) | Want::Move(lost) => {
                 let spares = spares.get_or_insert_with(|| usable(state, view, now));
-                // A member without a spare must not hold up the others: one may be free in their failure domains.
+                // A lost member without a spare must not block the other lost members, whose failure domains may have
+                // one.
                 let others = group.joining.iter().chain(&group.stale).copied();
                 let is_next = |it: &DeviceId| *it != lost && standings.is_lost(it) && group.moving.is_none();
                 let mut all = [lost].into_iter().chain(others.filter(is_next));
@@ -319,7 +329,8 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
                         queue.under_way += 1;
                         (lost, Some(spare))
                     }
-                    // The move ends. A new one may go to the failure domain of the leaving copy, which a spare may not.
+                    // Cancel the move. A new move may target the failure domain of the leaving replica, which a spare
+                    // may not.
                     None if is_only_target(volume, group, &lost) => (lost, None),
                     None => continue,
                 }
@@ -385,7 +396,7 @@ pub(super) fn why_lost(
     }
 }
 
-/// Whether a coordinator could do something for the group now.
+/// Whether a holder's coordinator could improve the group now, by filling or ejecting a member.
 fn is_actionable(volume: &Volume, group: &Group, standings: &Standings) -> bool {
     let fill = group.joining.iter().chain(&group.stale);
     let replicas = usize::from(volume.replicas);
@@ -393,7 +404,7 @@ fn is_actionable(volume: &Volume, group: &Group, standings: &Standings) -> bool 
     if missing && fill.clone().any(|device| standings.is_well(device)) {
         return true;
     }
-    // A spare has replaced a member that was still needed then, and the group has one replica too many.
+    // A spare has replaced a member that was still needed at the time, so the group has one replica too many.
     if group.in_sync.len() > replicas && group.in_sync.iter().all(|device| standings.is_well(device)) {
         return true;
     }
@@ -401,7 +412,8 @@ fn is_actionable(volume: &Volume, group: &Group, standings: &Standings) -> bool 
     group.in_sync.len() > volume.quorums().in_sync_min() && group.in_sync.iter().any(|device| standings.is_lost(device))
 }
 
-/// The replicas within reach of a group that waits for a spare or for a repair worker.
+/// Returns the number of reachable replicas of group `id` (fewer is more urgent), or `None` unless the group is waiting
+/// for a spare or a repair worker.
 pub(super) fn urgency(state: &State, view: &View, standings: &Standings, id: GroupId, now: Time) -> Option<usize> {
     let (group, volume) = (state.groups().get(&id)?, &state.volumes()[&id.volume]);
     let needs_worker = || {
@@ -415,7 +427,8 @@ pub(super) fn urgency(state: &State, view: &View, standings: &Standings, id: Gro
         .filter(|_| want(state, id, volume, group, standings).is_some() || needs_worker())
 }
 
-/// Chooses the nodes that repair volumes which no living guest holds. Volumes with the fewest replicas come first.
+/// Assigns nodes as repair workers to volumes that need one and that no live guest holds. Volumes with the fewest
+/// replicas come first.
 fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
     let volumes = view.next_volumes(state, now);
     let mut needy = needy(state, view, standings, &volumes, now);
@@ -458,7 +471,7 @@ fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
         if !is_free(&volume, view) {
             continue;
         }
-        // A node that already repairs the volume, perhaps for an earlier leader, goes on.
+        // Prefer the node that is already repairing the volume, perhaps for an earlier leader.
         let at_work = view.attachment(volume).and_then(|report| report.repair_worker);
         let mut able = match view.tasks.len() < places(rank) * TASKS_PER_PLACE_MAX {
             true => able_nodes(state, view, standings, volume, now),
@@ -483,21 +496,21 @@ fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
     view.tasks_by_node = view.tasks.iter().map(|(id, task)| (task.node, *id)).collect();
 }
 
-/// How many in-sync members of a group are within reach. `None` if they are too few for a coordinator to serve the
-/// group.
+/// Returns the number of reachable in-sync members of `group`, or `None` if they are too few for a coordinator to serve
+/// it.
 ///
-/// A client that serves a group leaves too few members to everybody else. So no repair worker is asked for a volume of
-/// which a client serves all groups, however long the client is out of hearing.
+/// A client that is serving a group leaves too few members for any other client. So no repair worker is assigned to a
+/// volume whose groups are all served by a client, however long that client is cut off from meta.
 ///
-/// Groups with too few members don't count for the limits of healing. Otherwise: 1. Many groups lose all replicas but one
-/// for good. 2. They have the fewest replicas, so they get all the spares, which can never be filled. 3. No other group
-/// gets a spare any more.
+/// Groups with too few members do not count towards the limits on healing. Otherwise: 1. Many groups permanently lose
+/// all replicas but one. 2. They have the fewest replicas, so they get all the spares, which can never be filled. 3. No
+/// other group gets a spare any more.
 pub(super) fn replicas_within_reach(volume: &Volume, group: &Group, standings: &Standings) -> Option<usize> {
     let copies = group.in_sync.iter().filter(|device| standings.is_well(device)).count();
     (copies >= volume.quorums().seal(group.in_sync.len())).then_some(copies)
 }
 
-/// The volumes of this round for which a repair worker could do something, each with its [`need`].
+/// Returns the volumes of this round for which a repair worker has work, each with its priority rank from [`need`].
 fn needy(
     state: &State,
     view: &View,
@@ -514,12 +527,13 @@ fn needy(
         .collect()
 }
 
-/// The replicas of the worst group of a volume for which a coordinator could do something. Balancing comes after all.
+/// Returns the priority rank of volume `id` for a repair worker (lower is more urgent): the number of reachable
+/// replicas in its worst repairable group. Balancing moves rank last. `None` if there is no work.
 fn need(state: &State, view: &View, standings: &Standings, id: VolumeId, now: Time) -> Option<usize> {
     let volume = state.volumes().get(&id)?;
     let is_unequal = !view.has_reporting_guest(id, volume, now) && view.needs_equal_replicas(id, state, now);
-    // While a member is away the volume waits for it: a coordinator that started now would have to eject it.
-    // But a revoked holder must be fenced now.
+    // Wait for unresponsive members, because a coordinator that started now would have to eject them. A revoked holder,
+    // however, must be fenced immediately.
     let mut members = state.groups_of(id).flat_map(|(_, group)| &group.in_sync);
     let needs_all = view.is_damaged(id)
         || (is_unequal && (volume.holder_revoked || members.all(|device| standings.is_well(device))));
@@ -535,8 +549,8 @@ fn need(state: &State, view: &View, standings: &Standings, id: VolumeId, now: Ti
         .min()
 }
 
-/// Whether a repair worker may attach the volume: nobody holds it, or its holder counts as dead, or is a repair worker
-/// that this leader knows. The leader soon hears of repair workers that an earlier leader has chosen.
+/// Whether a repair worker may attach `volume`: it has no holder, or its holder counts as dead, or its holder is a
+/// repair worker known to this leader. A new leader soon learns of workers assigned by an earlier one.
 fn may_be_repaired(state: &State, view: &View, volume: VolumeId, now: Time) -> bool {
     let Some(holder) = &state.volumes()[&volume].holder else {
         return !state.volumes()[&volume].unclaimed || view.displaceable(volume, state, now).is_some();
@@ -546,7 +560,7 @@ fn may_be_repaired(state: &State, view: &View, volume: VolumeId, now: Time) -> b
     (holder.repair_worker && is_at_work) || view.displaceable(volume, state, now).is_some()
 }
 
-/// Ends tasks that are done, that somebody else has taken over, or that make no progress.
+/// Removes repair tasks that are done, were taken over by another client, have lost their node, or make no progress.
 fn end_tasks(view: &mut View, needy: &BTreeMap<VolumeId, usize>, now: Time) {
     let mut stuck = Vec::new();
     for (volume, task) in &view.tasks {
@@ -574,14 +588,14 @@ fn end_tasks(view: &mut View, needy: &BTreeMap<VolumeId, usize>, now: Time) {
         .retain(|volume, task| needy.contains_key(volume) && alive.contains(&task.node));
 }
 
-/// Gives tasks anew that their repair worker takes for done.
+/// Reissues repair tasks that their repair worker considers done.
 ///
-/// A repair worker does a task once, and knows it by the last generation that was granted when the task was given. Its
-/// own grant is the next one. Two cases leave a task that nobody does:
-/// - A later grant exists, and the volume is free. 1. A guest takes the volume, so the worker ends its task. 2. The
+/// A repair worker runs each task once, and identifies it by the volume's latest generation at the time of assignment.
+/// The worker's own grant is the next generation. Two cases leave a task that no worker runs:
+/// - A later grant exists, and the volume is free. 1. A guest attaches the volume, so the worker ends its task. 2. The
 ///   guest releases the volume, or a forced rollback takes it from the guest, before this function runs again.
-/// - The worker has released the volume, and something is left to do. It did not know of that yet, for example of a
-///   replica that was to move since a moment ago.
+/// - The worker has released the volume, but work remains that it did not know about, such as a replica move that was
+///   decided a moment ago.
 fn renew_tasks(state: &State, view: &mut View, now: Time) {
     for (volume, task) in &mut view.tasks {
         let is_free = |known: &&Volume| known.holder.is_none() || known.is_evicted();
@@ -600,7 +614,7 @@ fn renew_tasks(state: &State, view: &mut View, now: Time) {
     }
 }
 
-/// The nodes that can repair the volume: they are alive, and serve an in-sync copy of it.
+/// Returns the nodes that can repair `volume`: those that are alive and serve one of its in-sync replicas.
 fn able_nodes(state: &State, view: &View, standings: &Standings, volume: VolumeId, now: Time) -> BTreeSet<NodeId> {
     let in_sync = state.groups_of(volume).flat_map(|(_, group)| &group.in_sync);
     let nodes = in_sync

@@ -1,7 +1,8 @@
-//! Reports of healthy volumes, for which one digest of their client stands (rule H2).
+//! Lets a client replace the periodic reports of all its healthy volumes with one digest (rule H2).
 //!
-//! The leader adds up the marks of the reports to which it has no advice. It takes a mark out when it gets some. Then
-//! the sums differ, and the client reports each volume, as it does when it gets no answer.
+//! Each report has a hash, its *mark*. For each client, the leader sums the marks of the reports that need no update
+//! from it. When the leader has an update for a volume, it subtracts that mark. The two sums then differ, and the
+//! client reports each volume individually, as it also does when it gets no response.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,26 +15,26 @@ use crate::limits::{COMMAND_SILENCE_MS, SWEEP_MAX};
 use crate::state::State;
 use crate::state::watchlist::Client;
 
-/// What is kept of a report in place of its groups.
+/// Compact summary that the leader stores for a healthy volume instead of the per-group details of its holder's report.
 #[derive(Clone, Debug)]
 pub(super) struct Healthy {
     epochs: Vec<Epoch>,
     revision: Revision,
-    /// While it counts in a sum.
+    /// The reporting client and the report's hash, while that hash is included in the client's digest.
     mark: Option<(Client, u64)>,
 }
 
-/// The marks of one client.
+/// The leader's digest for one client: the sum of the hashes (marks) of its healthy volumes' reports.
 #[derive(Debug, Default)]
 pub(super) struct Sum {
     marks: u64,
     count: usize,
-    /// When the client last had the same sum.
+    /// Time at which the client last sent a matching digest.
     confirmed: Option<Time>,
 }
 
 impl Healthy {
-    /// Whether its holder has nothing to learn.
+    /// Whether the holder of volume `id` is up to date, so that the leader has no update to send it.
     fn is_current(&self, id: VolumeId, state: &State) -> bool {
         let volume = state.volumes().get(&id);
         volume.is_some_and(|it| it.is_held_for_guest() && !it.unclaimed && it.revision <= self.revision)
@@ -46,7 +47,8 @@ impl Healthy {
 }
 
 impl View {
-    /// Takes a report with its mark, and the revision of the descriptor that its holder has.
+    /// Records a holder's `report` together with its hash `mark` and the `revision` of the holder's volume descriptor.
+    /// If the volume is healthy and the holder is up to date, adds `mark` to the client's digest.
     pub fn heard_marked(
         &mut self,
         id: VolumeId,
@@ -74,7 +76,8 @@ impl View {
         }
     }
 
-    /// Takes the digest of a client, and returns the leader's own.
+    /// Records a client's `digest` of its healthy volumes, and returns the leader's own digest for that client (0 if it
+    /// has none).
     pub fn heard_digest(&mut self, principal: &str, client: ClientId, digest: u64, now: Time) -> u64 {
         let Some(sum) = self.sums.get_mut(&(client, principal.to_string())) else {
             return 0;
@@ -85,20 +88,22 @@ impl View {
         sum.marks
     }
 
-    /// When the holder of a volume last reported it, by itself or in a digest.
+    /// Returns the time at which the holder of volume `id` last reported it, individually or through a matching digest.
     pub(super) fn reported_at(&self, id: VolumeId) -> Option<Time> {
         let known = self.attachments.get(&id)?;
         let mark = known.healthy.as_ref().and_then(|healthy| healthy.mark.as_ref());
         Some(known.heard).max(mark.and_then(|(client, _)| self.sums[client].confirmed))
     }
 
-    /// The epoch in which the last report has called the group healthy, if only that is kept of it.
+    /// Returns the epoch at which the last report showed group `id` as healthy. `None` unless that report is stored as
+    /// a `Healthy` summary.
     pub(super) fn healthy_in(&self, id: GroupId) -> Option<Epoch> {
         let healthy = self.attachments.get(&id.volume)?.healthy.as_ref()?;
         healthy.epochs.get(usize::from(id.index.0)).copied()
     }
 
-    /// Takes the volume out of its client's sum.
+    /// Removes volume `id` from its client's digest, so that the digests differ and the client reports the volume
+    /// again.
     pub(super) fn unmark(&mut self, id: VolumeId) {
         let Some(known) = self.attachments.get_mut(&id) else {
             return;
@@ -114,7 +119,8 @@ impl View {
         }
     }
 
-    /// The volume or one of its groups has changed.
+    /// Removes volume `id` from its client's digest if the holder is now out of date. Called when the volume or one of
+    /// its groups changes.
     pub(super) fn recheck_mark(&mut self, id: VolumeId, state: &State) {
         let healthy = self.attachments.get(&id).and_then(|known| known.healthy.as_ref());
         if healthy.is_some_and(|healthy| !healthy.is_current(id, state)) {
@@ -122,7 +128,8 @@ impl View {
         }
     }
 
-    /// Panics unless each mark is of a current report, and the sums are those of the marks.
+    /// Self-check: panics unless every report in a digest is up to date and the digests equal the sum of the report
+    /// hashes.
     pub(super) fn check_marks(&self, state: &State) {
         let mut total = 0u64;
         for (id, healthy) in self
@@ -144,7 +151,8 @@ impl View {
         );
     }
 
-    /// The next volumes of clients whose digests do not cover all that they hold. Their guests may be dead.
+    /// Returns the next batch of volumes whose client has no recently confirmed digest covering all its volumes. Their
+    /// guests may be dead.
     pub(super) fn next_unconfirmed(&mut self, state: &State, now: Time) -> Vec<VolumeId> {
         let (first, from) = self.unconfirmed_from.take().unwrap_or_default();
         let earliest_death = Duration::from_millis(COMMAND_SILENCE_MS.min(state.settings().dead_after_ms));

@@ -1,4 +1,5 @@
-//! Why a replica is not healthy, or does not move yet. It asks the functions that decide, so the two can't differ.
+//! Implements `cairn explain heal`: explains why a replica is unhealthy or has not moved yet. Calls the same functions
+//! as healing itself, so the explanation cannot disagree with the decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,19 +18,19 @@ use crate::state::model::State;
 use crate::state::placement::{Obstacle, Obstacles, Spares};
 use crate::state::space::Fullness;
 
-/// One replica that is not as it should be.
+/// Explanation for one replica that is unhealthy or misplaced.
 #[derive(Debug)]
 pub(crate) struct Explanation {
     pub(crate) group: GroupId,
     pub(crate) device: DeviceId,
-    /// Replicas of the group that are in sync and within reach.
+    /// Number of reachable in-sync replicas in the group.
     pub(crate) reachable: usize,
     pub(crate) why: Why,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Why {
-    /// A stable code.
+    /// Stable machine-readable code for the reason, such as `queued` or `no-place`.
     pub(crate) reason: &'static str,
     pub(crate) message: String,
     pub(crate) advice: Option<String>,
@@ -52,12 +53,12 @@ impl Why {
     }
 }
 
-/// What is the matter with a replica.
+/// The kind of problem that a replica has.
 enum Case {
     Repair(Repair),
     Drained,
     Misfit,
-    /// Its holder has compared so many percent of the group.
+    /// The holder is still comparing the group's replicas. The value is the progress in percent.
     Uncompared(u8),
     Damaged,
 }
@@ -69,11 +70,12 @@ struct Explainer<'a> {
     now: Time,
     spares: Spares<'a>,
     queue: Queue<'a>,
-    /// Devices that were judged so far.
+    /// Number of candidate devices evaluated so far. Bounded by `EXPLAIN_LOOKS_MAX`.
     looks: usize,
 }
 
-/// Explains the replicas of one volume or of all visible ones, the most urgent first. Also says if there may be more.
+/// Explains the unhealthy replicas of the volume `only`, or of all visible volumes, most urgent first. Also returns
+/// whether the list may be incomplete.
 pub(crate) fn explain(
     state: &State,
     view: &View,
@@ -166,12 +168,13 @@ fn cases_of(state: &State, id: GroupId, condition: &GroupCondition, repairs: &[R
             .filter(|it| it.index == id.index)
             .map(|it| (it.device, Case::Repair(*it))),
     );
-    // The new replica stands for a move.
+    // A move is explained once, under its target replica.
     cases.retain(|device, _| group.moving.as_ref().is_none_or(|moving| moving.from != *device));
     cases
 }
 
-/// A replica of the volume on a node that knows of damage in it. Nodes do not name the group.
+/// Returns a replica of `volume` on a node that has reported damage in it. Nodes do not report the group, so this picks
+/// the first match.
 fn damaged_replica(state: &State, view: &View, volume: VolumeId) -> Option<(GroupId, DeviceId)> {
     let (node, _) = view.damaged().find(|(_, volumes)| volumes.contains(&volume))?;
     state.groups_of(volume).find_map(|(index, group)| {
@@ -227,7 +230,8 @@ impl Explainer<'_> {
         }
     }
 
-    /// `None` unless healing wants to take this member out of its group.
+    /// Explains the replica's position in the healing queue. Returns `None` unless healing wants to remove `device`
+    /// from group `id`.
     fn in_queue(&mut self, id: GroupId, device: DeviceId) -> Option<Why> {
         let place = self.queue.wanted.iter().position(|(_, group, ..)| *group == id)?;
         let (.., group, want) = &self.queue.wanted[place];
@@ -258,7 +262,8 @@ impl Explainer<'_> {
         }
     }
 
-    /// The replica needs another device. `turn` is the answer if there is one.
+    /// Explains a replica that needs another device. Uses `turn` as the explanation if a suitable device exists, and
+    /// otherwise lists the obstacles.
     fn of_search(&mut self, id: GroupId, device: DeviceId, cause: &str, turn: Why) -> Why {
         self.looks += self.state.devices().len();
         let vacancy = self.spares.vacancy(id, device);
@@ -277,7 +282,8 @@ impl Explainer<'_> {
         }
     }
 
-    /// The later an obstacle, the less stands between its device and the replica.
+    /// Suggests how the operator can provide a device for a replica of group `id`. Uses the last obstacle in
+    /// `examples`, whose device is closest to being eligible.
     fn cure(&self, id: GroupId, examples: &BTreeMap<Obstacle, DeviceId>) -> String {
         let state = self.state;
         let medium = state.medium_of(id.volume);
@@ -360,7 +366,8 @@ impl Explainer<'_> {
         )
     }
 
-    /// Only a client copies data. `None` if one is at work.
+    /// Explains why no client is repairing volume `id`; only a client copies data. Returns `None` if a client or repair
+    /// worker is active.
     fn without_client(&self, id: VolumeId) -> Option<Why> {
         let (view, now, volume) = (self.view, self.now, &self.state.volumes()[&id]);
         if let Some((until, _)) = view

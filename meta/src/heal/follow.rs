@@ -1,4 +1,5 @@
-//! Keeps the view in step with the state. The work follows what has changed, not what there is.
+//! Keeps the leader's in-memory `View` consistent with the replicated state. Works on the differences between two
+//! copies of the state, so the cost depends on the changes and not on the cluster's size.
 
 use cairn_proto::ids::{DeviceId, GuestTurn, VolumeId};
 use cairn_proto::time::Time;
@@ -6,7 +7,8 @@ use cairn_proto::time::Time;
 use super::view::View;
 use crate::state::model::{State, Volume};
 
-/// What must stay as it is for a silence to count.
+/// Returns the fields that identify the volume's current attachment. When they change, the timeout for a dead holder
+/// restarts.
 fn grant_of(volume: &Volume) -> impl Eq + use<> {
     let is_held = volume.holder.is_some();
     (
@@ -17,7 +19,8 @@ fn grant_of(volume: &Volume) -> impl Eq + use<> {
     )
 }
 
-/// The same for a guest. Its claim is a sign of life. A follower's time begins at the goodbye of the guest before it.
+/// Returns the fields that identify the volume's current guest. When they change, the timeout for a dead guest
+/// restarts: a claim is a sign of life, and a follower's timeout starts when the previous guest leaves.
 fn guest_of(volume: &Volume) -> Option<(GuestTurn, bool, bool)> {
     let guests = &volume.guests;
     guests
@@ -26,12 +29,12 @@ fn guest_of(volume: &Volume) -> Option<(GuestTurn, bool, bool)> {
 }
 
 impl View {
-    /// Notes new grants. Forgets volumes, devices and nodes that don't exist any more, and what was said of older
-    /// attachments.
+    /// Updates the view from the changes to `state` since the last call. Records the time of new grants, and drops
+    /// reports of older attachments and entries for volumes, devices and nodes that no longer exist.
     pub(crate) fn follow(&mut self, state: &State, now: Time) {
         let (old, since) = self.followed.take().unwrap_or_else(|| (state.clone(), now));
         self.followed = Some((state.clone(), since));
-        // A volume may have come, been reported and gone between two calls.
+        // A volume may have been created, reported and deleted between two calls.
         for id in std::mem::take(&mut self.unfollowed) {
             self.follow_volume(id, state);
         }
@@ -118,26 +121,29 @@ impl View {
         }
     }
 
-    /// Whether the next [`follow`](Self::follow) finds each change of this volume.
+    /// Whether the next call to [`follow`](Self::follow) will detect changes to volume `id`, because the saved copy of
+    /// the state contains it.
     pub(super) fn follows(&self, id: VolumeId) -> bool {
         self.followed
             .as_ref()
             .is_some_and(|(state, _)| state.volumes().contains_key(&id))
     }
 
-    /// Since when this leader knows the volume's last grant or release. `None` before it has looked.
+    /// Returns the time at which this leader first saw the volume's latest grant or release, or `None` if `follow` has
+    /// not seen it yet.
     pub(super) fn known_since(&self, id: VolumeId, volume: &Volume) -> Option<Time> {
         let (followed, since) = self.followed.as_ref()?;
         (grant_of(followed.volumes().get(&id)?) == grant_of(volume)).then(|| *self.grants.get(&id).unwrap_or(since))
     }
 
-    /// Since when this leader knows the volume's guest as it is. `None` before it has looked.
+    /// Returns the time at which this leader first saw the volume's guest in its current state, or `None` if `follow`
+    /// has not seen it yet.
     pub(super) fn guest_known_since(&self, id: VolumeId, volume: &Volume) -> Option<Time> {
         let (followed, since) = self.followed.as_ref()?;
         (guest_of(followed.volumes().get(&id)?) == guest_of(volume)).then(|| *self.guests.get(&id).unwrap_or(since))
     }
 
-    /// How often a group has ceased to name the device. Each time it may have a replica to drop.
+    /// Returns how many times `device` has been removed from a group. After each removal it may have a replica to drop.
     pub(crate) fn dismissals(&self, device: &DeviceId) -> u64 {
         self.dismissals.get(device).copied().unwrap_or(0)
     }

@@ -1,8 +1,10 @@
-//! The leader's copies of the nodes' lists of living attachments (rule H1). `cairn_api::held` is the other side.
+//! The leader's copy of each node's list of attachments with a live client connection (rule H1). `cairn_api::held` is
+//! the sending side.
 //!
-//! That a copy lacks an attachment means nothing unless the node's digests confirm the copy. *Why:* 1. A guest is cut
-//! off from meta, and writes on. 2. A new leader has empty copies. It hears heartbeats that say "no change", and its
-//! answers are lost. 3. After a minute it has heard all members, and none has named the guest. 4. The guest is fenced.
+//! An attachment's absence from a copy proves nothing unless the node's digests confirm the copy. *Why:* 1. A guest is
+//! cut off from meta, and keeps writing. 2. A new leader has empty copies. It receives heartbeats that say "no change",
+//! and its responses are lost. 3. After a minute it has heartbeats for all members, and none has listed the guest. 4.
+//! The guest is fenced.
 
 use std::time::Duration;
 
@@ -17,14 +19,14 @@ use super::view::View;
 use crate::limits::{HELD_VOLUMES_MAX, HOLDER_SILENCE_MS, NODE_SILENCE_MS};
 use crate::state::State;
 
-/// The copy of one node's list.
+/// The leader's copy of one node's list of attachments with a live client connection.
 #[derive(Debug, Default)]
 pub(super) struct HeldList {
-    /// Sorted.
+    /// The attachments (volume and generation), sorted for binary search.
     held: Vec<Holder>,
     digest: u64,
     heard: Time,
-    /// When a heartbeat last had another digest.
+    /// Time at which a heartbeat's digest last differed from the digest of this copy.
     doubted: Option<Time>,
 }
 
@@ -33,7 +35,7 @@ impl HeldList {
         self.held.binary_search(holder).is_ok()
     }
 
-    /// Returns what has left the list.
+    /// Applies a heartbeat's `changes` to the list, up to `len_max` entries. Returns the attachments that were removed.
     fn apply(&mut self, changes: &HeldChanges, len_max: usize) -> Vec<Holder> {
         let removed = sorted(&changes.removed);
         let stays = |holder: &&Holder| changes.base != 0 && removed.binary_search(holder).is_err();
@@ -65,7 +67,8 @@ fn sorted(told: &[HeldVolume]) -> Vec<Holder> {
 }
 
 impl View {
-    /// Takes what a heartbeat says of living attachments. Returns the digest of the copy, for the answer.
+    /// Applies a heartbeat's `changes` to the leader's copy of the node's live attachments. Returns the digest of that
+    /// copy for the response.
     pub fn heard_held(&mut self, node: NodeId, changes: &HeldChanges, state: &State, now: Time) -> u64 {
         let list = self.held.entry(node).or_default();
         if list.digest != changes.digest && [0, list.digest].contains(&changes.base) {
@@ -86,18 +89,20 @@ impl View {
         list.digest
     }
 
-    /// Whether the node may have had an attachment within this time that this leader has not learnt of.
+    /// Whether a digest from `node` failed to match within the last `within_ms`, so that the node may have had an
+    /// attachment unknown to this leader.
     pub(super) fn doubts(&self, node: NodeId, within_ms: u64, now: Time) -> bool {
         let doubted = self.held.get(&node).and_then(|list| list.doubted);
         doubted.is_some_and(|at| now.saturating_since(at) < Duration::from_millis(within_ms))
     }
 
-    /// Whether this leader is sure that the node does not have the attachment.
+    /// Whether this leader is certain that `node` has no live connection for the attachment `holder`.
     pub fn rules_out(&self, node: NodeId, holder: &Holder, now: Time) -> bool {
         !self.doubts(node, HOLDER_SILENCE_MS, now) && !self.held.get(&node).is_some_and(|list| list.has(holder))
     }
 
-    /// Whether a node of the volume has had a living connection with its last generation within this time.
+    /// Whether any node of `volume` had a live connection from the holder of its latest generation within the last
+    /// `within_ms`.
     pub(super) fn was_held(&self, volume: VolumeId, within_ms: u64, state: &State, now: Time) -> bool {
         let Some(generation) = state.generation_of(volume) else {
             return false;
@@ -115,7 +120,7 @@ impl View {
                 .is_some_and(|(shown, at)| *shown == generation && is_recent(*at))
     }
 
-    /// Whether a node has just said that a client with the volume's last generation is connected.
+    /// Whether a node has recently reported that a client with the volume's latest generation is connected.
     pub fn is_held(&self, volume: VolumeId, state: &State, now: Time) -> bool {
         self.was_held(volume, NODE_SILENCE_MS, state, now)
     }

@@ -1,9 +1,9 @@
-//! Replicas on devices that come back after others have replaced them.
+//! Handles late replicas: replicas on devices that return after other devices have replaced them.
 //!
-//! Such a replica is needed only if the group has lost blocks meanwhile: it may have the last good ones. So it takes the
-//! place of a member once, and the holder compares it with the others. Until then it is never dropped, also not from a
-//! device that is drained. *Why:* 1. A replica moves from c to d, and d loses a block. 2. c has the only good one. 3. c is
-//! to hold nothing, so it gets no place, and drops its replica.
+//! A late replica is needed only if the group has lost blocks in the meantime, because it may have the last good
+//! copies. It then replaces a member once, and the holder compares it with the others. Until then it is never dropped,
+//! not even from a draining device. *Why:* 1. A replica moves from c to d, and d loses a block. 2. c has the only good
+//! copy. 3. c is being drained, so it would not be readmitted, and would drop its replica.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,8 @@ use crate::state::command::Command;
 use crate::state::model::State;
 
 impl View {
-    /// Whether a device may drop its replica of the group, which a configuration named `last`.
+    /// Whether `device` may drop its replica of group `id`. `last` is the epoch of the last group configuration that
+    /// included the device.
     pub fn is_unneeded(&mut self, state: &State, id: GroupId, device: &DeviceId, last: Epoch, now: Time) -> bool {
         if !state.is_unnamed(id, device, last) {
             return state.is_deleted(id.volume);
@@ -33,10 +34,11 @@ impl View {
         are_told && self.late.get(&(id, *device)) == Some(&false)
     }
 
-    /// Whether a write quorum is known to have the group's configuration. Until then no replica may go:
-    /// 1. `v` is on a and c. The move from c to d is committed, and the holder dies before it tells the members.
+    /// Whether a write quorum is known to have the group's current configuration. Until then no replica may be dropped:
+    /// 1. Version `v` is on a and c. The move from c to d is committed, and the holder dies before it notifies the
+    ///    members.
     /// 2. c drops its replica. All metadata is lost, and the recovery finds {a, b, c}.
-    /// 3. The next holder hears b and the empty c: `v` is gone.
+    /// 3. The next holder reaches b and the empty c: `v` is lost.
     fn members_are_told(&self, state: &State, id: GroupId) -> bool {
         let (volume, group) = (&state.volumes()[&id.volume], &state.groups()[&id]);
         let reported = self
@@ -52,16 +54,18 @@ impl View {
             || told.count() >= usize::from(volume.write_quorum)
     }
 
-    /// Whether blocks of the group may be damaged on all members. A new leader can't rule that out before it has heard
-    /// of each member.
+    /// Whether blocks of group `id` may be damaged on all its members. A new leader cannot rule that out until it has a
+    /// heartbeat for each member.
     fn may_have_lost(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
         let mut members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
         self.has_heard_of_damage(state, id, device) || members.any(|device| self.is_unknown(device, now))
     }
 
-    /// Whether a node has named the volume as damaged, or as many volumes as one heartbeat holds.
+    /// Whether a node has reported the group's volume as damaged, or has sent a list of damaged volumes that may be
+    /// truncated.
     ///
-    /// Damage in the replica that `device` has left is no reason to keep that replica. Nobody repairs it there.
+    /// Ignores damage in the leftover replica on `device` itself. That is no reason to keep the replica, and is never
+    /// repaired there.
     fn has_heard_of_damage(&self, state: &State, id: GroupId, device: &DeviceId) -> bool {
         let is_cut_short = self.damaged().any(|(_, volumes)| volumes.len() >= DAMAGED_VOLUMES_MAX);
         let members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
@@ -71,12 +75,13 @@ impl View {
         damaged.any(|node| Some(*node) != own) || is_cut_short
     }
 
-    /// Whether the device may have blocks that the group has lost, and was not compared with the others yet.
+    /// Whether `device` may have blocks that group `id` has lost, and has not yet been compared with the members.
     pub(super) fn may_mend(&self, id: GroupId, device: &DeviceId) -> bool {
         self.late.get(&(id, *device)) == Some(&true)
     }
 
-    /// The device of each replica that is kept, and that no group names.
+    /// Iterates over the devices of replicas that belong to no group any more, but are kept because they may have lost
+    /// blocks. Yields one item per replica.
     pub fn kept_for_lost_blocks<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a DeviceId> {
         let is_named = |id, device| {
             state
@@ -88,10 +93,10 @@ impl View {
         kept.filter_map(move |((id, device), _)| (!is_named(id, device)).then_some(device))
     }
 
-    /// Forgets replicas of groups that have lost nothing.
+    /// Stops tracking late replicas of groups that have lost no blocks.
     ///
-    /// A device that is in sync has had its turn, also when it is replaced later. Otherwise two devices would replace
-    /// each other for ever where a block is lost for good.
+    /// Marks in-sync devices as already compared, even if they are replaced later. Otherwise two devices would replace
+    /// each other forever when a block is permanently lost.
     pub(super) fn follow_late(&mut self, state: &State, now: Time) {
         let mut late = std::mem::take(&mut self.late);
         late.retain(|(id, device), _| state.groups().contains_key(id) && self.may_have_lost(state, *id, device, now));
@@ -104,7 +109,8 @@ impl View {
     }
 }
 
-/// Moves by which a replica that came back takes the place of a member.
+/// Returns moves that put a returned replica back into its group in place of a member, so that lost blocks can be
+/// recovered from it.
 pub(super) fn returns(state: &State, view: &View, standings: &Standings, now: Time, load: &mut Load) -> Vec<Command> {
     let mut commands = Vec::new();
     if view.late.values().all(|waits| !waits) {
@@ -117,7 +123,8 @@ pub(super) fn returns(state: &State, view: &View, standings: &Standings, now: Ti
         if load.moving >= DRAINS_MAX {
             break;
         }
-        // A doubt keeps a replica, but moves none: each new leader would undo the last moves.
+        // Possible damage keeps a replica, but only reported damage moves it. Otherwise each new leader would undo the
+        // last moves.
         let may = |device: &DeviceId| view.may_mend(id, device) && view.has_heard_of_damage(state, id, device);
         let chosen = group.in_sync.iter().find_map(|from| {
             let to = spares.choose_anew(&spares.vacancy(id, *from).for_late_replica(), may)?;

@@ -1,10 +1,11 @@
-//! The leader asks the devices what it must not believe a holder: that a snapshot is frozen (rule T2), and that a
-//! joining member has all snapshots (rule T3). Only the confirmation of a snapshot is durable.
+//! Verifies with the devices two claims for which the leader must not trust a holder: that a snapshot is frozen (rule
+//! T2), and that a joining member has all snapshots (rule T3). Queries and responses travel with heartbeats. Only the
+//! confirmation of a snapshot is durable.
 //!
-//! An admission has three steps:
-//! 1. The members and the joiner say how far they are frozen.
-//! 2. Each walks its index for a digest of the versions between the joiner's cut and the members' highest one.
-//! 3. A joiner with the digest of a frozen member freezes these views, and says so.
+//! Admitting a joining member takes three steps:
+//! 1. The members and the joiner report the cut up to which they are frozen.
+//! 2. Each scans its index to compute a digest of the versions between the joiner's cut and the members' highest cut.
+//! 3. If the joiner's digest matches that of a frozen member, the joiner freezes these views and reports that.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,15 +27,16 @@ use crate::state::{Refusal, State};
 
 const WANTED: Duration = Duration::from_millis(MARK_WANTED_MS);
 
-/// There are a few entries for each replica of a group for which somebody waits.
+/// The leader's pending queries to devices about frozen snapshots. Has a few entries for each replica of a group that
+/// awaits a snapshot confirmation or an admission.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     questions: BTreeMap<Key, Question>,
     admissions: BTreeMap<GroupId, BTreeMap<DeviceId, Admission>>,
     sweep_at: Time,
-    /// Volumes with unconfirmed snapshots whose devices are being asked, and until when.
+    /// Volumes whose devices are being queried about unconfirmed snapshots, with the deadline for each.
     confirming: BTreeMap<VolumeId, Time>,
-    /// The search for more goes on from here.
+    /// Volume id at which the scan for more unconfirmed snapshots resumes.
     confirming_from: VolumeId,
 }
 
@@ -44,9 +46,9 @@ type Key = (DeviceId, GroupId, Option<Walk>);
 struct Question {
     wanted: Time,
     sent: Time,
-    /// When it was new, or got another answer.
+    /// Time at which a caller began to wait for the query, or its response last changed.
     moved: Time,
-    /// Whether a caller waits, so that heartbeats hurry.
+    /// Whether a caller is waiting for the response, in which case the node is told to send heartbeats faster.
     is_awaited: bool,
     expected: Option<Digest>,
     answer: Option<Mark>,
@@ -56,9 +58,10 @@ struct Question {
 struct Admission {
     since: Time,
     wanted: Time,
-    /// It stays while new snapshots are taken. Else they could outrun each walk.
+    /// Version range over which the replicas compute digests. Stays fixed while new snapshots are taken, which could
+    /// otherwise outrun every scan.
     walk: Option<Walk>,
-    /// Whether the log knows that the digests differ.
+    /// Whether a warning about differing digests has already been logged.
     is_logged: bool,
 }
 
@@ -88,7 +91,7 @@ impl Marks {
     }
 }
 
-/// The question to each in-sync replica of a volume how far it is frozen.
+/// Returns, for each in-sync replica of `volume`, the key of the query for the cut up to which it is frozen.
 fn members_of(state: &State, volume: VolumeId) -> impl Iterator<Item = Key> {
     state.groups_of(volume).flat_map(move |(index, group)| {
         group
@@ -99,7 +102,8 @@ fn members_of(state: &State, volume: VolumeId) -> impl Iterator<Item = Key> {
 }
 
 impl View {
-    /// Up to which cut a write quorum of each group has said that it is frozen (rule T2).
+    /// Returns the highest snapshot cut up to which a write quorum of every group of volume `id` has reported being
+    /// frozen (rule T2).
     pub fn frozen_cut(&self, state: &State, id: VolumeId) -> Version {
         let volume = &state.volumes()[&id];
         let quorum = if self.planted.is(Planted::ConfirmedByOne) {
@@ -126,7 +130,7 @@ impl View {
         volume.history.table.cut_up_to(cuts.min().unwrap_or_default())
     }
 
-    /// A caller waits until the devices confirm a snapshot of this volume.
+    /// Records that a caller is waiting for the devices to confirm a snapshot of volume `id`, and starts querying them.
     pub fn want_frozen(&mut self, state: &State, id: VolumeId, now: Time) {
         for key in members_of(state, id) {
             self.marks.ask(key, now);
@@ -137,7 +141,8 @@ impl View {
         self.heard_reader(state, id, now);
     }
 
-    /// Asks the devices about unconfirmed snapshots, some volumes at a time. Returns what they have confirmed.
+    /// Queries the devices about unconfirmed snapshots, a few volumes at a time. Returns a command that records new
+    /// confirmations, if there are any.
     pub fn confirm_snapshots(&mut self, state: &State, now: Time) -> Option<ConfirmSnapshots> {
         let (due, marks) = (&state.watchlist().unconfirmed, &mut self.marks);
         marks.confirming.retain(|id, until| now < *until && due.contains(id));
@@ -170,13 +175,15 @@ impl View {
         (!cuts.is_empty()).then_some(ConfirmSnapshots { cuts })
     }
 
-    /// Takes the admissions out of a holder's request that the devices have not confirmed yet (rule T3).
+    /// Removes from a holder's `command` the admissions of joining members that the devices have not yet confirmed
+    /// (rule T3).
     ///
-    /// Such a change keeps the members, and still takes an epoch. *Why no refusal:* 1. The holder asks twice. 2. One
-    /// request is refused, so the holder stops waiting for the joiner's writes. 3. The other comes late, and passes.
+    /// Such a change keeps the membership but still raises the epoch. *Why it is not rejected:* 1. The holder sends the
+    /// request twice. 2. One copy is rejected, so the holder stops waiting for the joiner's writes. 3. The other copy
+    /// arrives late and succeeds.
     ///
     /// # Errors
-    /// `busy`, if the request follows a configuration that this server has not applied.
+    /// `busy`, if the request is based on a configuration that this server has not applied.
     pub fn defer_admissions(&mut self, state: &State, command: &mut ConfigureGroups, now: Time) -> Result<(), Refusal> {
         let Ok((volume, record)) = state.find(&command.volume) else {
             return Ok(());
@@ -220,7 +227,8 @@ impl View {
         Ok(())
     }
 
-    /// Returns whether the joiner has each snapshot that was frozen on a member when the admission began.
+    /// Advances the admission check of `joiner`. Returns whether it has every snapshot that was frozen on a member when
+    /// the admission began.
     fn go_on_admitting(
         &mut self,
         state: &State,
@@ -241,7 +249,8 @@ impl View {
         is_whole
     }
 
-    /// `None` while an answer is missing.
+    /// Queries the devices and decides whether `joiner` has the same frozen snapshots as the members. Returns `None`
+    /// while a response is missing.
     fn judge_joiner(
         &mut self,
         state: &State,
@@ -263,7 +272,8 @@ impl View {
             return None;
         }
         let cut = history.table.cut_up_to(cuts.into_iter().flatten().max()?);
-        // A holder can leave a false mark on a device that was no member. A flattening adds blocks below each mark.
+        // Do not trust the joiner's own cut here: a holder can leave a false one on a device that was not a member, and
+        // flattening adds blocks below every cut.
         let is_doubted = group.rebuilding.contains(&joiner) || own.generation() <= history.rewritten;
         let lowest = history.origin.map_or(Version::ZERO, |_| Version::OF_ORIGIN);
         let above = if is_doubted { lowest } else { own };
@@ -296,7 +306,8 @@ impl View {
         Some(question.expected.is_some() && answer.frozen >= walk.cut)
     }
 
-    /// Takes a node's answers. Returns its next questions, and in how many milliseconds it shall answer them.
+    /// Records a node's responses to queries about frozen snapshots. Returns the next queries for the node, and the
+    /// interval in milliseconds until its next heartbeat.
     pub fn heard_marks(
         &mut self,
         state: &State,

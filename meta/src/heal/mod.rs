@@ -1,4 +1,5 @@
-//! Healing without an operator: what the leader proposes and whom it asks, from the state and what it has heard. Pure.
+//! Automatic healing. From the replicated state and the heartbeats and reports it has received, the leader decides
+//! which replicas to replace or move, and which nodes to assign as repair workers. This module does no I/O.
 
 mod absence;
 mod backlog;

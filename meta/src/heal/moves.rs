@@ -1,6 +1,6 @@
-//! Moves of sound replicas. Replicas leave a node that an operator empties. Replicas that stand closer to each other than
-//! they need to, because a device or a node has moved, are spread. Both come last: nothing here touches a group that
-//! lacks a replica.
+//! Decides on moves of healthy replicas. It moves replicas off nodes and devices that an operator drains, and spreads
+//! out replicas that share a failure domain unnecessarily because a device or node was relocated. Both rank below
+//! repairs: nothing here touches a group that lacks a replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,22 +22,23 @@ use crate::state::command::{Command, MoveMember, ReplaceMember};
 use crate::state::model::{Group, Move, Purpose, Spread, State, Volume};
 use crate::state::placement::{Site, Spares};
 
-/// How close a device stands to the nearest of the others in sync.
+/// Returns how close `device` is to the nearest in-sync member of `group` other than `from`. A higher value means more
+/// shared failure domains.
 fn nearest(state: &State, group: &Group, from: &DeviceId, device: &DeviceId) -> usize {
     Site::of(state, device).map_or(0, |site| site.nearest(&sites_beside(state, group, from)))
 }
 
-/// Where the other members in sync stand.
+/// Returns the locations (room, rack and host) of the in-sync members of `group` other than `member`.
 fn sites_beside<'a>(state: &'a State, group: &Group, member: &DeviceId) -> Vec<Site<'a>> {
     let others = group.in_sync.iter().filter(|other| *other != member);
     others.filter_map(|other| Site::of(state, other)).collect()
 }
 
-/// Whether a replica should still move as was decided.
+/// Whether the replica move `moving` should continue.
 ///
-/// A lost replica moves until its device was really heard of again: for its first moments a new leader takes all devices
-/// for served. Any other move gives way to a lost member that can't be ejected. As long as that one stays in sync, too
-/// few members answer for any change of the group.
+/// A move off a lost device continues until a heartbeat actually lists that device again, because a new leader
+/// initially assumes that all devices are up. Any other move is cancelled in favor of replacing a lost member that
+/// cannot be ejected. While that member stays in sync, too few members respond for any change to the group.
 fn is_wanted(state: &State, view: &View, standings: &Standings, now: Time, id: &GroupId, moving: &Move) -> bool {
     let (volume, group) = (&state.volumes()[&id.volume], &state.groups()[id]);
     let Move { from, to, purpose } = moving;
@@ -52,18 +53,19 @@ fn is_wanted(state: &State, view: &View, standings: &Standings, now: Time, id: &
     (state.is_draining(from) || is_closer) && kept_though_lost(*id, volume, group, standings).is_none()
 }
 
-/// The replicas that are being made now. They bound how many more may begin.
+/// Counts of the rebuilds and moves in progress, which limit how many more may start.
 pub(super) struct Load {
-    /// Spares that are being filled, on each device.
+    /// Number of replicas being copied onto each device.
     filling: BTreeMap<DeviceId, usize>,
-    /// Groups of which a replica moves.
+    /// Number of groups with a replica move in progress.
     pub(super) moving: usize,
-    /// Spares that take the place of a lost replica.
+    /// Number of spares being filled to replace a lost replica.
     rebuilding: usize,
 }
 
 impl Load {
-    /// Groups that nobody can serve now don't count: nothing is copied there. Nor does balancing, which gives way.
+    /// Counts the rebuilds and moves in progress. Skips groups that cannot be served, where nothing is copied, and
+    /// balancing moves, which yield to repairs.
     fn new(state: &State, standings: &Standings) -> Load {
         let mut load = Load {
             filling: BTreeMap::new(),
@@ -88,15 +90,15 @@ impl Load {
     }
 }
 
-/// The moves that begin now, and the end of those that are not wanted any more.
+/// Returns the commands that start new replica moves and cancel those that are no longer wanted.
 pub(super) fn moves(state: &State, view: &mut View, standings: &Standings, now: Time) -> Vec<Command> {
     let mut commands: Vec<Command> = ended(state, view, standings, now).map(Command::from).collect();
     let mut load = Load::new(state, standings);
     commands.extend(returns(state, view, standings, now, &mut load));
     if state.devices().keys().any(|id| state.is_draining(id)) && !view.planted.is(Planted::LeftOnDrained) {
         commands.extend(drains(state, view, standings, now, &mut load));
-        // Spreading waits for replicas that leave a node now, but not for a node that stays empty or finds no room: that
-        // can last as long as its operator likes.
+        // Spreading waits for drain moves in progress, but not for a drained node that stays empty or whose replicas
+        // have no target: that can last indefinitely.
         if load.moving > 0 {
             return commands;
         }
@@ -115,7 +117,7 @@ pub(super) fn moves(state: &State, view: &mut View, standings: &Standings, now: 
     commands
 }
 
-/// Replicas that leave nodes which are to hold nothing.
+/// Returns commands that move replicas off draining nodes and devices.
 fn drains(state: &State, view: &View, standings: &Standings, now: Time, load: &mut Load) -> Vec<Command> {
     let mut spares = None;
     let mut commands = Vec::new();
@@ -136,8 +138,8 @@ fn drains(state: &State, view: &View, standings: &Standings, now: Time, load: &m
     commands
 }
 
-/// Moves replicas that could stand further apart. It searches a part of the groups at a time, from `from` on, and returns
-/// where to go on next time.
+/// Returns commands that move replicas into more distant failure domains. Scans a slice of the groups starting at
+/// `from`, and also returns the group at which to resume.
 fn spreads(
     state: &State,
     view: &View,
@@ -188,7 +190,8 @@ fn is_uneven(state: &State, group: &Group, landmarks: &[Vec<Site<'_>>; 3]) -> bo
     closest > 0 && landmarks[closest - 1].iter().any(|site| site.nearest(&sites) < closest)
 }
 
-/// Some distinct rooms, racks and hosts of the cluster: all, or more than a group can use.
+/// Returns a sample of the cluster's distinct rooms, racks and hosts: for each level, either all of them or more than
+/// one group can use.
 fn landmarks(state: &State) -> [Vec<Site<'_>>; 3] {
     [Spread::Room, Spread::Rack, Spread::Host].map(|level| {
         let mut seen = BTreeSet::new();
@@ -201,7 +204,8 @@ fn landmarks(state: &State) -> [Vec<Site<'_>>; 3] {
     })
 }
 
-/// The devices that can take a replica: only those that this leader has really heard of.
+/// Returns the devices that can take a replica. Includes only those that a recent heartbeat to this leader has actually
+/// listed.
 pub(super) fn usable<'a>(state: &'a State, view: &'a View, now: Time) -> Spares<'a> {
     Spares::new(
         state,
@@ -235,7 +239,7 @@ pub(super) fn begin(
     command.into()
 }
 
-/// Those of the groups that have all their replicas, within reach, and nothing to do.
+/// Filters `ids` to the healthy groups: those with all replicas in sync and reachable, and no join or move pending.
 pub(super) fn whole_groups<'a>(
     state: &'a State,
     standings: &Standings,
@@ -248,7 +252,7 @@ pub(super) fn whole_groups<'a>(
     })
 }
 
-/// Ends moves that are not wanted any more. The device that was to get the replica is released.
+/// Returns commands that cancel moves that are no longer wanted, by removing the target device from the group.
 fn ended(state: &State, view: &View, standings: &Standings, now: Time) -> impl Iterator<Item = ReplaceMember> {
     state
         .resolve(state.groups_under_way())

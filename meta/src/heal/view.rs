@@ -1,6 +1,6 @@
-//! What the leader has heard: which devices are served, what holders report, which volumes are held or damaged. Only
-//! the leader knows it, and only while it leads. A new leader gives everybody time to be heard before it takes anybody
-//! for dead.
+//! The leader's in-memory view of the cluster, built from heartbeats and reports: which devices are up, what holders
+//! report, and which volumes are held or damaged. It is not replicated, and is reset when the leader changes. A new
+//! leader gives every node and client time to report before it considers any of them dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,40 +24,40 @@ use crate::retention::Usage;
 use crate::state::model::{Device, Group, State, Volume};
 use crate::state::watchlist::Client;
 
-/// A member of a group as its coordinator sees it. Blocks are of 4096 bytes.
+/// Sync status of one group member, as reported by the group's coordinator. Blocks are 4096 bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
-    /// Whether it can be spoken to.
+    /// Whether the coordinator is connected to the member.
     pub connected: bool,
-    /// Whether it holds everything that the others hold.
+    /// Whether the member has all the data that the other members have.
     pub complete: bool,
-    /// Blocks that it is known to lack; an upper bound.
+    /// Upper bound on the number of blocks that the member is known to lack.
     pub lacking_blocks: u64,
-    /// Blocks copied to it since it began to be compared.
+    /// Number of blocks copied to the member since its comparison began.
     pub copied_blocks: u64,
-    /// Whether it is still being compared.
+    /// Whether the member is still being compared with the other replicas.
     pub comparing: bool,
-    /// Whether the group is not served because this in-sync member keeps refusing to be compared.
+    /// Whether the group serves no I/O because this in-sync member keeps refusing to be compared.
     pub refuses: bool,
-    /// Whether it is joining or stale.
+    /// Whether the member is outside the in-sync set, that is, joining or stale.
     pub is_outside: bool,
 }
 
-/// A group as its coordinator sees it.
+/// Status of one replica group, as reported by its coordinator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupReport {
-    /// Of the configuration that the coordinator works with.
+    /// Epoch of the group configuration that the coordinator is using.
     pub epoch: Epoch,
-    /// How far it is.
+    /// The coordinator's current phase, such as reconciling or serving.
     pub phase: GroupPhase,
-    /// How much of its comparison is done, in percent.
+    /// Progress of the comparison of the group's replicas, in percent.
     pub compared_percent: u8,
-    /// Its members.
+    /// Sync status of each member, by device.
     pub members: BTreeMap<DeviceId, Progress>,
 }
 
 impl GroupReport {
-    /// Whether its holder has yet to compare its replicas.
+    /// Whether the holder has yet to finish comparing the group's replicas.
     pub(super) fn is_comparing(&self) -> bool {
         !matches!(self.phase, GroupPhase::Serving | GroupPhase::Fenced)
     }
@@ -66,28 +66,28 @@ impl GroupReport {
         let is_served = self.phase == GroupPhase::Serving;
         self.members
             .get(device)
-            // A joiner is admitted only when it has everything, whatever it lacked at the last report.
+            // A joiner is admitted only when it is complete, so ignore what it lacked at the last report.
             .filter(|member| !member.is_outside)
             .is_some_and(|member| member.lacking_blocks > 0 || (is_served && member.comparing))
     }
 }
 
-/// A volume as its holder sees it.
+/// Status of an attached volume, as reported by its holder.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AttachmentReport {
-    /// Of the holder's grant.
+    /// Generation under which the holder attached the volume.
     pub generation: Generation,
-    /// Of a repair worker: the node that it runs on.
+    /// The node on which the holder runs if it is a repair worker, otherwise `None`.
     pub repair_worker: Option<NodeId>,
-    /// Groups that are whole may be left out.
+    /// Status of each group. Healthy groups may be omitted.
     pub groups: BTreeMap<GroupIndex, GroupReport>,
-    /// Blocks that were found to be damaged since the attachment began.
+    /// Number of damaged blocks found since the attachment began.
     pub damaged_blocks: u64,
-    /// How many of them were repaired.
+    /// Number of the `damaged_blocks` that were repaired.
     pub repaired_blocks: u64,
 }
 
-/// How fast a member is filled, measured over reports.
+/// Rate at which blocks are copied to a group member, measured across successive reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Rate {
     copied_blocks: u64,
@@ -95,93 +95,125 @@ pub(super) struct Rate {
     blocks_per_second: Option<u64>,
 }
 
-/// What was heard of an attachment.
+/// The latest report from a volume's holder, with the timestamps and copy rates derived from it.
 #[derive(Clone, Debug)]
 pub(super) struct Attachment {
     pub(super) report: AttachmentReport,
     pub(super) heard: Time,
-    /// When anything in its groups was last seen to move.
+    /// Time at which the reported status of the groups last changed. Used to detect stalled repairs.
     moved: Time,
     pub(super) rates: BTreeMap<(GroupIndex, DeviceId), Rate>,
     pub(super) healthy: Option<Healthy>,
 }
 
-/// A volume that a node repairs.
+/// The assignment of a node as the repair worker of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Task {
     pub(crate) node: NodeId,
     pub(crate) generation_seen: Generation,
-    /// When it was given.
+    /// Time at which the task was assigned.
     pub(crate) since: Time,
-    /// Since when this leader knows that the repair worker has given the volume back.
+    /// Time at which this leader noticed that the repair worker had released the volume.
     pub(crate) over: Option<Time>,
 }
 
-/// When a device was heard of.
+/// Heartbeat timestamps of one device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Heard {
     last: Time,
-    /// Since when it was never silent.
+    /// Start of the device's current uninterrupted period of heartbeats.
     since: Time,
 }
 
-/// What the leader has heard.
+/// The leader's in-memory view of the cluster: the input to healing that is not in the Raft log.
+///
+/// The view owns:
+/// - liveness: the last heartbeat of each node and device, and how long the cluster has waited for unresponsive
+///   devices;
+/// - the latest report from each volume's holder, and each client's digest of its healthy volumes;
+/// - each node's lists of live attachments and damaged volumes, and the sizes of replicas;
+/// - the assignments of repair workers, and the cursors and backoff timers of healing and balancing.
+///
+/// It does no I/O and reads no clock: the owner passes `now` and the replicated `State`. The owner calls it in this
+/// order:
+/// 1. `reset` whenever the leader changes. For the first `NODE_SILENCE_MS` all nodes and devices are then assumed to be
+///    up.
+/// 2. The `heard_*` methods, as heartbeats and reports arrive.
+/// 3. `decide` once a second. It updates the view from the state (`follow`), assigns repair workers, and returns
+///    commands to propose.
+/// 4. Queries at any time, such as `tasks_of` for a heartbeat response, or `displaceable` for an attach request.
+///
+/// Example, a device dies while one of its volumes is detached:
+/// 1. `heard_device` is no longer called for it. After `NODE_SILENCE_MS` it counts as unresponsive, and after `timeout`
+///    as lost.
+/// 2. `decide` adds an entry to `tasks`. The assigned node gets it in a heartbeat response, attaches the volume as a
+///    repair worker, and ejects the lost member.
+/// 3. `decide` returns a `ReplaceMember` command that names a spare.
+/// 4. The worker fills the spare, and its reports of progress arrive in `heard_attachment`.
+/// 5. Once the group is healthy, `decide` removes the task, and the worker releases the volume.
 #[derive(Debug, Default)]
 pub struct View {
     pub(crate) leader_since: Time,
-    /// How long a silent device is waited for.
+    /// Time to wait for an unresponsive device before its replicas are rebuilt elsewhere.
     pub(crate) timeout: Duration,
     pub(super) devices: BTreeMap<DeviceId, Heard>,
-    /// Devices that their node did not serve any more when it was restarted, until they are heard of again.
+    /// Devices that their node stopped serving when it restarted or shut down. An entry stays until a heartbeat lists
+    /// the device again.
     pub(super) left: BTreeSet<DeviceId>,
     pub(super) nodes: BTreeMap<NodeId, Time>,
-    /// Nodes that have said goodbye, and the run that said it.
+    /// Nodes that have sent a shutdown notice, with the run id of the process that sent it.
     pub(super) goodbyes: BTreeMap<NodeId, [u8; 16]>,
-    /// For devices that are not heard: a moment, and how long they had been waited for then.
+    /// For each unresponsive device: a timestamp, and the total time that the cluster had waited for the device by
+    /// then.
     pub(super) waited: BTreeMap<DeviceId, (Time, Duration)>,
-    /// The state when this leader looked last, and when it looked first.
+    /// Copy of the state at the last call to `follow`, and the time of this leader's first call.
     pub(super) followed: Option<(State, Time)>,
-    /// Reported volumes that are not in that state.
+    /// Volumes that have been reported but are not in the `followed` copy of the state.
     pub(super) unfollowed: BTreeSet<VolumeId>,
-    /// When it saw the last grant or release of a volume, if that was after its first look.
+    /// Time at which this leader saw each volume's latest grant or release. Has only changes after its first call to
+    /// `follow`.
     pub(super) grants: BTreeMap<VolumeId, Time>,
-    /// Likewise, when it saw the last change of a volume's guest, or of whether that guest has a holder.
+    /// Time at which this leader last saw a change in each volume's guest, or in whether that guest has a holder. Has
+    /// only changes after its first call to `follow`.
     pub(super) guests: BTreeMap<VolumeId, Time>,
     pub(super) dismissals: BTreeMap<DeviceId, u64>,
     pub(super) attachments: BTreeMap<VolumeId, Attachment>,
-    /// Those in which some member lacks something, or is out of reach.
+    /// Volumes whose latest report shows a member that lacks data or is unreachable, or a pending comparison.
     pub(super) with_trouble: BTreeSet<VolumeId>,
-    /// Those of them in which a member refuses.
+    /// Volumes in `with_trouble` that have a member which refuses to be compared.
     with_refusal: BTreeSet<VolumeId>,
     pub(super) sums: BTreeMap<Client, Sum>,
-    /// Where the search for dead guests goes on.
+    /// Position at which the incremental scan for dead guests resumes.
     pub(super) unconfirmed_from: Option<(Client, VolumeId)>,
     pub(super) held: BTreeMap<NodeId, HeldList>,
-    /// Attachments that have left a node's list, and when they were last in it.
+    /// For each attachment that has left a node's list of live attachments: its generation, and the time at which it
+    /// was last listed.
     pub(super) held_until: BTreeMap<VolumeId, (Generation, Time)>,
     damaged: BTreeMap<NodeId, BTreeSet<VolumeId>>,
-    /// The same by volume.
+    /// For each volume with damaged blocks, the nodes that report the damage. The inverse of `damaged`.
     pub(super) damage: BTreeMap<VolumeId, BTreeSet<NodeId>>,
     pub(super) backlog: Backlog,
-    /// How many volumes and groups healing has visited.
+    /// Total number of volumes and groups that healing has inspected, as a measure of its work.
     pub(crate) visits: u64,
-    /// The keys of `tasks`, by node.
+    /// Index of the keys of `tasks` by the assigned node.
     pub(super) tasks_by_node: BTreeSet<(NodeId, VolumeId)>,
-    /// Replicas that are kept although others have replaced them, and whether they have yet to be compared.
+    /// Replicas that are kept although other devices have replaced them. The value is true until the replica has been
+    /// compared with its group.
     pub(super) late: BTreeMap<(GroupId, DeviceId), bool>,
-    /// When replicas that could stand further apart were searched last.
+    /// Time of the last scan for replicas that could be spread over more distant failure domains.
     pub(crate) spread_at: Option<Time>,
-    /// The group from which that search goes on.
+    /// Group at which the scan for replicas to spread resumes.
     pub(crate) spread_from: Option<GroupId>,
     pub(crate) tasks: BTreeMap<VolumeId, Task>,
-    /// Volumes whose repair made no progress: when it may be tried again, and how long it had to wait.
+    /// Backoff for volumes whose repair made no progress: the time of the next attempt, and the length of the current
+    /// delay.
     pub(crate) paused: BTreeMap<VolumeId, (Time, Duration)>,
     pub(super) chores: Chores,
     pub(super) marks: super::marks::Marks,
     pub(crate) balancing: Balancing,
-    /// The sizes of the replicas.
+    /// Space used by each replica, as reported by the nodes.
     pub usage: Usage,
-    /// A planted bug.
+    /// A deliberately injected bug, used to check that the tests detect it.
     pub planted: Planted,
 }
 
@@ -190,7 +222,7 @@ fn ms(ms: u64) -> Duration {
 }
 
 impl View {
-    /// This member has just become the leader, or has ceased to be: nothing was heard yet.
+    /// Clears the view. Called when this server becomes the leader or stops being the leader.
     pub fn reset(&mut self, now: Time) {
         *self = View {
             leader_since: now,
@@ -199,25 +231,25 @@ impl View {
         };
     }
 
-    /// A node was heard of.
+    /// Records that `node` has sent a heartbeat or has registered.
     pub fn heard_node(&mut self, node: NodeId, now: Time) {
         self.nodes.insert(node, now);
         self.goodbyes.remove(&node);
     }
 
-    /// This run of a node stops. The node and its devices are silent at once.
+    /// Records a shutdown notice from the process `run` of `node`. The node and its devices count as down immediately.
     pub fn heard_goodbye(&mut self, node: NodeId, run: [u8; 16], state: &State, now: Time) {
         self.nodes.insert(node, now);
         self.goodbyes.insert(node, run);
         self.heard_start(node, &BTreeSet::new(), state, now);
     }
 
-    /// Whether this run of a node has said goodbye. A message that it sent earlier may still arrive.
+    /// Whether the process `run` of `node` has sent a shutdown notice. Messages that it sent earlier may still arrive.
     pub fn has_left(&self, node: NodeId, run: [u8; 16]) -> bool {
         self.goodbyes.get(&node) == Some(&run)
     }
 
-    /// A node said that it serves the device.
+    /// Records that a node has reported that it serves `device`.
     pub fn heard_device(&mut self, device: DeviceId, now: Time) {
         let heard = self.devices.entry(device).or_insert(Heard { last: now, since: now });
         if self.left.remove(&device) || now.saturating_since(heard.last) >= ms(NODE_SILENCE_MS) {
@@ -227,8 +259,7 @@ impl View {
         self.waited.remove(&device);
     }
 
-    /// A node was started, and serves these devices. No one serves its other devices from now on, so they count as
-    /// silent at once.
+    /// Records that `node` has started and serves the devices in `served`. Its other devices count as down immediately.
     pub fn heard_start(&mut self, node: NodeId, served: &BTreeSet<DeviceId>, state: &State, now: Time) {
         for device in served {
             self.heard_device(*device, now);
@@ -238,7 +269,7 @@ impl View {
             .extend(devices.map(|(id, _)| *id).filter(|id| !served.contains(id)));
     }
 
-    /// What a node said of volumes with damage. Only volumes that exist are noted.
+    /// Replaces the list of volumes for which `node` reports damaged blocks. Ignores volumes that do not exist.
     pub fn heard_damaged(&mut self, node: NodeId, damaged: impl IntoIterator<Item = VolumeId>, state: &State) {
         let damaged: BTreeSet<VolumeId> = damaged
             .into_iter()
@@ -262,7 +293,8 @@ impl View {
         }
     }
 
-    /// Takes the report of a volume's holder. Returns false for a report of an older attachment, which is ignored.
+    /// Records a `report` from the holder of `volume`. Returns false and ignores the report if it is from an older
+    /// attachment.
     pub fn heard_attachment(&mut self, volume: VolumeId, report: AttachmentReport, state: &State, now: Time) -> bool {
         let known = state.volumes().get(&volume);
         let known = known.filter(|known| known.generation == report.generation);
@@ -276,7 +308,7 @@ impl View {
             && holder.repair_worker
             && now.saturating_since(self.leader_since) < ms(REPAIR_WORKER_SILENCE_MS)
         {
-            // An earlier leader has given it this task.
+            // Adopt the task that an earlier leader assigned to this repair worker.
             self.tasks_by_node.insert((node, volume));
             self.tasks.entry(volume).or_insert(Task {
                 node,
@@ -325,7 +357,8 @@ impl View {
         self.attachments.remove(&volume)
     }
 
-    /// All devices, and whether this leader hears each. It is much quicker than asking for each.
+    /// Iterates over all devices, with whether each appears in a recent heartbeat to this leader. Much faster than a
+    /// lookup for each device.
     pub(crate) fn hearing<'a>(
         &self,
         state: &'a State,
@@ -340,52 +373,53 @@ impl View {
         })
     }
 
-    /// How long nobody has said that it serves the device, counted at most from when this member began to lead.
+    /// Returns the time since a heartbeat last listed `device`, or since this server became the leader if none has.
     pub fn silence(&self, device: &DeviceId, now: Time) -> Duration {
         let heard = self.devices.get(device).map_or(self.leader_since, |heard| heard.last);
         now.saturating_since(heard)
     }
 
-    /// Whether the device seems to be served by somebody.
+    /// Whether `device` appears to be served by a node. A new leader assumes so for its first `NODE_SILENCE_MS`.
     pub fn is_served(&self, device: &DeviceId, now: Time) -> bool {
         self.silence(device, now) < ms(NODE_SILENCE_MS) && !self.left.contains(device)
     }
 
-    /// Whether this leader has led too shortly to know whether the device is served. Until then the device counts as
-    /// served, so that no replica is moved away from it. But it should not get new replicas.
+    /// Whether this leader was elected too recently to know if `device` is served. Such a device counts as served, so
+    /// that no replica is moved off it, but should not get new replicas.
     pub fn is_unknown(&self, device: &DeviceId, now: Time) -> bool {
         let has_just_begun = now.saturating_since(self.leader_since) < ms(NODE_SILENCE_MS);
         has_just_begun && !self.devices.contains_key(device) && !self.left.contains(device)
     }
 
-    /// For how long the device has been heard of without a pause; `None` while it is silent.
+    /// Returns how long `device` has appeared in heartbeats without interruption, or `None` if it is unresponsive or
+    /// has not been reported yet.
     pub fn served_for(&self, device: &DeviceId, now: Time) -> Option<Duration> {
         let heard = self.devices.get(device)?;
         self.is_served(device, now).then(|| now.saturating_since(heard.since))
     }
 
-    /// Whether the node seems alive.
+    /// Whether `node` appears to be alive. A new leader assumes so for its first `NODE_SILENCE_MS`.
     pub fn is_alive(&self, node: NodeId, now: Time) -> bool {
         let heard = self.nodes.get(&node).copied().unwrap_or(self.leader_since);
         now.saturating_since(heard) < ms(NODE_SILENCE_MS) && !self.goodbyes.contains_key(&node)
     }
 
-    /// Whether this leader has led too shortly to know whether the node is alive.
+    /// Whether this leader was elected too recently to know if `node` is alive.
     pub fn is_node_unknown(&self, node: NodeId, now: Time) -> bool {
         self.is_alive(node, now) && !self.nodes.contains_key(&node)
     }
 
-    /// Whether this leader has ever heard the device.
+    /// Whether any heartbeat to this leader has listed `device`.
     pub(super) fn was_heard(&self, device: &DeviceId) -> bool {
         self.devices.contains_key(device)
     }
 
-    /// Whether the last report of the volume's holder says that this in-sync replica lacks blocks.
+    /// Whether the holder's latest report says that the in-sync replica of group `id` on `device` lacks blocks.
     pub fn lacks(&self, state: &State, id: GroupId, device: &DeviceId) -> bool {
         let said = self
             .attachment(id.volume)
             .and_then(|report| report.groups.get(&id.index));
-        // A release with equal replicas is newer than any report.
+        // If the volume was released with equal replicas, that is newer than any report.
         said.is_some_and(|said| said.lacks(device))
             && state
                 .volumes()
@@ -393,7 +427,8 @@ impl View {
                 .is_some_and(|volume| !volume.replicas_equal)
     }
 
-    /// The members that keep their group from being served, as living holders say.
+    /// Returns the members that block their group's I/O by refusing to be compared, according to recent reports from
+    /// holders.
     pub(super) fn refusing(&self, now: Time) -> BTreeSet<(GroupId, DeviceId)> {
         let is_fresh = |known: &Attachment| now.saturating_since(known.heard) < ms(HOLDER_SILENCE_MS);
         let mut refusing = BTreeSet::new();
@@ -410,44 +445,45 @@ impl View {
         refusing
     }
 
-    /// Milliseconds since the node was heard of.
+    /// Returns the milliseconds since the last heartbeat of `node`, or `None` if this leader has received none.
     pub fn heard_ms_ago(&self, node: NodeId, now: Time) -> Option<u64> {
         let heard = self.nodes.get(&node)?;
         Some(now.saturating_since(*heard).as_millis() as u64)
     }
 
-    /// What the holder of the volume has said last.
+    /// Returns the latest report from the holder of `volume`.
     pub fn attachment(&self, volume: VolumeId) -> Option<&AttachmentReport> {
         self.attachments.get(&volume).map(|known| &known.report)
     }
 
-    /// Blocks per second copied to a member of a group, as measured; `None` while it is not known.
+    /// Returns the measured rate, in blocks per second, at which data is copied to a group member. `None` if it is not
+    /// known yet.
     pub fn rate(&self, volume: VolumeId, index: GroupIndex, device: DeviceId) -> Option<u64> {
         let rates = &self.attachments.get(&volume)?.rates;
         rates.get(&(index, device))?.blocks_per_second
     }
 
-    /// Whether a node knows of damage in the volume that is not repaired.
+    /// Whether a node has reported unrepaired damage in `volume`.
     pub fn is_damaged(&self, volume: VolumeId) -> bool {
         self.damage.contains_key(&volume)
     }
 
-    /// Volumes with damage, and the nodes that know of it.
+    /// Iterates over the nodes that report damaged blocks, each with the affected volumes.
     pub fn damaged(&self) -> impl Iterator<Item = (NodeId, &BTreeSet<VolumeId>)> {
         self.damaged.iter().map(|(node, volumes)| (*node, volumes))
     }
 
-    /// The generation that a repair worker may displace now. `None` if nobody holds the volume, or its holder may be
-    /// alive.
+    /// Returns the generation of the holder that a repair worker may displace now. `None` if the volume has no holder,
+    /// or its holder may be alive.
     ///
-    /// A repair worker or a command counts as dead when nothing was heard of it for a while. Another client counts as
-    /// dead when all of this is so:
-    /// - This leader has known its grant for a minute. A client that was just granted has not reported yet, and a new
-    ///   leader has heard nobody.
-    /// - For a minute it has sent no report, and no node has named its generation as that of a living connection.
-    /// - It can't be at work out of hearing (`is_out_of_hearing`).
+    /// A repair worker or a CLI command counts as dead once it has not reported for a timeout. Any other client counts
+    /// as dead when all of these hold:
+    /// - This leader has known its grant for a minute. A client that has just attached has not reported yet, and a new
+    ///   leader has received no reports at all.
+    /// - For a minute it has sent no report, and no node has listed its generation as having a live connection.
+    /// - It cannot be writing to devices that are cut off from this leader (`is_out_of_hearing`).
     ///
-    /// The minute is the setting `dead-after`. A living client may be displaced only if its guest was evicted.
+    /// The minute is the setting `dead-after`. A live client may be displaced only if its guest was evicted.
     pub fn displaceable(&self, volume: VolumeId, state: &State, now: Time) -> Option<Generation> {
         let known = state.volumes().get(&volume)?;
         if known.is_evicted() {
@@ -474,7 +510,8 @@ impl View {
         is_dead.then_some(generation)
     }
 
-    /// The present turn, if its guest counts as dead (D7): its holder does, or it has had none for as long.
+    /// Returns the volume's current guest turn if that guest counts as dead (D7): its holder counts as dead, or it has
+    /// had no holder for `dead-after`.
     pub fn dead_guest(&self, volume: VolumeId, state: &State, now: Time) -> Option<GuestTurn> {
         let known = state.volumes().get(&volume).filter(|known| known.guests.is_taken())?;
         let since = self.guest_known_since(volume, known);
@@ -486,9 +523,9 @@ impl View {
         is_dead.then_some(known.guests.turn)
     }
 
-    /// Whether a client could write to the group without this leader hearing of it: a write quorum of members was
-    /// silent within the time after which a client counts as dead. Once a write quorum is lost for good, the client
-    /// counts as lost with it.
+    /// Whether a client could be writing to `group` without this leader's knowledge, because a write quorum of members
+    /// was unresponsive at some time within `dead-after`. False once a write quorum is permanently lost: the client
+    /// then counts as lost too.
     fn is_out_of_hearing(&self, state: &State, volume: &Volume, group: &Group, now: Time) -> bool {
         let quorum = usize::from(volume.write_quorum).min(group.in_sync.len());
         let dead_after_ms = state.settings().dead_after_ms;
@@ -502,8 +539,8 @@ impl View {
         unheard.clone().count() >= quorum && unheard.filter(is_lost).count() < quorum
     }
 
-    /// Whether a guest holds the volume, and has reported it lately. Call it after [`follow`](Self::follow), which
-    /// forgets the reports of earlier holders.
+    /// Whether a guest holds the volume and has reported recently. Call this after [`follow`](Self::follow), which
+    /// drops the reports of earlier holders.
     pub(super) fn has_reporting_guest(&self, id: VolumeId, volume: &Volume, now: Time) -> bool {
         volume.is_held_for_guest()
             && self
@@ -511,8 +548,9 @@ impl View {
                 .is_some_and(|at| now.saturating_since(at) < ms(HOLDER_SILENCE_MS))
     }
 
-    /// Whether the replicas of a volume may be unequal, and only a repair worker can make them equal: it was released so
-    /// and nobody has attached it for a moment, or its holder has died, or a repair worker holds it already.
+    /// Whether the replicas of `volume` may differ and only a repair worker can reconcile them. That is the case if the
+    /// volume has stayed detached for `UNEQUAL_REPLICAS_PAUSE_MS`, its holder has died, or a repair worker already
+    /// holds it.
     pub(crate) fn needs_equal_replicas(&self, volume: VolumeId, state: &State, now: Time) -> bool {
         let Some(known) = state.volumes().get(&volume).filter(|known| !known.replicas_equal) else {
             return false;
@@ -529,7 +567,8 @@ impl View {
         }
     }
 
-    /// When the last progress of a volume's repair was reported, and whether replicas are being compared.
+    /// Returns the time at which the repair of `volume` last reported progress, and whether replicas are being
+    /// compared. `None` if there is no report.
     pub(crate) fn progress(&self, volume: VolumeId) -> Option<(Time, bool)> {
         let known = self.attachments.get(&volume)?;
         let compares = |group: &GroupReport| {
@@ -539,7 +578,7 @@ impl View {
         Some((known.moved, known.report.groups.values().any(compares)))
     }
 
-    /// The volumes that this node shall repair, with the generation that each had when the task was given.
+    /// Returns the volumes that `node` is assigned to repair, each with its generation at the time of assignment.
     pub fn tasks_of(&self, node: NodeId) -> Vec<(VolumeId, Generation)> {
         let listed = self
             .tasks_by_node
@@ -550,14 +589,14 @@ impl View {
         tasks.map(|(volume, task)| (*volume, task.generation_seen)).collect()
     }
 
-    /// Whether this node shall repair the volume.
+    /// Whether `node` is assigned to repair `volume`.
     pub fn is_repaired_by(&self, volume: VolumeId, node: NodeId) -> bool {
         self.tasks.get(&volume).is_some_and(|task| task.node == node)
     }
 }
 
 impl Rate {
-    /// The rate after a report; half of what was known and half of what is new, so that it does not jump.
+    /// Updates the copy rate from a new report. Averages the previous rate with the new measurement to smooth it.
     fn measure(before: Option<Rate>, copied_blocks: u64, now: Time) -> Rate {
         let fresh = |blocks_per_second| Rate {
             copied_blocks,
@@ -566,7 +605,7 @@ impl Rate {
         };
         let Some(before) = before else { return fresh(None) };
         let Some(copied) = copied_blocks.checked_sub(before.copied_blocks) else {
-            // It has begun anew.
+            // The counter went backwards, so the copy has restarted.
             return fresh(None);
         };
         let span = now.saturating_since(before.since);

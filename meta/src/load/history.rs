@@ -1,4 +1,5 @@
-//! The last hour, in steps of 10 s. The sums are floats: they are small, and no report can make them overflow.
+//! I/O load history of the last hour, in buckets of 10 s. The sums are floats, which are compact and cannot be
+//! overflowed by any report.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,19 +15,19 @@ const _: () = assert!(
         <= 32 << 20
 );
 
-/// Samples of reads or of writes, added up.
+/// Accumulated load samples of reads or of writes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Sums {
     operations: f32,
     bytes: f32,
     pub(super) time_us: f32,
-    /// Each sample's median, times its operations.
+    /// Sum of each sample's median latency, weighted by its number of operations.
     medians_us: f32,
     p99_us: u32,
 }
 
 impl Sums {
-    /// Adds a part of a sample.
+    /// Adds `sample`, scaled by the factor `part`.
     pub(crate) fn add(&mut self, sample: Option<IoSample>, part: f32) {
         let sample = sample.unwrap_or_default();
         let operations = sample.operations as f32 * part;
@@ -37,7 +38,8 @@ impl Sums {
         self.p99_us = self.p99_us.max(sample.p99_us);
     }
 
-    /// The rates, if the sums cover so long. Without operations the means are NaN, which becomes 0.
+    /// Converts the sums to rates and latencies, given that they cover `seconds`. Without operations the means are NaN,
+    /// which becomes 0.
     pub(crate) fn load(&self, seconds: f32) -> IoLoad {
         IoLoad {
             iops: ((self.operations / seconds).round() as u64).max((self.operations > 0.0).into()),
@@ -49,10 +51,10 @@ impl Sums {
     }
 }
 
-/// Reads and writes in consecutive steps.
+/// Read and write load in consecutive time buckets of `LOAD_STEP_MS`.
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    /// The number of the first step.
+    /// Index of the first bucket in `steps`: its start time divided by `LOAD_STEP_MS`.
     first: u64,
     steps: VecDeque<[Sums; 2]>,
 }
@@ -62,7 +64,8 @@ fn millis(time: Time) -> u64 {
 }
 
 impl History {
-    /// Spreads samples that end now over their steps. Otherwise a steady load would look like a saw.
+    /// Distributes read and write samples that cover the last `span_ms` over the buckets that they overlap. Otherwise a
+    /// steady load would look like a sawtooth.
     pub(super) fn add(&mut self, now: Time, span_ms: u32, samples: [Option<IoSample>; 2]) {
         let (from, to) = (millis(now).saturating_sub(span_ms.into()), millis(now));
         if self.is_over(now) {
@@ -90,12 +93,12 @@ impl History {
         self.first + self.steps.len() as u64
     }
 
-    /// Whether it has nothing of the last hour.
+    /// Whether the history has no data from the last hour.
     pub(super) fn is_over(&self, now: Time) -> bool {
         self.steps.is_empty() || self.end() + LOAD_STEPS <= millis(now) / LOAD_STEP_MS
     }
 
-    /// The steps that have ended at least `lag` ago. Later ones still lack reports.
+    /// Returns the buckets that ended at least `lag` ago. Later buckets may still be missing reports.
     pub(crate) fn points(&self, now: Time, unix_ms: u64, lag: Duration) -> Vec<LoadPoint> {
         if self.steps.is_empty() {
             return Vec::new();

@@ -1,4 +1,5 @@
-//! Why a volume is slow. Some stage is always the longest, so a cause needs evidence of its own.
+//! Diagnoses why a volume is slow. Some stage of an I/O is always the longest, so a cause is reported only if there is
+//! separate evidence for it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -14,7 +15,7 @@ use crate::limits::{
     CAUSE_PARTS, CAUSES_MAX, CROWDED_BACKLOG, NEIGHBOURS_PERCENT, SATURATED_PERCENT, SLOW_NETWORK_US, STARVED_PERCENT,
 };
 
-/// A cause with its evidence.
+/// A cause of a volume's slowness, with the measurement that supports it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Cause {
     Limit,
@@ -28,12 +29,12 @@ pub(crate) enum Cause {
     Index { percent: u32 },
 }
 
-/// A cause, and where it is.
+/// A cause of a volume's slowness, and the device that it concerns, if any.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Finding {
     pub(crate) cause: Cause,
     pub(crate) device: Option<DeviceId>,
-    /// The part of the volume's waits that it concerns. With 0 the other replicas hide it.
+    /// Percentage of the volume's waits that this cause affects. 0 means that the other replicas hide it.
     pub(crate) waited_percent: u32,
 }
 
@@ -41,7 +42,8 @@ pub(super) fn device_of(path: &PathSample) -> Option<DeviceId> {
     path.device.as_ref()?.try_into().ok()
 }
 
-/// The stages of reads and of writes, so that they add up to the means.
+/// Breaks the mean latency of reads and of writes down into stages (limit, client, network, queue, device, flush) that
+/// add up to the mean.
 pub(crate) fn stages(sample: &VolumeSample) -> [Stages; 2] {
     [(sample.read, sample.read_stages), (sample.write, sample.write_stages)].map(|(io, said)| {
         let (mean_us, said) = (u64::from(io.unwrap_or_default().mean_us), said.unwrap_or_default());
@@ -53,7 +55,7 @@ pub(crate) fn stages(sample: &VolumeSample) -> [Stages; 2] {
             said.flush_us,
         ]
         .map(u128::from);
-        // What was read ahead has taken longer than the guest has waited.
+        // Scale the stages down if needed: a read-ahead can take longer than the guest waited for it.
         let (rest, sum) = (u128::from(mean_us - limit_us), trip.iter().sum::<u128>().max(1));
         let trip = trip.map(|part| (part * rest.min(sum) / sum) as u64);
         let [network_us, queue_us, device_us, flush_us] = trip;
@@ -68,7 +70,8 @@ pub(crate) fn stages(sample: &VolumeSample) -> [Stages; 2] {
     })
 }
 
-/// An answer seems to be on its way until the export gets to it. That time belongs to the export.
+/// Corrects the measured network time. A response appears to be in transit until the export processes it, and that
+/// delay belongs to the export.
 fn network_us(sample: &VolumeSample, measured_us: u64) -> u64 {
     match of_export(sample) {
         Some(_) => 0,
@@ -84,12 +87,12 @@ fn of_export(sample: &VolumeSample) -> Option<Cause> {
     }
 }
 
-/// Whether a part is large enough to be blamed.
+/// Whether `part` is a large enough share of `whole` to be reported as a cause.
 fn matters(part: u64, whole: u64) -> bool {
     part > 0 && part >= whole / CAUSE_PARTS
 }
 
-/// The causes of a volume that has replicas on these devices, the most costly first.
+/// Returns the causes of slowness for the volume of `sample`, whose replicas are on `devices`, most significant first.
 pub(crate) fn causes(load: &Load, now: Time, sample: &VolumeSample, devices: &BTreeSet<DeviceId>) -> Vec<Finding> {
     let mut kinds = stages(sample).into_iter().zip([sample.read, sample.write]);
     let is_limited = kinds.any(|(stages, io)| matters(stages.limit_us, io.unwrap_or_default().mean_us.into()));
@@ -103,7 +106,7 @@ pub(crate) fn causes(load: &Load, now: Time, sample: &VolumeSample, devices: &BT
         let path = sample.paths.iter().find(|path| device_of(path) == Some(*id));
         let slowness = load.speeds.get(id).and_then(|speed| speed.slowness(now));
         let device = load.device(now, id);
-        // Work piles up at a slow disk, and that is nobody's fault.
+        // Work piles up at a slow disk anyway, so blame the disk and not the other users.
         let within = slowness
             .map(Cause::Device)
             .or_else(|| at_device(sample, path?, device?));
@@ -116,7 +119,7 @@ pub(crate) fn causes(load: &Load, now: Time, sample: &VolumeSample, devices: &BT
         }));
     }
     found.sort_by_key(|finding| Reverse(finding.waited_percent));
-    // A neighbour or a rebuild fills several devices, and has one cure.
+    // Report a noisy neighbor or a rebuild only once: it loads several devices but has one remedy.
     let mut named = BTreeSet::new();
     found.retain(|finding| match finding.cause {
         Cause::Neighbour { volume, .. } => named.insert(Some(volume)),

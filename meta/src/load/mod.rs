@@ -1,7 +1,8 @@
-//! The load of volumes and devices, as the leader hears it. It is pure, and only people decide by it.
+//! I/O statistics of volumes and devices, as reported to the leader. This module does no I/O, and its data is only for
+//! operators: placement and healing do not use it.
 //!
-//! Reading order: this file (what is kept), `history` (the last hour), `speed` (which device is slow), `judge` (why a
-//! volume is slow).
+//! Reading order: this file (stored samples), `history` (the last hour), `speed` (detecting slow devices), `judge`
+//! (diagnosing slow volumes).
 
 pub(crate) mod history;
 pub(crate) mod judge;
@@ -26,10 +27,10 @@ use crate::limits::{
 };
 use crate::state::profiles::Medium;
 
-/// All that the leader keeps.
+/// The leader's in-memory I/O statistics: the latest samples and the histories of volumes and devices.
 #[derive(Debug, Default)]
 pub(crate) struct Load {
-    /// The last sample of each, and when it came.
+    /// The latest load sample of each volume, with the time at which it arrived.
     volumes: BTreeMap<VolumeId, (VolumeSample, Time)>,
     devices: BTreeMap<DeviceId, (DeviceSample, Time)>,
     pub(crate) speeds: BTreeMap<DeviceId, Speed>,
@@ -37,12 +38,12 @@ pub(crate) struct Load {
     pub(crate) cluster: History,
     pub(crate) volume_histories: BTreeMap<VolumeId, History>,
     pub(crate) device_histories: BTreeMap<DeviceId, History>,
-    /// How many volumes and devices may report.
+    /// Number of volumes and devices that may send load reports.
     sources: usize,
     next_sweep: Time,
 }
 
-/// Reads and writes together, as of one second.
+/// Combines the `read` and `write` samples, which cover `span_ms`, into sums per second.
 pub(crate) fn total(read: Option<IoSample>, write: Option<IoSample>, span_ms: u32) -> Sums {
     let mut sums = Sums::default();
     for io in [read, write] {
@@ -51,7 +52,7 @@ pub(crate) fn total(read: Option<IoSample>, write: Option<IoSample>, span_ms: u3
     sums
 }
 
-/// The mean of a volume's reads and writes.
+/// Returns the mean latency of a volume's reads and writes, in microseconds.
 pub(crate) fn latency_us(sample: &VolumeSample) -> u64 {
     total(sample.read, sample.write, 1000).load(1.0).mean_us
 }
@@ -64,12 +65,14 @@ fn bounded_span(span_ms: u32) -> u32 {
 }
 
 impl Load {
-    /// How often everybody should report. It grows with the cluster, so that the leader's work does not.
+    /// Returns the interval at which clients and nodes should report their load. It grows with the cluster, so that the
+    /// leader's work stays bounded.
     pub(crate) fn interval(&self) -> Duration {
         (Duration::from_secs(self.sources as u64) / LOAD_SAMPLES_PER_SECOND).clamp(LOAD_INTERVAL_MIN, LOAD_INTERVAL_MAX)
     }
 
-    /// Whether a sample of that time still describes the present. One report may be lost.
+    /// Returns a predicate that tests whether a sample received at a given time is still current. Tolerates one lost
+    /// report.
     fn is_fresh(&self, now: Time) -> impl Fn(Time) -> bool + use<> {
         let bound = self.interval() * 3;
         move |heard| now.saturating_since(heard) < bound
@@ -79,7 +82,7 @@ impl Load {
         let id = VolumeId(sample.volume_id);
         sample.span_ms = bounded_span(sample.span_ms);
         sample.paths.retain(|path| judge::device_of(path).is_some());
-        // A copy has no spare capacity.
+        // Copy instead of truncating, so that the stored vector has no spare capacity.
         sample.paths = sample.paths.iter().take(LOAD_PATHS_MAX).cloned().collect();
         self.cluster.add(now, sample.span_ms, [sample.read, sample.write]);
         if self.volume_histories.len() < LOAD_VOLUME_HISTORIES_MAX || self.volume_histories.contains_key(&id) {
@@ -131,7 +134,7 @@ impl Load {
             .map(|(sample, _)| sample)
     }
 
-    /// The volumes that have I/O now.
+    /// Iterates over the latest samples of the volumes with recent I/O.
     pub(crate) fn volumes(&self, now: Time) -> impl Iterator<Item = &VolumeSample> {
         let is_fresh = self.is_fresh(now);
         self.volumes
@@ -140,7 +143,7 @@ impl Load {
             .map(|(sample, _)| sample)
     }
 
-    /// The devices that have I/O now.
+    /// Iterates over the latest samples of the devices with recent I/O.
     pub(crate) fn devices(&self, now: Time) -> impl Iterator<Item = (&DeviceId, &DeviceSample)> {
         let is_fresh = self.is_fresh(now);
         self.devices
@@ -149,7 +152,8 @@ impl Load {
             .map(|(id, (sample, _))| (id, sample))
     }
 
-    /// Now and then: forgets what is old, and compares devices. A device that is gone has no medium.
+    /// Periodically drops old samples and recomputes the typical device speeds; does nothing if not yet due. `medium`
+    /// must return `None` for a device that no longer exists.
     pub(crate) fn sweep(
         &mut self,
         now: Time,
@@ -174,7 +178,7 @@ impl Load {
         );
         self.choose_histories();
         if self.volumes.len() >= LOAD_VOLUMES_MAX {
-            // Those whose guests wait least make room, so that every volume gets its chance.
+            // Evict the half whose guests wait least, so that every volume gets a chance to be tracked.
             let waited = |it: &VolumeSample| total(it.read, it.write, it.span_ms).time_us as u64;
             let mut all = Vec::from_iter(self.volumes.iter().map(|(id, (sample, _))| (waited(sample), *id)));
             for (_, id) in all.select_nth_unstable(LOAD_VOLUMES_MAX / 2).0 {
@@ -183,8 +187,8 @@ impl Load {
         }
     }
 
-    /// The slowest half always have a history. The others keep theirs until it is needed: else volumes of similar
-    /// latency would take it from each other all the time.
+    /// Chooses which volumes have a load history. Half of the slots go to the slowest volumes. Other volumes keep their
+    /// slot until it is needed, so that volumes of similar latency do not keep evicting each other.
     fn choose_histories(&mut self) {
         let latency = |id: &VolumeId| self.volumes.get(id).map(|(sample, _)| latency_us(sample));
         let mut all = Vec::from_iter(

@@ -1,7 +1,8 @@
-//! Whether a device is slow: its service time against that of its medium, and against its own past.
+//! Detects slow devices by comparing a device's service time with that of other devices of the same medium, and with
+//! its own past.
 //!
-//! A busy disk is no slow disk. So each time is compared at its *pressure*, which grows with the work that the disk has
-//! at once. Twice the pressure excuses twice the time.
+//! A busy disk is not a slow disk. Service times are therefore compared at a given *pressure*, which grows with the
+//! disk's concurrent work. Twice the pressure permits twice the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,10 +16,10 @@ use crate::limits::{
 };
 use crate::state::profiles::Medium;
 
-/// The past is kept for each power of two of the pressure.
+/// Number of pressure (concurrent load) buckets in a device's baseline, one for each power of two.
 const LEVELS: usize = 8;
 
-/// A mean service time under some pressure.
+/// A device's mean service time, and the pressure (concurrent load) at which it was measured.
 #[derive(Clone, Copy, Debug, Default)]
 struct Service {
     time_us: f32,
@@ -26,7 +27,8 @@ struct Service {
 }
 
 impl Service {
-    /// Of reads and of writes, where the sample tells something about the disk itself.
+    /// Extracts the service times of reads and of writes. Each is `None` if the sample says nothing about the disk
+    /// itself: too few operations, or a starved CPU.
     fn of(sample: &DeviceSample) -> [Option<Service>; 2] {
         let cpu = sample.cpu.unwrap_or_default();
         // A read that misses the index takes up to three accesses.
@@ -44,13 +46,14 @@ impl Service {
         (self.pressure.log2() as usize).min(LEVELS - 1)
     }
 
-    /// The longest that the same disk would take under this pressure.
+    /// Returns the longest service time, in microseconds, expected of this disk at the concurrent load `pressure`.
     fn under(self, pressure: f32) -> f32 {
         self.time_us * (pressure / self.pressure).max(1.0)
     }
 }
 
-/// No device of this medium is slow below this. Caches make a disk far faster at times than it has to be.
+/// Returns the service time below which a device of `medium` never counts as slow. Caches sometimes make a disk far
+/// faster than it needs to be.
 fn harmless_us(medium: Medium) -> f32 {
     match medium {
         Medium::Nvme => 2000.0,
@@ -60,7 +63,7 @@ fn harmless_us(medium: Medium) -> f32 {
     }
 }
 
-/// The median and the lower quartile, by medium, for reads and for writes.
+/// Median and lower quartile of the devices' service times, keyed by storage medium and by reads (0) or writes (1).
 #[derive(Debug, Default)]
 pub(super) struct Peers(BTreeMap<(Medium, usize), [Service; 2]>);
 
@@ -88,25 +91,26 @@ impl Peers {
     }
 }
 
-/// How a device is slow.
+/// Evidence that a device is slow: its service time, and the usual time that it was compared with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Slowness {
     pub(crate) is_write: bool,
     pub(crate) time_us: u64,
     pub(crate) usual_us: u64,
-    /// Whether the usual time is its own. Otherwise it is that of other devices.
+    /// Whether `usual_us` is the device's own past. Otherwise it comes from other devices of the same medium.
     pub(crate) is_own_past: bool,
 }
 
-/// What is known about the speed of one device.
+/// Tracks one device's baseline service times and whether it is currently slow.
 #[derive(Debug, Default)]
 pub(crate) struct Speed {
-    /// For reads and writes, by level: the mean while it was well, and of how many seconds.
+    /// Baseline for reads and for writes, per pressure level: the mean service time while the device was healthy, and
+    /// the number of seconds it covers.
     past: [[(Service, f32); LEVELS]; 2],
-    /// Its last slow sample.
+    /// The device's most recent slow sample, with the time at which it arrived.
     last: Option<(Slowness, Time)>,
     slow_for: Duration,
-    /// Since its last slow sample.
+    /// Total span of the normal samples since the device's last slow sample.
     well_for: Duration,
     is_problem: bool,
 }
@@ -131,7 +135,7 @@ impl Speed {
         }
         let found = judged().filter_map(|(kind, service)| self.compare(medium, kind, service, peers));
         if let Some(slowness) = found.max_by_key(|it| it.time_us) {
-            // It learns nothing now. Otherwise a slow disk would soon be its own measure.
+            // Do not update the baseline, or a slow disk would soon look normal compared with itself.
             (self.last, self.well_for) = (Some((slowness, now)), Duration::ZERO);
             self.slow_for += span;
             self.is_problem |= self.slow_for >= slow_after;
@@ -155,7 +159,7 @@ impl Speed {
         let measures = [
             past.map(|(usual, _)| (*usual, SLOW_FACTOR, true)),
             peers.map(|[median, _]| (*median, SLOW_FACTOR, false)),
-            // A new leader knows no past, and two slow disks of three are the median.
+            // A new leader has no baseline, and if two of three disks are slow, so is the median.
             peers.map(|[_, fast]| (*fast, SLOW_FACTOR_OF_FASTEST, false)),
         ];
         measures.into_iter().flatten().find_map(|(usual, factor, is_own_past)| {
@@ -177,14 +181,16 @@ impl Speed {
         usual.pressure += (service.pressure - usual.pressure) * weight;
     }
 
-    /// How it has been slow for some seconds at least. That outlasts its I/O: clients avoid a very slow device.
+    /// Returns the evidence if the device has been slow for at least a few seconds. The result persists after its I/O
+    /// stops, because clients avoid a very slow device.
     pub(crate) fn slowness(&self, now: Time) -> Option<Slowness> {
         let is_slow = self.is_problem || (self.well_for.is_zero() && self.slow_for >= SLOW_SEEN_MIN);
         let (slowness, at) = self.last.filter(|_| is_slow)?;
         (now.saturating_since(at) < SLOW_KEPT).then_some(slowness)
     }
 
-    /// The same, once it has lasted for the setting `slow-after`.
+    /// Returns the evidence if the device has been slow for as long as the setting `slow-after`, which makes it a
+    /// health problem.
     pub(crate) fn problem(&self, now: Time) -> Option<Slowness> {
         self.slowness(now).filter(|_| self.is_problem)
     }

@@ -1,10 +1,11 @@
-//! Waits until `sled` has closed a database.
+//! Waits until `sled` has released the lock of a closed database.
 //!
-//! `sled` 0.34 locks the file `db`, and the jobs of its thread pool share that file. Nothing joins them:
+//! `sled` 0.34 locks the file `db`, and the jobs in its thread pool share that file handle. Nothing joins those jobs,
+//! so without this wait:
 //!
-//! 1. A job writes the last buffer, and wakes the thread that drops the database.
-//! 2. The drop returns. The job has not ended yet, so the file is still locked.
-//! 3. The next opening is told that the directory is in use.
+//! 1. A job writes the last buffer and wakes the thread that is dropping the database.
+//! 2. The drop returns. The job has not finished yet, so the file is still locked.
+//! 3. The next attempt to open the database fails because the directory is in use.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -15,12 +16,13 @@ use rustix::io::Errno;
 
 use crate::limits::LOG_CLOSE_MS;
 
-/// Its drop waits until the database is unlocked, for [`LOG_CLOSE_MS`] at the most. Drop the database first.
+/// Guard whose `drop` blocks until the `sled` database is unlocked, for at most [`LOG_CLOSE_MS`]. The database must be
+/// dropped before the guard.
 #[derive(Debug)]
 pub(super) struct Closing(PathBuf);
 
 impl Closing {
-    /// Of a database that this process has locked.
+    /// Creates the guard for the database at `database`, which this process has locked.
     pub(super) fn new(database: &Path) -> Closing {
         Closing(database.join("db"))
     }
@@ -32,7 +34,8 @@ impl Drop for Closing {
         let Ok(file) = File::open(&self.0) else { return };
         for _ in 0..LOG_CLOSE_MS {
             if flock(&file, FlockOperation::NonBlockingLockExclusive) != Err(Errno::WOULDBLOCK) {
-                // Closing the file is not enough: a child process that is just starting shares it.
+                // Unlock explicitly: closing the file is not enough, because a child process that is just starting
+                // shares the descriptor.
                 let _ = flock(&file, FlockOperation::Unlock);
                 return;
             }

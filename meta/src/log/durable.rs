@@ -1,12 +1,12 @@
-//! Makes what `sled` has written survive a power failure.
+//! Makes the writes of `sled` survive a power failure.
 //!
-//! On Linux `sled` 0.34 ends its `flush` with `sync_file_range`, which writes pages to the device and no more: neither
-//! does the device empty its write cache, nor are the file's size and its extents made durable. Large values, which it
-//! keeps in files of their own, it does not sync at all. So after each `flush`:
+//! On Linux, `sled` 0.34 ends its `flush` with `sync_file_range`, which only sends pages to the device. It neither
+//! flushes the device's write cache nor persists the file's size and extents. Large values, which `sled` stores in
+//! separate blob files, are not synced at all. So after each `flush` this module syncs, in order:
 //!
-//! 1. every file in `blobs` that has not been synced yet, then that directory: what the log points to is there before
-//!    the log is;
-//! 2. `db`, the log: all of it was written before `flush` returned.
+//! 1. every file in `blobs` that has not been synced yet, and then that directory, so that blobs are durable before the
+//!    log that refers to them;
+//! 2. the log file `db`, which was completely written before `flush` returned.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -16,18 +16,19 @@ use std::path::{Path, PathBuf};
 
 use crate::log::LogError;
 
-/// The files of one database.
+/// The files of one `sled` database that must be synced after each flush.
 #[derive(Debug)]
 pub(super) struct Durable {
     blobs: PathBuf,
     log: File,
     log_path: PathBuf,
-    /// Blobs that are durable; none is ever changed.
+    /// Names of the blob files that are already durable. Blobs are immutable, so each needs only one sync.
     synced: BTreeSet<OsString>,
 }
 
 impl Durable {
-    /// Of a database that was opened just now: its files will not be missing after a power failure.
+    /// Syncs the files and parent directories of a newly opened database, so that they still exist after a power
+    /// failure.
     pub(super) fn new(database: &Path) -> Result<Durable, LogError> {
         let log_path = database.join("db");
         let open = || -> io::Result<Durable> {
@@ -54,7 +55,7 @@ impl Durable {
         open().map_err(|error| LogError::io(format!("make {} durable", log_path.display()), error))
     }
 
-    /// All that was written is durable when it returns.
+    /// Syncs new blob files and the log file. Everything that `sled` has written is durable on return.
     pub(super) fn sync(&mut self) -> Result<(), LogError> {
         let synced = self.sync_blobs().and_then(|()| self.log.sync_data());
         synced.map_err(|error| LogError::io(format!("make {} durable", self.log_path.display()), error))
@@ -69,7 +70,7 @@ impl Durable {
             if !self.synced.contains(&name) {
                 match File::open(entry.path()) {
                     Ok(blob) => blob.sync_all()?,
-                    // It was dropped just now, because nothing points to it any more.
+                    // `sled` has just deleted the blob, because nothing refers to it any more.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                     Err(error) => return Err(error),
                 }

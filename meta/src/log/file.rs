@@ -1,4 +1,5 @@
-//! Small files that are replaced as a whole: magic (8 bytes), `u16` format, body, `u32` CRC-32 over all before it.
+//! Reads and atomically replaces small checksummed files. Layout: magic (8 bytes), `u16` format, body, `u32` CRC-32 of
+//! all preceding bytes.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -8,7 +9,7 @@ use cairn_proto::codec::{Put, Reader};
 
 use crate::log::LogError;
 
-/// Replaces a file. Durable when it returns; after a crash in between there is either the old or the new one.
+/// Atomically replaces the file `name` in `dir`. Durable on return; a crash leaves either the old or the new file.
 pub(crate) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: &[u8]) -> Result<(), LogError> {
     let mut bytes = magic.to_vec();
     bytes.put_u16(format);
@@ -29,7 +30,8 @@ pub(crate) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: 
     write().map_err(|error| LogError::io(format!("write {}", path.display()), error))
 }
 
-/// The body of a file; `None` when there is no such file.
+/// Reads the file `name` in `dir`, verifies its checksum, magic and format, and returns its body. Returns `None` if the
+/// file does not exist.
 pub(crate) fn read(dir: &Path, name: &str, magic: &[u8; 8], format: u16) -> Result<Option<Vec<u8>>, LogError> {
     let path = dir.join(name);
     let bytes = match std::fs::read(&path) {

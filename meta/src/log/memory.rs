@@ -1,4 +1,4 @@
-//! A log store in memory, for the simulator: it can lose what was not flushed, and refuse to flush.
+//! An in-memory log store for the simulator. It can lose unflushed writes and inject flush failures.
 
 use raft::eraftpb::{Entry, HardState, Snapshot};
 
@@ -19,13 +19,13 @@ pub struct MemoryLogStore {
     buffered: Vec<Write>,
     flushes: u64,
     fail_flush: bool,
-    /// The snapshot that is being written, and the polls that it still takes.
+    /// The snapshot being written, and the number of polls left until it becomes durable.
     writing: Option<(Snapshot, u32)>,
     snapshot_polls: u32,
 }
 
 impl MemoryLogStore {
-    /// A store that holds this, durably.
+    /// Creates a store whose durable contents are `stored`.
     pub fn new(stored: Stored) -> MemoryLogStore {
         MemoryLogStore {
             durable: stored,
@@ -33,7 +33,7 @@ impl MemoryLogStore {
         }
     }
 
-    /// The power fails: of the writes that were not flushed the first `kept` survive.
+    /// Simulates a power failure in which only the first `kept` unflushed writes survive.
     pub fn crash(&mut self, kept: usize) {
         let buffered = std::mem::take(&mut self.buffered);
         for write in buffered.into_iter().take(kept) {
@@ -42,27 +42,27 @@ impl MemoryLogStore {
         self.fail_flush = false;
     }
 
-    /// How many writes a crash would lose at the most.
+    /// Returns the number of unflushed writes, which a crash could lose.
     pub fn unflushed(&self) -> usize {
         self.buffered.len()
     }
 
-    /// How often it was flushed.
+    /// Returns the number of successful flushes so far.
     pub fn flushes(&self) -> u64 {
         self.flushes
     }
 
-    /// From now on flushes fail, until the next crash.
+    /// Makes all flushes fail until the next simulated crash.
     pub fn fail_flushes(&mut self) {
         self.fail_flush = true;
     }
 
-    /// From now on a snapshot becomes durable only after so many polls.
+    /// Makes each future snapshot become durable only after `polls` additional calls of `poll_snapshot`.
     pub fn delay_snapshots(&mut self, polls: u32) {
         self.snapshot_polls = polls;
     }
 
-    /// What would be there after a crash now.
+    /// Returns the durable contents: what would remain if a crash lost all unflushed writes now.
     pub fn durable(&self) -> &Stored {
         &self.durable
     }

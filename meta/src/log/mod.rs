@@ -1,4 +1,4 @@
-//! Where a metadata server keeps what it must not forget: its Raft log, its vote, its last snapshot.
+//! Durable storage of a metadata server: its Raft log, its vote and its latest snapshot.
 
 mod closing;
 mod durable;
@@ -11,22 +11,24 @@ use raft::eraftpb::{Entry, HardState, Snapshot};
 
 use crate::state::State;
 
-/// All that a store holds, as it is read at start.
+/// Everything that a log store holds, as loaded at startup.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Stored {
-    /// Term, vote and commit.
+    /// Raft's hard state: current term, vote and commit index.
     pub hard_state: HardState,
-    /// The last snapshot; empty (index 0) when there is none. It has no data if the store keeps the state in a file.
+    /// The latest Raft snapshot; empty (index 0) if there is none. Its `data` is empty if the store keeps the state in
+    /// a file.
     pub snapshot: Snapshot,
-    /// Index and term of the last entry that was compacted away. Not above the snapshot.
+    /// Index and term of the last log entry removed by compaction. The index never exceeds the snapshot's index.
     pub truncated: (u64, u64),
-    /// The entries after it, without a gap.
+    /// The log entries that follow the `truncated` index, without gaps.
     pub entries: Vec<Entry>,
 }
 
 impl Stored {
-    /// A store as the first members of a cluster begin it: all with the same snapshot, at index 1 of term 1. Since
-    /// nobody's log reaches back before it, whoever joins later begins with a snapshot, which names the members.
+    /// Builds the initial store contents for the founding members of a cluster, which all start from the same snapshot
+    /// at index 1, term 1. No log reaches back before that snapshot, so a member that joins later always starts from a
+    /// snapshot, which lists the members.
     pub fn bootstrap(snapshot: Snapshot) -> Stored {
         let truncated = (snapshot.get_metadata().index, snapshot.get_metadata().term);
         let mut hard_state = HardState::default();
@@ -40,69 +42,74 @@ impl Stored {
     }
 }
 
-/// What a metadata server writes to. Writes may be buffered until [`flush`](LogStore::flush), except those that say
-/// that they are durable. After an error a store is not used any more: what a failed flush left behind is not known.
+/// Durable storage for the Raft log and snapshots of a metadata server. Writes may be buffered until
+/// [`flush`](LogStore::flush), unless the method is documented as durable. A store must not be used after an error,
+/// because the on-disk state after a failed flush is unknown.
 pub trait LogStore {
-    /// Reads everything. Called once, at start.
+    /// Loads the hard state, the snapshot record and the log entries. Called once, at startup.
     fn load(&mut self) -> Result<Stored, LogError>;
 
-    /// Writes entries and a hard state as one. Entries of the log from the index of the first one on are replaced.
-    /// Buffered.
+    /// Writes `entries` and `hard_state` atomically, replacing any existing entries from the index of the first new
+    /// entry onward. Buffered until the next flush.
     fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), LogError>;
 
-    /// Drops the entries up to and including this index, whose term is given. Buffered.
+    /// Removes the log entries up to and including `index`; `term` is the term of that entry. Buffered until the next
+    /// flush.
     fn compact(&mut self, index: u64, term: u64) -> Result<(), LogError>;
 
-    /// The state of the snapshot that [`load`](LogStore::load) has found.
+    /// Decodes the metadata state from the snapshot that [`load`](LogStore::load) found.
     fn load_state(&mut self) -> Result<State, LogError>;
 
-    /// Begins to keep a snapshot of the own state in place of the one before. The log stays.
+    /// Starts writing a snapshot of this member's own state, which will replace the previous snapshot. Does not
+    /// truncate the log.
     fn begin_snapshot(&mut self, snapshot: Snapshot, state: &State) -> Result<(), LogError>;
 
-    /// Returns that snapshot once, when it is durable.
+    /// Returns the snapshot started by `begin_snapshot` exactly once, when it has become durable. Returns `None`
+    /// otherwise.
     fn poll_snapshot(&mut self) -> Result<Option<Snapshot>, LogError>;
 
-    /// The size of the last durable snapshot.
+    /// Returns the size in bytes of the latest durable snapshot.
     fn snapshot_bytes(&self) -> u64;
 
-    /// Frees a state without holding up the caller.
+    /// Frees a possibly large `State` without blocking the caller.
     fn release(&mut self, _state: State) {}
 
-    /// Replaces everything by a snapshot that the leader has sent. Durable when it returns; after a crash in between
-    /// there is either the old or the new. An own snapshot that is not finished is given up.
+    /// Replaces the log and the current snapshot with a snapshot received from the leader. Durable on return, and
+    /// atomic across a crash. Cancels any local snapshot that is still being written.
     fn install_snapshot(&mut self, snapshot: &Snapshot, hard_state: &HardState) -> Result<(), LogError>;
 
-    /// Everything written before is durable when it returns.
+    /// Makes all earlier writes durable before returning.
     fn flush(&mut self) -> Result<(), LogError>;
 }
 
-/// Why a log can't be used.
+/// An error that makes the log store unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The system refused something.
+    /// An operating system call failed.
     #[error("{what}: {source}")]
     Io {
-        /// What was done, and to what.
+        /// The operation that failed and the path involved.
         what: String,
-        /// Why it failed.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// Something is not as it was written.
+    /// Stored data is corrupt or missing.
     #[error(
         "{what} is damaged: this metadata server can't go on with its directory; remove it from the cluster \
                  and add a new one with another id, which gets everything from the others"
     )]
     Damaged {
-        /// What, and where.
+        /// Description and location of the corrupt data.
         what: String,
     },
-    /// It is no file that this member can use: another version or member wrote it, or it is no sound backup.
+    /// This member cannot use the file: another program version or another member wrote it, or it is not a valid
+    /// backup.
     #[error("{what}")]
     Foreign {
-        /// What is wrong.
+        /// The complete error message.
         what: String,
     },
-    /// Its feature level does not fit this program.
+    /// The feature level of the file at the given path is not supported by this program.
     #[error("{0}: {1}")]
     Level(String, cairn_proto::level::LevelError),
 }

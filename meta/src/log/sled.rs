@@ -1,22 +1,22 @@
-//! The log store of a real metadata server: entries and hard state in `sled`, the snapshot in a plain file.
+//! The on-disk log store of a metadata server. Log entries and hard state are in `sled`; the snapshot is a plain file.
 //!
-//! `sled` makes a batch atomic per tree, so there is one tree. Its keys, and its values, each followed by a CRC-32 over
-//! key and value:
+//! `sled` batches are atomic only within a tree, so everything is in one tree. Each value is followed by a CRC-32 of
+//! key and value. The keys are:
 //!
 //! - `i`: identity: `u16` format (1), `u64` member id, `u64` directory id;
 //! - `h`: hard state;
-//! - `t`: `u64` index and `u64` term of the last entry that was compacted away;
-//! - `e` and the index, big-endian so that keys are in order: an entry.
+//! - `t`: `u64` index and `u64` term of the last entry removed by compaction;
+//! - `e` followed by the index, big-endian so that keys sort in log order: a log entry.
 //!
-//! Two plain files, each replaced as a whole: written under another name, made durable, renamed.
+//! There are also two plain files. Each is replaced atomically: written under another name, synced, and renamed.
 //!
 //! - `snapshot`: see `snapshot_file.rs`;
 //! - `vote`: `b"CAIRNVOT"`, `u16` format (1), `u64` term, `u64` vote, `u64` member id, `u64` directory id, `u32` CRC-32
-//!   over all of that.
+//!   of all preceding bytes.
 //!
-//! The vote is kept twice because forgetting it lets two members lead one term, and because a log that `sled` has found
-//! torn is shortened by it without a word. The file is durable before the log's copy: at start its term is never the
-//! lower one, and it wins. A directory with a vote and without a log has lost its log, and is not begun anew.
+//! The vote is stored twice because `sled` silently truncates a torn log, and a forgotten vote could elect two leaders
+//! in one term. The file becomes durable before the copy in the log, so at startup its term is never the lower one, and
+//! it takes precedence. A directory with a vote file but no log has lost its log, and is never reinitialised.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -40,51 +40,54 @@ const IDENTITY_FORMAT: u16 = 1;
 
 const VOTE_MAGIC: &[u8; 8] = b"CAIRNVOT";
 const VOTE_FORMAT: u16 = 1;
-/// What `sled` may keep in memory: the entries are in memory anyway.
+/// Size limit of the `sled` page cache. It is small because the log entries are kept in memory anyway.
 const CACHE_BYTES: u64 = 8 << 20;
 
-/// Whose directory it is.
+/// Identifies a metadata server's data directory and the Raft member that owns it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// The member.
+    /// Raft member id of the directory's owner.
     pub id: u64,
-    /// Drawn when the directory was made. Not zero.
+    /// Random non-zero id, generated when the directory was created.
     pub directory: u64,
 }
 
-/// Term and vote.
+/// A Raft term, and the id of the member voted for in that term.
 type Vote = (u64, u64);
 
-/// A log store in a directory. When it is dropped, the directory can be opened again at once.
+/// A `sled`-based log store in a data directory. The directory can be reopened as soon as the store has been dropped.
 #[derive(Debug)]
 pub struct SledLogStore {
     dir: PathBuf,
-    /// Its thread ends before the directory is unlocked.
+    /// The background snapshot write, if any. Declared before the database so that its thread exits before the
+    /// directory is unlocked.
     writing: Option<Writing>,
     _db: Db,
     tree: Tree,
-    /// Fields are dropped in order, so this one follows the handles of `sled`.
+    /// Waits on drop until `sled` has released its lock. Fields are dropped in order, so this one must follow the
+    /// `sled` handles.
     _closing: Closing,
     durable: Durable,
     identity: Option<Identity>,
-    /// Term and vote as the file has them.
+    /// Term and vote currently stored in the `vote` file.
     vote: Vote,
-    /// Index of the last entry compacted away, and of the last one there is.
+    /// Index of the last entry removed by compaction, and index of the last entry in the log.
     bounds: (u64, u64),
 }
 
 impl SledLogStore {
-    /// Whether a store was ever opened in this directory.
+    /// Returns whether a log store has ever been opened in `dir`.
     pub fn exists(dir: &Path) -> bool {
         dir.join("log").exists()
     }
 
-    /// Opens a directory, or makes a new one.
+    /// Opens the log store in `dir`, creating the directory if it does not exist.
     ///
     /// # Errors
-    /// Another process uses it, it can't be read, or its feature level does not fit this program.
+    /// Another process is using the directory, the directory cannot be read, or this program does not support its
+    /// feature level.
     pub fn open(dir: &Path) -> Result<SledLogStore, LogError> {
-        // Sled writes as soon as it opens its files.
+        // Check the feature level first, because `sled` writes as soon as it opens its files.
         snapshot_file::check_level(dir)?;
         std::fs::create_dir_all(dir).map_err(|error| LogError::io(format!("make {}", dir.display()), error))?;
         let path = dir.join("log");
@@ -93,13 +96,13 @@ impl SledLogStore {
             .mode(Mode::HighThroughput)
             .cache_capacity(CACHE_BYTES)
             .flush_every_ms(None);
-        // Some kinds of damage make sled panic instead of answering.
+        // Some kinds of corruption make `sled` panic instead of returning an error.
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let db = config.open()?;
             let tree = db.open_tree(b"raft")?;
             Ok((db, tree))
         }));
-        // An opening that has failed holds the lock too, unless the lock was the reason.
+        // A failed open also holds the lock, unless it failed because the lock was already taken.
         let closing = match &opened {
             Ok(Err(sled::Error::Io(source))) if is_locked(source) => None,
             _ => Some(Closing::new(&path)),
@@ -129,7 +132,7 @@ impl SledLogStore {
         Ok(store)
     }
 
-    /// Whose directory it is; `None` for a new one.
+    /// Returns the member id and directory id stored in this directory, or `None` if it has not been initialised yet.
     pub fn identity(&self) -> Option<Identity> {
         self.identity
     }
@@ -152,10 +155,10 @@ impl SledLogStore {
         Ok(Some(Identity { id, directory }))
     }
 
-    /// Makes a new directory one of this member, beginning with this. Durable when it returns.
+    /// Initialises a new directory for the member `identity`, with `stored` as its initial contents. Durable on return.
     ///
     /// # Errors
-    /// It can't be written.
+    /// The directory cannot be written.
     pub fn initialise(&mut self, identity: Identity, stored: &Stored) -> Result<(), LogError> {
         assert!(
             stored.entries.is_empty(),
@@ -164,13 +167,13 @@ impl SledLogStore {
         if !stored.snapshot.data.is_empty() {
             snapshot_file::replace(&self.dir, &stored.snapshot, None)?;
         }
-        // A vote without a log would be taken for a lost log, so its file comes last.
+        // Write the vote file last, because a vote without a log would be mistaken for a lost log.
         let mut batch = Batch::default();
         let mut value = Vec::new();
         value.put_u16(IDENTITY_FORMAT);
         value.put_u64(identity.id);
         value.put_u64(identity.directory);
-        // The identity makes the directory valid; it is in the same batch as the rest.
+        // The identity record marks the directory as initialised, so it goes into the same batch as the other records.
         put(&mut batch, IDENTITY_KEY, value);
         put_hard_state(&mut batch, &stored.hard_state);
         put_truncated(&mut batch, stored.truncated);
@@ -235,7 +238,7 @@ impl SledLogStore {
             .map_err(|error| self.damaged("the vote", error))
     }
 
-    /// Makes term and vote durable, if they have changed.
+    /// Durably writes the term and vote of `hard_state` to the `vote` file, if they have changed.
     fn keep_vote(&mut self, hard_state: &HardState) -> Result<(), LogError> {
         let vote = (hard_state.term, hard_state.vote);
         if vote == self.vote {
@@ -260,12 +263,14 @@ impl SledLogStore {
         decode_hard_state(&mut Reader::new(&value)).map_err(|error| self.damaged("the hard state", error))
     }
 
-    /// Whether the directory was made just now, so that its vote may not be there yet.
+    /// Returns whether the log has neither a vote nor entries. Such a newly created directory may legitimately lack its
+    /// `vote` file.
     fn is_untouched(&self) -> Result<bool, LogError> {
         Ok(self.read_hard_state()?.vote == 0 && self.tree.scan_prefix([ENTRY_PREFIX]).next().is_none())
     }
 
-    /// Drops the whole log: what comes next follows the snapshot.
+    /// Durably removes all log entries, so that the log continues after the snapshot whose index and term are
+    /// `truncated`.
     fn reset(&mut self, truncated: (u64, u64), hard_state: &HardState) -> Result<(), LogError> {
         self.keep_vote(hard_state)?;
         let mut batch = Batch::default();
@@ -315,7 +320,8 @@ impl LogStore for SledLogStore {
             entries.get((index - truncated.0 - 1) as usize).map(|entry| entry.term)
         };
         if at_snapshot != Some(term) {
-            // A leader's snapshot was made durable, and then the power failed before the log gave way to it.
+            // A snapshot from the leader became durable, but power failed before the old log was discarded. Discard it
+            // now.
             hard_state.term = hard_state.term.max(term);
             hard_state.commit = hard_state.commit.max(index);
             self.reset((index, term), &hard_state)?;

@@ -1,8 +1,12 @@
-//! The file `snapshot`: a stream of parts with the magic `CAIRNSNP` and Raft's record of the snapshot, then the state.
+//! Reads and writes the `snapshot` file of a metadata server. The file holds a stream of checksummed parts with the
+//! magic `CAIRNSNP` and Raft's snapshot record, followed by the encoded state.
 //!
-//! Other threads write its successors under other names. Only the owner of the log renames one into place. *Why:*
-//! 1. A member begins its own snapshot. 2. It installs a later one from the leader, and drops its log. 3. The writer
-//!    ends, and puts the older snapshot into place.
+//! Background threads write new snapshots under temporary names, but only the owner of the log renames one into place.
+//! Otherwise:
+//!
+//! 1. A member starts writing its own snapshot.
+//! 2. It installs a later snapshot from the leader and discards its log.
+//! 3. The writer thread finishes and renames the older snapshot into place.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -27,10 +31,10 @@ pub(crate) const CURRENT: &str = "snapshot";
 const OWN: &str = "snapshot.new";
 pub(super) const RECEIVED: &str = "snapshot.received";
 
-/// A snapshot of another member, durable under the name [`RECEIVED`].
+/// A decoded snapshot fetched from another member. Its file is durable under the name [`RECEIVED`].
 pub(crate) type Received = Box<(Snapshot, State)>;
 
-/// A snapshot that another thread writes. Dropping it ends that thread.
+/// Handle of a snapshot that a background thread is writing. Dropping the handle cancels and joins the thread.
 #[derive(Debug)]
 pub(super) struct Writing {
     thread: Option<JoinHandle<Result<Snapshot, LogError>>>,
@@ -47,7 +51,7 @@ impl Writing {
         Ok(Writing { thread, is_cancelled })
     }
 
-    /// Puts the snapshot into place if it has just become complete.
+    /// If the writer thread has just finished, renames the snapshot file into place and returns the snapshot.
     pub(super) fn poll(&mut self, dir: &Path) -> Result<Option<Snapshot>, LogError> {
         let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) else {
             return Ok(None);
@@ -66,7 +70,8 @@ impl Drop for Writing {
     }
 }
 
-/// Replaces the file on this thread. A snapshot that has its state as data needs no other.
+/// Replaces the snapshot file synchronously. `state` may be `None` if `snapshot.data` already contains the encoded
+/// state.
 pub(crate) fn replace(dir: &Path, snapshot: &Snapshot, state: Option<&State>) -> Result<(), LogError> {
     write(dir, snapshot, state, None)?;
     put_in_place(dir, OWN)
@@ -91,7 +96,7 @@ fn create(
     is_cancelled: Option<&AtomicBool>,
     fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> Result<(), LogError> {
-    // A thread of a server that has just stopped may still write to the old file.
+    // Unlink instead of truncating: a thread of a server that has just stopped may still be writing to the old file.
     let _ = fs::remove_file(path);
     let written = File::create_new(path).and_then(|file| {
         fill(&mut Paced::new(&file, is_cancelled))?;
@@ -100,26 +105,26 @@ fn create(
     written.map_err(|error| LogError::io(format!("write {}", path.display()), error))
 }
 
-/// Stores the file of another member, and decodes it.
+/// Saves another member's snapshot file from `input` to `snapshot.received` in `dir`, and decodes it.
 pub(crate) fn receive(dir: &Path, input: &mut dyn Read) -> Result<Received, LogError> {
     let path = dir.join(RECEIVED);
     let stored = create(&path, None, |out| io::copy(input, out).map(drop));
     let unusable = |error| LogError::io("read what was sent", io::Error::other(error));
     let received = stored.and_then(|()| read(&path).map(Box::new).map_err(unusable));
-    // The rest of a file that has filled the disk would stop the log.
+    // Remove the file on failure: a partial file that has filled the disk would make log writes fail.
     received.inspect_err(|_| drop(fs::remove_file(&path)))
 }
 
 pub(super) fn put_in_place(dir: &Path, name: &str) -> Result<(), LogError> {
     let path = dir.join(CURRENT);
-    // Whoever closes the old file last waits until its blocks are free.
+    // The last close of the old file blocks until its blocks are freed, so keep it open and close it on another thread.
     let old = File::open(&path);
     let renamed = fs::rename(dir.join(name), &path).and_then(|()| File::open(dir)?.sync_all());
     drop_elsewhere(old);
     renamed.map_err(|error| LogError::io(format!("write {}", path.display()), error))
 }
 
-/// Raft's record of the snapshot; an empty one if there is no file.
+/// Reads Raft's snapshot record from the head of the snapshot file. Returns an empty snapshot if there is no file.
 pub(crate) fn load_head(dir: &Path) -> Result<Snapshot, LogError> {
     match File::open(dir.join(CURRENT)) {
         Ok(mut file) => read_head(&mut file).map_err(|error| explain(dir, error)),
@@ -128,7 +133,8 @@ pub(crate) fn load_head(dir: &Path) -> Result<Snapshot, LogError> {
     }
 }
 
-/// Refuses a snapshot whose feature level does not fit this program. Loading reports all other faults.
+/// Fails if this program does not support the snapshot file's feature level. All other errors are left for loading to
+/// report.
 pub(super) fn check_level(dir: &Path) -> Result<(), LogError> {
     let peek = || {
         let mut file = File::open(dir.join(CURRENT))?;
@@ -170,7 +176,7 @@ fn explain(dir: &Path, error: StateError) -> LogError {
     }
 }
 
-/// Frees something large on another thread, or here if there is none to be had.
+/// Drops a large value on a background thread, or on the calling thread if no thread can be spawned.
 pub(super) fn drop_elsewhere(large: impl Send + 'static) {
     drop(thread::Builder::new().name("release".into()).spawn(|| drop(large)));
 }
@@ -185,7 +191,8 @@ impl Code for Snapshot {
     }
 }
 
-/// Writes a large file beside the log, and flushes it as it goes.
+/// A file writer that syncs after every `UNSYNCED_BYTES_MAX` bytes and can be cancelled. Used for large files written
+/// next to the Raft log.
 pub(crate) struct Paced<'a> {
     file: &'a File,
     unsynced_bytes: usize,

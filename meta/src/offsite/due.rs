@@ -1,5 +1,5 @@
-//! Which backups and sweeps are due. A schedule takes a snapshot only while the store's queue is short. So 100,000
-//! volumes that are due cost neither jobs nor snapshots until the movers get to them.
+//! Determines which scheduled backups and store sweeps are due. A schedule takes a snapshot only while the store's job
+//! queue is short, so even 100,000 due volumes cost no jobs or snapshots until the movers get to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::state::history::RequestId;
 use crate::state::offsite::{End, FinishJob, JobKind, METADATA_ID, Order, QueueJob, Saved};
 use crate::state::{Refusal, State};
 
-/// The open jobs of each store that has a mover.
+/// Summary of the open backup jobs for each store that has a running mover.
 #[derive(Debug, Default)]
 pub struct Queues(BTreeMap<String, Queue>);
 
@@ -40,7 +40,8 @@ impl Queues {
         Queues(queues)
     }
 
-    /// The backup of a volume that has been due for the longest, and whether it freezes the guest.
+    /// Returns the most overdue scheduled backup of volume `id`, and whether it should freeze the guest's file systems.
+    /// `None` if none is due.
     pub(crate) fn due_backup(&self, state: &State, id: VolumeId, now_ms: u64) -> Option<(Order, bool)> {
         let due = state
             .backup_schedules(id)
@@ -56,7 +57,8 @@ impl Queues {
                 let slot = |unix_ms| slot(id, schedule.every_ms, unix_ms);
                 let is_old = |it: &Saved| slot(it.time_ms) != slot(now_ms) && !it.is_current(state.volumes().get(&id));
                 let saved = series.and_then(|it| it.scheduled.get(name));
-                // Only a success ends `backup-failing`, also if a command has failed on an idle volume.
+                // Only a successful backup clears `backup-failing`, so run one even for an idle volume whose manual
+                // backup failed.
                 let is_needed = saved.is_none_or(is_old) || series.is_some_and(|it| it.failing().is_some());
                 let is_due = !rests && !queue.volumes.contains(&id) && is_needed;
                 is_due.then(|| (saved.map(|it| it.time_ms), name, store, schedule))
@@ -71,7 +73,7 @@ impl Queues {
         Some((order, schedule.freeze))
     }
 
-    /// The jobs that are due and need no snapshot: a backup of the metadata, and sweeps.
+    /// Returns the due jobs that need no snapshot: the backup of the metadata, and store sweeps.
     pub(crate) fn due_jobs(&self, state: &State, now_ms: u64) -> Vec<QueueJob> {
         let unswept = state.offsite.stores.iter().filter(|(name, store)| {
             let (last_ms, pause_ms) = match &store.sweep {
@@ -79,7 +81,7 @@ impl Queues {
                 Some(end) => (end.time_ms, STORE_SWEEP_MS.0),
                 None => (store.since_ms, STORE_SWEEP_MS.0),
             };
-            // A cluster that has only restored from a store leaves it alone: its secret may be for reading.
+            // Do not sweep a store that this cluster has only restored from: its credentials may be read-only.
             store.is_written
                 && self.0.get(*name).is_some_and(|it| !it.has_sweep)
                 && last_ms.abs_diff(now_ms) >= pause_ms
@@ -98,8 +100,8 @@ impl Queues {
     }
 }
 
-/// Fails the scheduled jobs whose snapshots stay unconfirmed. *Why:* 1. Some hundred volumes are unavailable. 2. Their
-/// jobs fill the store's queue. 3. No healthy volume gets a backup.
+/// Returns commands that fail the scheduled jobs whose snapshots remain unconfirmed for too long. *Why:* 1. A few
+/// hundred volumes are unavailable. 2. Their jobs fill the store's queue. 3. No healthy volume gets a backup.
 pub(crate) fn stalled(state: &State, now_ms: u64) -> Vec<FinishJob> {
     let stalled = state.offsite.open.iter().filter(|(_, job)| {
         let snapshot = || {

@@ -1,9 +1,10 @@
-//! What the leader does for backups in stores. Pure, and nothing here is durable: the jobs are in the state.
+//! The leader's part in backups to external stores. This module does no I/O and keeps nothing durable: the jobs are in
+//! the replicated state.
 //!
-//! - [`movers`] leases jobs to movers.
-//! - [`queries`] passes questions about catalogs to them.
-//! - [`due`] says which backups and sweeps are due.
-//! - [`survey`] finds the series that are late or failing.
+//! - [`movers`] leases jobs to movers, the processes that copy the data.
+//! - [`queries`] forwards requests to list a store's backups to the movers.
+//! - [`due`] determines which backups and sweeps are due.
+//! - [`survey`] finds the backup series that are late or failing.
 
 pub(crate) mod due;
 pub(crate) mod movers;

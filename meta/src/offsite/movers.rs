@@ -1,4 +1,5 @@
-//! Which mover has which job. A lease only saves work: two movers on one job are safe by rule BK2.
+//! Tracks the running movers and leases backup jobs to them. A lease only avoids duplicate work: two movers on one job
+//! are safe by rule BK2.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::state::offsite::{Job, JobKind, Order};
 use crate::state::upgrade::{Reported, Who};
 use crate::state::{Refusal, State};
 
-/// A principal, and one run of its process.
+/// Identifies a mover process by its principal's name and the id of its current run.
 pub(crate) type MoverId = (String, u64);
 
 #[derive(Clone, Debug, Default)]
@@ -31,11 +32,12 @@ pub(crate) struct Mover {
 #[derive(Debug, Default)]
 pub(crate) struct Movers {
     all: BTreeMap<MoverId, Mover>,
-    /// Until then a mover may not have told this leader of its jobs.
+    /// Time before which no jobs are assigned, because movers may not yet have reported their current jobs to this new
+    /// leader.
     begins: Time,
 }
 
-/// The jobs of one lane run one after the other, in the order of their ids.
+/// Serialization key for backup jobs. Jobs in the same lane run one at a time, in id order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Lane<'a> {
     Volume(VolumeId),
@@ -43,7 +45,8 @@ enum Lane<'a> {
     Store(JobKind),
 }
 
-/// A restore that only reads has no lane: it must not wait for a long backup.
+/// Returns the store and the lane in which the job `order` is serialized. `None` for a read-only restore, which must
+/// not wait for a long backup.
 fn lane(order: &Order) -> Option<(&str, Lane<'_>)> {
     let lane = match order.owner {
         _ if order.restore.as_ref().is_some_and(|it| !it.take_over) => return None,
@@ -54,14 +57,14 @@ fn lane(order: &Order) -> Option<(&str, Lane<'_>)> {
     Some((&order.store, lane))
 }
 
-/// The open jobs that no earlier one holds up.
+/// Iterates over the open backup jobs that are not blocked by an earlier job in the same lane.
 pub(crate) fn first_in_lane(state: &State) -> impl Iterator<Item = (&u64, &Job)> {
     let (mut lanes, open) = (BTreeSet::new(), state.offsite.open.iter());
     open.filter(move |&(_, job)| lane(&job.order).is_none_or(|lane| lanes.insert(lane)))
 }
 
 impl Movers {
-    /// For a member that leads from now on.
+    /// Creates the empty mover table for a server that became the leader at `now`.
     pub(crate) fn new(now: Time) -> Movers {
         Movers {
             all: BTreeMap::new(),
@@ -101,7 +104,7 @@ impl Movers {
         self.all.iter().find(|(_, mover)| mover.jobs.contains_key(&job))
     }
 
-    /// Ends the leases of silent movers, and those of ended jobs.
+    /// Removes unresponsive movers with their leases, and the leases on finished jobs.
     pub(crate) fn expire(&mut self, state: &State, now: Time) {
         self.all.retain(|_, mover| {
             mover.jobs.retain(|id, _| state.offsite.open.contains_key(id));
@@ -113,7 +116,8 @@ impl Movers {
         self.all.remove(id);
     }
 
-    /// Takes a report. The mover keeps a job that nobody else has, also from an earlier leader or an ended lease.
+    /// Records a mover's `report`. The mover keeps each reported job that no other mover has, even if the lease came
+    /// from an earlier leader or has expired.
     pub(crate) fn heard(&mut self, state: &State, id: &MoverId, mut report: Mover) -> Result<(), Refusal> {
         self.expire(state, report.heard);
         let mut jobs = self.all.remove(id).unwrap_or_default().jobs;
@@ -142,8 +146,8 @@ impl Movers {
         Ok(())
     }
 
-    /// Fills the mover's free places, and returns all its jobs. Restores come first, then what somebody has asked
-    /// for, then the series whose last backup is the oldest.
+    /// Assigns jobs to the free slots of mover `id`, and returns the ids of all its jobs. Restores come first, then
+    /// manually requested jobs, then the series whose last backup is oldest.
     pub(crate) fn assign(
         &mut self,
         state: &State,

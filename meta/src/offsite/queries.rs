@@ -1,5 +1,5 @@
-//! Questions about catalogs, on their way to a mover and back. A caller repeats its question until it has the answer,
-//! so a slow store may take longer than one call.
+//! Forwards queries for a store's list of backups to a mover, and returns the responses. The caller repeats its query
+//! until it gets the response, so a slow store may take longer than one RPC.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,7 +21,7 @@ struct Query {
     by: Caller,
     question: CatalogQuery,
     asked: Time,
-    /// Who works on it, and when that mover was heard.
+    /// The mover assigned to the query, and the time at which that mover last polled.
     mover: Option<(MoverId, Time)>,
     answer: Option<AnswerQueryRequest>,
 }
@@ -32,8 +32,8 @@ impl Queries {
             .retain(|_, it| now.saturating_since(it.asked) < Duration::from_millis(WISH_KEPT_MS));
     }
 
-    /// Asks, or takes the answer. A new question gets `new_id`, which is random: a late answer to another leader's
-    /// question must fit none.
+    /// Submits the query `question`, or returns its response if it is pending and has one. A new query gets `new_id`,
+    /// which must be random so that a late response to an earlier leader's query matches nothing.
     pub(crate) fn ask(
         &mut self,
         by: Caller,
@@ -66,7 +66,8 @@ impl Queries {
         Ok(None)
     }
 
-    /// All open questions for this mover. It takes over those of a silent one.
+    /// Assigns to `mover` the pending queries for its `stores`, and returns them. Includes queries taken over from an
+    /// unresponsive mover.
     pub(crate) fn assign(&mut self, mover: &MoverId, stores: &BTreeSet<String>, now: Time) -> Vec<CatalogQuery> {
         let is_free = |(other, heard): &(MoverId, Time)| {
             other == mover || now.saturating_since(*heard) >= Duration::from_millis(MOVER_ATTENTIVE_MS)

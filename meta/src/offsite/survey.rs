@@ -1,4 +1,5 @@
-//! Finds the series that need an operator. It visits a page of the volumes in each step.
+//! Finds the backup series that need an operator's attention, such as late or failing ones. Each step inspects one
+//! slice of the volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,15 +13,16 @@ use crate::state::State;
 use crate::state::offsite::{DropSeries, METADATA_ID, SeriesKey};
 use crate::state::watchlist::Sweep;
 
-/// How the backups of a volume in one store are.
+/// Status of one volume's backups in one store.
 #[derive(Debug)]
 pub(crate) struct Finding {
     pub(crate) volume: String,
     pub(crate) store: String,
-    /// Of the last backup; 0 if the volume has nothing newer.
+    /// Age of the last backup: 0 if the volume has not changed since, `None` if there is no backup.
     pub(crate) age_ms: Option<u64>,
     pub(crate) problems: Vec<ProblemCode>,
-    /// Lateness counts from here. A volume that was idle for a month is not late when its guest starts.
+    /// Unix time from which lateness is measured: when the backup was last known to be current. A volume that was idle
+    /// for a month is thus not late as soon as its guest starts.
     safe_ms: u64,
 }
 
@@ -34,7 +36,8 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// Returns the volumes that it has visited, and the series to forget.
+    /// Checks the backups of the next slice of volumes. Returns the volumes checked, and a command to drop any orphaned
+    /// series.
     pub(crate) fn step(
         &mut self,
         state: &State,
@@ -58,7 +61,7 @@ impl Survey {
         self.findings.get(&id).map_or(&[], Vec::as_slice)
     }
 
-    /// The findings of the volumes that have a problem.
+    /// Iterates over the backup status of each volume that has a backup problem.
     pub(crate) fn troubled(&self) -> impl Iterator<Item = (VolumeId, &Finding)> {
         self.troubled
             .iter()
@@ -91,7 +94,7 @@ impl Survey {
                 .unwrap_or(now_ms)
                 .min(now_ms);
             let failure = series.and_then(|it| it.failing()).filter(|(time_ms, _)| {
-                // Without a schedule no later success ends the problem.
+                // Without a schedule no later success clears the problem, so it expires instead.
                 every_ms.is_some() || now_ms.saturating_sub(*time_ms) < FAILURE_SHOWN_MS
             });
             let problems = [

@@ -1,4 +1,4 @@
-//! What goes into a node and what comes out of it.
+//! Configuration, actions, errors and status types of `MetaNode`, one member of the metadata Raft group.
 
 use std::time::Duration;
 
@@ -13,33 +13,35 @@ use crate::state::command::{CommandError, Logged};
 use crate::state::snapshot::StateError;
 use crate::state::{Outcome, Refusal};
 
-/// Pairs an answer with its request. Chosen by the caller, unique among the requests of one run of the node.
+/// Id that matches a response to its request. Chosen by the caller; must be unique within one run of the `MetaNode`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 
-/// How a node runs.
+/// Configuration of one Raft member (`MetaNode`).
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// The member's id, above 0.
+    /// Raft member id. Must not be 0.
     pub id: u64,
-    /// Another one for each start of the node, so that what an earlier run proposed is not taken for its own.
+    /// Id of this run, different for each start of the member, so that entries proposed by an earlier run are not
+    /// mistaken for its own.
     pub run: u64,
-    /// The time between two ticks.
+    /// Interval between two Raft ticks.
     pub tick: Duration,
-    /// After how many entries there is a snapshot of a small state.
+    /// Number of log entries after which a Raft snapshot is taken. Scaled up when the state is large.
     pub snapshot_entries: u64,
-    /// How many entries are kept behind a snapshot.
+    /// Number of log entries retained before the latest snapshot, for lagging followers.
     pub kept_entries: u64,
-    /// Whether the node keeps what it applies until [`take_applied`](super::MetaNode::take_applied).
+    /// Whether the member records what it applies, for the audit log. [`take_applied`](super::MetaNode::take_applied)
+    /// drains the records.
     pub audit: bool,
-    /// The level of the program. Only a simulation runs as an older one.
+    /// Feature level that this program supports. Only the simulator sets an older level.
     pub level: Level,
-    /// A planted bug.
+    /// The deliberate bug to enable, for checking that tests detect it. Normally `Planted::Nothing`.
     pub planted: Planted,
 }
 
 impl NodeConfig {
-    /// With the usual bounds.
+    /// Creates a configuration with the default tick interval and limits.
     pub fn new(id: u64, run: u64) -> NodeConfig {
         NodeConfig {
             id,
@@ -53,8 +55,8 @@ impl NodeConfig {
         }
     }
 
-    /// Ticks without a leader before this member asks for votes: pinned, and another one for each of up to
-    /// [`ELECTION_SPREAD`] members, so that nothing is drawn at random.
+    /// Returns this member's election timeout in ticks. The timeout is derived from the member id instead of being
+    /// random, and differs for up to [`ELECTION_SPREAD`] members.
     fn election_ticks(&self) -> usize {
         ELECTION_TICKS + 2 * (self.id % ELECTION_SPREAD) as usize
     }
@@ -78,142 +80,142 @@ impl NodeConfig {
     }
 }
 
-/// What a node wants done.
+/// An action that `MetaNode` asks its owner to perform.
 #[derive(Clone, PartialEq, Debug)]
 pub enum MetaAction {
-    /// Give this to another member. It may be lost.
+    /// Send a Raft message to another member. Delivery is best effort.
     Send {
-        /// Which one.
+        /// Member id of the recipient.
         to: u64,
-        /// For its [`step`](super::MetaNode::step).
+        /// Encoded message, to be passed to the recipient's [`step`](super::MetaNode::step).
         message: Vec<u8>,
     },
-    /// A request has ended.
+    /// The proposal or read with this ticket has completed with the given result.
     Answer(Ticket, Answer),
-    /// Another member leads now, or none (0), or the term has changed.
+    /// The leader or the term has changed.
     Leader {
-        /// Who.
+        /// Member id of the new leader, or 0 if none is known.
         id: u64,
-        /// In which term.
+        /// The current Raft term.
         term: u64,
     },
 }
 
-/// A step of the state, for the audit log.
+/// Record of one change applied to the state machine, for the audit log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Applied {
     /// A snapshot has replaced the state.
     Snapshot {
-        /// The last entry that it covers.
+        /// Index of the last log entry that the snapshot covers.
         index: u64,
     },
     /// A command was applied.
     Command {
-        /// Of its entry.
+        /// Index of the command's log entry.
         index: u64,
         /// The command with its caller.
         logged: Box<Logged>,
-        /// Why it changed nothing, if it was refused.
+        /// Error code if the command was refused and so changed nothing; `None` if it succeeded.
         refused: Option<Code>,
-        /// The words of its events.
+        /// Message texts of the cluster events that the command produced.
         events: Vec<String>,
     },
 }
 
-/// The end of a request.
+/// Final result of a proposal or a linearizable read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// The command was committed and applied; this is what came of it.
+    /// The command was committed and applied. Holds the result of applying it.
     Applied(Box<Result<Outcome, Refusal>>),
-    /// The state is now at least as new as it was anywhere when the read was asked for.
+    /// The read may proceed: the local state includes everything that was committed when the read was requested.
     Readable,
-    /// Nothing was done.
+    /// The request was rejected and had no effect.
     Refused(Refusal),
-    /// The command may be committed or not, now or later.
+    /// The outcome is unknown: the command may have been committed, or may still be committed later.
     Unknown(Refusal),
 }
 
-/// Why a message was not taken.
+/// Reason why an incoming Raft message was rejected.
 #[derive(Clone, PartialEq, Debug, thiserror::Error)]
 pub enum StepError {
-    /// It can't be read.
+    /// The message cannot be decoded.
     #[error("a Raft message can't be read: {0}")]
     Damaged(DecodeError),
-    /// It is for another member, or not from whom it says.
+    /// The message is addressed to another member, or has an invalid sender id.
     #[error("a Raft message from {from} to {to} came here: are two addresses mixed up?")]
     Misdirected {
-        /// The message's words.
+        /// Sender id stated in the message.
         from: u64,
-        /// The message's words.
+        /// Recipient id stated in the message.
         to: u64,
     },
-    /// It says what no member that works would say; in words.
+    /// The message claims something that no correct member could claim. Holds a description of the contradiction.
     #[error("a Raft message was refused: {0}; the member that sent it may have lost part of its log")]
     Contradiction(&'static str),
-    /// It offers a snapshot that this member needs: fetch that, and call
-    /// [`step_snapshot`](super::MetaNode::step_snapshot).
+    /// The message offers a snapshot that this member needs, but does not contain the state. Fetch the snapshot and
+    /// call [`step_snapshot`](super::MetaNode::step_snapshot).
     #[error("a snapshot from the leader has come without its state")]
     WithoutState,
-    /// Its snapshot can't be read.
+    /// The snapshot in the message cannot be decoded.
     #[error("a snapshot from the leader can't be used: {0}")]
     Snapshot(StateError),
-    /// The leader believes that this member has entries which it does not have: it has lost some.
+    /// This member has lost log entries: the leader believes that it has entries beyond the end of its log.
     #[error(
         "the leader knows of entries up to {expected} here, and the log ends at {last}: entries were lost; \
                  remove this member, and add a new one with another id"
     )]
     LostEntries {
-        /// What the leader believes.
+        /// Index up to which the leader believes that this member has entries.
         expected: u64,
-        /// What there is.
+        /// Index of the last entry in this member's log.
         last: u64,
     },
 }
 
-/// Why a node has stopped for good.
+/// A fatal error that has permanently stopped a `MetaNode`.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// Its log can't be used.
+    /// The log store has failed.
     #[error("{0}")]
     Log(#[from] LogError),
 
-    /// A committed command can't be applied by this version.
+    /// This program version cannot decode the committed command at the given log index.
     #[error("entry {0} of the log can't be applied: {1}")]
     Command(u64, CommandError),
     /// This program is too old or too new for the cluster.
     #[error("{0}")]
     Level(#[from] LevelError),
-    /// Raft refused to go on.
+    /// The Raft library returned a fatal error.
     #[error("Raft can't go on: {0}")]
     Raft(#[from] raft::Error),
 }
 
-/// How a node is.
+/// Raft status of one metadata server.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MetaStatus {
-    /// Its id.
+    /// Raft member id of this server.
     pub id: u64,
-    /// Who leads, 0 for nobody.
+    /// Member id of the current leader, or 0 if none is known.
     pub leader: u64,
-    /// The term.
+    /// The current Raft term.
     pub term: u64,
-    /// Committed up to here.
+    /// Index of the last committed log entry.
     pub commit: u64,
-    /// Applied up to here.
+    /// Index of the last applied log entry.
     pub applied: u64,
-    /// Entries of the log that are kept, and their bytes.
+    /// Number of retained log entries, and their total size in bytes.
     pub log: (u64, u64),
-    /// What the leader knows of the others.
+    /// Replication progress of each member, sorted by id. Empty unless this member is the leader.
     pub peers: Vec<PeerProgress>,
 }
 
-/// What the leader knows of another member.
+/// The leader's view of one member's replication progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerProgress {
-    /// Which one.
+    /// Raft member id of the peer.
     pub id: u64,
-    /// Its log agrees up to here.
+    /// Highest index up to which the peer's log is known to match the leader's.
     pub matched: u64,
-    /// It was heard of within the last election timeout or so.
+    /// Whether the leader has received a message from the peer within roughly the last election timeout.
     pub active: bool,
 }

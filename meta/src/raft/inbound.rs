@@ -1,19 +1,21 @@
-//! What a message of another member may say. Raft takes the others for honest and their logs for whole, and ends the
-//! process where a message contradicts its own log. So one bad message, sent to all, would end all metadata servers.
+//! Validates incoming Raft messages. The Raft library trusts its peers and their logs, and panics when a message
+//! contradicts the local log. Without these checks, one bad message sent to every member would crash all metadata
+//! servers.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, StateRole, Storage};
 
-/// What this member has, as far as messages can contradict it.
+/// The parts of this member's Raft state that incoming messages are validated against.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Own {
-    /// The current term.
+    /// The current Raft term.
     term: u64,
-    /// The last entry that is known to be committed, and its term.
+    /// Index and term of the last entry known to be committed.
     committed: (u64, u64),
-    /// The last entry.
+    /// Index of the last entry in the local log.
     last: u64,
-    /// Whether it leads. A former leader may have sent entries that its restart has lost, and ignores the answers.
+    /// Whether this member is the leader. Acknowledgements are validated only then: a former leader may have lost
+    /// entries that it sent before a restart, and it ignores the responses anyway.
     leads: bool,
 }
 
@@ -28,17 +30,19 @@ impl Own {
         }
     }
 
-    /// What is wrong with a message, if Raft would act on it; in words.
+    /// Returns a description of how `message` contradicts the local state, or `None` if it is consistent or Raft would
+    /// ignore it.
     ///
-    /// A leader has every committed entry, and a member acknowledges only what the leader has sent. So no member that
-    /// works says any of this.
+    /// A leader has every committed entry, and a follower acknowledges only entries that the leader has sent. So no
+    /// correct member sends a message that fails these checks.
     pub(super) fn contradiction(&self, message: &Message) -> Option<&'static str> {
-        // Only a read that a member passes on has none. Raft takes others for its own, and checks less.
+        // Only a forwarded read request has term 0. Raft treats other messages with term 0 as local, and validates them
+        // less.
         if (message.term == 0) != (message.get_msg_type() == MessageType::MsgReadIndex) {
             return Some("it is of a wrong term");
         }
         if message.term < self.term && message.term != 0 {
-            // Old news: Raft does not look at the rest.
+            // Raft ignores the contents of a message from an older term.
             return None;
         }
         match message.get_msg_type() {
@@ -64,7 +68,7 @@ impl Own {
         if !std::iter::once(message.log_term).chain(terms()).is_sorted() || terms().any(|term| term > message.term) {
             return Some("its entries are of terms that can't follow each other");
         }
-        // What begins before the last committed entry is answered, and not looked at.
+        // Raft responds to an append that starts before the commit index without inspecting it.
         let begins_later = message.index >= self.committed.0;
         (begins_later && self.contradicts_committed(message.index, message.log_term))
             .then_some("it contradicts what is committed")
@@ -82,7 +86,8 @@ impl Own {
             .then_some("its snapshot contradicts what is committed")
     }
 
-    /// Whether an entry at or after the last committed one can't be of this term.
+    /// Returns whether it is impossible for the entry at `index`, which is at or after the commit index, to have the
+    /// term `term`.
     fn contradicts_committed(&self, index: u64, term: u64) -> bool {
         let (committed, committed_term) = self.committed;
         term < committed_term || index == committed && term != committed_term

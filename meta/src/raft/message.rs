@@ -1,13 +1,13 @@
-//! How Raft's own records travel and lie: entries, hard states, snapshots, messages. Little-endian, through the
-//! project's codec, so that neither wire nor disk depends on the format of a library.
+//! Wire and disk encoding of Raft's entries, hard states, snapshots and messages. It is little-endian and uses Cairn's
+//! own codec, so that neither format depends on a library.
 //!
-//! - entry: `u8` kind (0 normal, 1 change of members), `u64` term, `u64` index, `u32` count and bytes of data, `u32`
-//!   count and bytes of context;
-//! - snapshot: `u64` index, `u64` term, `u32` count and `u64` ids of voters, the same of learners, `u32` count and
-//!   bytes of the state (none if it lies in a file);
+//! - entry: `u8` kind (0 normal, 1 membership change), `u64` term, `u64` index, `u32` length and bytes of the data,
+//!   `u32` length and bytes of the context;
+//! - snapshot: `u64` index, `u64` term, `u32` count and `u64` ids of voters, likewise for learners, `u32` length and
+//!   bytes of the state (empty if the state is in a file);
 //! - message: `u8` format (1), `u8` kind, `u64` to, from, term, log term, index, commit, commit term, request snapshot,
-//!   reject hint, `u8` reject, `i64` priority, context (as above), `u32` count of entries and those, `u8` whether there
-//!   is a snapshot, and that.
+//!   reject hint, `u8` reject, `i64` priority, context (as above), `u32` count and the entries, `u8` snapshot flag, and
+//!   the snapshot if present.
 
 use bytes::Bytes;
 use cairn_proto::codec::{DecodeError, Put, Reader};
@@ -15,12 +15,14 @@ use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType, Snapshot}
 
 use crate::limits::{COMMAND_BYTES_MAX, MESSAGE_ENTRIES_MAX, META_MEMBERS_MAX, RAFT_MESSAGE_BYTES_MAX};
 
-/// The format of messages.
+/// Version of the Raft message encoding; the first byte of each message.
 pub const MESSAGE_FORMAT: u8 = 1;
-/// Bytes of an entry's context at the most: a ticket, or a command that changes the members.
+/// Maximum size in bytes of a log entry's context, which holds the proposal's ticket and, for a membership change, the
+/// command.
 const CONTEXT_BYTES_MAX: usize = 4096;
 
-/// Kinds of messages that travel, by number. What Raft only tells itself has no number, so nobody can send it.
+/// Wire codes of the Raft message types that members exchange. Raft's local message types have no code, so a peer
+/// cannot send them.
 const KINDS: [(u8, MessageType); 12] = [
     (1, MessageType::MsgAppend),
     (2, MessageType::MsgAppendResponse),
@@ -46,7 +48,7 @@ fn block(reader: &mut Reader<'_>, field: &'static str, limit: usize) -> Result<B
     Ok(Bytes::copy_from_slice(reader.bytes(count)?))
 }
 
-/// Appends an entry.
+/// Appends the encoding of a Raft log entry to `out`.
 pub fn encode_entry(out: &mut Vec<u8>, entry: &Entry) {
     out.put_u8(match entry.get_entry_type() {
         EntryType::EntryNormal => 0,
@@ -59,10 +61,10 @@ pub fn encode_entry(out: &mut Vec<u8>, entry: &Entry) {
     put_block(out, &entry.context);
 }
 
-/// Reads an entry.
+/// Decodes a Raft log entry.
 ///
 /// # Errors
-/// It is damaged.
+/// The input is truncated or malformed.
 pub fn decode_entry(reader: &mut Reader<'_>) -> Result<Entry, DecodeError> {
     let mut entry = Entry::default();
     entry.set_entry_type(match reader.u8()? {
@@ -78,17 +80,17 @@ pub fn decode_entry(reader: &mut Reader<'_>) -> Result<Entry, DecodeError> {
     Ok(entry)
 }
 
-/// Appends a hard state: `u64` term, `u64` vote, `u64` commit.
+/// Appends the encoding of a Raft hard state to `out`: `u64` term, `u64` vote, `u64` commit.
 pub fn encode_hard_state(out: &mut Vec<u8>, hard_state: &HardState) {
     out.put_u64(hard_state.term);
     out.put_u64(hard_state.vote);
     out.put_u64(hard_state.commit);
 }
 
-/// Reads a hard state.
+/// Decodes a Raft hard state.
 ///
 /// # Errors
-/// It ends too early.
+/// The input is truncated.
 pub fn decode_hard_state(reader: &mut Reader<'_>) -> Result<HardState, DecodeError> {
     Ok(HardState {
         term: reader.u64()?,
@@ -98,7 +100,7 @@ pub fn decode_hard_state(reader: &mut Reader<'_>) -> Result<HardState, DecodeErr
     })
 }
 
-/// Appends a snapshot.
+/// Appends the encoding of a Raft snapshot to `out`.
 pub fn encode_snapshot(out: &mut Vec<u8>, snapshot: &Snapshot) {
     let metadata = snapshot.get_metadata();
     out.put_u64(metadata.index);
@@ -113,10 +115,10 @@ pub fn encode_snapshot(out: &mut Vec<u8>, snapshot: &Snapshot) {
     put_block(out, &snapshot.data);
 }
 
-/// Reads a snapshot.
+/// Decodes a Raft snapshot.
 ///
 /// # Errors
-/// It is damaged.
+/// The input is truncated or malformed.
 pub fn decode_snapshot(reader: &mut Reader<'_>) -> Result<Snapshot, DecodeError> {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();
@@ -124,7 +126,7 @@ pub fn decode_snapshot(reader: &mut Reader<'_>) -> Result<Snapshot, DecodeError>
     metadata.term = reader.u64()?;
     let conf_state = metadata.mut_conf_state();
     for ids in [&mut conf_state.voters, &mut conf_state.learners] {
-        // A member may be on its way in while another is on its way out.
+        // Allow one extra member: one may be joining while another is being removed.
         for _ in 0..reader.count("members", META_MEMBERS_MAX + 1)? {
             ids.push(reader.u64()?);
         }
@@ -133,7 +135,7 @@ pub fn decode_snapshot(reader: &mut Reader<'_>) -> Result<Snapshot, DecodeError>
     Ok(snapshot)
 }
 
-/// A message as it travels. `None` for what Raft only tells itself.
+/// Encodes a Raft message for the network. Returns `None` for message types that are local to one member.
 pub fn encode_message(message: &Message) -> Option<Vec<u8>> {
     let (kind, _) = KINDS.iter().find(|(_, kind)| *kind == message.get_msg_type())?;
     let mut out = vec![MESSAGE_FORMAT, *kind];
@@ -165,10 +167,10 @@ pub fn encode_message(message: &Message) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Reads a message.
+/// Decodes a Raft message received from the network.
 ///
 /// # Errors
-/// It is damaged, of a later version, or of a kind that does not travel.
+/// The message is malformed, has a newer format, or is of a type that members do not exchange.
 pub fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
     if bytes.len() > RAFT_MESSAGE_BYTES_MAX {
         let (value, limit) = (bytes.len() as u64, RAFT_MESSAGE_BYTES_MAX as u64);

@@ -17,12 +17,12 @@ use raft::eraftpb::Snapshot;
 use crate::log::Stored;
 use crate::state::model::{Member, State};
 
-/// The first log of a simulated cluster, whose members all begin together.
+/// Returns the initial log contents for a simulated cluster whose `members` all start together.
 pub fn bootstrap(members: BTreeMap<u64, Member>) -> Stored {
     bootstrap_with(&State::new(members))
 }
 
-/// The first log of a cluster that begins with this state.
+/// Returns the initial log contents for a cluster that starts from `state`.
 pub fn bootstrap_with(state: &State) -> Stored {
     Stored::bootstrap(Snapshot {
         data: state.encode().into(),
@@ -30,7 +30,7 @@ pub fn bootstrap_with(state: &State) -> Stored {
     })
 }
 
-/// Raft's record of a first state, without data.
+/// Returns Raft's snapshot record (index 1, term 1, voters) for a cluster's initial `state`, without the state data.
 pub(crate) fn first_snapshot(state: &State) -> Snapshot {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();

@@ -1,4 +1,4 @@
-//! One member of the Raft group, without clock, socket or thread.
+//! `MetaNode`: one member of the metadata Raft group, as a state machine without its own clock, sockets or threads.
 
 mod snapshots;
 
@@ -24,12 +24,34 @@ use crate::state::model::State;
 use crate::state::snapshot::check_level;
 use crate::state::{Outcome, Refusal};
 
-/// One member of the Raft group.
+/// One member of the metadata Raft group, without its own clock, sockets or threads.
 ///
-/// Feed it with [`step`](Self::step), [`tick`](Self::tick), [`propose`](Self::propose) and
-/// [`read_index`](Self::read_index); then, as long as [`drive`](Self::drive) says so, take its actions with
-/// [`poll_action`](Self::poll_action) and call `drive` again. What was fed together shares one flush. The log store is
-/// called synchronously, within `drive` or at the next feeding.
+/// The node owns the `raft::RawNode`, the log store `L`, the replicated `State`, and the proposals and reads in flight.
+///
+/// Inputs:
+///
+/// - [`step`](Self::step): a Raft message from another member;
+/// - [`tick`](Self::tick): the current time, due at `poll_timeout`;
+/// - [`propose`](Self::propose): a command to replicate;
+/// - [`read_index`](Self::read_index): a request for a linearizable read.
+///
+/// Outputs are `MetaAction`s: send a message, complete a request, or report a leader change. Each request carries a
+/// `Ticket` and gets exactly one `Answer`.
+///
+/// The owner first feeds any number of inputs. It then calls [`drive`](Self::drive) for as long as that returns true,
+/// and drains [`poll_action`](Self::poll_action) after each call. Inputs that were fed together share one log flush.
+/// The log store is called synchronously, within `drive` or when the next input is fed.
+///
+/// A proposal goes through these steps on the leader:
+///
+/// 1. `propose` encodes the command and hands it to Raft, tagged with the run id and the ticket.
+/// 2. The first `drive` queues the append messages, so that the followers write in parallel with the leader.
+/// 3. The next `drive` writes the entry to the local log and flushes it.
+/// 4. `step` receives the followers' acknowledgements, and the entry commits once a majority has it.
+/// 5. `drive` applies the command to the `State` and queues `Answer::Applied` for the ticket.
+///
+/// If leadership is lost or the request times out first, the result is `Answer::Unknown`. After a log store error the
+/// node fails all requests in flight and stops permanently.
 pub struct MetaNode<L> {
     config: NodeConfig,
     raw: RawNode<Mirror>,
@@ -38,9 +60,10 @@ pub struct MetaNode<L> {
     applied: u64,
     audit: Option<Vec<Applied>>,
     actions: VecDeque<MetaAction>,
-    /// What Raft wants made durable; its first messages are on their way already.
+    /// The Raft `Ready` that still has to be persisted. The messages that need not wait for durability are already
+    /// queued.
     unpersisted: Option<Ready>,
-    /// Why it has stopped, until that was said.
+    /// The fatal error that stopped the node, held until `drive` returns it.
     failure: Option<NodeError>,
     failed: bool,
     proposals: BTreeMap<Ticket, u64>,
@@ -54,11 +77,11 @@ pub struct MetaNode<L> {
 
 #[derive(Default)]
 struct Reads {
-    /// Asked for since the last drive.
+    /// Linearizable reads requested since the last `drive`, not yet passed to Raft.
     waiting: Vec<Ticket>,
-    /// Asked the others: by number of the round.
+    /// `ReadIndex` rounds awaiting confirmation by a majority: round number to (deadline in ticks, reads).
     rounds: BTreeMap<u64, (u64, Vec<Ticket>)>,
-    /// Confirmed; to be answered when this index is applied.
+    /// Reads confirmed by a majority, each batch with the log index that must be applied before it completes.
     confirmed: Vec<(u64, Vec<Ticket>)>,
     last_round: u64,
     count: usize,
@@ -75,15 +98,15 @@ impl<L> fmt::Debug for MetaNode<L> {
 }
 
 impl<L: LogStore> MetaNode<L> {
-    /// Starts from what the log holds. An empty log is one of a member that waits to be added.
+    /// Starts a member from the contents of `log`. With an empty log, the member waits to be added to the group.
     ///
     /// # Errors
-    /// The log or the state in it can't be used.
+    /// The log, or the state stored in it, is unusable.
     pub fn new(config: NodeConfig, mut log: L) -> Result<MetaNode<L>, NodeError> {
         let mut stored = log.load()?;
         let snapshot = &stored.snapshot;
-        // A snapshot is durable at once, the commit index that came before it only with the next flush: a crash between
-        // the two leaves the snapshot ahead. What it covers is committed, or it would not have been applied.
+        // A snapshot is durable immediately, but the preceding commit index only with the next flush, so a crash can
+        // leave the snapshot ahead. Everything that it covers was applied, and is therefore committed.
         stored.hard_state.commit = stored.hard_state.commit.max(snapshot.get_metadata().index);
         let state = if snapshot.is_empty() {
             State::default()
@@ -98,7 +121,7 @@ impl<L: LogStore> MetaNode<L> {
         let is_alone = mirror.conf_state.voters == [config.id];
         let mut raw = RawNode::new(&config.raft(applied), mirror, &logger())?;
         if is_alone {
-            // There is nobody to wait for.
+            // The only voter need not wait for an election timeout.
             raw.campaign()?;
         }
         Ok(MetaNode {
@@ -122,15 +145,16 @@ impl<L: LogStore> MetaNode<L> {
         })
     }
 
-    /// Takes a message of another member. One that is damaged or nonsense changes nothing.
+    /// Processes an encoded Raft message from another member. A malformed or inconsistent message changes nothing.
     ///
     /// # Errors
-    /// It was not taken.
+    /// The message was rejected; the `StepError` gives the reason.
     pub fn step(&mut self, bytes: &[u8]) -> Result<(), StepError> {
         self.step_message(decode_message(bytes).map_err(StepError::Damaged)?, &mut None)
     }
 
-    /// Takes `state` if the message has a snapshot that this member needs.
+    /// Validates a decoded message and passes it to Raft. Consumes `state` if the message carries a snapshot that this
+    /// member needs.
     fn step_message(&mut self, message: Message, state: &mut Option<State>) -> Result<(), StepError> {
         let (from, to) = (message.from, message.to);
         if to != self.config.id || from == to || from == 0 {
@@ -140,7 +164,7 @@ impl<L: LogStore> MetaNode<L> {
         self.check_message(&message)?;
         self.prepare_install(&message, state)?;
         if !self.failed {
-            // What Raft refuses here (a proposal, an unknown peer) needs no answer.
+            // Messages that Raft rejects here (a proposal, an unknown peer) need no response.
             let _ = self.raw.step(message);
         }
         Ok(())
@@ -152,7 +176,7 @@ impl<L: LogStore> MetaNode<L> {
             && message.commit > last
             && message.term >= self.raw.raft.term
         {
-            // Raft would panic: it takes its own log for granted.
+            // Raft would panic, because it assumes that its own log never loses entries.
             return Err(StepError::LostEntries {
                 expected: message.commit,
                 last,
@@ -164,8 +188,8 @@ impl<L: LogStore> MetaNode<L> {
         Ok(())
     }
 
-    /// Time has passed. Ticks that are due are made, but no more than a few after the process was held up: the others
-    /// may just as well have been quiet because nobody here listened.
+    /// Advances the clock to `now` and runs the Raft ticks that are due. After a process stall only a few missed ticks
+    /// are run, because the peers may have seemed unresponsive only because this process was not listening.
     pub fn tick(&mut self, now: Time) {
         self.finish_ready();
         let due = *self.next_tick.get_or_insert(now + self.config.tick);
@@ -185,12 +209,13 @@ impl<L: LogStore> MetaNode<L> {
         }
     }
 
-    /// When [`tick`](Self::tick) is due.
+    /// Returns the time at which [`tick`](Self::tick) must be called next, or `None` before the first tick.
     pub fn poll_timeout(&self) -> Option<Time> {
         self.next_tick
     }
 
-    /// Proposes a command of the leader; `time_ms` is Unix time. It ends with an [`Answer`] in any case.
+    /// Proposes a command that the leader itself issues, without a caller. `time_ms` is Unix time in milliseconds.
+    /// Always completes with an [`Answer`].
     pub fn propose(&mut self, ticket: Ticket, time_ms: u64, command: Command) {
         self.propose_logged(
             ticket,
@@ -202,7 +227,7 @@ impl<L: LogStore> MetaNode<L> {
         );
     }
 
-    /// As [`propose`](Self::propose), for a command that may have a caller.
+    /// Like [`propose`](Self::propose), but takes a `Logged` command, which may name its caller.
     pub fn propose_logged(&mut self, ticket: Ticket, logged: Logged) {
         self.finish_ready();
         if let Err(answer) = self.try_propose(ticket, &logged) {
@@ -210,10 +235,10 @@ impl<L: LogStore> MetaNode<L> {
         }
     }
 
-    /// Checks that the cluster has the command's feature level.
+    /// Checks that the cluster's feature level is high enough for `command`.
     ///
     /// # Errors
-    /// `feature-level`.
+    /// `feature-level` if the level is too low.
     pub fn check_may_propose(&self, command: &Command) -> Result<(), Refusal> {
         if self.config.planted.is(Planted::EarlyCommand) {
             return Ok(());
@@ -230,9 +255,11 @@ impl<L: LogStore> MetaNode<L> {
         self.check_may_propose(&logged.command).map_err(Answer::Refused)?;
         let conf_change = self.conf_change(&logged.command)?;
         if conf_change.as_ref().is_some_and(|change| self.is_own_removal(change)) {
-            // A leader does not remove itself. Otherwise: 1. One of two members leads, and commits its own removal. 2.
-            // It ends, and its last message is lost. 3. The other member still needs two votes. A follower can be
-            // removed at any time.
+            // A leader never removes itself; only a follower can be removed at any time. Otherwise:
+            //
+            // 1. The leader of a two-member group commits its own removal.
+            // 2. It exits, and its last message is lost.
+            // 3. The remaining member still needs two votes.
             self.hand_over();
             return Err(Answer::Refused(Refusal::new(
                 Code::MemberChangePending,
@@ -264,7 +291,8 @@ impl<L: LogStore> MetaNode<L> {
         change.get_change_type() == ConfChangeType::RemoveNode && change.node_id == self.config.id
     }
 
-    /// A change of the members, as Raft knows it, if the command is one.
+    /// Returns the Raft configuration change for a command that adds or removes a member, and `None` for other
+    /// commands. `Err` holds the immediate response if the change is refused or already done.
     fn conf_change(&self, command: &Command) -> Result<Option<ConfChange>, Answer> {
         let refused = |refusal| Answer::Refused(refusal);
         let (id, kind, is_done) = match command {
@@ -301,8 +329,8 @@ impl<L: LogStore> MetaNode<L> {
         Ok(Some(change))
     }
 
-    /// Asks for a linearizable read: after [`Answer::Readable`] the state holds everything that was committed when this
-    /// was called. It ends with an [`Answer`] in any case.
+    /// Requests a linearizable read. After [`Answer::Readable`], the state includes everything that was committed at
+    /// the time of this call. Always completes with an [`Answer`].
     pub fn read_index(&mut self, ticket: Ticket) {
         self.finish_ready();
         let refusal = match self.check_leader() {
@@ -337,7 +365,8 @@ impl<L: LogStore> MetaNode<L> {
         Ok(())
     }
 
-    /// Asks the member that is furthest to lead in place of this one, if this one leads: before it stops.
+    /// If this member is the leader, transfers leadership to the most up-to-date active follower. Called before the
+    /// member stops.
     pub fn hand_over(&mut self) {
         self.finish_ready();
         if self.failed || self.raw.raft.state != StateRole::Leader {
@@ -355,20 +384,20 @@ impl<L: LogStore> MetaNode<L> {
         }
     }
 
-    /// In its first second the member with the lowest id asks for votes without waiting, so a cluster that starts has a
-    /// leader at once. These are pre-votes: members that hear a leader ignore them.
+    /// Lets the member with the lowest id campaign during its first second without waiting for an election timeout, so
+    /// that a starting cluster elects a leader quickly. This uses pre-votes, which members with a live leader ignore.
     pub fn campaign_early(&mut self) {
         self.finish_ready();
         let raft = &self.raw.raft;
         let is_first = self.state.members().keys().next() == Some(&self.config.id);
         let is_waiting = raft.leader_id == 0 && raft.state != StateRole::Candidate;
         if is_first && is_waiting && !self.failed && self.ticks < crate::limits::ELECTION_TICKS as u64 {
-            // If Raft refuses, the usual timeout follows.
+            // If Raft refuses, the normal election timeout still applies.
             let _ = self.raw.campaign();
         }
     }
 
-    /// The transport could not reach another member.
+    /// Notifies Raft that the transport could not reach member `id`.
     pub fn report_unreachable(&mut self, id: u64) {
         self.finish_ready();
         if !self.failed {
@@ -376,10 +405,11 @@ impl<L: LogStore> MetaNode<L> {
         }
     }
 
-    /// Goes one step on. While it says true, take the actions and call it again.
+    /// Performs one step of pending Raft work. While this returns true, the caller must drain `poll_action` and call it
+    /// again.
     ///
     /// # Errors
-    /// The node has stopped for good; every request has been answered.
+    /// The node has stopped permanently. Every pending request has been given a response.
     pub fn drive(&mut self) -> Result<bool, NodeError> {
         let had_work = self.unpersisted.is_some();
         self.finish_ready();
@@ -398,54 +428,55 @@ impl<L: LogStore> MetaNode<L> {
         }
         let mut ready = self.raw.ready();
         self.note_leader();
-        // A leader's messages need not wait for its own log: it counts itself only when that is durable.
+        // A leader may send before its own log is flushed, because it counts itself towards the quorum only once the
+        // entries are durable.
         self.send(ready.take_messages());
         self.unpersisted = Some(ready);
         Ok(true)
     }
 
-    /// The next thing to do, in order.
+    /// Removes and returns the oldest queued action, if any.
     pub fn poll_action(&mut self) -> Option<MetaAction> {
         self.actions.pop_front()
     }
 
-    /// What was applied since the last call. Empty without [`NodeConfig::audit`].
+    /// Returns the audit records of everything applied since the last call. Empty unless [`NodeConfig::audit`] is set.
     pub fn take_applied(&mut self) -> Vec<Applied> {
         self.audit.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// The state as of what is applied here: linearizable only after [`Answer::Readable`].
+    /// Returns the locally applied state. Reading it is linearizable only after [`Answer::Readable`].
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Whether this member leads, as far as it knows, and its state is complete: everything committed in earlier terms
-    /// is applied.
+    /// Returns whether this member believes that it is the leader and has applied everything committed in earlier
+    /// terms.
     pub fn leads(&self) -> bool {
         self.check_leader().is_ok() && self.raw.raft.apply_to_current_term()
     }
 
-    /// Whether this member was removed from the group: it has nothing left to do.
+    /// Returns whether this member has been removed from the Raft group, and so has no more work to do.
     pub fn is_removed(&self) -> bool {
         self.removed
     }
 
-    /// The log store, to look at.
+    /// Returns the log store, for inspection.
     pub fn log(&self) -> &L {
         &self.log
     }
 
-    /// The log store, to inject faults.
+    /// Returns the log store mutably, for fault injection.
     pub fn log_mut(&mut self) -> &mut L {
         &mut self.log
     }
 
-    /// Ends the node; the log store stays, with what was not flushed.
+    /// Consumes the node and returns its log store, including any unflushed writes.
     pub fn into_log(self) -> L {
         self.log
     }
 
-    /// How it is.
+    /// Returns this member's Raft status: leader, term, log positions and peer progress.
     pub fn status(&self) -> MetaStatus {
         let raft = &self.raw.raft;
         let leads = raft.state == StateRole::Leader;
@@ -472,7 +503,7 @@ impl<L: LogStore> MetaNode<L> {
         }
     }
 
-    /// Writes what Raft wants to have durable. Raft must not be given anything else before.
+    /// Persists and processes the pending Raft `Ready`, if any. Must be called before Raft is given any other input.
     fn finish_ready(&mut self) {
         if let Some(ready) = self.unpersisted.take()
             && let Err(error) = self.persist(ready)
@@ -505,7 +536,7 @@ impl<L: LogStore> MetaNode<L> {
             }
         }
         if ready.must_sync() {
-            // One flush for all that was fed since the last one.
+            // One flush covers all inputs fed since the previous flush.
             self.log.flush()?;
         }
         self.send(ready.take_persisted_messages());
@@ -516,7 +547,7 @@ impl<L: LogStore> MetaNode<L> {
             let mirror = self.raw.mut_store();
             mirror.stored.hard_state.commit = commit;
             let hard_state = mirror.stored.hard_state.clone();
-            // A hint that saves waiting at the next start; it becomes durable with the next flush.
+            // The commit index is only a hint that speeds up the next start, so it can wait for the next flush.
             self.log.write(&[], Some(&hard_state))?;
         }
         self.send(light.take_messages());
@@ -540,18 +571,18 @@ impl<L: LogStore> MetaNode<L> {
                 _ => context.bytes(context.remaining()).unwrap_or_default(),
             };
             if bytes.is_empty() {
-                // A new leader's first entry.
+                // A new leader's first entry is empty.
                 continue;
             }
             let logged = Logged::decode(bytes).map_err(|error| NodeError::Command(entry.index, error))?;
             if logged.command.level() > self.config.level {
-                // A simulated older program fails as the real one does.
+                // A simulated older program must fail on a newer command just as the real one would.
                 let (format, tag) = (COMMAND_FORMAT, logged.command.tag().0);
                 return Err(NodeError::Command(entry.index, CommandError::Unknown { format, tag }));
             }
             let last_event = self.state.last_event();
             let result = self.state.apply(&logged);
-            // An old program stops here, before it can write a snapshot of a level that it does not know.
+            // An old program stops here, before it can write a snapshot at a feature level that it does not support.
             check_level(self.config.level, self.state.feature_level())?;
             if result.is_ok() {
                 self.change_members(&logged.command)?;
@@ -593,8 +624,11 @@ impl<L: LogStore> MetaNode<L> {
         }
         let conf_state = self.raw.apply_conf_change(&change)?;
         self.raw.mut_store().conf_state = conf_state;
-        // The commit index must be durable. 1. One of two members is removed, and ends. 2. The other one crashes, and
-        // forgets that this was committed. 3. It needs two votes for ever.
+        // The commit index must be durable. Otherwise:
+        //
+        // 1. One of two members is removed and exits.
+        // 2. The other member crashes and forgets that the removal was committed.
+        // 3. It needs two votes forever.
         Ok(self.log.flush()?)
     }
 
@@ -612,7 +646,7 @@ impl<L: LogStore> MetaNode<L> {
         }
     }
 
-    /// Requests that have waited too long end.
+    /// Fails the proposals and reads whose deadline has passed.
     fn give_up(&mut self) {
         let ticks = self.ticks;
         let refusal = Refusal::new(
@@ -715,7 +749,8 @@ fn not_leader() -> Refusal {
     Refusal::new(Code::NotLeader, "this metadata server does not lead: ask the leader")
 }
 
-/// Raft's own log goes to `tracing`: what it calls information is noise to an operator.
+/// Returns a logger that forwards the Raft library's output to `tracing`. Info messages are noise to an operator, so
+/// they are logged at debug level.
 fn logger() -> slog::Logger {
     struct ToTracing;
 

@@ -1,16 +1,16 @@
-//! What Raft reads: all of the log that is not compacted, in memory, and the last snapshot.
+//! The `raft::Storage` implementation: an in-memory copy of the uncompacted log and the latest snapshot.
 
 use raft::eraftpb::{ConfState, Entry, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 
 use crate::log::Stored;
 
-/// A mirror of the log store, kept in step by the owner.
+/// In-memory copy of the log store, which the Raft library reads. `MetaNode` keeps it in sync with the store.
 #[derive(Clone, Debug)]
 pub(super) struct Mirror {
     pub(super) stored: Stored,
     pub(super) conf_state: ConfState,
-    /// Bytes of data of the entries.
+    /// Approximate total size in bytes of the retained log entries.
     bytes: u64,
 }
 
@@ -56,7 +56,7 @@ impl Mirror {
         self.stored.truncated.0 + self.stored.entries.len() as u64
     }
 
-    /// Bytes of data of the entries that are kept.
+    /// Returns the approximate total size in bytes of the retained log entries.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -125,7 +125,7 @@ impl Storage for Mirror {
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let snapshot = &self.stored.snapshot;
-        // A new member can use only a snapshot that names it. That one is being written.
+        // A new member can only use a snapshot that lists it as a voter. Such a snapshot is still being written.
         if !snapshot.get_metadata().get_conf_state().voters.contains(&to)
             || snapshot.get_metadata().index < request_index
         {

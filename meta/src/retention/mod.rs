@@ -1,13 +1,15 @@
-//! What the leader does unasked: scheduled snapshots, retention, expiry, and purging when space is short. Pure.
+//! The leader's automatic housekeeping: scheduled snapshots, retention, expiry, and purging when space is short. This
+//! module does no I/O.
 //!
-//! All that is due follows from the state, so a new leader goes on where the old one stopped. Invariants:
+//! All due work is derived from the replicated state, so a new leader continues where the old one stopped. Invariants:
 //!
-//! 1. It deletes only volumes in the trash, expired snapshots, snapshots that a schedule has made, and what an
-//!    abandoned import has written.
-//! 2. It never deletes the newest snapshot of a schedule, a snapshot that somebody reads, or what a lock keeps.
-//! 3. Each command names one volume or snapshot, so a refusal holds up nothing else.
+//! 1. The leader deletes only volumes in the trash, expired snapshots, snapshots made by a schedule, and data written
+//!    by an abandoned import.
+//! 2. It never deletes the newest snapshot of a schedule, a snapshot that is being read, or anything protected by a
+//!    lock.
+//! 3. Each command targets one volume or snapshot, so a rejected command blocks nothing else.
 //! 4. Nothing expires, and no schedule runs, unless a majority of the metadata servers' clocks agree.
-//! 5. Nothing goes before its time, unless the operator has allowed that and two nodes are full.
+//! 5. Nothing is deleted early, unless the operator has allowed that and two nodes are full.
 
 mod policy;
 mod purge;
@@ -30,54 +32,56 @@ use crate::state::State;
 use crate::state::command::{AdvanceLockClock, Command};
 use crate::state::watchlist::Sweep;
 
-/// What the leader knows at one moment.
+/// The inputs to one round of retention planning: what the leader knows at that time.
 pub struct Moment<'a> {
-    /// The state.
+    /// The replicated metadata state.
     pub state: &'a State,
-    /// What the nodes have reported.
+    /// Space usage of volumes and snapshots, as reported by the nodes.
     pub usage: &'a Usage,
-    /// The stores that can take backups.
+    /// Job queues of the backup stores that have a running mover.
     pub queues: &'a Queues,
-    /// Whether somebody reads a snapshot.
+    /// Returns whether a client has the given snapshot open for reading.
     pub is_read: &'a dyn Fn(VolumeId, Layer) -> bool,
-    /// Whether the state of a volume may be an old copy. Such a volume is left alone: it may have left the trash.
+    /// Returns whether the volume's metadata may be an old copy. Such a volume is skipped, because it may have been
+    /// restored from the trash.
     pub is_in_doubt: &'a dyn Fn(VolumeId) -> bool,
-    /// The monotonic clock.
+    /// Current time on the monotonic clock.
     pub now: Time,
-    /// The Unix time in milliseconds, if a majority of the clocks agree on it.
+    /// Current Unix time in milliseconds, or `None` unless a majority of the metadata servers' clocks agree.
     pub unix_ms: Option<u64>,
 }
 
-/// What the leader shall do.
+/// The result of one round of retention planning.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// To propose. The next plan must wait for their outcomes.
+    /// Commands for the leader to propose. The next round must wait for their outcomes.
     pub commands: Vec<Command>,
-    /// Why scheduled snapshots have failed, for the log.
+    /// Log messages about scheduled snapshots that have failed.
     pub failures: Vec<String>,
 }
 
-/// The memory of one leader.
+/// The leader's in-memory state for snapshot schedules, expiry and purging.
 #[derive(Debug, Default)]
 pub struct Retention {
     scheduler: schedule::Scheduler,
     unfinished: Sweep<VolumeId>,
     ageing: Sweep<VolumeId>,
     locked: Sweep<VolumeId>,
-    /// The lock clock has counted the time up to then.
+    /// Time up to which elapsed time has been added to the clock that times snapshot locks.
     counted: Time,
-    /// What the nodes must know of tenants.
+    /// The tenant policy for each node: over-quota volumes and public snapshots.
     pub(crate) policies: policy::Policies,
-    /// The full device with which the next search for room begins.
+    /// The full device at which the next search for data to purge starts.
     full_from: DeviceId,
-    /// Until then readers may not have reported.
+    /// Time before which nothing is planned, because snapshot readers may not have reported to this leader yet.
     begins: Time,
-    /// Until then the devices may not have reported what the last purge has freed, also that of another leader.
+    /// Earliest time for the next purge. Before it, devices may not have reported the space freed by the last purge,
+    /// including an earlier leader's.
     makes_room_from: Time,
 }
 
 impl Retention {
-    /// For a member that leads from now on.
+    /// Creates the retention state for a server that became the leader at `now`.
     pub fn new(now: Time) -> Retention {
         Retention {
             begins: now + Duration::from_millis(FIRST_REPORTS_MS),
@@ -87,13 +91,13 @@ impl Retention {
         }
     }
 
-    /// The volumes whose scheduled snapshot has failed, and why.
+    /// Iterates over the volumes whose scheduled snapshot has failed, with the error.
     pub fn failing(&self) -> impl Iterator<Item = (VolumeId, &crate::state::Refusal)> {
         self.scheduler.failing.iter().map(|(id, (_, why))| (*id, why))
     }
 
-    /// Asks the snapshot scheduler for the snapshots that are due, and returns the deletions. Call it about once a
-    /// second.
+    /// Submits the due scheduled snapshots to `snapshot_jobs`, and returns the deletions and other commands to propose.
+    /// Call it about once a second.
     pub fn plan(&mut self, moment: &Moment<'_>, snapshot_jobs: &mut SnapshotJobs) -> Plan {
         if moment.now < self.begins {
             return Plan::default();
@@ -114,7 +118,8 @@ impl Retention {
         }
     }
 
-    /// Advances the lock clock. A step that is lost only makes the locks longer.
+    /// Returns a command that advances the clock that times snapshot locks, if one is due. A lost step only makes locks
+    /// last longer.
     fn count_time(&mut self, moment: &Moment<'_>) -> Option<Command> {
         let passed_ms = moment.now.saturating_since(self.counted).as_millis() as u64;
         let has_locks = !moment.state.watchlist().locked.is_empty();

@@ -1,4 +1,5 @@
-//! How much data each tenant has, and what the nodes must know of tenants (rules N1 and N2). Pure.
+//! Sums each tenant's used space, and computes the tenant policy that each node enforces (rules N1 and N2). This module
+//! does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -11,10 +12,11 @@ use crate::state::command::{Command, NoteTenantUsage};
 use crate::state::map::Map;
 use crate::state::model::Volume;
 
-/// The used bytes of each tenant. Its work follows the reports and the deletions, not the number of volumes.
+/// Tracks the used bytes of each tenant. Updated incrementally on reports and deletions, so the cost does not depend on
+/// the number of volumes.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
-    /// Each group in `groups` has its volume here.
+    /// Copy of the state's volumes, used to detect deletions. Contains the volume of every group in `groups`.
     seen: Map<VolumeId, Volume>,
     groups: BTreeMap<GroupId, u64>,
     tenants: BTreeMap<String, u128>,
@@ -27,7 +29,7 @@ impl Meter {
             .map_or(0, |sum| (*sum).try_into().unwrap_or(u64::MAX))
     }
 
-    /// Notes the bytes of a group that exists. It believes no more than the group's views can hold.
+    /// Records that the existing group `id` uses `bytes` bytes. Caps the value at what the group's views can hold.
     pub(super) fn heard(&mut self, state: &State, id: GroupId, bytes: u64) {
         let volume = &state.volumes()[&id.volume];
         if volume.tenant.is_empty() {
@@ -49,7 +51,7 @@ impl Meter {
         }
         for (id, old, new) in state.volumes().changes_since(&seen) {
             let (Some(old), None) = (old, new) else { continue };
-            // The volume may have grown since it was seen.
+            // Cover all group indexes, because the volume may have grown since `seen` was copied.
             let group = |index| GroupId {
                 volume: *id,
                 index: GroupIndex(index),
@@ -65,7 +67,8 @@ impl Meter {
         }
     }
 
-    /// Notes the tenants that have crossed their quota. Until `is_complete`, a low sum may only lack reports.
+    /// Returns commands that record which tenants have crossed their usage quota in either direction. A drop below the
+    /// quota counts only if `is_complete`, because reports may still be missing.
     pub(crate) fn crossings(&self, state: &State, is_complete: impl FnOnce() -> bool) -> Vec<Command> {
         let is_complete = std::cell::LazyCell::new(is_complete);
         let crossed = state.tenants().iter().filter_map(|(name, tenant)| {
@@ -83,23 +86,24 @@ impl Meter {
     }
 }
 
-/// What one node must know of the volumes on its devices.
+/// The tenant policy for one node: which of its volumes are over quota, and which snapshots are public.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policy {
-    /// Their tenants are full.
+    /// Volumes whose tenant has reached its usage quota.
     pub(crate) full: Vec<VolumeId>,
     pub(crate) public: Vec<(VolumeId, Layer)>,
-    /// 0 if both are empty.
+    /// Hash of the policy, sent in heartbeat responses. 0 if `full` and `public` are both empty.
     pub(crate) digest: u64,
 }
 
-/// Computes the policies of all nodes again and again, a bounded part at a time. So a heartbeat only looks one up.
+/// Continuously recomputes the tenant policies of all nodes in bounded steps, so that a heartbeat only needs a lookup.
 #[derive(Debug, Default)]
 pub(crate) struct Policies {
-    /// `None` until the first round has ended. Nodes keep what they have until then.
+    /// Policies from the last completed round. `None` until the first round ends; until then nodes keep their current
+    /// policy.
     ready: Option<BTreeMap<NodeId, Policy>>,
     next: BTreeMap<NodeId, Policy>,
-    /// The volumes that this round has still to visit.
+    /// Volumes that the current round has yet to process.
     left: Vec<VolumeId>,
 }
 

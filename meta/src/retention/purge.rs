@@ -1,4 +1,5 @@
-//! What the leader deletes.
+//! Selects what the leader deletes automatically: expired snapshots and trash, abandoned imports, ended locks, and data
+//! purged to free space.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,11 +12,11 @@ use crate::state::command::{Command, DeleteSnapshots, EndLocks, PurgeVolume, Sel
 use crate::state::history::{Kind, Snapshot};
 use crate::state::model::{Device, DeviceState};
 
-/// A snapshot, or without a layer a volume in the trash.
+/// A candidate for deletion: a snapshot, or a volume in the trash if the layer is `None`.
 type Victim = (VolumeId, Option<Layer>);
 
 impl Moment<'_> {
-    /// Undoes the imports whose clients have gone.
+    /// Returns commands that undo the imports into volumes `ids` whose clients have gone away.
     pub(super) fn abandoned_imports(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
         ids.into_iter().filter_map(|id| {
             let (id, volume) = self.state.volumes().get_key_value(&id)?;
@@ -24,7 +25,8 @@ impl Moment<'_> {
         })
     }
 
-    /// Ends the locks that are over by both clocks.
+    /// Returns commands that remove the snapshot locks that have expired by both the wall clock and the logged lock
+    /// clock.
     pub(super) fn ended_locks(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
         let ended = ids.into_iter().filter_map(|volume| {
             let agreed_ms = self.unix_ms.filter(|_| !(self.is_in_doubt)(volume))?;
@@ -37,8 +39,9 @@ impl Moment<'_> {
         ended.take(RETENTION_COMMANDS_MAX)
     }
 
-    /// Deletes what has had its time. Snapshots in the trash stay, so that a restore brings all back.
-    /// Those of a retained volume are still in use, and expire.
+    /// Returns commands that delete expired trash, and snapshots that have expired or exceed their schedule's count. A
+    /// trashed volume keeps its snapshots, so that a restore brings them back. The snapshots of a retained volume are
+    /// still in use, and do expire.
     pub(super) fn outdated(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
         let sure = ids.into_iter().filter(|id| !(self.is_in_doubt)(*id));
         let volumes = sure.filter_map(|id| self.state.volumes().get_key_value(&id));
@@ -67,7 +70,8 @@ impl Moment<'_> {
         })
     }
 
-    /// Deletes just so much that each full device has enough free space again.
+    /// Returns commands that delete just enough for each full device to regain `ROOM_FREE_PERCENT` of free space.
+    /// `from` is the device at which the search resumes.
     pub(super) fn make_room(&self, from: &mut DeviceId) -> Vec<Command> {
         let lacking = |device: &Device| {
             let free = device.capacity_bytes.saturating_sub(device.used_bytes);
@@ -76,7 +80,7 @@ impl Moment<'_> {
         let devices = self.state.devices().iter();
         let working = devices.filter(|(_, device)| device.state == DeviceState::Active && !device.silent);
         let full = BTreeMap::from_iter(working.filter(|(_, device)| lacking(device) > 0));
-        // One node may be wrong, or broken into. Another one with a copy of the same volume must be full too.
+        // One node may be wrong or compromised, so a second node with a replica of the volume must be full too.
         let is_confirmed = |volume: VolumeId, first: &Device| {
             let mut members = self.state.groups_of(volume).flat_map(|(_, group)| &group.in_sync);
             members.any(|member| full.get(member).is_some_and(|other| other.node != first.node))
@@ -105,8 +109,8 @@ impl Moment<'_> {
         commands
     }
 
-    /// What is known to free space on a device, and how much. The snapshots of the volume that grows most come first.
-    /// Then come the trash and other volumes' snapshots, each the oldest first.
+    /// Returns the deletions known to free space on `device`, with the bytes that each frees. Snapshots of the
+    /// fastest-growing volume come first, then the trash, then other volumes' snapshots, each oldest first.
     fn victims_on(&self, device: &DeviceId) -> impl Iterator<Item = (Victim, u64)> {
         let volumes = BTreeSet::from_iter(self.state.groups_on(device).iter().map(|group| group.volume));
         let growth = |id: &VolumeId| (self.usage.growth(self.state, *id, self.now), Reverse(*id));
@@ -116,7 +120,7 @@ impl Moment<'_> {
         for id in volumes.into_iter().filter(|id| !(self.is_in_doubt)(*id)) {
             let volume = &self.state.volumes()[&id];
             let usage = |layer| self.usage.sum(self.state, id, layer, Some(device)).unwrap_or_default();
-            // A volume offers one snapshot at a time, because nobody knows what two of them free together.
+            // Take only one snapshot per volume at a time, because the space that two would free together is unknown.
             let spare = self.deletable(id).filter(|(layer, snapshot)| {
                 let is_newest = self
                     .by_worth(id, &snapshot.schedule)
@@ -137,7 +141,7 @@ impl Moment<'_> {
                 continue;
             };
             if growing == Some(id) {
-                // Nobody else loses anything while this volume has something to give.
+                // No other volume loses anything while the fastest-growing one has a snapshot to delete.
                 return vec![((id, layer), bytes)].into_iter();
             }
             victims.insert((layer.is_some(), time_ms, ((id, layer), bytes)));
@@ -145,15 +149,16 @@ impl Moment<'_> {
         Vec::from_iter(victims.into_iter().map(|(.., victim)| victim)).into_iter()
     }
 
-    /// The snapshots of a volume, the oldest first. Those that a recovery protects are left out.
+    /// Iterates over the snapshots of volume `id` that retention may consider, oldest first. Skips those that a
+    /// recovery protects.
     fn deletable(&self, id: VolumeId) -> impl DoubleEndedIterator<Item = (Layer, &Snapshot)> {
         let volume = &self.state.volumes()[&id];
         let all = volume.history.snapshots.iter().map(|(layer, it)| (*layer, it));
         all.filter(|(_, snapshot)| snapshot.kind == Kind::Kept && !snapshot.may_have_clones && !volume.unclaimed)
     }
 
-    /// The snapshots of a schedule, the newest first. Those that equal a newer one come last: otherwise a guest that
-    /// only reads would push out all that differ.
+    /// Iterates over the snapshots of `schedule` in order of retention priority, newest first. Snapshots identical to a
+    /// newer one come last, or a guest that only reads would push out all the distinct ones.
     fn by_worth(&self, id: VolumeId, schedule: &str) -> impl Iterator<Item = (Layer, &Snapshot)> {
         let (mut different, mut equal) = (Vec::<(Layer, &Snapshot)>::new(), Vec::new());
         for (layer, snapshot) in self.deletable(id).rev().filter(|(_, it)| it.schedule == schedule) {

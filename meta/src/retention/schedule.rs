@@ -1,7 +1,8 @@
-//! When scheduled snapshots are taken.
+//! Decides when scheduled snapshots are taken.
 //!
-//! A schedule divides time into slots, which begin at another moment for each volume. A snapshot is due if the last
-//! one is from another slot. So missed slots are made up for once, and a snapshot from a wrong clock blocks nothing.
+//! A schedule divides time into slots, with a different offset for each volume. A snapshot is due if the last one is
+//! from a different slot. Missed slots therefore cause only one catch-up snapshot, and a snapshot stamped by a wrong
+//! clock blocks nothing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,17 +21,18 @@ use crate::state::watchlist::Sweep;
 
 #[derive(Debug, Default)]
 pub(super) struct Scheduler {
-    /// The snapshots under way, and when each is given up.
+    /// Scheduled snapshots in progress, each with its deadline.
     taking: BTreeMap<VolumeId, (Wish, Time)>,
-    /// Volumes whose snapshot has failed and is still due: when they are tried again, and why it failed.
+    /// Volumes whose scheduled snapshot has failed and is still due, with the time of the next retry and the error.
     pub(super) failing: BTreeMap<VolumeId, (Time, Refusal)>,
-    /// The search goes on from here, so that volumes that fail do not keep the others waiting for ever.
+    /// Volume at which the scan for due snapshots resumes, so that failing volumes cannot starve the others.
     cursor: VolumeId,
     rechecked: Sweep<VolumeId>,
 }
 
 impl Scheduler {
-    /// Returns why snapshots have failed.
+    /// Starts the scheduled snapshots that are due and polls those in progress. Returns a log message for each one that
+    /// has failed.
     pub(super) fn step(&mut self, moment: &Moment<'_>, snapshot_jobs: &mut SnapshotJobs) -> Vec<String> {
         let (now, volumes, mut failures) = (moment.now, moment.state.volumes(), Vec::new());
         for id in self
@@ -96,7 +98,7 @@ fn due(moment: &Moment<'_>, id: VolumeId, volume: &Volume) -> Option<Wish> {
                 },
             )
         });
-    // A backup comes first: in a large cluster a frequent snapshot is due at each visit.
+    // Check backups first: in a large cluster a frequent snapshot is due on every scan and would starve them.
     let (name, details) = backup.or_else(|| due_snapshot(moment, id, volume, now_ms))?;
     (!(moment.is_in_doubt)(id)).then(|| Wish::Snapshots {
         names: vec![(id, name)],
@@ -114,7 +116,7 @@ fn due_snapshot(moment: &Moment<'_>, id: VolumeId, volume: &Volume, now_ms: u64)
         let slot = |unix_ms| slot(id, schedule.every_ms, unix_ms);
         last.is_none_or(|last| slot(last.taken_ms) != slot(now_ms) && volume.may_differ_from(last))
     })?;
-    // The stamp without its seconds.
+    // Truncate the timestamp to whole minutes.
     let name = volume.history.free_name(&format!("auto-{:.13}Z", utc_stamp(now_ms)));
     let details = Details {
         schedule: schedule.to_string(),
@@ -125,7 +127,7 @@ fn due_snapshot(moment: &Moment<'_>, id: VolumeId, volume: &Volume, now_ms: u64)
     Some((name, details))
 }
 
-/// Multiples of the golden ratio spread successive ids evenly.
+/// Hashes a volume id by multiplying it by the golden ratio, which spreads consecutive ids evenly.
 fn scattered(id: VolumeId) -> u64 {
     id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }

@@ -1,4 +1,4 @@
-//! How much data volumes and snapshots have, as the nodes have told this leader.
+//! Tracks the space used by volumes and snapshots, as the nodes have reported it to this leader.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +9,12 @@ use crate::limits::{GROWTH_HALF_LIFE_MS, LEAVING_REPLICAS_MAX};
 use crate::state::State;
 use crate::state::watchlist::Sweep;
 
-/// The data of one view, in one replica.
+/// Space used by one view (a snapshot or the volume's head) in one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ViewBytes {
-    /// What was written in the view. The sum over all views is all data.
+    /// Bytes written in this view. The sum over all views is the total space used.
     pub new: u64,
-    /// What no other view shows: deleting the view frees this much.
+    /// Bytes that no other view references, which deleting this view would free.
     pub exclusive: u64,
 }
 
@@ -27,11 +27,11 @@ impl std::iter::Sum for ViewBytes {
     }
 }
 
-/// By how many bytes a group has grown lately.
+/// Exponentially decaying count of the bytes by which a group has recently grown.
 #[derive(Clone, Copy, Debug, Default)]
 struct Growth {
     bytes: u64,
-    /// When `bytes` was halved last, in half-lives.
+    /// Time at which `bytes` was last decayed, in units of `GROWTH_HALF_LIFE_MS`.
     period: u64,
 }
 
@@ -43,21 +43,22 @@ impl Growth {
     }
 }
 
-/// For each group, the last report of an in-sync replica.
+/// The leader's record of space usage: for each group, the latest report from one of its in-sync replicas.
 #[derive(Debug, Default)]
 pub struct Usage {
     groups: BTreeMap<GroupId, Vec<(Layer, ViewBytes)>>,
     growth: BTreeMap<GroupId, Growth>,
-    /// The devices that have begun a report of all replicas, and whether they have ended it.
+    /// Devices that have started a full usage report of all their replicas. The value is true once the report is
+    /// complete.
     devices: BTreeMap<DeviceId, bool>,
-    /// For each device, the bytes of replicas that it may hold after their groups have ceased to need them.
+    /// For each device, the sizes of replicas that it may still store although their groups no longer need them.
     leaving: BTreeMap<DeviceId, BTreeMap<GroupId, u64>>,
     sweep: Sweep<GroupId>,
     pub(crate) tenants: super::policy::Meter,
 }
 
 impl Usage {
-    /// Forgets some groups of deleted volumes. Each call goes on behind the last one.
+    /// Drops the usage of deleted volumes. Each call scans a slice of the groups, resuming after the previous call.
     pub(crate) fn forget_deleted(&mut self, state: &State) {
         self.tenants.forget_deleted(state);
         for id in self.sweep.next(|from| self.groups.range(from..).map(|(id, _)| *id)) {
@@ -68,7 +69,8 @@ impl Usage {
         }
     }
 
-    /// Notes a replica's views. A copy does not count if it is not in sync, or has more views than the table allows.
+    /// Records the size of each view in the replica of group `id` on `device`. The sizes count for the group only if
+    /// the replica is in sync and has no more views than the volume's table allows.
     pub fn heard(&mut self, state: &State, device: &DeviceId, id: GroupId, views: Vec<(Layer, ViewBytes)>, now: Time) {
         let Some(group) = state.groups().get(&id) else { return };
         let is_in_sync = group.in_sync.contains(device);
@@ -93,7 +95,7 @@ impl Usage {
         }
     }
 
-    /// Notes that a replica of so many bytes may leave the device.
+    /// Records that the replica of group `id`, of `bytes` bytes, may be leaving `device`.
     pub(crate) fn note_leaving(&mut self, device: DeviceId, id: GroupId, bytes: u64) {
         let replicas = self.leaving.entry(device).or_default();
         if replicas.len() < LEAVING_REPLICAS_MAX {
@@ -101,7 +103,7 @@ impl Usage {
         }
     }
 
-    /// The bytes of replicas that have moved away, and that the device has yet to free.
+    /// Returns the total size of the replicas that have moved off `device` and that it has yet to free.
     pub(crate) fn leftover_bytes(&self, state: &State, device: &DeviceId) -> u64 {
         let has_left = |id: &GroupId| {
             state.groups().get(id).is_some_and(|group| {
@@ -120,42 +122,43 @@ impl Usage {
         left.fold(0, |sum, (_, bytes)| sum.saturating_add(*bytes))
     }
 
-    /// By how many bytes a volume has grown lately. What is older counts less.
+    /// Returns the number of bytes by which `volume` has recently grown, with older growth weighted less.
     pub(super) fn growth(&self, state: &State, volume: VolumeId, now: Time) -> u64 {
         let groups = state.groups_of(volume).map(|(index, _)| GroupId { volume, index });
         let known = groups.filter_map(|id| self.growth.get(&id));
         known.fold(0, |sum, growth| sum.saturating_add(growth.at(now).bytes))
     }
 
-    /// Notes that a report of all replicas begins.
+    /// Records that `device` has started a full usage report of all its replicas.
     pub fn heard_begin(&mut self, device: DeviceId) {
         self.devices.entry(device).or_default();
         self.leaving.remove(&device);
     }
 
-    /// Notes that such a report has ended. Its begin may have gone to another leader.
+    /// Records that `device` has finished a full usage report. Ignored if the report's start went to another leader.
     pub fn heard_end(&mut self, device: DeviceId) {
         self.devices.entry(device).and_modify(|ended| *ended = true);
     }
 
-    /// Whether the device has reported all its replicas.
+    /// Whether `device` has completed a usage report of all its replicas.
     pub fn knows(&self, device: &DeviceId) -> bool {
         self.devices.get(device) == Some(&true)
     }
 
-    /// The bytes of a volume with all its snapshots; `None` while a group is not reported.
+    /// Returns the bytes used by `volume` including its snapshots, or `None` if one of its groups has not been reported
+    /// yet.
     pub fn of_volume(&self, state: &State, volume: VolumeId) -> Option<u64> {
         Some(self.sum(state, volume, None, None)?.new)
     }
 
-    /// The bytes of a group with all its snapshots; `None` while it is not reported.
+    /// Returns the bytes used by group `id` including its snapshots, or `None` if it has not been reported yet.
     pub fn of_group(&self, id: GroupId) -> Option<u64> {
         let views = self.groups.get(&id)?.iter().map(|(_, bytes)| *bytes);
         Some(views.sum::<ViewBytes>().new)
     }
 
-    /// The same, but no more than an in-sync device holds. So the last report of a lost node can't keep a group from
-    /// getting a spare. The used bytes of a device may lag by a point.
+    /// Like `of_group`, but capped at the used bytes of the group's fullest in-sync device, plus 1 % of its capacity
+    /// for lag. A lost node's last report thus cannot keep the group from getting a spare.
     pub(crate) fn credible_bytes(&self, state: &State, id: GroupId) -> Option<u64> {
         let devices = state
             .groups()
@@ -167,12 +170,14 @@ impl Usage {
         Some(self.of_group(id)?.min(bounds.max()?))
     }
 
-    /// The bytes of one view; `None` while a group is not reported.
+    /// Returns the space used by one view (snapshot or head) of `volume`, or `None` if one of its groups has not been
+    /// reported yet.
     pub fn of_view(&self, state: &State, volume: VolumeId, view: Layer) -> Option<ViewBytes> {
         self.sum(state, volume, Some(view), None)
     }
 
-    /// Adds up one view or all of them, over the groups on one device or over all groups.
+    /// Sums the space used by `view` (all views if `None`) over the volume's groups on device `on` (all groups if
+    /// `None`).
     pub(super) fn sum(
         &self,
         state: &State,

@@ -1,10 +1,10 @@
 //! The audit log: one line of JSON for each command that this server applies.
 //!
-//! The file is not synced. After a crash the server applies its log again, and writes the lines that are missing. Where
-//! it can't, because a snapshot has replaced the entries, a line marks the gap.
+//! The file is not synced. After a crash the server replays its Raft log and writes the missing lines. If a snapshot
+//! has replaced those entries, a line marks the gap instead.
 //!
-//! Each line has the SHA-256 of the line before it, also across files. A line that a crash has torn is no JSON, and
-//! no part of that chain.
+//! Each line contains the SHA-256 of the previous line, even across files. A line torn by a crash is not valid JSON,
+//! and is not part of that hash chain.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -29,31 +29,31 @@ use crate::limits::{
 use crate::raft::Applied;
 use crate::state::Refusal;
 
-/// Bytes at the end of a file in which its last line is searched first.
+/// Number of bytes at the end of an audit log file that are searched first for its last line.
 const TAIL_BYTES: u64 = 64 << 10;
 
 #[derive(Debug)]
 pub(crate) struct AuditLog {
     path: PathBuf,
-    /// Names the server's directory. A new one, as after a recovery, counts its entries anew.
+    /// Id of the server's data directory, in hex. Log indexes restart in a new directory, as after a recovery.
     directory: String,
     shares: Arc<Shares>,
     file_bytes: u64,
-    /// The index of the last line. The first state has index 1.
+    /// Raft index of the last line written. The cluster's initial state has index 1.
     written: u64,
-    /// The hash of the last line.
+    /// SHA-256 of the last line written, in hex.
     head: Option<String>,
-    /// Entries up to this index are missing, if it is above `written`.
+    /// If greater than `written`: the Raft index up to which entries could not be written.
     missed: u64,
-    /// Whether the file ends within a line.
+    /// Whether the file ends in a partially written line.
     is_torn: bool,
 }
 
-/// Slows those who fill the log faster than its old files may go.
+/// Per-principal rate limiter that applies while the audit log grows faster than its old files may be deleted.
 #[derive(Debug, Default)]
 pub(crate) struct Shares {
     is_crowded: AtomicBool,
-    /// When this minute ends, and the commands of each principal in it.
+    /// End of the current one-minute window, and each principal's number of commands in it.
     minute: Mutex<(Option<Instant>, BTreeMap<String, u32>)>,
 }
 
@@ -95,7 +95,7 @@ fn hash(line: &[u8]) -> String {
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
-/// The full files `PATH.NUMBER`, the oldest first.
+/// Lists the rotated audit log files `PATH.NUMBER` by number, oldest first.
 fn full_files(path: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     let files = fs::read_dir(path.with_file_name("."))?
         .flatten()
@@ -113,7 +113,7 @@ fn tail(mut file: &File, bytes: u64) -> io::Result<Vec<u8>> {
     Ok(tail)
 }
 
-/// The last whole line of a file, and its hash.
+/// Returns the last complete line of `file`, parsed as JSON, and its hash.
 fn last_line(file: &File) -> io::Result<Option<(Value, String)>> {
     let parse = |line: &[u8]| Some((serde_json::from_slice::<Value>(line).ok()?, hash(line)));
     let within = |bytes| tail(file, bytes).map(|tail| tail.rsplit(|byte| *byte == b'\n').find_map(parse));
@@ -152,7 +152,8 @@ impl AuditLog {
         Ok(())
     }
 
-    /// Appends what the file lacks. A full disk must not stop the server, so a failure only leaves a gap.
+    /// Appends the `applied` entries that the file does not have yet. A full disk must not stop the server, so a
+    /// failure only leaves a gap.
     pub(crate) fn append(&mut self, applied: Vec<Applied>) {
         let Some(&(Applied::Snapshot { index } | Applied::Command { index, .. })) = applied.last() else {
             return;
@@ -167,7 +168,7 @@ impl AuditLog {
     }
 
     fn write(&mut self, applied: Vec<Applied>) -> io::Result<()> {
-        // The write that has failed may have left some of its lines.
+        // The failed write may have written some of its lines.
         if self.missed > self.written {
             self.find_end()?;
         }
@@ -193,7 +194,7 @@ impl AuditLog {
     }
 
     fn rotate(&self, file: &File) -> io::Result<()> {
-        // Else a loss of power could keep the next file, and lose the line to which that points.
+        // Sync first, or a power loss could keep the next file but lose the line that its hash chain refers to.
         file.sync_data()?;
         let number = full_files(&self.path)?
             .pop_last()
@@ -220,26 +221,27 @@ impl AuditLog {
     }
 }
 
-/// An audit log whose chain of hashes is unbroken.
+/// Summary of an audit log whose hash chain was verified to be unbroken.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AuditChain {
-    /// Its lines.
+    /// Number of lines in the hash chain.
     pub lines: u64,
-    /// Lines that stand for entries which the server has missed.
+    /// Number of lines that mark a gap: Raft entries that the server could not log.
     pub gaps: u64,
-    /// Lines that a crash or a full disk has torn. They are no part of the chain.
+    /// Number of lines torn by a crash or a full disk. They are not part of the hash chain.
     pub torn: u64,
-    /// Whether the very first line is still there.
+    /// Whether the log still has its very first line, that is, no old file has been deleted.
     pub is_from_start: bool,
-    /// The hash of the last line.
+    /// SHA-256 of the last line, in hex. `None` if the log is empty.
     pub head: Option<String>,
 }
 
 impl AuditChain {
-    /// Checks the log at this path with its full files. `known` is the head of an earlier check.
+    /// Verifies the hash chain of the audit log at `path` and its rotated files. `known` is the `head` from an earlier
+    /// check, which must still be in the chain.
     ///
     /// # Errors
-    /// A file can't be read, the chain is broken, or it lacks `known`; in words.
+    /// Returns a human-readable message if a file cannot be read, the chain is broken, or it lacks `known`.
     pub fn verify(path: &Path, mut known: Option<&str>) -> Result<AuditChain, String> {
         let full = full_files(path).map_err(|error| format!("can't list the files of {}: {error}", path.display()))?;
         let mut chain = AuditChain::default();
@@ -282,7 +284,7 @@ impl AuditChain {
     }
 }
 
-/// Whether a crash can leave these bytes: the start of a line, perhaps before a hole of zeroes.
+/// Whether `bytes` could be left by a crash: the start of a JSON line, possibly followed by zeroes.
 fn is_torn(bytes: &[u8]) -> bool {
     let start = bytes.split(|byte| *byte == 0).next().unwrap_or_default();
     serde_json::from_slice::<Value>(start).is_err_and(|error| error.is_eof())

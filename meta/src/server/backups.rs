@@ -1,4 +1,4 @@
-//! The backups that a metadata server makes by itself: one an hour for 2 days, and one a day for 30.
+//! Automatic local backups of the metadata. Each server keeps one per hour for 2 days, and one per day for 30 days.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,14 +20,15 @@ use crate::server::lock;
 const DAY_S: u64 = 86_400;
 const SUFFIX: &str = ".backup";
 
-/// The backups of one server. Several servers and clusters may share a directory.
+/// Writes and prunes one server's automatic metadata backups. Several servers and clusters may share a backup
+/// directory.
 #[derive(Debug)]
 pub(crate) struct Backups {
     dirs: Vec<PathBuf>,
-    /// A file is named by this, and its Unix time in seconds.
+    /// Prefix of the backup file names, which is followed by the Unix time in seconds.
     prefix: String,
     started_s: u64,
-    /// When all directories last got a backup, as Unix time in seconds; `None` before the first attempt.
+    /// Unix time in seconds at which all directories last received a backup. `None` before the first attempt.
     newest_s: Mutex<Option<u64>>,
 }
 
@@ -44,12 +45,12 @@ impl Backups {
         }
     }
 
-    /// Never ends.
+    /// Writes a metadata backup every hour. Returns only if this server has been superseded by a recovery.
     pub(crate) async fn keep(self: Arc<Backups>, handle: Handle) {
         loop {
             tokio::time::sleep(Duration::from_secs(BACKUP_CHECK_S)).await;
-            // A server that is superseded, behind or cut off would give an old state today's time. Doubt about
-            // single volumes stops no backup (rule T1).
+            // A server that is superseded, behind or partitioned would stamp an old state with the current time. Doubts
+            // about individual volumes do not stop a backup (rule T1).
             if handle.succession.is_superseded() {
                 return;
             }
@@ -73,7 +74,7 @@ impl Backups {
         }
     }
 
-    /// The problem `backup-old`, at this Unix time in seconds.
+    /// Returns the problem `backup-old` if the newest metadata backup is too old at `now_s`, a Unix time in seconds.
     pub(crate) fn problem(&self, now_s: u64) -> Option<Problem> {
         let age_s = now_s.saturating_sub(lock(&self.newest_s).unwrap_or(self.started_s));
         let message = || {
@@ -86,7 +87,7 @@ impl Backups {
     }
 
     fn store(&self, now_s: u64, backup: &Backup) {
-        // Only the own directory is made. A missing `backup_to` may be a disk that is not mounted.
+        // Create only the server's own directory. A missing `backup_to` may be a disk that is not mounted.
         let _ = fs::create_dir(&self.dirs[0]);
         let mut newest_s = now_s;
         for dir in &self.dirs {
@@ -104,7 +105,7 @@ impl Backups {
         let path = |time_s| dir.join(format!("{}{time_s}{SUFFIX}", self.prefix));
         whole_file::write_with(&path(now_s), 0o600, &|file| backup.write(&mut Paced::new(file, None)))?;
         let mut periods = BTreeSet::new();
-        // The oldest backup of a period stays: it may be the last one before a disaster.
+        // Keep the oldest backup of each period: it may be the last one before a disaster.
         for time_s in self.times(dir).into_iter().filter(|time_s| *time_s != now_s) {
             let age_s = now_s.saturating_sub(time_s);
             let period_s = if age_s < BACKUPS_KEPT_S.0 {

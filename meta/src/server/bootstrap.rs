@@ -1,5 +1,7 @@
-//! A cluster is created once, by a command. *Why not at a server's first start:* 1. All directories are lost.
-//! 2. Services start by themselves, and create a new cluster. 3. It answers the nodes.
+//! Builds the initial state of a new or recovered cluster and writes it to a server's directory.
+//!
+//! A cluster is created once, by an explicit command. *Why not at a server's first start:* 1. All directories are
+//! lost. 2. The services restart automatically and create a new, empty cluster. 3. That cluster responds to the nodes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -29,12 +31,14 @@ use crate::state::principals::Profile;
 use crate::state::recovery::{ReadmitPrincipal, Restart};
 use crate::state::root::{RootChange, RotateRoot};
 
-/// The file with the server's ids, beside the first snapshot. The first start makes the log, and removes this file.
+/// Name of the file with the server's member and directory ids, stored next to the initial snapshot. The first start
+/// creates the Raft log and removes this file.
 const FILE: &str = "bootstrap";
 const MAGIC: &[u8; 8] = b"CAIRNNEW";
 const FORMAT: u16 = 2;
 
-/// A new or a recovered cluster of one metadata server. It exists only in memory until [`store`](Self::store).
+/// The initial state of a new or recovered cluster with one metadata server. It exists only in memory until
+/// [`store`](Self::store) is called.
 #[derive(Debug)]
 pub struct Bootstrap {
     cluster: ClusterId,
@@ -44,18 +48,19 @@ pub struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// Draws the cluster's id and key. `address` is the `host:port` at which others reach server `id`.
+    /// Creates a cluster with a random id and key. `address` is the `host:port` at which other processes reach server
+    /// `id`.
     ///
     /// # Errors
-    /// The id is 0, or the address is not valid.
+    /// `id` is 0, or `address` is invalid.
     pub fn new(id: u64, address: &str) -> Result<Bootstrap, MetaError> {
         Bootstrap::with_key(ClusterId(*random()), ClusterKey(*random()), id, address)
     }
 
-    /// As [`new`](Self::new), with a cluster id and key that the caller has drawn.
+    /// Like [`new`](Self::new), but with a cluster id and key supplied by the caller.
     ///
     /// # Errors
-    /// As [`new`](Self::new).
+    /// Fails in the same cases as [`new`](Self::new).
     pub fn with_key(cluster: ClusterId, key: ClusterKey, id: u64, address: &str) -> Result<Bootstrap, MetaError> {
         check_address(address)?;
         let first = Member {
@@ -79,13 +84,14 @@ impl Bootstrap {
         Ok(bootstrap)
     }
 
-    /// Makes this cluster the next incarnation of a lost one with the same id. It takes up to a second.
+    /// Turns this cluster into the next incarnation of a lost cluster with the same id, starting from the backup `old`.
+    /// Blocks for up to a second.
     ///
     /// # Errors
-    /// The old state is of another cluster, or is newer than the clock.
+    /// `old` belongs to another cluster, or is newer than the current time.
     #[expect(clippy::disallowed_methods, reason = "a command waits here, not a core")]
     pub fn recover(mut self, old: Backup) -> Result<Bootstrap, MetaError> {
-        // Within one second the order of two incarnations is random.
+        // Wait for the next second, because incarnations created within one second are ordered randomly.
         std::thread::sleep(Duration::from_millis(1000 - unix_ms() % 1000));
         let restart = Restart {
             cluster: self.cluster,
@@ -102,7 +108,8 @@ impl Bootstrap {
         Ok(self)
     }
 
-    /// Forgets all principals of a recovered cluster that has a new key: their certificates are void.
+    /// Removes all principals from a recovered cluster that has a new cluster key, because their certificates are no
+    /// longer valid.
     pub fn forget_principals(&mut self) {
         self.state.principals.clear();
         self.state.revoked.clear();
@@ -110,10 +117,11 @@ impl Bootstrap {
         self.state.recovery.has_new_root = true;
     }
 
-    /// Lists the owner of a credential in a recovered cluster, unless it is listed or revoked.
+    /// Adds the owner of `credential` to the principals of a recovered cluster, unless it is already listed or is
+    /// revoked.
     ///
     /// # Errors
-    /// The credential is not whole, or its cluster key was replaced.
+    /// The credential is incomplete or inconsistent, or its cluster key was replaced.
     pub fn readmit(&mut self, credential: &Credential) -> Result<(), MetaError> {
         let owner = credential.owner().map_err(MetaError::Config)?;
         let mut command = ReadmitPrincipal::of(owner.fingerprint, owner.claims);
@@ -124,7 +132,8 @@ impl Bootstrap {
         self.apply(command.into())
     }
 
-    /// The file with the cluster key may know more of the roots than the old state.
+    /// Merges the root key history from `file`, the credential with the cluster key, which may be newer than the
+    /// recovered state.
     fn take_roots(&mut self, file: &Credential) -> Result<(), MetaError> {
         let (root, new) = (&mut self.state.root, Authority::new(self.cluster, &self.key));
         if root.former.contains(&new.root().public()) {
@@ -141,7 +150,7 @@ impl Bootstrap {
             .recovery
             .former_roots
             .extend(unknown.into_iter().chain(old.as_ref().map(|it| it.root().public())));
-        // Step 2, because hosts may have forgotten the old root already.
+        // Resume the root rotation at step 2, because hosts may already have dropped the old root.
         root.change = old.map(|old| RootChange {
             roots: RotateRoot {
                 old: old.root().public(),
@@ -154,28 +163,29 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Whether the directory belongs to a server already.
+    /// Whether `dir` already contains a metadata server's data.
     pub fn is_stored(dir: &Path) -> bool {
         is_used(dir)
     }
 
-    /// The state that [`store`](Self::store) writes.
+    /// Returns the initial state that [`store`](Self::store) writes.
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Registers a first principal, and returns its credential. With role `meta` that has the cluster key.
+    /// Registers an initial principal and returns its credential. With the role `meta`, the credential includes the
+    /// cluster key.
     ///
     /// # Errors
-    /// The name, the roles or the hosts are not valid.
+    /// The name, the roles or the hosts are invalid.
     pub fn principal(&mut self, name: &str, roles: &[Role], hosts: &[String]) -> Result<Credential, MetaError> {
         self.principal_with_key(draw_key(), name, roles, hosts)
     }
 
-    /// As [`principal`](Self::principal), with a key that the caller has drawn.
+    /// Like [`principal`](Self::principal), but with a key supplied by the caller.
     ///
     /// # Errors
-    /// As [`principal`](Self::principal).
+    /// Fails in the same cases as [`principal`](Self::principal).
     pub fn principal_with_key(
         &mut self,
         key: SecretKey,
@@ -210,26 +220,27 @@ impl Bootstrap {
         })
     }
 
-    /// Gives the cluster other settings than the usual ones.
+    /// Overrides the new cluster's default settings.
     ///
     /// # Errors
-    /// A value is out of its range.
+    /// A value is out of range.
     pub fn change_settings(&mut self, change: crate::state::command::ChangeSettings) -> Result<(), MetaError> {
         self.apply(change.into())
     }
 
-    /// Makes the server's directory, durably. Save the cluster key first: the directory is of no use without it.
+    /// Durably creates the server's directory `dir` with the initial state. Save the cluster key first: the directory
+    /// is useless without it.
     ///
     /// # Errors
-    /// The directory belongs to a server already, or can't be written.
+    /// The directory already belongs to a server, or cannot be written.
     pub fn store(self, dir: &Path) -> Result<(), MetaError> {
         self.store_member(*self.state.members.keys().next().expect("there is a member"), dir)
     }
 
-    /// As [`store`](Self::store), for one of several members that begin with the same state.
+    /// Like [`store`](Self::store), but for member `id` of several that start with the same state.
     ///
     /// # Errors
-    /// As [`store`](Self::store).
+    /// Fails in the same cases as [`store`](Self::store).
     pub fn store_member(&self, id: u64, dir: &Path) -> Result<(), MetaError> {
         if is_used(dir) {
             return Err(MetaError::Created(dir.to_path_buf()));
@@ -243,23 +254,24 @@ impl Bootstrap {
         Ok(file::write(dir, FILE, MAGIC, FORMAT, &ids)?)
     }
 
-    /// Changes the first state.
+    /// Applies `command` to the initial state.
     ///
     /// # Errors
-    /// The command is refused.
+    /// The state machine rejects the command.
     pub fn apply(&mut self, command: Command) -> Result<(), MetaError> {
         self.apply_as(None, command)
     }
 
-    /// For benches: repeats the volumes on the same devices until there are so many. No command may follow.
+    /// For benchmarks: duplicates the existing volumes on the same devices until there are `count`. No command may be
+    /// applied afterwards.
     pub fn repeat_volumes(&mut self, count: usize) {
         self.state.repeat_volumes(count);
     }
 
-    /// As [`apply`](Self::apply), in the name of a principal.
+    /// Like [`apply`](Self::apply), but on behalf of `principal`.
     ///
     /// # Errors
-    /// The command is refused.
+    /// The state machine rejects the command.
     pub fn apply_as(&mut self, principal: Option<&str>, command: Command) -> Result<(), MetaError> {
         let by = principal.map(|name| Caller {
             name: name.to_string(),
@@ -281,10 +293,11 @@ fn new_incarnation() -> ClusterIncarnation {
 }
 
 impl Backup {
-    /// What a stopped server knows to be committed. Its later entries may contradict what the others committed.
+    /// Reads the committed state from the directory of a stopped server. Ignores later log entries, which may
+    /// contradict what the other members committed.
     ///
     /// # Errors
-    /// The directory holds no metadata, is damaged, or its server runs.
+    /// The directory has no metadata or is damaged, or its server is running.
     pub fn of_survivor(dir: &Path) -> Result<Backup, MetaError> {
         let empty = || MetaError::Config(format!("{} holds no metadata: name another directory", dir.display()));
         if !SledLogStore::exists(dir) {
@@ -308,13 +321,13 @@ fn failed(doing: &str, path: &Path) -> impl FnOnce(std::io::Error) -> LogError {
     move |error| LogError::io(format!("{doing} {}", path.display()), error)
 }
 
-/// Whether a cluster was founded in the directory, or a server has run there.
+/// Whether a cluster was created in `dir`, or a server has run there.
 pub(crate) fn is_used(dir: &Path) -> bool {
     dir.join(FILE).exists() || SledLogStore::exists(dir)
 }
 
-/// Makes the log from the first state, if that is still to do. The file must go before the server runs: it would
-/// bring the first state back if the log were lost.
+/// Creates the Raft log from the initial state if that is still pending, and removes the bootstrap file. If the file
+/// stayed, losing the log would silently restore the initial state.
 pub(crate) fn finish(dir: &Path, log: &mut SledLogStore) -> Result<(), LogError> {
     let path = dir.join(FILE);
     let Some(bytes) = file::read(dir, FILE, MAGIC, FORMAT)? else {

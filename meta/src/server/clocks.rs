@@ -1,7 +1,9 @@
-//! The cluster's time. Raft messages carry their sender's wall clock, and a time counts only if a majority agree on it.
+//! The cluster's wall-clock time. Raft messages carry their sender's clock, and a time is trusted only if a majority of
+//! the servers agree on it.
 //!
-//! *Why not the leader's clock:* 1. One server is two days ahead, and leads for a second: the trash is empty. 2. Or it
-//! is two days behind, and puts a volume into the trash. The next leader finds that the volume's day is over.
+//! *Why not the leader's clock:* 1. One server is two days ahead and is the leader for a second: it empties the
+//! trash. 2. Or it is two days behind and moves a volume to the trash. The next leader finds that the volume's day in
+//! the trash is already over.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +14,19 @@ use cairn_proto::units::utc;
 use super::driver::{World, unix_ms};
 use crate::limits::CLOCK_TOLERANCE_MS;
 
-/// The wall clocks that one server knows. All times are Unix times in milliseconds.
+/// The metadata servers' wall clocks, as known to one server. All values are Unix times in milliseconds.
 #[derive(Debug)]
 pub(crate) struct Clocks {
     own: u64,
-    /// By the id of their server, with the own one.
+    /// Clock readings by server id, including this server's.
     readings: BTreeMap<u64, u64>,
-    /// How many servers there are, heard or not.
+    /// Total number of metadata servers, including unresponsive ones.
     members: usize,
 }
 
 impl Clocks {
-    /// The time that a majority agree on: the own one, if it is among them.
+    /// Returns the time that a majority of the servers agree on, preferring this server's clock. `None` if no majority
+    /// agrees.
     pub(crate) fn agreed_ms(&self) -> Option<u64> {
         let has_majority =
             |time: &u64| self.readings.values().filter(|it| agree(**it, *time)).count() * 2 > self.members;
@@ -32,19 +35,20 @@ impl Clocks {
             .find(has_majority)
     }
 
-    /// The time to write down. In doubt it is the latest one, so that what begins now does not end too early.
+    /// Returns the time to use for timestamps. Without a majority it is the latest reading, so that a period starting
+    /// now does not expire too early.
     pub(crate) fn stamp_ms(&self) -> u64 {
         self.agreed_ms()
             .unwrap_or_else(|| self.readings.values().copied().fold(self.own, u64::max))
     }
 
-    /// The time to judge by whether something has ended. In doubt it is the earliest one.
+    /// Returns the time to use for expiry checks. Without a majority it is the earliest reading.
     pub(crate) fn passed_ms(&self) -> u64 {
         self.agreed_ms()
             .unwrap_or_else(|| self.readings.values().copied().fold(self.own, u64::min))
     }
 
-    /// A problem for each clock that is wrong, or one for all if nobody can know which is.
+    /// Returns a problem for each wrong clock, or a single problem if no majority shows which clocks are wrong.
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let Some(agreed) = self.agreed_ms() else {
             let all = self
@@ -82,7 +86,7 @@ fn agree(one: u64, other: u64) -> bool {
 }
 
 impl World<'_> {
-    /// The own clock, and those of the members that were heard lately.
+    /// Returns this server's wall clock and the clocks of the members that have recently sent a message.
     pub(crate) fn clocks(&self) -> Clocks {
         let heard = self.state.members().keys().filter_map(|id| {
             let seen = self

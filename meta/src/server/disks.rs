@@ -1,4 +1,5 @@
-//! What the leader hears of the disks behind devices, and which slots an operator wants lit.
+//! Tracks the hardware details that nodes report for their disks, and the drive bay LEDs that an operator has switched
+//! on.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,17 +14,18 @@ use crate::state::State;
 use crate::state::command::{Command, NoteHardware};
 use crate::state::nodes::Hardware;
 
-/// Both maps have only registered devices.
+/// Pending hardware updates and locator LED requests. Both maps contain only registered devices.
 #[derive(Debug, Default)]
 pub(crate) struct Disks {
-    /// Descriptions that the state lacks. If their proposal is lost, the next heartbeat brings them again.
+    /// Hardware details that are not in the replicated state yet. If their proposal is lost, the next heartbeat
+    /// supplies them again.
     news: BTreeMap<DeviceId, Hardware>,
-    /// Until when a slot shall be lit, and the answer of its node.
+    /// For each requested locator LED: the time until which it stays on, and the node's response.
     lights: BTreeMap<DeviceId, (Time, Option<internal::SlotLight>)>,
 }
 
 impl Disks {
-    /// The node of a device has described its disk.
+    /// Records the hardware details that a node reports for device `id`, if they differ from the state.
     pub(crate) fn heard(&mut self, state: &State, id: DeviceId, said: Option<&internal::Hardware>) {
         let Some(said) = said else { return };
         let hardware = Hardware {
@@ -40,7 +42,7 @@ impl Disks {
         }
     }
 
-    /// What the leader should write down now.
+    /// Returns a command that records pending hardware details, if there are any.
     pub(crate) fn due(&mut self) -> Option<Command> {
         let devices: BTreeMap<_, _> = std::iter::from_fn(|| self.news.pop_first())
             .take(HARDWARE_NOTES_MAX)
@@ -48,10 +50,10 @@ impl Disks {
         (!devices.is_empty()).then(|| NoteHardware { devices }.into())
     }
 
-    /// An operator switches a light. Returns the node's answer, once there is one.
+    /// Switches the locator LED of device `id` on or off. Returns the node's response once there is one.
     pub(crate) fn switch(&mut self, id: DeviceId, on: bool, now: Time) -> Option<internal::SlotLight> {
         let answer = self.lights.remove(&id).and_then(|(_, answer)| answer);
-        // A failure is told once, so the next command tries again.
+        // Drop a failed request once it has been reported, so that the next command retries.
         if on && answer.as_ref().is_none_or(|answer| answer.trouble.is_empty()) {
             self.lights
                 .insert(id, (now + Duration::from_millis(LOCATE_MS), answer.clone()));
@@ -59,7 +61,7 @@ impl Disks {
         answer.filter(|_| on)
     }
 
-    /// Takes the answers of a node, and returns the devices whose slots it shall light.
+    /// Records the responses `said` from `node` about locator LEDs, and returns its devices whose LEDs should be on.
     pub(crate) fn lights_of(
         &mut self,
         state: &State,
@@ -83,7 +85,7 @@ impl Disks {
     }
 }
 
-/// Bounds a text from a node, and replaces the characters that could control an operator's terminal.
+/// Truncates a string from a node, and replaces characters that could control an operator's terminal.
 fn printable(text: &str) -> String {
     let fitting = text
         .char_indices()

@@ -1,4 +1,25 @@
-//! The thread that owns the node: everything that happens to it happens here, one after the other.
+//! The driver: the single thread that owns the Raft node, the replicated state and the leader's soft state. Everything
+//! that touches them runs here, one event at a time.
+//!
+//! `Driver` owns the `MetaNode`, the `Soft` state, the `Transport` to the other members, the audit log, and the
+//! callbacks of all proposals and reads in flight. Other threads send it an `Event` through a `Handle`: a Raft message,
+//! a proposal, a linearizable read, a local read, or a control signal. Its outputs are Raft messages, responses to
+//! callers, snapshot tasks for holders, audit lines and metrics.
+//!
+//! Each iteration of `Driver::run`:
+//! 1. Waits for an event or for Raft's next timeout.
+//! 2. Handles queued events for a bounded time, so that they share one flush. Raft messages go first; callers' requests
+//!    wait in `Turns`, which gives each key equal time.
+//! 3. Ticks Raft and runs periodic work, such as healing, retention and metrics.
+//! 4. Runs the snapshot scheduler and the Raft node until both are idle, and carries out their actions.
+//!
+//! Example, a request that changes the state:
+//! 1. A gRPC handler calls `Handle::propose`, which enqueues `Event::Propose` and waits.
+//! 2. On the caller's turn, the driver checks that it is the leader, builds the command with the handler's `make`
+//!    closure, and proposes it under a new `Ticket`.
+//! 3. The node flushes, replicates and applies the entry. The driver publishes new revocations and audit lines.
+//! 4. The node emits `MetaAction::Answer` for the ticket. The driver runs the handler's `then` closure, and sends the
+//!    result back to the handler.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError};
@@ -35,14 +56,15 @@ use crate::state::model::State;
 use crate::state::upgrade::Program;
 use crate::state::{Outcome, Refusal};
 
-/// How often the leader looks after what is due.
+/// Interval at which the driver checks for periodic work that is due.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often it is looked whether somebody else leads before this member stops, and how long between.
+/// Number of times that a stopping leader checks whether another server has taken over, with `HAND_OVER_PAUSE` between
+/// checks.
 const HAND_OVER_CHECKS: u32 = 20;
 const HAND_OVER_PAUSE: Duration = Duration::from_millis(20);
 
-/// Why a request failed, and who might do better.
+/// A request's error, with the leader's address if the caller should retry there.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) refusal: Refusal,
@@ -69,7 +91,8 @@ impl From<Failure> for Status {
     }
 }
 
-/// What a request may look at, on the driver's thread.
+/// The context of a request on the driver thread: the replicated state, the leader's in-memory state, the Raft status
+/// and the current time.
 pub(crate) struct World<'a> {
     pub(crate) state: &'a State,
     pub(crate) soft: &'a mut Soft,
@@ -79,7 +102,7 @@ pub(crate) struct World<'a> {
 }
 
 impl World<'_> {
-    /// Refuses unless this member leads.
+    /// Fails unless this server is the leader and is ready to serve.
     pub(crate) fn check_leads(&self) -> Result<(), Refusal> {
         if self.leads {
             return Ok(());
@@ -103,57 +126,60 @@ type Query = Box<dyn FnOnce(Result<&mut World<'_>, Failure>) + Send>;
 type Look = Box<dyn FnOnce(&mut World<'_>) + Send>;
 
 pub(crate) enum Event {
-    /// A Raft message of another member.
+    /// A Raft message from another metadata server.
     Message {
         from: u64,
         address: String,
         directory: u64,
-        /// Its wall clock.
+        /// The sender's wall clock, as Unix time in milliseconds.
         unix_ms: u64,
         program: Program,
         root_step: cairn_trust::RootStep,
         bytes: Vec<u8>,
     },
-    /// The message that has offered a snapshot, and what fetching it has brought.
+    /// A Raft snapshot download has finished: the message that offered the snapshot, and the result.
     Fetched(Vec<u8>, Result<Received, Status>),
-    /// A command, made here of what is known here.
+    /// A request to propose a command: the caller, a closure that builds the command on the driver thread, and a
+    /// callback for the outcome.
     Propose(Caller, Make, Then),
-    /// A linearizable read, and whose it is.
+    /// A linearizable read, with the caller's key (`None` for the server's own reads).
     Read(Option<Fingerprint>, Query),
-    /// Whatever is known here now.
+    /// A read of this server's local state, which may be stale.
     Look(Look),
-    /// One of these three, which waits for its caller's turn.
+    /// A `Propose`, `Read` or `Look` from the caller with this key, to be queued for fair scheduling.
     Of(Fingerprint, Box<Event>),
-    /// A member can't be reached.
+    /// The connection to the Raft member with this id has failed.
     Unreachable(u64),
-    /// A member answers at this address.
+    /// The Raft member with this id was found at this address.
     Found(u64, String),
-    /// Another member says that this one has no place in the cluster.
+    /// Another metadata server has rejected this one as a member of the cluster.
     Rejected(Refusal),
-    /// Somebody else should lead.
+    /// Requests a transfer of leadership to another server.
     HandOver,
-    /// The end.
+    /// Requests that the driver thread exit.
     Stop,
 }
 
-/// Why members were turned away: by id and directory.
+/// The errors with which other metadata servers were rejected, keyed by member id and directory id.
 pub(crate) type Rejections = Arc<Mutex<BTreeMap<(u64, u64), Refusal>>>;
 
-/// The way to the driver.
+/// A handle through which other threads send events and requests to the driver thread.
 #[derive(Clone)]
 pub(crate) struct Handle {
     events: SyncSender<Event>,
-    /// Whose shares and turns its requests use. `None` for the metadata servers' own work, which goes first.
+    /// Key of the caller whose limits and fair share apply to requests through this handle. `None` for the metadata
+    /// servers' own work, which has priority.
     pub(crate) caller: Option<Fingerprint>,
     pools: Arc<Pools>,
     pub(crate) rejections: Rejections,
     pub(crate) succession: Arc<Succession>,
     pub(crate) audit_shares: Arc<super::audit::Shares>,
-    /// Says true when the process is to stop: streams end then.
+    /// Set to true when the process shuts down, which ends all streams.
     stopping: Arc<watch::Sender<bool>>,
 }
 
-/// The requests that the driver has not answered. One counts on when its caller gives up, for it is still queued.
+/// Limits on the requests that the driver has not completed. A request still counts after its caller times out, because
+/// it is still queued.
 struct Pools {
     proposals: Pool<Fingerprint>,
     reads: Pool<Fingerprint>,
@@ -164,7 +190,7 @@ fn overloaded() -> Refusal {
     Refusal::new(Code::Busy, "the metadata server is overloaded: try again")
 }
 
-/// The channel to a driver that is still to be started.
+/// Creates the event queue for a driver that has yet to be started.
 pub(crate) fn channel(succession: Succession) -> (Handle, Receiver<Event>) {
     let (events, receiver) = std::sync::mpsc::sync_channel(EVENTS_MAX);
     (
@@ -186,7 +212,7 @@ pub(crate) fn channel(succession: Succession) -> (Handle, Receiver<Event>) {
 }
 
 impl Handle {
-    /// Hands over an event if there is room for it.
+    /// Enqueues `event` without blocking. Fails if the queue is full or the driver has exited.
     pub(crate) fn offer(&self, event: Event) -> Result<(), Refusal> {
         self.events.try_send(event).map_err(|error| match error {
             TrySendError::Full(_) => overloaded(),
@@ -196,14 +222,14 @@ impl Handle {
         })
     }
 
-    /// Hands over an event that must not be lost. It blocks until there is room, or the driver has ended.
+    /// Enqueues an event that must not be lost. Blocks until the queue has space or the driver has exited.
     pub(crate) fn deliver(&self, event: Event) {
         drop(self.events.send(event));
     }
 
-    /// The process is to stop: somebody else should lead, and streams end. Waits for that a little.
+    /// Begins shutdown: tries to transfer leadership, waits briefly for that, and then ends all streams.
     pub(crate) async fn wind_down(&self) {
-        // If the driver is too busy or gone the others find out by themselves.
+        // If the driver is overloaded or gone, the other members elect a leader after their timeout.
         let _ = self.offer(Event::HandOver);
         for _ in 0..HAND_OVER_CHECKS {
             let leads = self.look(|world| Ok(world.leads && world.status.peers.len() > 1)).await;
@@ -215,13 +241,14 @@ impl Handle {
         self.stopping.send_replace(true);
     }
 
-    /// Completes when the process is to stop.
+    /// Completes when the server starts to shut down.
     pub(crate) async fn stopping(&self) {
         // The sender lives as long as this handle, so there is no error.
         let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
     }
 
-    /// Proposes the command that `make` makes, and says what `then` makes of its outcome.
+    /// Proposes the command that `make` builds, on behalf of `by`. Once it is applied, returns the value that `then`
+    /// computes from its outcome.
     pub(crate) async fn propose<T: Send + 'static>(
         &self,
         by: Caller,
@@ -232,13 +259,13 @@ impl Handle {
         let place = self.place_in(&self.pools.proposals)?;
         let then: Then = Box::new(move |outcome, world| {
             drop(place);
-            // Whoever asked may have gone away.
+            // The caller may have timed out or disconnected.
             let _ = sender.send(outcome.map(|outcome| then(outcome, world)));
         });
         self.ask(Event::Propose(by, Box::new(make), then), receiver).await
     }
 
-    /// Reads what is true now.
+    /// Runs `query` on the driver thread as a linearizable read.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         query: impl FnOnce(&mut World<'_>) -> Result<T, Refusal> + Send + 'static,
@@ -253,7 +280,7 @@ impl Handle {
         self.ask(Event::Read(self.caller, query), receiver).await
     }
 
-    /// Looks at what this member knows.
+    /// Runs `look` on the driver thread against this server's local state, which may be stale.
     pub(crate) async fn look<T: Send + 'static>(
         &self,
         look: impl FnOnce(&mut World<'_>) -> Result<T, Refusal> + Send + 'static,
@@ -292,7 +319,8 @@ impl Handle {
     }
 }
 
-/// A read that may be done, for its caller's next turn. A later state is as good, but only a leader has soft state.
+/// Wraps a read that Raft has confirmed, to run on its caller's next turn. A later state is still linearizable, but the
+/// read fails if leadership was lost meanwhile, because only a leader has soft state.
 fn deferred(query: Query, has_led: bool) -> Event {
     Event::Look(Box::new(move |world| match world.check_leads() {
         Err(refusal) if has_led => query(Err(failure(refusal, world))),
@@ -300,7 +328,7 @@ fn deferred(query: Query, has_led: bool) -> Event {
     }))
 }
 
-/// Adds who leads, where that helps.
+/// Converts `refusal` to a `Failure`, adding the leader's address to a `NotLeader` error.
 fn failure(refusal: Refusal, world: &World<'_>) -> Failure {
     let leader = world.state.members().get(&world.status.leader);
     let leader = leader
@@ -309,7 +337,7 @@ fn failure(refusal: Refusal, world: &World<'_>) -> Failure {
     Failure { refusal, leader }
 }
 
-/// Who this member is.
+/// This metadata server's own ids, address, version and identity.
 #[derive(Clone, Debug)]
 pub(crate) struct Myself {
     pub(crate) id: u64,
@@ -317,11 +345,11 @@ pub(crate) struct Myself {
     pub(crate) directory: u64,
     pub(crate) dir: std::path::PathBuf,
     pub(crate) program: Program,
-    /// Its key for this run.
+    /// TLS identity (key and certificate) of this server process.
     pub(crate) identity: Identity,
 }
 
-/// Why the driver ended.
+/// The reason why the driver thread exited.
 #[derive(Debug)]
 pub(crate) enum End {
     Stopped,
@@ -337,9 +365,9 @@ pub(crate) struct Driver {
     transport: Transport,
     rejections: Rejections,
     audit: Option<AuditLog>,
-    /// How many revoked keys the identity was told.
+    /// Number of entries of the revoked key list that have been passed to this server's TLS identity.
     revoked_told: usize,
-    /// A snapshot is on its way from the leader.
+    /// Whether a Raft snapshot is being downloaded from the leader.
     is_fetching: bool,
     soft: Soft,
     origin: Instant,
@@ -348,20 +376,20 @@ pub(crate) struct Driver {
     reads: BTreeMap<Ticket, (Option<Fingerprint>, Query)>,
     turns: Turns<Fingerprint, Event>,
     housekept: Time,
-    /// A proposal of the housekeeping is under way.
+    /// Ticket of the housekeeping proposal in flight, if any. There is at most one.
     housekeeping: Option<Ticket>,
     healed: Time,
-    /// When the survey of a backlog takes its next step.
+    /// Time of the next step of the incremental health survey.
     survey_at: Time,
-    /// When the metrics of health were derived last.
+    /// Time at which the health metrics were last computed.
     gauged: Time,
-    /// What healing or retention has proposed and is not answered yet.
+    /// Tickets of the healing and retention proposals in flight.
     healing: BTreeSet<Ticket>,
-    /// The same for the snapshot scheduler.
+    /// The snapshot scheduler's proposals in flight, by Raft ticket.
     job_outputs: BTreeMap<Ticket, Proposal>,
-    /// How long turns took in which there was something to do.
+    /// Metric for the duration of the Raft processing passes that had work to do.
     drive_seconds: Seconds,
-    /// How long proposals took.
+    /// Metric for the time from proposing a command to its outcome.
     proposal_seconds: Seconds,
     turn_seconds: Seconds,
     heal_seconds: Seconds,
@@ -414,7 +442,7 @@ impl Driver {
         Time::ZERO + self.origin.elapsed()
     }
 
-    /// Runs until something ends it.
+    /// Runs the event loop until the server is stopped, removed or rejected, or fails.
     pub(crate) fn run(mut self) -> End {
         self.node.tick(self.now());
         let pulse = cairn_wire::pulse::Pulse::vital();
@@ -437,7 +465,7 @@ impl Driver {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return End::Stopped,
             }
-            // What has come in meanwhile shares the flush. Requests get half of the time even on a slow disk.
+            // Batch the queued events into one flush. Requests get half of the thread's time even on a slow disk.
             while woken.elapsed() < own_work.max(Duration::from_millis(TURN_MS)) {
                 let Ok(event) = self.events.try_recv() else {
                     match self.serve_caller() {
@@ -463,7 +491,7 @@ impl Driver {
         }
     }
 
-    /// Serves one request of the caller whose turn it is. Returns false if nobody waits.
+    /// Serves one queued request from the caller whose turn it is. Returns false if no request is waiting.
     fn serve_caller(&mut self) -> bool {
         let Some((key, request)) = self.turns.pop() else {
             return false;
@@ -548,7 +576,8 @@ impl Driver {
         }
     }
 
-    /// After a failure the leader offers its snapshot again.
+    /// Passes a downloaded Raft snapshot to the node. A failed download is only logged, because the leader offers its
+    /// snapshot again.
     fn install(&mut self, offer: &[u8], received: Result<Received, Status>) -> Result<(), NodeError> {
         match received.map(|it| self.node.step_snapshot(offer, it.0, it.1)) {
             Ok(Ok(())) => {}
@@ -556,11 +585,12 @@ impl Driver {
             Err(status) => tracing::warn!("can't fetch the leader's snapshot: {}", status.message()),
         }
         self.is_fetching = false;
-        // The file must be in its place before another message begins to fetch the next one.
+        // The file must be renamed into place before another message starts the next download.
         self.pump()
     }
 
-    /// Why a member may not speak: it was removed, or it is an empty shell of what it was.
+    /// Returns the error with which to reject messages from member `from`: it was removed, or it has lost its log (its
+    /// directory id changed). `None` if it is accepted.
     fn reject(&self, from: u64, directory: u64) -> Option<Refusal> {
         let state = self.node.state();
         let refuse = |message: String| Some(Refusal::new(Code::InvalidMember, message));
@@ -600,7 +630,7 @@ impl Driver {
         }
     }
 
-    /// The time of a proposal.
+    /// Returns the timestamp for a new proposal, as Unix time in milliseconds.
     fn stamp_ms(&mut self) -> u64 {
         self.world().clocks().stamp_ms()
     }
@@ -622,8 +652,8 @@ impl Driver {
         }
     }
 
-    /// Lets the snapshot scheduler and the node work until both wait. The snapshot scheduler is first: no task should
-    /// wait for a flush.
+    /// Runs the snapshot scheduler and the Raft node until both are idle. The scheduler goes first, so that its tasks
+    /// do not wait for a log flush.
     fn work(&mut self) -> Result<(), NodeError> {
         self.run_snapshot_jobs();
         self.pump()?;
@@ -633,7 +663,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns whether the snapshot scheduler has proposed something.
+    /// Runs one step of the snapshot scheduler and carries out its actions. Returns whether it proposed a command.
     fn run_snapshot_jobs(&mut self) -> bool {
         if !self.node.leads() {
             return false;
@@ -680,7 +710,8 @@ impl Driver {
         result
     }
 
-    /// Tells the gate and the audit log what was applied, before any caller hears of it.
+    /// Publishes the effects of applied commands, such as revoked keys, to the connection listener and the audit log.
+    /// Runs before any caller gets its response.
     fn publish(&mut self) {
         self.transport.succession().follow(self.node.state());
         let (before, news) = self.node.state().revoked_after(self.revoked_told);
@@ -737,7 +768,7 @@ impl Driver {
             match answer {
                 Answer::Applied(result) => {
                     if let Err(refusal) = *result {
-                        // Somebody was quicker. It is looked at again in a second.
+                        // Another change got in first. Healing re-evaluates in a second.
                         tracing::debug!("not healed: {refusal}");
                     }
                 }
@@ -803,7 +834,7 @@ impl Driver {
         }
     }
 
-    /// Does what the leader should do about devices that are lost, and retention.
+    /// Runs one round of healing and retention on the leader if it is due, and proposes the resulting commands.
     fn heal(&mut self, now: Time) {
         let is_due = now.saturating_since(self.healed) >= Duration::from_millis(HEAL_INTERVAL_MS);
         let is_able = self.node.leads() && self.node.state().cluster().is_some() && self.healing.is_empty();
@@ -826,7 +857,7 @@ impl Driver {
         self.heal_seconds.record(began.elapsed());
     }
 
-    /// What the leader should put into the log by itself.
+    /// Returns the next housekeeping command that the leader should propose, if any.
     fn due(&mut self) -> Option<Command> {
         self.soft
             .root_steps
@@ -866,7 +897,7 @@ impl Driver {
         if let Some(waits) = self.soft.waits.due(now, clocks.stamp_ms()) {
             return Some(waits);
         }
-        // A large cluster always has some usage to write down, so that comes last.
+        // A large cluster always has usage to record, so that comes last unless it is urgent.
         if !self.soft.has_urgent_report()
             && let Some(command) = self
                 .soft

@@ -1,4 +1,5 @@
-//! What exports have told the leader of their guests. It informs people and guards against mistakes, and is no lock.
+//! The leader's record of what exports report about their guests. It informs operators and guards against mistakes, but
+//! is not a lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,20 +9,21 @@ use cairn_proto::time::Time;
 
 use crate::limits::{GUEST_REPORT_SILENCE_MS, GUEST_REPORTS_MAX};
 
-/// The last word of one export.
+/// The latest report from one export about its guests.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct GuestReport {
-    /// Volumes that a VM has plugged in and not claimed, with words for that VM.
+    /// Volumes that a VM has plugged in but not yet claimed, each with a description of that VM.
     pub(crate) plugged: BTreeMap<VolumeId, String>,
-    /// Guests that have ended without a goodbye.
+    /// Guests that have exited without a clean shutdown, with their volumes.
     pub(crate) dead: BTreeSet<(VolumeId, GuestName)>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct GuestReports {
-    /// When each export was heard, by principal.
+    /// Time of each export's last report, grouped by principal name.
     heard: BTreeMap<String, BTreeMap<ExportId, Time>>,
-    /// Only those that are not empty, which are few.
+    /// The latest report of each export, by principal and export id. Only non-empty reports are stored, and those are
+    /// rare.
     reports: BTreeMap<(String, ExportId), GuestReport>,
     prune_at: Time,
 }
@@ -60,7 +62,7 @@ impl GuestReports {
         at.is_some_and(|at| now < *at + SILENCE)
     }
 
-    /// The VM that has plugged the volume in.
+    /// Returns a description of the VM that has `volume` plugged in, according to a recent report.
     pub(crate) fn plugged_into(&self, volume: VolumeId, now: Time) -> Option<&String> {
         let mut all = self.reports.iter();
         all.find_map(|((name, export), it)| it.plugged.get(&volume).filter(|_| self.is_heard(name, *export, now)))

@@ -1,4 +1,4 @@
-//! What the leader has seen of keys: which new keys are in use, and who reads volumes.
+//! Tracks the use of caller keys on the leader, to finish key rotations and to rate-limit audit events about reads.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,24 +12,25 @@ use crate::state::State;
 use crate::state::access::Caller;
 use crate::state::command::{Command, FinishRotation, NoteKeyUsed};
 
-/// Times are of the leader's monotonic clock, so a wall clock that jumps revokes no key. A new leader counts anew.
+/// The leader's in-memory state for key rotations and read audit events. Uses the monotonic clock, so a wall clock jump
+/// revokes no key. A new leader restarts all timers.
 #[derive(Debug, Default)]
 pub(crate) struct KeyUse {
-    /// New keys that have made a call, until the state says so. At most one for each principal.
+    /// New keys of a rotation that have been used, until that is committed to the state. At most one per principal.
     used: BTreeMap<String, Fingerprint>,
-    /// Rotations whose new key is in use, and since when this leader knows that.
+    /// Key rotations whose new key is in use, with the time at which the old key's grace period began on this leader.
     finishing: BTreeMap<(String, Fingerprint), Time>,
     scanned: Time,
-    /// When the last event was written about a reader of a volume.
+    /// Time of the last audit event for each pair of reader key and read target.
     probes: BTreeMap<(Fingerprint, Read), Time>,
 }
 
-/// What somebody reads without an attachment.
+/// The target of a read by a client that has not attached the volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Read {
-    /// The volume, beside its holder.
+    /// The volume's current data, read while another client holds it.
     Probe(VolumeId),
-    /// A snapshot, or without one the volume's origins.
+    /// A snapshot of the volume, or the volume's origins if the layer is `None`.
     Snapshot(VolumeId, Option<Layer>),
 }
 
@@ -38,25 +39,25 @@ fn has_passed(ms: u64, since: Time, now: Time) -> bool {
 }
 
 impl KeyUse {
-    /// The caller has made a call.
+    /// Records that `caller` has made a request with its key, which may advance or delay a key rotation.
     pub(crate) fn heard(&mut self, state: &State, caller: &Caller) {
         let known = state.principals.get(&caller.name);
         if known.is_some_and(|known| known.old_key.is_some() && !known.is_key_used && known.key == caller.key) {
             self.used.insert(caller.name.clone(), caller.key);
         }
-        // The hour begins anew while a host uses its old key. *Why:* 1. An operator tries the new file. 2. It is not
-        // installed that day. 3. An hour later the host's guests get errors.
+        // The old key's hour of grace restarts whenever a host uses that key. *Why:* 1. An operator tests the new
+        // credential file. 2. It is not installed that day. 3. An hour later the host's guests get I/O errors.
         if let Some(known) = known.filter(|known| known.old_key == Some(caller.key) && known.is_host()) {
             self.finishing.remove(&(caller.name.clone(), known.key));
         }
     }
 
-    /// Whether the first use of a principal's new key is still to be written to the log.
+    /// Whether the principal `name` has used its new key, and that has yet to be committed.
     pub(crate) fn is_pending(&self, name: &str) -> bool {
         self.used.contains_key(name)
     }
 
-    /// The next step of a rotation, if one is due.
+    /// Returns the command for the next step of a key rotation, if one is due.
     pub(crate) fn due(&mut self, state: &State, now: Time) -> Option<Command> {
         let is_news = |name: &String, key: &mut Fingerprint| {
             state
@@ -103,13 +104,14 @@ impl KeyUse {
         )
     }
 
-    /// Whether a read of this reader needs an event.
+    /// Whether `read` by the key `reader` needs an audit event, because none was logged in the last
+    /// `PROBE_EVENT_INTERVAL_MS`.
     pub(crate) fn is_read_news(&self, reader: Fingerprint, read: Read, now: Time) -> bool {
         let noted = self.probes.get(&(reader, read));
         noted.is_none_or(|at| has_passed(PROBE_EVENT_INTERVAL_MS, *at, now))
     }
 
-    /// The event of a read was written.
+    /// Records that an audit event was logged for `read` by the key `reader`.
     pub(crate) fn noted_read(&mut self, reader: Fingerprint, read: Read, now: Time) {
         if self.probes.len() >= PROBES_NOTED_MAX {
             self.probes.clear();

@@ -1,4 +1,5 @@
-//! *Not known yet*: a new leader has not heard somebody, and it is too early to call that silence.
+//! Distinguishes *not known yet* from *down*. A new leader that has had no message from a server, node, device or
+//! holder cannot call it unresponsive until a timeout has passed.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use crate::api::status::is_full;
 use crate::limits::{FIRST_REPORTS_MS, NODE_SILENCE_MS};
 
 impl World<'_> {
-    /// Whether this server can't tell yet how the cluster is. For a leader that ends within 5 s.
+    /// Whether this server cannot yet judge the cluster's health. Always true on a follower; on a new leader it lasts
+    /// at most 5 s.
     pub(crate) fn is_anything_unknown(&self) -> bool {
         let (state, watchlist) = (self.state, self.state.watchlist());
         let is_new = self.now.saturating_since(self.soft.heal.leader_since) < Duration::from_millis(NODE_SILENCE_MS);
@@ -54,20 +56,22 @@ impl World<'_> {
         members.any(|device| self.is_device_unknown(device)) || self.is_unchecked(id)
     }
 
-    /// Whether the replicas of a volume may differ, and no holder tells this leader what they lack.
+    /// Whether the replicas of volume `id` may differ, and no holder is reporting to this leader which blocks they
+    /// lack.
     fn is_unchecked(&self, id: VolumeId) -> bool {
         let unequal = self.state.volumes().get(&id).filter(|volume| !volume.replicas_equal);
         unequal.is_some_and(|volume| volume.holder.is_none() || self.is_holder_unknown(id))
     }
 
-    /// Whether this leader hears the device.
+    /// Whether `device` appears in recent heartbeats to this leader.
     pub(crate) fn hears(&self, device: &DeviceId) -> bool {
         self.soft.heal.served_for(device, self.now).is_some()
     }
 
-    /// Whether a copy is heard, takes writes, and lacks nothing.
+    /// Whether the replica of `group` on `device` is reachable, accepts writes and lacks no blocks.
     ///
-    /// An unchecked replica counts if its device has room: the next holder fills it from the other replicas of its seal.
+    /// A replica that has not been compared counts if its device has free space, because the next holder fills it from
+    /// the other replicas that it seals.
     pub(crate) fn is_sound(&self, group: GroupId, device: &DeviceId) -> bool {
         let has_failed = self.soft.report(device).is_some_and(|report| report.failed);
         let may_be_stuck = self.is_unchecked(group.volume) && to_device(device, self).as_ref().is_some_and(is_full);

@@ -1,8 +1,8 @@
-//! The port of a metadata server: TLS, the bounds for unauthenticated peers, and who is at the other end of each
-//! connection.
+//! Accepts connections on the metadata server's port: performs the TLS handshake, limits unauthenticated peers, and
+//! identifies the peer of each connection.
 //!
-//! A refused peer still reaches the gRPC server, so that it hears why. It keeps the bounds of an unauthenticated peer
-//! there.
+//! A rejected peer still reaches the gRPC server, so that it receives the reason. The limits for unauthenticated peers
+//! continue to apply to it.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -29,19 +29,20 @@ use tonic::transport::server::Connected;
 use crate::limits::{CONNECTIONS_MAX, CONNECTIONS_PER_KEY_MAX};
 use crate::server::lock;
 
-/// The pause after `accept` has failed, for example for lack of descriptors.
+/// Delay after `accept` fails, for example for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// How long the connection of a revoked key stays open. All its calls are refused, and the peer hears why.
+/// Time for which a connection stays open after its key is revoked. Its requests are rejected meanwhile, so the peer
+/// learns the reason.
 const REVOKED_GRACE: Duration = Duration::from_secs(1);
 
-/// Who is at the other end of a connection.
+/// The remote end of a connection: its address, and its verified identity or the reason why it is not trusted.
 #[derive(Debug)]
 pub(crate) struct Visitor {
     pub(crate) from: SocketAddr,
     pub(crate) peer: Result<Peer, Distrust>,
 }
 
-/// Accepts connections for ever, and hands each one over after its handshake.
+/// Accepts connections forever, and sends each to `to` after its TLS handshake.
 pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sender<io::Result<Connection>>) {
     let places = Arc::<Mutex<Places>>::default();
     let mut handshakes = JoinSet::new();
@@ -50,7 +51,7 @@ pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sen
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        // An answer is two frames. The second must not wait 40 ms for the acknowledgement of the first.
+        // A response is two frames, and the second must not wait 40 ms for a delayed ACK of the first.
         let _ = tcp.set_nodelay(true);
         let mut config = tls::server_config(&identity.key());
         config.alpn_protocols = vec![ALPN.to_vec()];
@@ -60,7 +61,7 @@ pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sen
         while handshakes.try_join_next().is_some() {}
         handshakes.spawn(async move {
             match handshake.await.and_then(|stream| judge(stream, from, &identity)) {
-                // Nobody takes the connection when the server is stopping.
+                // The send fails only when the server is shutting down.
                 Ok(connection) => drop(to.send(Ok(connection)).await),
                 Err(error) => tracing::debug!(%from, %error, "a connection has ended before its first call"),
             }
@@ -78,11 +79,11 @@ fn judge(mut stream: TlsStream<Socket>, from: SocketAddr, identity: &Identity) -
     Ok(Connection { stream, visitor })
 }
 
-/// All connections of the port.
+/// Accounting of all connections on the listening port, used to enforce the connection limits.
 #[derive(Default)]
 struct Places {
     pending_connections: PendingConnections<u64>,
-    /// An unauthenticated peer's connection ends when its sender is dropped.
+    /// One sender for each unauthenticated connection. Dropping the sender closes that connection.
     unauthenticated_peers: BTreeMap<u64, oneshot::Sender<()>>,
     known: BTreeMap<Fingerprint, usize>,
     known_count: usize,
@@ -111,12 +112,12 @@ impl Places {
     }
 }
 
-/// A TCP stream that fails once its peer has lost its place.
+/// A TCP stream whose I/O fails once the connection is evicted, times out unauthenticated, or loses its authorization.
 struct Socket {
     tcp: TcpStream,
     place: Place,
     places: Arc<Mutex<Places>>,
-    /// Completes when the place is lost; `None` from then on.
+    /// Future that completes when the connection must be closed. `None` once it has completed.
     end: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -140,12 +141,13 @@ impl Socket {
         }
     }
 
-    /// Lifts the bounds of an unauthenticated peer. The connection then lasts while its key and its root count.
+    /// Lifts the limits for unauthenticated peers from this connection. It then stays open as long as the peer's key
+    /// and its issuing root are valid.
     fn admit(&mut self, peer: &Peer, identity: &Identity) -> io::Result<()> {
         let (key, mut places) = (peer.fingerprint, lock(&self.places));
         let count = places.known.get(&key).copied().unwrap_or(0);
         let is_full = places.known_count >= CONNECTIONS_MAX || count >= CONNECTIONS_PER_KEY_MAX;
-        // Raft, and an operator who comes to revoke a flooder, always get in.
+        // Always admit Raft peers, and an operator who connects to revoke a flooding key.
         if is_full && !peer.claims.is_self_made() {
             return Err(io::Error::other("too many connections"));
         }
@@ -213,7 +215,7 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// A connection after its handshake. Tonic adds the visitor to each request.
+/// A connection that has completed its TLS handshake. Tonic attaches its `Visitor` to each request.
 pub(crate) struct Connection {
     stream: TlsStream<Socket>,
     visitor: Arc<Visitor>,

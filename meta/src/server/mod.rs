@@ -1,4 +1,5 @@
-//! The process: log, driver thread, gRPC services, connections to the other members.
+//! Starts and stops the metadata server process: opens the Raft log, and runs the driver thread, the gRPC services and
+//! the connections to the other members.
 
 pub(crate) mod audit;
 pub(crate) mod backups;
@@ -59,49 +60,49 @@ use crate::state::Refusal;
 use crate::state::devices::is_address;
 use crate::state::upgrade::Program;
 
-/// How long requests in work may take to end when the process is to stop.
+/// Time that in-flight requests get to finish during shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a client that says nothing is asked whether it is still there, and how long it may take to answer.
+/// HTTP/2 keepalive for client connections: the ping interval, and the timeout for the response.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(10));
-/// The pause between two attempts to be added to a cluster.
+/// Delay between attempts to join a cluster.
 const JOIN_PAUSE: Duration = Duration::from_millis(500);
 
 const REPLACED_KEY: &str = "this cluster key was replaced: use a file that `cairn access rotate-root` has written";
 
-/// Why a metadata server does not run, or no longer.
+/// The reason why a metadata server failed to start or has stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum MetaError {
-    /// It was told something that can't be.
+    /// The configuration or an argument is invalid.
     #[error("{0}")]
     Config(String),
-    /// A cluster was to be created in a directory that has metadata.
+    /// A new cluster cannot be created in this directory, because it already contains metadata.
     #[error("{path} has metadata already: `cairn serve meta` starts its server", path = .0.display())]
     Created(PathBuf),
-    /// Its address can't be listened on.
+    /// The server cannot listen on its address.
     #[error("can't listen on {0} ({1}): choose another address, or end what uses it")]
     Listen(SocketAddr, #[source] std::io::Error),
-    /// Its directory can't be used.
+    /// The server's data directory or Raft log cannot be used.
     #[error("{0}")]
     Log(#[from] LogError),
-    /// Its Raft node has stopped.
+    /// The Raft node has stopped with an error.
     #[error("{0}")]
     Node(#[source] NodeError),
-    /// Its metrics can't be served.
+    /// The metrics endpoint cannot be started.
     #[error("{0}")]
     Metrics(#[source] MetricsError),
-    /// It was removed from the cluster.
+    /// The server with this id was removed from the cluster.
     #[error("metadata server {0} was removed from the cluster: its directory is of no use any more")]
     Removed(u64),
-    /// The cluster does not want it.
+    /// The other metadata servers have rejected this one as a member.
     #[error("{0}")]
     Rejected(String),
-    /// The service has ended by itself.
+    /// The gRPC service or the driver thread has exited unexpectedly.
     #[error("the metadata service has ended: {0}")]
     Service(String),
 }
 
 impl MetaError {
-    /// Whether another version of Cairn must run here.
+    /// Whether the error is a feature level mismatch, so that a different version of Cairn must run on this host.
     pub fn needs_other_version(&self) -> bool {
         matches!(
             self,
@@ -110,11 +111,11 @@ impl MetaError {
     }
 }
 
-/// Runs a metadata server until `shutdown` completes. While nobody leads, it searches the other members at the
-/// addresses that `listed` was given. `files` tells the credential file anew when it has another cluster key.
+/// Runs a metadata server until `shutdown` completes. While there is no leader, it searches for the other members at
+/// the addresses configured in `listed`. `files` delivers the credential file again whenever its cluster key changes.
 ///
 /// # Errors
-/// It could not start, or had to stop: [`MetaError`] says why in words.
+/// The server could not start or had to stop. [`MetaError`] describes the reason.
 pub async fn run(
     config: MetaConfig,
     listed: MetaClient,
@@ -127,10 +128,10 @@ pub async fn run(
     boxed(listener, config, listed, files, Box::pin(shutdown)).await
 }
 
-/// As [`run`], on a socket that listens already, and with the addresses of the credential.
+/// Like [`run`], but uses an already bound `listener`, and takes the other members' addresses from the credential.
 ///
 /// # Errors
-/// As [`run`].
+/// Fails in the same cases as [`run`].
 pub async fn run_on(
     listener: TcpListener,
     config: MetaConfig,
@@ -210,7 +211,7 @@ async fn run_until(
     );
     let (ended, end) = oneshot::channel();
     let thread = std::thread::Builder::new().name(format!("meta-{id}")).spawn(move || {
-        // Nobody listens when the service has ended first.
+        // The receiver is gone if the gRPC service exited first.
         let _ = ended.send(driver.run());
     });
     let thread = thread.map_err(|error| MetaError::Service(format!("can't start a thread: {error}")))?;
@@ -227,7 +228,7 @@ async fn run_until(
     result
 }
 
-/// Ends the driver's thread and with it the use of the directory.
+/// Stops the driver thread and waits for it to exit, which releases the data directory.
 async fn stop(handle: Handle, thread: std::thread::JoinHandle<()>) {
     let joined = tokio::task::spawn_blocking(move || {
         let mut event = Event::Stop;
@@ -235,7 +236,7 @@ async fn stop(handle: Handle, thread: std::thread::JoinHandle<()>) {
             match handle.offer(event) {
                 Ok(()) => break,
                 Err(refusal) if refusal.code == Code::Internal => break,
-                // The queue is full; the driver takes from it.
+                // The queue is full. Retry, because the driver is draining it.
                 Err(_) => std::thread::yield_now(),
             }
             event = Event::Stop;
@@ -265,7 +266,8 @@ fn check_address(address: &str) -> Result<(), MetaError> {
     )))
 }
 
-/// Where the others reach this server. `known` is what the cluster has recorded.
+/// Returns the address at which other processes reach this server. `known` is the address recorded in the replicated
+/// state.
 fn address(config: &MetaConfig, listener: &TcpListener, known: Option<&str>) -> Result<String, MetaError> {
     let local = listener
         .local_addr()
@@ -280,7 +282,8 @@ fn address(config: &MetaConfig, listener: &TcpListener, known: Option<&str>) -> 
     }
 }
 
-/// Opens the directory. Only a server that joins may make a new one.
+/// Opens the data directory and creates the Raft node. Only a server that is joining a cluster may initialize an empty
+/// directory.
 fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaError> {
     let dir = config.dir.display();
     let fail = |words: String| Err(MetaError::Config(words));
@@ -331,7 +334,8 @@ fn new_directory(id: u64) -> Result<Identity, MetaError> {
     Ok(Identity { id, directory })
 }
 
-/// Compares incarnations with the servers at these addresses, so that the older side stops.
+/// Exchanges cluster incarnations with the servers at `others`, so that any server from before a metadata recovery
+/// stops serving.
 async fn greet(others: Vec<String>, myself: Myself, handle: Handle) {
     handle
         .succession
@@ -339,7 +343,7 @@ async fn greet(others: Vec<String>, myself: Myself, handle: Handle) {
         .await;
 }
 
-/// Asks to be added until the cluster accepts this member, or refuses its id.
+/// Retries `AddMember` until the cluster accepts this server or rejects its id.
 async fn join(others: Vec<String>, myself: Myself, handle: Handle) {
     let client = MetaClient::new(others, myself.identity);
     handle.succession.compare(&client).await;
@@ -351,7 +355,7 @@ async fn join(others: Vec<String>, myself: Myself, handle: Handle) {
     while let Err(error) = client.add_member(request.clone()).await {
         tracing::error!("can't be added to the cluster: {error}");
         if matches!(error.code, Code::InvalidMember | Code::FeatureLevel) {
-            // If the queue is full, the next attempt says it again.
+            // If the queue is full, the next attempt reports the rejection again.
             let _ = handle.offer(Event::Rejected(Refusal::new(error.code, error.message)));
         }
         tokio::time::sleep(JOIN_PAUSE).await;
@@ -380,7 +384,7 @@ async fn serve(
         .http2_keepalive_interval(Some(KEEPALIVE.0))
         .http2_keepalive_timeout(Some(KEEPALIVE.1))
         .serve_with_incoming_shutdown(Metered::new(&calls), ReceiverStream::new(connections), async {
-            // Either way it is time to stop.
+            // Stop whether the signal was sent or its sender was dropped.
             let _ = stopped.await;
         });
     tokio::pin!(server, shutdown, end);

@@ -1,4 +1,5 @@
-//! Which snapshots are open, as their readers have told the leader. It guards against mistakes, and is no lock.
+//! Tracks which snapshots are open, as their readers report to the leader. It guards against accidental deletion, but
+//! is not a lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,9 +11,9 @@ use crate::limits::{OPEN_SNAPSHOTS_MAX, READER_SILENCE_MS};
 
 #[derive(Debug, Default)]
 pub(crate) struct Readers {
-    /// By principal and process.
+    /// The latest report from each reader, keyed by principal name and client id.
     all: BTreeMap<(String, ClientId), Reader>,
-    /// When silent processes are forgotten next.
+    /// Time at which readers that have stopped reporting are next removed.
     prune_at: Time,
 }
 
@@ -24,7 +25,7 @@ struct Reader {
 }
 
 impl Readers {
-    /// Replaces the last report of a process.
+    /// Records the snapshots that the client process `who` has `open`, replacing its previous report.
     pub(crate) fn heard(
         &mut self,
         who: (String, ClientId),
@@ -48,7 +49,7 @@ impl Readers {
         }
     }
 
-    /// What a process that has the snapshot open says of itself.
+    /// Returns the self-reported address of a client that has `snapshot` open, if there is one.
     pub(crate) fn reader_of(&self, snapshot: (VolumeId, Layer), now: Time) -> Option<&str> {
         let found = self
             .all

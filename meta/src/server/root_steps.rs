@@ -1,4 +1,5 @@
-//! Who holds up the replacement of the root. The state knows how far files are; processes tell each leader anew.
+//! Determines which processes and credentials are blocking a rotation of the root key. The replicated state records the
+//! progress of credential files; running processes report theirs again to each leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,13 +13,13 @@ use super::driver::World;
 use crate::limits::{CONNECTIONS_MAX, ROOT_MISSING_MAX, ROOT_RETURN_MS, ROOT_SCAN_MS};
 use crate::state::command::EndRootStep;
 
-/// What processes have said of themselves.
+/// The root key rotation step that each metadata server, node and client has reported.
 #[derive(Debug, Default)]
 pub(crate) struct RootSteps {
     pub(crate) members: BTreeMap<u64, RootStep>,
     pub(crate) nodes: BTreeMap<NodeId, RootStep>,
     clients: BTreeMap<(ClientId, String), RootStep>,
-    /// With so many clients, those that have gone are forgotten.
+    /// Size of `clients` at which entries for departed clients are next removed.
     prune_at: usize,
     scanned: Time,
 }
@@ -39,7 +40,8 @@ impl World<'_> {
         steps.clients.insert(client, step);
     }
 
-    /// The present step, and who has not taken it. Credentials and nodes named in `without` don't count.
+    /// Returns the current step of the root key rotation, and the processes and credentials that have not reached it.
+    /// Ignores the credentials and nodes in `without`. `None` if no rotation is in progress.
     pub(crate) fn root_rotation(&self, without: &[String]) -> Option<RootRotation> {
         let (state, steps) = (self.state, &self.soft.root_steps);
         let change = state.root.change.as_ref()?;
@@ -80,7 +82,8 @@ impl World<'_> {
         })
     }
 
-    /// Step 1 ends by itself when nobody is missing. Step 2 waits for the operator.
+    /// Returns the command that ends step 1 of a root key rotation, once all processes and credentials have reached it.
+    /// Step 2 is ended by the operator.
     pub(crate) fn due_root_step(&mut self) -> Option<EndRootStep> {
         let change = self
             .state

@@ -1,8 +1,8 @@
-//! How members find each other after all of them got new addresses.
+//! Lets the metadata servers find each other after all their addresses have changed.
 //!
-//! The state has the old addresses, and only a leader can correct them. So while nobody leads, a member asks each
-//! address that the operator has listed who is there. A wrong address costs only time: each Raft message names its
-//! receiver.
+//! The replicated state has the old addresses, and only a leader can correct them. So while there is no leader, a
+//! member probes each address that the operator has listed. A wrong address only costs time, because each Raft message
+//! names its recipient.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 use super::driver::{Event, Handle};
 use crate::limits::{MEMBER_ANSWER_MS, PLACES_MAX, SEARCH_INTERVAL_MS};
 
-/// Tells the driver who answers at the addresses that `listed` was given. It never ends: abort it.
+/// While there is no leader, probes the addresses configured in `listed` and reports to the driver which member
+/// responds at each. Never returns; abort the task to stop it.
 pub(crate) async fn run(listed: MetaClient, identity: Identity, handle: Handle) {
     loop {
         if matches!(handle.look(|world| Ok(world.status.leader)).await, Ok(0)) {
@@ -31,38 +32,40 @@ pub(crate) async fn run(listed: MetaClient, identity: Identity, handle: Handle) 
 async fn ask(address: String, identity: Identity, handle: Handle) {
     let cluster = identity.cluster();
     let client = MetaClient::new(Vec::new(), identity).with_deadline(Duration::from_millis(MEMBER_ANSWER_MS));
-    // A server from before a recovery may have the id of a member. It refuses whoever shows this card.
+    // A server from before a recovery may have a current member's id. It rejects any caller that presents this newer
+    // card.
     if let Some(card) = handle.succession.card() {
         client.hear_of(card);
     }
-    // A server with an empty directory names no cluster, and may claim the id of a member.
+    // A server with an empty directory reports no cluster id, and may claim a current member's id.
     if let Ok(status) = client.status_of(&address).await
         && status.cluster_id == Some(cluster.to_string())
     {
-        // If the queue is full, the next round says it again.
+        // If the queue is full, the next round reports the address again.
         let _ = handle.offer(Event::Found(status.answered_by, address));
     }
 }
 
-/// Where the other members are. The latest news counts: a message, an answer to the search, or a change of the state.
+/// Address book of the other Raft members. The most recent source wins: a Raft message, a response to a probe, or a
+/// change in the replicated state.
 #[derive(Default)]
 pub(crate) struct Places(BTreeMap<u64, Place>);
 
 #[derive(Default)]
 struct Place {
-    /// What the state said at the last look.
+    /// The member's address in the replicated state, as of the last lookup.
     recorded: Option<String>,
-    /// Where the member was heard since that changed.
+    /// Address at which the member has been seen since `recorded` last changed.
     heard: Option<String>,
 }
 
 impl Places {
-    /// A member has named this address, or has answered there.
+    /// Records that member `id` has advertised `address` or has responded there.
     pub(crate) fn heard(&mut self, id: u64, address: &str) {
         self.place(id).heard = Some(address.to_string());
     }
 
-    /// Where to send to a member. `recorded` is its address in the state.
+    /// Returns the address at which to reach member `id`. `recorded` is its address in the replicated state.
     pub(crate) fn address(&mut self, id: u64, recorded: Option<&str>) -> Option<String> {
         let place = self.place(id);
         if let Some(recorded) = recorded

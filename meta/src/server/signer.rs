@@ -1,4 +1,5 @@
-//! Which root this server signs with, and which roots it accepts. Both follow from the state and the credential file.
+//! Determines which root key this server signs with, and which roots it trusts. Both are derived from the replicated
+//! state and the credential file.
 
 use std::sync::{Arc, Mutex};
 
@@ -9,25 +10,26 @@ use tokio::sync::watch;
 use super::lock;
 use crate::state::root::RootHistory;
 
-/// Shared by the driver and the services.
+/// Holds the server's current signing root and its TLS identities. Shared by the driver thread and the gRPC services.
 pub(crate) struct Signer {
-    /// The server, and the operator in whose name it reads the list of servers.
+    /// The server's own identity, and the operator identity that it uses to read the list of metadata servers.
     identities: [(Identity, Role); 2],
     now: Mutex<Now>,
 }
 
 struct Now {
     files: watch::Receiver<Credential>,
-    /// The last file that was of use, and the state that it was used for.
+    /// The last usable credential file. `history` is the root key history that it was last combined with.
     file: Credential,
     history: RootHistory,
     authority: Arc<Authority>,
 }
 
-/// The file with the roots that count, and with the cluster key that signs. `None` if it has no key that counts.
+/// Returns `file` adjusted to `history`: with the currently trusted roots, and with the cluster key that should sign.
+/// `None` if the file has no trusted cluster key.
 pub(crate) fn in_force(file: &Credential, history: &RootHistory) -> Option<Credential> {
     let change = history.change.as_ref();
-    // A server that applies its log again passes steps that its file has left behind.
+    // A server that replays its log passes through rotation steps that its credential file has already completed.
     let change = change.filter(|change| !file.former_roots.contains(&change.roots.old));
     let mut roots = change.map_or_else(|| file.roots.clone(), |change| change.both());
     roots.0.retain(|root| !history.former.contains(root));
@@ -48,7 +50,7 @@ pub(crate) fn in_force(file: &Credential, history: &RootHistory) -> Option<Crede
 }
 
 impl Signer {
-    /// `None` if the file lacks the cluster key.
+    /// Creates a signer from the credential in `files`. Returns `None` if it lacks the cluster key.
     pub(crate) fn new(files: watch::Receiver<Credential>, operator: Identity) -> Option<Signer> {
         let (file, history) = (files.borrow().clone(), RootHistory::default());
         let chosen = in_force(&file, &history)?;
@@ -75,7 +77,7 @@ impl Signer {
         lock(&self.now).authority.clone()
     }
 
-    /// The root that signs, all roots, and their certificates, as of one moment.
+    /// Returns a consistent snapshot of the signing root, all trusted roots, and their certificates.
     pub(crate) fn roots(&self) -> (Arc<Authority>, Roots, Vec<Vec<u8>>) {
         let now = lock(&self.now);
         let (authority, roots, change) = (
@@ -88,7 +90,8 @@ impl Signer {
         (authority, roots, certificates)
     }
 
-    /// How far this server is. It has taken no step until it has the new cluster key.
+    /// Returns the root key rotation step that this server has reached. That is no step at all until it has the new
+    /// cluster key.
     pub(crate) fn step(&self) -> RootStep {
         let (now, key) = (lock(&self.now), self.identity().key());
         let is_new = now.file.old_cluster_key.is_some() && now.file.roots.newest() == key.roots().newest();
@@ -99,7 +102,8 @@ impl Signer {
         }
     }
 
-    /// Follows the state and the file. Returns whether the roots have changed, or the one that signs.
+    /// Updates the signer from `history` and the credential file. Returns whether the trusted roots or the signing root
+    /// have changed.
     pub(crate) fn follow(&self, history: &RootHistory) -> bool {
         let mut now = lock(&self.now);
         if now.history == *history && !now.files.has_changed().unwrap_or(false) {

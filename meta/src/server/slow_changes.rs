@@ -1,4 +1,5 @@
-//! The problem `meta-slow`. The time of a change includes the disks of a majority, their network, and the leader's CPU.
+//! Detects the health problem `meta-slow`: metadata changes that keep committing slowly. The latency includes the disks
+//! of a majority, their network, and the leader's CPU.
 
 use std::time::Duration;
 
@@ -8,12 +9,12 @@ use cairn_proto::time::Time;
 
 use crate::limits::{SLOW_CHANGE_MS, SLOW_CHANGES_KEPT_MS, SLOW_CHANGES_MIN};
 
-/// The slow changes since the last fast one.
+/// Statistics of the consecutive slow metadata changes since the last fast one.
 #[derive(Default, Debug)]
 pub(crate) struct SlowChanges {
     count: u64,
     total_ms: u64,
-    /// When the first and the last one ended.
+    /// Completion times of the first and the last slow change.
     span: Option<(Time, Time)>,
 }
 

@@ -1,5 +1,27 @@
-//! What the leader has heard of nodes, devices and metadata servers. It is not in the log: a new leader begins with
-//! nothing, and gives everybody time to be heard before it takes anybody for dead.
+//! The leader's soft state: what it knows from heartbeats and reports about nodes, devices, clients and metadata
+//! servers. It is not in the Raft log. A new leader starts with almost none, and gives every process time to report
+//! before it considers any dead.
+//!
+//! `Soft` owns:
+//! - the healing `View` (liveness, holders' reports, repair tasks), and each device's latest heartbeat and inventory
+//!   progress;
+//! - the snapshot scheduler, retention and backup state, and the streams and callers that wait for them;
+//! - the reports of exports, guests and snapshot readers, and the load statistics;
+//! - the progress of key and root rotations, health problems, and evidence that the replicated state is an old copy.
+//!
+//! Only the driver thread accesses it, and request handlers reach it through `World`. The driver and the handlers use
+//! it in this order:
+//! 1. `reset` whenever the leader changes.
+//! 2. The `heard_*` methods, as heartbeats and reports arrive. Some return what to request from the node next.
+//! 3. Queries such as `silent` and `is_alive`, whose results become arguments of commands or parts of responses.
+//! 4. `due_reports` and the `due` methods of its parts, periodically, for the facts that must be committed to the log.
+//!
+//! Example, a device fails:
+//! 1. Its node's heartbeat has `failed` set. `weigh_report` marks the device as urgent, and `heard_device` stores the
+//!    report.
+//! 2. From then on `silent` includes the device, so new volumes avoid it.
+//! 3. The driver's housekeeping calls `due_reports` and proposes `ReportDevices`.
+//! 4. Once that is applied, healing sees the failed device in the replicated state and replaces its replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,7 +54,7 @@ use crate::state::model::{DeviceState, State};
 use crate::state::upgrade::Program;
 use crate::state::watchlist::Sweep;
 
-/// What was heard of a device.
+/// A device's latest heartbeat data, and the progress of reading its inventory.
 #[derive(Clone, Debug)]
 struct SoftDevice {
     report: DeviceReport,
@@ -41,26 +63,28 @@ struct SoftDevice {
     io_engine: String,
     scrub: Option<DeviceScrub>,
     memory: Option<DeviceMemory>,
-    /// What was known when its inventory was last read completely, and when that was.
+    /// The change indicators at the last complete read of the device's inventory, and the time of that read.
     inventory: Option<(Looked, Time)>,
-    /// The page of its inventory that is expected next, and what was known at the first page.
+    /// Number of the next expected inventory page, and the change indicators as of the first page.
     pages: (u32, Looked),
     written: Time,
 }
 
-/// If any of this has changed, the inventory of a device is worth reading again.
+/// Change indicators for a device's inventory (its list of replicas). If any has changed, the leader should read the
+/// inventory again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Looked {
-    /// Of the groups that the device holds.
+    /// Digest of the list of replicas on the device.
     pub(crate) digest: u64,
-    /// How often it has probably got something to drop.
+    /// Counter that increases when the device probably has a replica to drop.
     pub(crate) deletions: u64,
-    /// How often replicas may have become superfluous.
+    /// Counter that increases when replicas anywhere in the cluster may have become unneeded.
     pub(crate) releases: u64,
 }
 
 impl Looked {
-    /// As it is now. In a large cluster a deletion concerns few devices, so the others are in no hurry.
+    /// Returns the current change indicators for `device`. In a large cluster a deletion affects few devices, so only
+    /// those are reread promptly.
     pub(crate) fn at(device: &DeviceId, digest: u64, state: &State, view: &View) -> Looked {
         let is_small = state.devices().len() <= EAGER_DEVICES_MAX;
         Looked {
@@ -75,8 +99,8 @@ impl Looked {
     }
 }
 
-/// Paces the requests for inventories and usage. A new leader would else get all lists of all devices at once, and
-/// lose its followers while it reads them.
+/// Rate limiter for inventory and usage requests to devices. Without it a new leader would receive all devices' lists
+/// at once, and lose its followers while processing them.
 #[derive(Debug, Default)]
 pub(crate) struct Listings {
     busy_until: Time,
@@ -92,13 +116,13 @@ impl Listings {
     }
 }
 
-/// What was heard of a metadata server.
+/// Information from the latest Raft message of another metadata server.
 #[derive(Clone, Debug)]
 pub(crate) struct SeenMember {
     pub(crate) address: String,
     pub(crate) directory: u64,
     pub(crate) heard: Time,
-    /// Its wall clock then.
+    /// The server's wall clock at the time `heard`, as Unix time in milliseconds.
     pub(crate) unix_ms: u64,
     pub(crate) program: Program,
 }
@@ -106,12 +130,12 @@ pub(crate) struct SeenMember {
 #[derive(Debug, Default)]
 pub(crate) struct Soft {
     pub(crate) evidence: Evidence,
-    /// What healing decides by.
+    /// Liveness information and reports on which healing bases its decisions.
     pub(crate) heal: View,
     pub(crate) snapshot_jobs: SnapshotJobs,
     pub(crate) listeners: Listeners,
     pub(crate) readers: Readers,
-    /// When each export has reported last.
+    /// Time of each export's last report, by export name.
     pub(crate) exports: BTreeMap<String, Time>,
     pub(crate) collections: crate::api::internal::processes::Collections,
     pub(crate) guests: GuestReports,
@@ -126,20 +150,21 @@ pub(crate) struct Soft {
     pub(crate) waits: Waits,
     pub(crate) problems: crate::api::problems::Tracker,
     pub(crate) listings: Listings,
-    /// The silent devices as a creation has last found them, and when.
+    /// Cached list of unavailable devices for volume creation, with the time at which it was computed.
     last_silent: Option<(Time, Vec<DeviceId>)>,
     devices: BTreeMap<DeviceId, SoftDevice>,
-    /// Devices that say that they have failed or recovered, while the state differs.
+    /// Devices that report having failed or recovered, while the replicated state still says otherwise.
     urgent: BTreeSet<DeviceId>,
     reports: Sweep<DeviceId>,
-    /// Devices that an operator wants to be verified, with the pass that they were at, until they begin.
+    /// Devices for which an operator has requested a scrub that has not started yet, with their scrub pass number at
+    /// the time of the request.
     wanted_scrubs: BTreeMap<DeviceId, u64>,
     pub(crate) members: BTreeMap<u64, SeenMember>,
-    /// Of this server.
+    /// Host name, version and feature level of this server process.
     pub(crate) program: Program,
-    /// When the nodes that have just registered did so.
+    /// Registration times of the nodes that have registered recently.
     pub(crate) registered: BTreeMap<NodeId, Time>,
-    /// Where this server is reached.
+    /// Address at which other processes reach this server.
     own_address: String,
 }
 
@@ -151,10 +176,12 @@ impl Soft {
         }
     }
 
-    /// Where all members are reached. What a member says of itself goes before the state.
+    /// Returns the addresses of all metadata servers. The address that a live member advertises takes precedence over
+    /// the replicated state.
     ///
-    /// *Why:* 1. All servers get new addresses. 2. The new leader answers a node before it has corrected the state.
-    /// 3. The node writes the old addresses back into its credential file, and commands on its host reach nobody.
+    /// *Why:* 1. All servers get new addresses. 2. The new leader responds to a node before it has corrected the
+    /// state. 3. The node writes the old addresses back into its credential file, and commands on its host reach no
+    /// server.
     pub(crate) fn addresses(&self, state: &State, own_id: u64, now: Time) -> Vec<String> {
         let said = |id: u64| match id == own_id {
             true => Some(&self.own_address),
@@ -175,9 +202,10 @@ impl Soft {
             .collect()
     }
 
-    /// This member has just become the leader, or has ceased to be.
+    /// Clears the leader's soft state. Called when this server becomes the leader or stops being the leader.
     pub(crate) fn reset(&mut self, now: Time) {
-        // Freeing what was heard of a million volumes takes long. If no thread starts, it is freed here.
+        // Freeing the reports of a million volumes is slow, so do it on another thread. If that fails to start, they
+        // are freed here.
         let old = (
             std::mem::take(&mut self.heal),
             std::mem::take(&mut self.load),
@@ -204,22 +232,22 @@ impl Soft {
         self.heal.heard_node(node, now);
     }
 
-    /// A node said that it serves the device.
+    /// Records that a node has reported that it serves `device`.
     pub(crate) fn heard_served(&mut self, device: DeviceId, now: Time) {
         self.heal.heard_device(device, now);
     }
 
-    /// Whether the device seems to be served by somebody.
+    /// Whether `device` appears to be served by a node, judging by recent heartbeats.
     pub(crate) fn is_served(&self, device: &DeviceId, now: Time) -> bool {
         self.heal.is_served(device, now)
     }
 
-    /// Whether the node seems alive.
+    /// Whether `node` appears to be alive, judging by recent heartbeats.
     pub(crate) fn is_alive(&self, node: NodeId, now: Time) -> bool {
         self.heal.is_alive(node, now)
     }
 
-    /// Milliseconds since the node was heard of.
+    /// Returns the milliseconds since the last heartbeat of `node`, or `None` if this leader has received none.
     pub(crate) fn heard_ms_ago(&self, node: NodeId, now: Time) -> Option<u64> {
         self.heal.heard_ms_ago(node, now)
     }
@@ -229,12 +257,14 @@ impl Soft {
         heard.is_some_and(|heard| now.saturating_since(heard) < Duration::from_millis(MEMBER_SILENCE_MS))
     }
 
-    /// Whether this member has led for long enough to have heard of each metadata server that is there.
+    /// Whether this server has been the leader long enough to have received a message from every running metadata
+    /// server.
     pub(crate) fn knows_members(&self, now: Time) -> bool {
         now.saturating_since(self.heal.leader_since) >= Duration::from_millis(MEMBER_SILENCE_MS)
     }
 
-    /// Notes what a device says of itself. Whether its inventory should be looked at.
+    /// Records a device's heartbeat `report`. Returns whether its inventory should be requested, given the current
+    /// change indicators `now_is`.
     pub(crate) fn heard_device(&mut self, report: DeviceReport, now_is: Looked, now: Time) -> bool {
         let count = self.devices.len();
         let device = self.devices.entry(report.id).or_insert_with(|| SoftDevice {
@@ -251,8 +281,8 @@ impl Soft {
         let Some((was, at)) = device.inventory else {
             return true;
         };
-        // What nobody needs any more takes space, and nothing else: there is no hurry.
-        // Without a sign that it has any, one device of a large cluster is asked each second.
+        // Unneeded replicas only take up space, so there is no hurry. Without a sign that a device has any, a large
+        // cluster queries about one device per second.
         let is_old = now.saturating_since(at)
             >= match count <= EAGER_DEVICES_MAX || was.releases == u64::MAX {
                 true => Duration::from_millis(RELEASE_INTERVAL_MS),
@@ -261,7 +291,7 @@ impl Soft {
         (was.digest, was.deletions) != (now_is.digest, now_is.deletions) || (was != now_is && is_old)
     }
 
-    /// Notes what a device that was heard of says about its write cache.
+    /// Records the write cache mode that a known device reports.
     pub(crate) fn heard_write_cache(&mut self, device: &DeviceId, write_cache: WriteCache) {
         if let Some(device) = self.devices.get_mut(device) {
             device.write_cache = write_cache;
@@ -280,25 +310,26 @@ impl Soft {
         Some(self.devices.get(device)?.io_engine.as_str()).filter(|name| !name.is_empty())
     }
 
-    /// Notes what a device that was heard of says about its memory.
+    /// Records the memory usage that a known device reports.
     pub(crate) fn heard_memory(&mut self, device: &DeviceId, memory: Option<DeviceMemory>) {
         if let Some(device) = self.devices.get_mut(device) {
             device.memory = memory;
         }
     }
 
-    /// What a device has said about its memory.
+    /// Returns the memory usage that `device` last reported.
     pub(crate) fn memory(&self, device: &DeviceId) -> Option<DeviceMemory> {
         self.devices.get(device)?.memory
     }
 
-    /// An operator wants the device to be verified.
+    /// Records an operator's request to scrub `device`.
     pub(crate) fn want_scrub(&mut self, device: DeviceId) {
         let pass = self.scrub(&device).map_or(0, |scrub| scrub.pass);
         self.wanted_scrubs.insert(device, pass);
     }
 
-    /// Notes how the verification of a device that was heard of is. Whether it should be told to begin.
+    /// Records the scrub status that a known device reports. Returns whether the device should be told to start a
+    /// scrub.
     pub(crate) fn heard_scrub(&mut self, device: &DeviceId, scrub: Option<DeviceScrub>) -> bool {
         if let Some(known) = self.devices.get_mut(device) {
             known.scrub = scrub;
@@ -313,19 +344,20 @@ impl Soft {
         !has_begun
     }
 
-    /// How the verification of a device is, as it has said.
+    /// Returns the scrub status that `device` last reported.
     pub(crate) fn scrub(&self, device: &DeviceId) -> Option<DeviceScrub> {
         self.devices.get(device)?.scrub
     }
 
-    /// What a device has said about its write cache.
+    /// Returns the write cache mode that `device` last reported.
     pub(crate) fn write_cache(&self, device: &DeviceId) -> WriteCache {
         self.devices
             .get(device)
             .map_or(WriteCache::Unspecified, |device| device.write_cache)
     }
 
-    /// Notes a page of an inventory. Pages out of order are answered too, but do not count towards a complete reading.
+    /// Records the receipt of one page of a device's inventory. Out-of-order pages still get a response, but do not
+    /// count towards a complete read.
     pub(crate) fn heard_inventory(&mut self, device: DeviceId, page: u32, last: bool, now_is: Looked, now: Time) {
         let Some(device) = self.devices.get_mut(&device) else {
             return;
@@ -349,10 +381,10 @@ impl Soft {
         }
     }
 
-    /// The device keeps some superfluous replicas for now. After a while its inventory is read again.
+    /// Schedules a later reread of the inventory of `device`, which has to keep some unneeded replicas for now.
     pub(crate) fn look_again(&mut self, device: &DeviceId) {
         if let Some(device) = self.devices.get_mut(device) {
-            // A count that is never reached.
+            // The real counter never reaches this value, so it always appears to have changed.
             device.pages.1.releases = u64::MAX;
             if let Some((looked, _)) = &mut device.inventory {
                 looked.releases = u64::MAX;
@@ -360,16 +392,16 @@ impl Soft {
         }
     }
 
-    /// The freshest report of a device.
+    /// Returns the latest heartbeat report of `device`.
     pub(crate) fn report(&self, device: &DeviceId) -> Option<&DeviceReport> {
         self.devices.get(device).map(|device| &device.report)
     }
 
-    /// The same, but only when this leader knows of each device whether it is served. In its first moments it takes all
-    /// for served.
+    /// Like `silent`, returns the devices that should get no new replicas, but only once this leader knows whether each
+    /// device is up. A new leader initially assumes that all are.
     ///
     /// # Errors
-    /// It does not know yet.
+    /// This leader does not know the status of every device yet.
     pub(crate) fn known_silent(&self, state: &State, now: Time) -> Result<Vec<DeviceId>, Refusal> {
         let mut unheard = self
             .heal
@@ -379,8 +411,8 @@ impl Soft {
         Ok(self.silent(state, now))
     }
 
-    /// As [`known_silent`](Self::known_silent). In a large cluster the creations of one second share a look at all
-    /// devices. A device that leaves in that second is like one that leaves just after the creation.
+    /// Like [`known_silent`](Self::known_silent), but a large cluster caches the result for a second across volume
+    /// creations. A device that fails within that second is no different from one that fails just after the creation.
     pub(crate) fn recently_silent(&mut self, state: &State, now: Time) -> Result<Vec<DeviceId>, Refusal> {
         if let Some((at, silent)) = &self.last_silent
             && state.devices().len() > EAGER_DEVICES_MAX
@@ -391,7 +423,7 @@ impl Soft {
         Ok(self.last_silent.insert((now, self.known_silent(state, now)?)).1.clone())
     }
 
-    /// Refuses while this member can't know whether the device is there.
+    /// Fails with `Busy` while this leader is too new to know whether `device` is up.
     pub(crate) fn check_known(&self, device: &DeviceId, now: Time) -> Result<(), Refusal> {
         if self.heal.is_unknown(device, now) {
             return Err(Refusal::new(
@@ -402,7 +434,8 @@ impl Soft {
         Ok(())
     }
 
-    /// Devices on which nothing new should be placed.
+    /// Returns the active devices that should get no new replicas: those that are unresponsive, report a failure, or
+    /// are in maintenance.
     pub(crate) fn silent(&self, state: &State, now: Time) -> Vec<DeviceId> {
         let resting = state
             .nodes()
@@ -420,7 +453,8 @@ impl Soft {
         silent.map(|(id, ..)| *id).collect()
     }
 
-    /// Notes whether the state must learn of this report at once.
+    /// Marks `report` for immediate logging if it says that the device has failed or recovered, and the state says
+    /// otherwise.
     pub(crate) fn weigh_report(&mut self, report: &DeviceReport, state: &State) {
         let before = if report.failed {
             DeviceState::Active
@@ -440,13 +474,14 @@ impl Soft {
         !self.urgent.is_empty()
     }
 
-    /// What should be written to the log now: at once when a device fails, recovers or is a point fuller or emptier;
-    /// now and then when its usage or commit sequence has moved.
+    /// Returns the device reports to commit now. A report is due immediately if the device has failed or recovered, or
+    /// its fill level has changed by a percentage point. Smaller changes in usage or commit sequence are committed
+    /// periodically.
     pub(crate) fn due_reports(&mut self, state: &State, now: Time) -> Vec<DeviceReport> {
         let (mut ids, mut due) = (std::mem::take(&mut self.urgent), Vec::new());
         ids.extend(self.reports.next(|from| self.devices.range(from..).map(|(id, _)| *id)));
         for id in &ids {
-            // The last words of a revoked node count no more.
+            // Discard the last reports of a node whose credential was revoked.
             let device = state.devices().get(id).filter(|device| !state.is_shut_out(device));
             let (Some(device), Some(soft)) = (device, self.devices.get_mut(id)) else {
                 self.devices.remove(id);

@@ -1,11 +1,12 @@
-//! Notices that this server runs on an old copy of its directory, as after a restore or the rollback of a VM.
+//! Detects that this server is running on an old copy of its directory, as after a restore or the rollback of a VM.
 //!
-//! Such a state would give out ids and generations again. A new volume would read the data of another one, and a
-//! holder's writes would lose against older ones. Only a recovery mends that, so the server refuses and says so.
+//! Such a state would reissue ids and generations. A new volume would read another volume's data, and a holder's writes
+//! would lose against older ones. Only a recovery repairs that, so the server rejects such requests and reports the
+//! reason.
 //!
-//! A node may lie (rule T1). So a later id, epoch or table counts only with the root's signature. One such proof shows
-//! that the state is old, and then all members are believed. Devices keep no signature of a generation: it counts
-//! until the other members refute it.
+//! A node may lie (rule T1), so a later id, epoch or table counts only with the root's signature. One such proof shows
+//! that the state is old, and from then on all group members are trusted. Devices keep no signature for a generation,
+//! so a later one counts until the other members refute it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,22 +22,22 @@ use crate::limits::START_DOUBT_MS;
 use crate::state::model::{Group, Volume};
 use crate::state::{Refusal, State};
 
-/// What devices have shown this leader.
+/// Evidence from devices that the replicated state may be an old copy.
 #[derive(Debug, Default)]
 pub(crate) struct Evidence {
-    /// Devices with a volume that this state has not created.
+    /// Devices that have a volume with a higher id than this state has ever issued.
     later_ids: BTreeSet<DeviceId>,
-    /// For each device, the volumes of which it has a higher generation, epoch or table than this state.
+    /// For each device, the volumes for which it has a higher generation, epoch or snapshot table than this state.
     later_changes: BTreeMap<DeviceId, BTreeMap<VolumeId, Claim>>,
-    /// Devices that have shown a later configuration or table with the root's signature.
+    /// Devices that have presented a later group configuration or snapshot table signed by the root key.
     proven: BTreeSet<DeviceId>,
     /// Nodes that have registered with this leader.
     registered: BTreeSet<NodeId>,
-    /// Devices whose whole inventory was compared.
+    /// Devices whose complete inventory has been compared with the state.
     compared: BTreeSet<DeviceId>,
 }
 
-/// What a device says to know of a volume, beyond the state.
+/// The respects in which a device claims to have newer information about a volume than the replicated state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Claim {
     generation: bool,
@@ -44,7 +45,8 @@ struct Claim {
 }
 
 impl Evidence {
-    /// Takes the highest volume for which each device has shown a signed configuration.
+    /// Records a node's registration. `proven` gives, for each device, the highest volume id for which it has presented
+    /// a signed configuration.
     pub(crate) fn heard_registration(
         &mut self,
         state: &State,
@@ -56,7 +58,8 @@ impl Evidence {
         self.later_ids.extend(later.map(|(device, _)| device));
     }
 
-    /// Refuses a heartbeat that names an unknown volume. Only a registration has room for the proof.
+    /// Rejects a heartbeat that reports a never-issued volume `id`, unless the node has registered with this leader.
+    /// Only a registration can carry the proof.
     pub(crate) fn check_proof_was_asked(&self, state: &State, node: NodeId, id: u64) -> Result<(), Refusal> {
         if id <= state.last_volume || self.registered.contains(&node) {
             return Ok(());
@@ -71,8 +74,9 @@ impl Evidence {
         }
     }
 
-    /// Compares a page of an inventory. The state must be read after the page was listed. `signed` is what the root has
-    /// signed of the page's proof. Returns a volume if the page must come again with a proof of it.
+    /// Compares one inventory page with `state`, which must have been read after the page was listed. `signed` is the
+    /// root-signed part of the page's proof. Returns a volume id if the page must be resent with a proof for that
+    /// volume.
     pub(crate) fn heard_inventory(
         &mut self,
         state: &State,
@@ -104,13 +108,13 @@ impl Evidence {
         None
     }
 
-    /// Whether the device has a claim on this volume that counts.
+    /// Whether `device` has a credible claim to newer information about volume `id` than the state.
     fn doubts(&self, state: &State, device: &DeviceId, id: VolumeId) -> bool {
         let claim = |device: &DeviceId| self.later_changes.get(device)?.get(&id);
         let Some((own, volume)) = claim(device).zip(state.volumes().get(&id)) else {
             return false;
         };
-        // A holder writes to a group only after a quorum of it is sealed.
+        // A holder writes to a group only after it has sealed a quorum of the members.
         let may_be_sealed = |group: &Group| {
             let members = group
                 .in_sync
@@ -123,7 +127,8 @@ impl Evidence {
     }
 }
 
-/// Only a member has a claim.
+/// Returns the respects in which the replica `held` is ahead of the state. `None` if it is not ahead, or `device` is
+/// not a member of the volume's groups.
 fn claim_of(state: &State, device: &DeviceId, held: &HeldGroup) -> Option<Claim> {
     let id = VolumeId(held.volume_id);
     let volume = state.volumes().get(&id).filter(|_| !state.wants_found(device))?;
@@ -137,12 +142,14 @@ fn claim_of(state: &State, device: &DeviceId, held: &HeldGroup) -> Option<Claim>
     (claim.generation || claim.epoch_or_table).then_some(claim)
 }
 
-/// The next holder would send the old table, and the devices would free the later snapshots.
+/// Whether a device's snapshot table is newer than the state's. If so, the next holder would send the old table, and
+/// the devices would free the later snapshots.
 fn is_later_table(volume: &Volume, revision: u32, generation: u32) -> bool {
     revision > volume.history.table.revision().0 && generation >= volume.generation_floor
 }
 
-/// What was signed before a recovery proves nothing: a node can keep that.
+/// Whether `signed` proves that the state is an old copy. Records signed before a recovery prove nothing, because a
+/// node can keep them.
 fn is_proof(state: &State, signed: &FoundVolume) -> bool {
     let has_later_epoch = signed.groups.iter().any(|(index, config)| {
         let known = state.groups().get(&GroupId {
@@ -157,7 +164,8 @@ fn is_proof(state: &State, signed: &FoundVolume) -> bool {
 }
 
 impl World<'_> {
-    /// Refuses if any device knows more than the state.
+    /// Fails if any device has newer information than the replicated state, which means that the state may be an old
+    /// copy.
     pub(crate) fn check_not_behind(&self) -> Result<(), Refusal> {
         self.check_ids_are_new()?;
         let evidence = &self.soft.evidence;
@@ -167,12 +175,13 @@ impl World<'_> {
         }))
     }
 
-    /// Refuses if the next volume would get a used id.
+    /// Fails if a device has a volume id that the state has not issued, so that the next volume could get a used id.
     pub(crate) fn check_ids_are_new(&self) -> Result<(), Refusal> {
         self.check_none(self.soft.evidence.later_ids.iter().map(|device| (device, None)))
     }
 
-    /// Refuses if the next grant of this volume may have been given before. The client waits.
+    /// Fails with a retryable error if the next generation of volume `id` may have been granted before, because the
+    /// state may be an old copy.
     pub(crate) fn check_grant_is_new(&self, id: VolumeId) -> Result<(), Refusal> {
         let (evidence, volume) = (&self.soft.evidence, &self.state.volumes()[&id]);
         let later = evidence

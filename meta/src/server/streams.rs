@@ -1,4 +1,5 @@
-//! Carries a snapshot or a backup between a connection and a thread that encodes or decodes it, a few pieces at a time.
+//! Streams a Raft snapshot or a backup between a connection and the thread that encodes or decodes it, with only a few
+//! pieces buffered at a time.
 
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
@@ -16,7 +17,8 @@ pub(crate) const PIECE_TIMEOUT: Duration = Duration::from_millis(PIECE_TIMEOUT_M
 
 pub(crate) type Pieces<T> = ReceiverStream<Result<T, Status>>;
 
-/// What `write` writes on another thread. A receiver that takes nothing loses the rest: it would pin an old state.
+/// Runs `write` on another thread and returns its output as a stream of pieces. The stream ends if the receiver stalls,
+/// because it would otherwise keep an old state in memory.
 pub(crate) fn send<T: Send + 'static>(
     write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
     piece: fn(Vec<u8>) -> T,
@@ -37,7 +39,7 @@ pub(crate) fn send<T: Send + 'static>(
     ReceiverStream::new(pieces)
 }
 
-/// Stores and decodes a snapshot on another thread. That thread has ended when this returns.
+/// Stores and decodes a streamed Raft snapshot on another thread. That thread has finished when this function returns.
 pub(crate) async fn receive(dir: PathBuf, mut pieces: Streaming<SnapshotPiece>) -> Result<Received, Status> {
     let (sender, queue) = mpsc::channel(PIECES_QUEUED_MAX);
     let decoding =

@@ -1,4 +1,5 @@
-//! Which incarnation this server speaks for, and whether a later one has superseded it (rule M1).
+//! Tracks which incarnation of the cluster this server belongs to, and whether a metadata recovery has superseded it
+//! with a later one (rule M1). An incarnation is proved by a signed *card*.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -17,12 +18,14 @@ use crate::server::lock;
 use crate::server::signer::Signer;
 use crate::state::{Refusal, State};
 
-/// The file with the card of a later incarnation. A superseded server stays so after a restart.
+/// Name of the file that stores the signed card of a later cluster incarnation, so that a superseded server stays
+/// superseded after a restart.
 const FILE: &str = "superseded";
 const MAGIC: &[u8; 8] = b"CAIRNOLD";
 const FORMAT: u16 = 1;
 
-/// Shared by the driver, the services and the transport.
+/// This server's cluster incarnation, signer and feature level. Shared by the driver thread, the gRPC services and the
+/// Raft transport.
 pub(crate) struct Succession {
     dir: PathBuf,
     pub(crate) signer: Signer,
@@ -32,9 +35,9 @@ pub(crate) struct Succession {
 }
 
 struct Cards {
-    /// `None` until this server has joined.
+    /// Signed card of this server's cluster incarnation. `None` until the server has joined.
     own: Option<IncarnationCard>,
-    /// The highest card that others have shown, if it is above the own one.
+    /// The highest incarnation card that any peer has presented, if it is later than `own`.
     later: Option<IncarnationCard>,
 }
 
@@ -59,7 +62,7 @@ impl Succession {
         Ok(succession)
     }
 
-    /// Keeps the root and the own card up to date.
+    /// Updates the signing root, this server's incarnation card and the cached flags from `state`.
     pub(crate) fn follow(&self, state: &State) {
         self.is_recovering.store(state.is_recovering(), Ordering::Relaxed);
         self.level.store(state.feature_level().0, Ordering::Relaxed);
@@ -84,7 +87,8 @@ impl Succession {
         }
     }
 
-    /// Takes a card that somebody has shown. A forged or an older one changes nothing.
+    /// Records an incarnation card that a peer has presented. Ignores a card that is forged or not newer than the known
+    /// ones.
     pub(crate) fn hear_of(&self, card: Option<IncarnationCard>) {
         let mut cards = lock(&self.cards);
         let highest = cards.highest().map(IncarnationCard::incarnation);
@@ -104,7 +108,8 @@ impl Succession {
         self.announce();
     }
 
-    /// Shows this server's card at all addresses of the client, and takes the answers.
+    /// Presents this server's incarnation card at all addresses of `client`, and records any later card in the
+    /// responses.
     pub(crate) async fn compare(&self, client: &MetaClient) {
         if let Some(card) = self.card() {
             client.hear_of(card);
@@ -121,18 +126,19 @@ impl Succession {
         }
     }
 
-    /// The card of this server's incarnation. A server that has not joined yet takes the highest that it knows.
+    /// Returns the card of this server's cluster incarnation. A server that has not joined yet returns the highest card
+    /// it has seen.
     pub(crate) fn card(&self) -> Option<IncarnationCard> {
         let cards = lock(&self.cards);
         cards.own.as_ref().or(cards.later.as_ref()).cloned()
     }
 
-    /// [`card`](Self::card) as a field of an answer.
+    /// Returns [`card`](Self::card) encoded for a response, or an empty vector if there is none.
     pub(crate) fn card_bytes(&self) -> Vec<u8> {
         self.card().map(|card| card.to_bytes()).unwrap_or_default()
     }
 
-    /// The number on [`card`](Self::card).
+    /// Returns the cluster incarnation number from [`card`](Self::card).
     pub(crate) fn incarnation(&self) -> ClusterIncarnation {
         self.card().map(|card| card.incarnation()).unwrap_or_default()
     }
@@ -151,7 +157,7 @@ impl Succession {
         cards.own.is_some() && cards.later.is_some()
     }
 
-    /// Refuses everything once this server is superseded. The refusal shows the way to the new servers.
+    /// Fails once a recovery has superseded this server. The error includes the addresses of the new servers.
     pub(crate) fn check(&self) -> Result<(), Status> {
         match &*lock(&self.cards) {
             Cards {
@@ -162,7 +168,7 @@ impl Succession {
         }
     }
 
-    /// Refuses a Raft message of another incarnation: its terms and indexes mean something else.
+    /// Rejects a Raft message from another cluster incarnation, whose terms and indexes are unrelated.
     pub(crate) fn check_member(&self, theirs: ClusterIncarnation) -> Result<(), Status> {
         self.check()?;
         match lock(&self.cards).highest() {

@@ -1,5 +1,5 @@
-//! Raft messages between members: one stream and one bounded queue for each. What does not fit is dropped: Raft sends
-//! again, and an old message is worth less than a new one.
+//! Sends Raft messages to the other metadata servers, with one gRPC stream and one bounded queue per member. Messages
+//! that do not fit are dropped: Raft retransmits, and an old message is worth less than a new one.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,17 +25,17 @@ use crate::limits::{META_MEMBERS_MAX, OUTGOING_BYTES_MAX, OUTGOING_MAX, PIECE_BY
 use crate::log::snapshot_file::Received;
 use crate::state::Refusal;
 
-/// How long a piece may wait for room on the wire before the connection is held for dead.
+/// Time for which sending one piece of a Raft message may block before the connection is considered dead.
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
-/// The pause after a connection has ended: the first and the longest.
+/// Initial and maximum backoff before reconnecting to a member.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-/// Pieces on their way into one connection.
+/// Maximum number of Raft message pieces buffered for one connection.
 const PIECES_MAX: usize = 8;
-/// How long a silent connection lives when the other end does not answer pings.
+/// HTTP/2 keepalive for connections to other members: the ping interval, and the timeout for the response.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3));
 
-/// Where the links run. On the runtime of the API, a heartbeat would wait behind the answers to thousands of calls, and
-/// the followers of a busy leader would elect another one.
+/// Dedicated runtime for outgoing Raft connections. On the API's runtime a Raft heartbeat could queue behind thousands
+/// of responses, and a busy leader's followers would start an election.
 static LINKS: LazyLock<runtime::Runtime> = LazyLock::new(|| {
     runtime::Builder::new_multi_thread()
         .worker_threads(1)
@@ -65,7 +65,7 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    /// Must be called within a runtime: that is where snapshots are fetched.
+    /// Creates the Raft transport. Must be called within a Tokio runtime, which is later used to fetch snapshots.
     pub(crate) fn new(handle: Handle, myself: Myself) -> Transport {
         LazyLock::force(&LINKS);
         let runtime = runtime::Handle::current();
@@ -82,7 +82,7 @@ impl Transport {
         &self.handle.succession
     }
 
-    /// A member said where it is, or has answered there.
+    /// Records that member `id` has advertised `address` or has responded there.
     pub(crate) fn learn(&mut self, id: u64, address: &str) {
         self.places.heard(id, address);
     }
@@ -115,7 +115,8 @@ impl Transport {
         }
     }
 
-    /// Fetches a snapshot over a connection of its own, so that heartbeats don't wait. [`Event::Fetched`] follows.
+    /// Fetches a Raft snapshot over a separate connection, so that heartbeats are not delayed. Sends [`Event::Fetched`]
+    /// to the driver when done.
     pub(crate) fn fetch_snapshot(&self, address: String, offer: Vec<u8>) {
         tracing::info!(%address, "fetching the leader's snapshot");
         let (handle, myself) = (self.handle.clone(), self.myself.clone());
@@ -158,7 +159,7 @@ struct Link {
 }
 
 impl Link {
-    /// Runs until the queue is given up.
+    /// Sends queued Raft messages to one member, reconnecting with backoff, until the queue is closed.
     async fn run(mut self) {
         let mut pause = PAUSES.0;
         loop {
@@ -172,11 +173,11 @@ impl Link {
                     self.explain(&status);
                 }
             }
-            // It does not matter when the driver is too busy to hear of it.
+            // This is only a hint, so it may be dropped if the driver is busy.
             let _ = self.handle.offer(Event::Unreachable(self.to));
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(PAUSES.1);
-            // What has waited meanwhile is stale, and Raft has more.
+            // Drop the messages queued meanwhile: they are stale, and Raft retransmits.
             while let Ok(outgoing) = self.messages.try_recv() {
                 self.queued_bytes.fetch_sub(outgoing.message.len(), Ordering::Relaxed);
             }
@@ -186,7 +187,8 @@ impl Link {
         }
     }
 
-    /// One connection. `Ok` when the queue is given up; else why it ended, and whether anything was sent.
+    /// Connects and sends Raft messages until the connection fails. Returns `Ok` when the queue is closed, or else the
+    /// error and whether anything was sent.
     async fn serve(&mut self) -> Result<(), (Status, bool)> {
         let mut client = dial(&self.address, &self.myself)
             .await
@@ -252,7 +254,7 @@ impl Link {
         match code_of(status) {
             Some(code @ (Code::InvalidMember | Code::FeatureLevel)) => {
                 let refusal = Refusal::new(code, status.message());
-                // If the queue is full it is said again at the next attempt.
+                // If the queue is full, the next attempt reports the rejection again.
                 let _ = self.handle.offer(Event::Rejected(refusal));
             }
             Some(_) => {

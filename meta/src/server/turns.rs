@@ -1,13 +1,15 @@
-//! Callers take turns at the driver's thread, by the time that their requests have taken (start-time fair queueing).
+//! Fair scheduling of callers' requests on the driver thread, weighted by the time that each caller's requests have
+//! taken (start-time fair queueing).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// Requests of type `T` that wait, by caller.
+/// A fair queue of pending requests of type `T`, with one FIFO for each caller `K`.
 pub(crate) struct Turns<K, T> {
-    /// A queue stays until its next turn, also if it is empty. Else one slow request at a time would cost nothing.
+    /// Pending requests of each caller. An empty queue is kept until its next turn, or a caller that sends one slow
+    /// request at a time would never be charged.
     queues: BTreeMap<K, VecDeque<T>>,
-    /// The callers by the virtual time of their next turn, and then by arrival.
+    /// Callers ordered by the virtual time of their next turn, then by arrival.
     order: BTreeMap<(Duration, u64), K>,
     clock: Duration,
     arrivals: u64,
@@ -37,7 +39,8 @@ impl<K: Ord + Copy, T> Turns<K, T> {
         self.len += 1;
     }
 
-    /// The next request. Its caller has no further turn until [`served`](Self::served).
+    /// Removes and returns the next request with its caller. That caller gets no further turn until
+    /// [`served`](Self::served) is called.
     pub(crate) fn pop(&mut self) -> Option<(K, T)> {
         loop {
             let ((start, _), caller) = self.order.pop_first()?;
@@ -49,7 +52,7 @@ impl<K: Ord + Copy, T> Turns<K, T> {
         }
     }
 
-    /// The caller's request has taken so long.
+    /// Charges `caller` for a request that ran for `took`, and schedules its next turn.
     pub(crate) fn served(&mut self, caller: K, took: Duration) {
         self.arrivals += 1;
         self.order.insert((self.clock + took, self.arrivals), caller);

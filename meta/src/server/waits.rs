@@ -1,4 +1,5 @@
-//! Guests that have waited for over 5 s, as their clients report them (promise 9).
+//! Tracks guests whose I/O has been blocked for over 5 s, as their clients report them (promise 9), and turns these
+//! waits into events and health problems.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,20 +17,22 @@ use crate::limits::{WAIT_EVENTS_MAX, WAIT_EVENTS_PAUSE_MS, WAIT_SILENCE_MS};
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{Command, NoteWaits};
 
-/// Volumes that get a problem of their own at the most.
+/// Maximum number of volumes whose blocked guest is reported as a separate problem.
 const PROBLEMS_MAX: usize = 10;
 
-/// It has only volumes that existed when they were reported.
+/// The latest reports of guests with blocked I/O, by volume. Contains only volumes that existed when they were
+/// reported.
 #[derive(Debug, Default)]
 pub(crate) struct Waits {
     heard: BTreeMap<VolumeId, (WaitReport, Time)>,
-    /// The events of waits that have begun, until they are proposed.
+    /// Events about newly blocked guests, which have yet to be proposed.
     news: NoteWaits,
     news_at: Time,
 }
 
 impl Waits {
-    /// What the leader should write down now. An outage of thousands of volumes must not push out all other events.
+    /// Returns a command that logs events about newly blocked guests, if one is due. Rate-limited, so that an outage of
+    /// thousands of volumes does not push out all other events.
     pub(crate) fn due(&mut self, now: Time, unix_ms: u64) -> Option<Command> {
         self.heard.retain(|_, (_, at)| is_fresh(*at, now));
         if self.news.volumes.is_empty() || now < self.news_at {
@@ -40,7 +43,7 @@ impl Waits {
         Some(std::mem::take(&mut self.news).into())
     }
 
-    /// How many guests wait, and the longest wait.
+    /// Returns the number of blocked guests and the duration of the longest wait.
     pub(crate) fn totals(&self) -> (usize, Duration) {
         let longest = self.heard.values().map(|(report, _)| report.waited_ms).max();
         (self.heard.len(), Duration::from_millis(longest.unwrap_or(0)))
@@ -51,7 +54,7 @@ fn is_fresh(heard: Time, now: Time) -> bool {
     now.saturating_since(heard) < Duration::from_millis(WAIT_SILENCE_MS)
 }
 
-/// A client says that a guest waits, or waits no more.
+/// Records a client's `report` that a guest's I/O is blocked, or is no longer blocked.
 pub(crate) fn heard(world: &mut World<'_>, access: &Access, report: WaitReport) {
     let id = VolumeId(report.volume_id);
     if !world.reaches(access, Rpc::ReportAttachments, id) {
@@ -69,7 +72,7 @@ pub(crate) fn heard(world: &mut World<'_>, access: &Access, report: WaitReport) 
     }
 }
 
-/// What the guest of a volume waits for.
+/// Returns the reason and duration of the wait if the guest of volume `id` is blocked.
 pub(crate) fn of_volume(world: &World<'_>, id: VolumeId) -> Option<GuestWait> {
     let (report, _) = world
         .soft
@@ -108,7 +111,7 @@ pub(crate) fn of_volume(world: &World<'_>, id: VolumeId) -> Option<GuestWait> {
     })
 }
 
-/// The waits of the volumes that the caller may look at, the longest first.
+/// Returns the blocked guests of the volumes that the caller may see, longest wait first.
 pub(crate) fn all(world: &World<'_>, access: &Access) -> Vec<GuestWait> {
     let ids = world.soft.waits.heard.keys().copied();
     let ids = ids.filter(|id| world.reaches(access, Rpc::GetVolume, *id));
@@ -117,8 +120,8 @@ pub(crate) fn all(world: &World<'_>, access: &Access) -> Vec<GuestWait> {
     waits
 }
 
-/// The first of these waits as problems, and the number of the others.
-/// A guest that waits for its tenant's quota belongs to `tenant-full`.
+/// Converts the first `PROBLEMS_MAX` of `waits` to health problems, plus one that counts the rest. Skips guests blocked
+/// by their tenant's quota, which `tenant-full` covers.
 pub(crate) fn problems(world: &World<'_>, waits: &[GuestWait]) -> Vec<Problem> {
     let is_at_quota = |wait: &GuestWait| {
         let volume = world.state.volumes().get(&VolumeId(wait.volume_id));

@@ -1,4 +1,5 @@
-//! One attempt at snapshots of one instant. It fails as soon as one of its volumes is granted or released.
+//! One attempt to snapshot a set of volumes at a single point in time. The attempt fails as soon as one of its volumes
+//! is attached or released.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,19 +18,20 @@ use crate::state::history::{Closed, NewSnapshot};
 pub(super) struct Attempt {
     parts: Vec<Part>,
     phase: Phase,
-    /// When those are told again who have not answered.
+    /// Time at which tasks are resent to the holders that have not responded.
     repeat_at: Time,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Holders that will hold back show that they are there. Else the others would wait for a dead one in vain.
+    /// Holders that will have to pause writes first confirm that they are alive, so that the others do not pause for a
+    /// dead one.
     Preparing,
     Closing,
     GoingOn,
 }
 
-/// One volume, as it was when the attempt began.
+/// One volume's part in a snapshot attempt, with the volume's state at the start of the attempt.
 #[derive(Debug)]
 struct Part {
     volume: VolumeId,
@@ -40,26 +42,27 @@ struct Part {
     size_bytes: u64,
     hold: Option<Duration>,
     number: Option<Layer>,
-    /// The furthest answer of its holder.
+    /// The most advanced response received from the volume's holder.
     reply: Option<Reply>,
 }
 
-/// What an attempt needs next.
+/// The next thing that a snapshot attempt needs from its job.
 pub(super) enum Next {
     Wait,
     Number(NumberLayers),
     Commit(Vec<NewSnapshot>),
-    /// A holder has changed or has given up.
+    /// A volume's holder has changed or has abandoned the attempt, so a new attempt is needed.
     StartOver,
-    /// A holder has stopped holding back before it was told to.
+    /// A holder resumed writes before it was told to, so the snapshots would not be of a single point in time.
     LetGo,
     GroupWaits(VolumeId, GroupIndex),
 }
 
 impl Attempt {
-    /// Each volume must be held or at rest.
+    /// Starts an attempt to snapshot the volumes in `names`, pausing writes for at most `hold`. Each volume must have a
+    /// holder, or be detached with equal replicas.
     pub(super) fn new(state: &State, names: &[(VolumeId, String)], hold: Duration) -> Attempt {
-        // Only guests write. With a single one, its cut is the instant.
+        // Only guests write. With just one, its cut defines the point in time, so no pause is needed.
         let guests = names
             .iter()
             .filter(|(id, _)| state.volumes()[id].is_held_for_guest())
@@ -89,7 +92,7 @@ impl Attempt {
         self.parts.iter().map(|part| part.volume)
     }
 
-    /// A volume whose holder has not answered yet.
+    /// Returns a volume whose holder has not yet responded in the current phase.
     pub(super) fn awaited(&self) -> Option<VolumeId> {
         self.parts
             .iter()
@@ -143,7 +146,7 @@ impl Attempt {
             for part in &self.parts {
                 if let Some(step) = part.step(self.phase) {
                     turn.tell(part.volume, step);
-                    // A repair worker comes only if the holder counts as dead.
+                    // This assigns a repair worker only if the holder counts as dead.
                     turn.view.want_holder(part.volume, turn.now);
                 }
             }
@@ -151,7 +154,7 @@ impl Attempt {
         Next::Wait
     }
 
-    /// Lets the holders give up now, and not only when their timeout ends.
+    /// Aborts the attempt, so that the holders abandon it now instead of at their timeout.
     pub(super) fn end(self, turn: &mut Turn<'_>) {
         for part in self.parts {
             if let Some(number) = part.number.filter(|_| part.is_current(turn.state)) {
@@ -169,7 +172,7 @@ impl Attempt {
 }
 
 impl Part {
-    /// What its holder has still to do in this phase.
+    /// Returns the task that this volume's holder has yet to complete in `phase`, if any.
     fn step(&self, phase: Phase) -> Option<Step> {
         match (phase, self.reply) {
             _ if !self.is_held => None,
@@ -200,7 +203,7 @@ impl Part {
 
     fn snapshot(&self) -> NewSnapshot {
         let closed = match (self.number, self.reply) {
-            // The holder may not have heard yet that the volume has grown before the request.
+            // The volume may have grown before the request without the holder knowing yet.
             (Some(number), Some(Reply::Ready { cut, size_bytes })) => Some(Closed {
                 number,
                 cut,
@@ -219,7 +222,7 @@ impl Part {
     }
 }
 
-/// Answers may overtake each other.
+/// Orders a holder's responses by progress, because they may arrive out of order.
 fn rank(reply: Reply) -> u8 {
     match reply {
         Reply::Prepared => 0,
@@ -229,7 +232,8 @@ fn rank(reply: Reply) -> u8 {
     }
 }
 
-/// A planted bug: the number of an attempt that was not committed is used again.
+/// Implements a deliberately injected bug for tests: reuses the layer numbers of an uncommitted attempt. Returns `None`
+/// unless that bug is enabled.
 fn reused_numbers(turn: &Turn<'_>, held: &[(VolumeId, Generation)]) -> Option<BTreeMap<VolumeId, Layer>> {
     let unused = |(id, _): &(VolumeId, Generation)| {
         let volume = &turn.state.volumes()[id];

@@ -1,9 +1,9 @@
-//! Has the hosts freeze their guests' file systems around an attempt.
+//! Orders hosts to freeze their guests' file systems during a snapshot attempt.
 //!
-//! 1. The leader never has to thaw. A host thaws when its order is gone, and by itself after 10 s.
-//! 2. A snapshot counts as frozen only if the host confirms, after the cut, that the guest was still frozen. *Why:*
-//!    The guest is frozen. The cut is late. The host thaws by itself, and the guest writes before the cut.
-//! 3. A guest that can't be frozen still gets its snapshot, which says why.
+//! 1. The leader never has to thaw a guest. A host thaws it when its order disappears, and in any case after 10 s.
+//! 2. A snapshot counts as frozen only if the host confirms, after the cut, that the guest was still frozen. *Why:* The
+//!    guest is frozen. The cut is late. The host thaws on its timeout, and the guest writes before the cut.
+//! 3. A guest that cannot be frozen still gets its snapshot, which records the reason.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,21 +16,22 @@ use crate::limits::FREEZE_ANSWER_MS;
 use crate::state::State;
 use crate::state::history::RequestId;
 
-/// What a host says of an order.
+/// A host's response to an order to freeze a guest's file systems.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum FreezeNews {
     Frozen,
-    /// The guest was frozen until the order to thaw it.
+    /// The guest stayed frozen until the leader ordered the thaw.
     Thawed,
     Failed(String),
 }
 
-/// The order for one guest.
+/// An order to a host to freeze, and later thaw, one guest's file systems.
 #[derive(Debug)]
 pub(crate) struct FreezeOrder {
-    /// A new leader makes another one for the same request, so no old answer counts.
+    /// Unique id of the order. A new leader generates a different id for the same request, so old responses are
+    /// ignored.
     pub(crate) id: String,
-    /// Of the holder. Nobody else hears of the order, or answers it.
+    /// Principal of the volume's holder. Only this principal receives the order or may respond to it.
     pub(crate) principal: String,
     pub(crate) guest: Guest,
     pub(crate) thaws: bool,
@@ -54,12 +55,12 @@ impl FreezeOrder {
     }
 }
 
-/// The orders of one wish. A guest is frozen once, however many attempts follow.
+/// The freeze orders of one snapshot request. Each guest is frozen only once, however many attempts follow.
 #[derive(Debug)]
 pub(super) struct Freeze {
     orders: Vec<FreezeOrder>,
     without_order: BTreeMap<VolumeId, String>,
-    /// Until when the hosts may answer.
+    /// Deadline for the hosts' responses.
     until: Time,
 }
 
@@ -105,7 +106,8 @@ impl Freeze {
         self.orders.iter_mut().filter(|order| order.is_open())
     }
 
-    /// Whether an answer is missing, and may still come.
+    /// Whether a host's response is still outstanding. Once the deadline has passed, marks the unanswered orders as
+    /// failed.
     pub(super) fn waits(&mut self, now: Time) -> bool {
         let is_late = now >= self.until;
         let mut silent = self.open_orders().filter(|order| order.news.is_none() || order.thaws);
@@ -117,7 +119,8 @@ impl Freeze {
         silent.next().is_some()
     }
 
-    /// All cuts are made. Once the hosts have answered, returns the volumes that were not frozen, and why.
+    /// Orders the hosts to thaw their guests; call it once all cuts are made. Returns the volumes that were not frozen,
+    /// with the reasons, or `None` while responses are outstanding.
     pub(super) fn thaw(&mut self, state: &State, now: Time) -> Option<BTreeMap<VolumeId, String>> {
         for order in self.orders.iter_mut().filter(|order| !order.thaws) {
             (order.thaws, self.until) = (true, now + Duration::from_millis(FREEZE_ANSWER_MS));
@@ -138,7 +141,8 @@ impl Freeze {
         Some(unfrozen)
     }
 
-    /// The attempt has failed. The next one makes its cuts anew.
+    /// Handles a failed snapshot attempt. Marks already thawed guests as not frozen, because the next attempt makes new
+    /// cuts.
     pub(super) fn attempt_ended(&mut self) {
         for order in &mut self.orders {
             if order.thaws && !matches!(order.news, Some(FreezeNews::Failed(_))) {

@@ -1,4 +1,4 @@
-//! The work on one wish, through all its attempts. A job has at most one proposal under way.
+//! Drives one snapshot or rollback request through all its attempts. A job has at most one proposal in flight.
 
 use std::time::Duration;
 
@@ -19,22 +19,22 @@ use crate::state::{Outcome, Refusal, State};
 pub(super) struct Job {
     pub(super) wish: Wish,
     pub(super) by: Option<Caller>,
-    /// When the caller has asked last.
+    /// Time at which the caller last polled the request.
     pub(super) asked: Time,
-    /// The proposal under way.
+    /// The job's proposal in flight, if any.
     pub(super) proposal: Option<Proposal>,
-    /// Its outcome, until the next step.
+    /// Outcome of the last proposal, stored until the next step processes it.
     pub(super) outcome: Option<Result<Outcome, Refusal>>,
-    /// Whether that proposal fulfils the wish.
+    /// Whether the proposal in flight is the one that completes the request.
     commits: bool,
     began: Time,
-    /// Without an attempt: when to look at the volumes again.
+    /// Time at which to check the volumes again while no attempt is in progress.
     due: Time,
     attempt: Option<Attempt>,
     pub(super) freeze: Option<Freeze>,
-    /// How many attempts have failed because a holder let go.
+    /// Number of attempts that have failed because a holder resumed writes too early.
     missed_instants: usize,
-    /// A volume that must come to rest, or get a holder.
+    /// A volume that the job is waiting for: it must get a live holder, or be released with equal replicas.
     awaited: Option<VolumeId>,
     end: Option<Result<(), Refusal>>,
 }
@@ -119,7 +119,7 @@ impl Job {
         }
     }
 
-    /// Returns whether the wish is fulfilled.
+    /// Processes the last outcome, and starts or continues an attempt. Returns whether the request is complete.
     fn advance(&mut self, turn: &mut Turn<'_>) -> Result<bool, Refusal> {
         match (self.outcome.take(), std::mem::take(&mut self.commits)) {
             (Some(Ok(_)), true) => return Ok(true),
@@ -148,8 +148,8 @@ impl Job {
     fn begin_attempt(&mut self, turn: &mut Turn<'_>, names: &[(VolumeId, String)], freezes: bool) {
         for (id, _) in names {
             let volume = &turn.state.volumes()[id];
-            // No attempt begins beside a dead holder. *Why:* 1. Attempts keep the repair workers of the other volumes.
-            // 2. Their node has no place for one more. 3. The dead holder is never displaced.
+            // Do not start an attempt while a holder is dead. *Why:* 1. Attempts keep the repair workers of the other
+            // volumes attached. 2. Their node has no slot for another worker. 3. The dead holder is never displaced.
             let is_dead = turn.view.displaceable(*id, turn.state, turn.now).is_some();
             if is_dead || (volume.holder.is_none() && !volume.is_at_rest()) {
                 turn.view.want_holder(*id, turn.now);
@@ -232,7 +232,7 @@ impl Job {
     }
 }
 
-/// Whether a refused proposal ends the job. After any other refusal the job looks at the state again.
+/// Whether a proposal rejected with `code` fails the job. After any other error the job re-reads the state and retries.
 fn is_final(code: Code) -> bool {
     matches!(
         code,

@@ -1,10 +1,11 @@
-//! How the leader takes snapshots and rolls volumes back: it asks holders, calls repair workers, and proposes. Pure.
+//! The snapshot scheduler, with which the leader takes snapshots and rolls volumes back. It sends tasks to holders,
+//! requests repair workers and proposes commands. This module does no I/O.
 //!
-//! Nothing here is durable. A caller repeats its wish until it has an answer, so a new leader simply begins anew. The
-//! state checks each command. Safety depends on this module in two points only:
+//! Nothing here is durable. A caller repeats its request (a `Wish`) until it gets a result, so a new leader simply
+//! starts over. The state machine validates each command. Safety depends on this module in only two points:
 //!
-//! 1. A number goes to one holder, for one attempt (rule V11).
-//! 2. No holder hears [`Step::GoOn`] before all holders of the attempt have closed their heads.
+//! 1. A layer number is given to only one holder, for only one attempt (rule V11).
+//! 2. No holder receives [`Step::GoOn`] before all holders of the attempt have closed their heads.
 
 mod attempt;
 mod freeze;
@@ -30,36 +31,36 @@ use crate::state::events::EventKind;
 use crate::state::history::{Details, RequestId};
 use crate::state::{Outcome, Refusal, State};
 
-/// What somebody wants of the leader.
+/// A request to the leader to take snapshots or to roll volumes back.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Wish {
-    /// Snapshots of one instant.
+    /// Take snapshots of one or more volumes at a single point in time.
     Snapshots {
         /// The volumes, each with the name of its snapshot.
         names: Vec<(VolumeId, String)>,
-        /// What the snapshots share.
+        /// Request id, labels and other options shared by all the snapshots.
         details: Details,
     },
-    /// A rollback.
+    /// Roll one or more volumes back to snapshots.
     RollBack(RollBack),
 }
 
-/// How far a wish is.
+/// Status of a snapshot or rollback request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Progress {
-    /// It is committed.
+    /// The snapshots or the rollback have been committed.
     Done,
-    /// The leader waits for what these words say.
+    /// The request is in progress. The text describes what the leader is waiting for.
     Waiting(String),
-    /// It was not carried out.
+    /// The request has failed with this error and was not carried out.
     Refused(Refusal),
 }
 
-/// Pairs a proposal with its outcome.
+/// Id that matches a command proposed by the snapshot scheduler with its outcome.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Proposal(u64);
 
-/// What the leader shall do.
+/// An action that the snapshot scheduler asks the leader to carry out.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[expect(
     clippy::large_enum_variant,
@@ -68,50 +69,75 @@ pub struct Proposal(u64);
 pub enum Action {
     /// Propose a command, and pass its outcome to [`SnapshotJobs::applied`].
     Propose {
-        /// Names the outcome.
+        /// Id to pass back together with the command's outcome.
         proposal: Proposal,
-        /// In whose name.
+        /// The caller on whose behalf the command is proposed, or `None` for the leader itself.
         by: Option<Caller>,
-        /// The command.
+        /// The command to propose to Raft.
         command: Command,
     },
-    /// Send a task to a holder. It may be lost.
+    /// Send a task to a volume's holder. Delivery is best effort.
     Tell {
-        /// The holder's process.
+        /// Client id of the holder's process.
         client: ClientId,
-        /// Its principal.
+        /// Name of the holder's principal.
         principal: String,
-        /// The task.
+        /// The snapshot task to send.
         task: Task,
     },
-    /// Wake those who wait for this wish.
+    /// Wake the callers that are waiting for the request with this id, which has ended.
     Ended(RequestId),
 }
 
-/// The wishes that the leader works on.
+/// The leader's scheduler for snapshot and rollback requests.
+///
+/// It owns one `Job` for each request in progress, and the pending change notifications for holders. It does no I/O,
+/// reads no clock and keeps nothing durable: after a leader change, callers repeat their requests.
+///
+/// Inputs:
+/// - `ask`: a caller submits or polls a request.
+/// - `heard`: a holder responds to a task.
+/// - `applied`: a proposed command has an outcome.
+/// - `freeze_orders`: an export fetches its orders to freeze guests, and records its responses.
+/// - `reset`: the leader has changed.
+///
+/// The driver calls `step` after inputs and on each tick, and carries out the returned actions: propose a command, send
+/// a task to a holder, or wake the waiting callers. Tasks may be lost, so they are resent until the holder responds.
+///
+/// Example, one snapshot of two volumes that guests are writing:
+/// 1. `ask` creates the job and returns `Progress::Waiting`.
+/// 2. `step` sends `Step::Prepare` to both holders, to check that they are alive.
+/// 3. When both have responded, it proposes `NumberLayers`, which allocates a new layer number for each volume.
+/// 4. It sends `Step::Close`. Each holder closes its volume's head and pauses writes.
+/// 5. When both have closed, it sends `Step::GoOn`. The holders resume writes and respond `Ready` with their cuts.
+/// 6. It proposes `CreateSnapshots`. Once that is applied, it emits `Action::Ended`, and the next `ask` returns
+///    `Progress::Done`.
+///
+/// If one of the volumes is attached or released in between, the attempt is aborted and a new one starts.
 #[derive(Debug, Default)]
 pub struct SnapshotJobs {
     jobs: BTreeMap<RequestId, Job>,
     last_proposal: Proposal,
-    /// The last event of the state that was looked at.
+    /// Id of the last cluster event that has been checked for changes that holders need to know.
     last_event: u64,
-    /// Volumes whose holders shall hear of a change: when next, and how often they were told.
+    /// Volumes whose holder must be notified of a change, with the time of the next notification and the number sent so
+    /// far.
     refreshes: BTreeMap<VolumeId, (Time, u8)>,
 }
 
-/// What a job may use during one step.
+/// The context available to a snapshot or rollback job during one scheduler step.
 struct Turn<'a> {
     state: &'a State,
     view: &'a mut View,
     now: Time,
-    /// The volumes with an attempt under way. A second attempt would end the first one with its number.
+    /// Volumes with a snapshot attempt in progress. A second attempt's new layer number would abort the first.
     busy: BTreeSet<VolumeId>,
     last_proposal: &'a mut Proposal,
     actions: Vec<Action>,
 }
 
 impl Wish {
-    /// Its request.
+    /// Returns the request id, which makes retries idempotent.
     pub fn id(&self) -> RequestId {
         match self {
             Wish::Snapshots { details, .. } => details.id,
@@ -128,7 +154,7 @@ impl Wish {
 }
 
 impl SnapshotJobs {
-    /// The leader is known anew. Outcomes of earlier proposals may still come, and end no wish.
+    /// Drops all jobs after a leader change. Outcomes of earlier proposals may still arrive, but complete no request.
     pub fn reset(&mut self, state: &State) {
         *self = SnapshotJobs {
             last_proposal: self.last_proposal,
@@ -137,7 +163,8 @@ impl SnapshotJobs {
         };
     }
 
-    /// Begins to work on a wish, or says how far it is. The work ends [`WISH_KEPT_MS`] after the last call.
+    /// Starts working on `wish`, or returns its status if it is already known. The job is abandoned [`WISH_KEPT_MS`]
+    /// after the last call.
     pub fn ask(&mut self, state: &State, now: Time, by: Option<Caller>, wish: Wish) -> Progress {
         let id = wish.id();
         if !self.jobs.contains_key(&id) {
@@ -168,12 +195,13 @@ impl SnapshotJobs {
         progress
     }
 
-    /// Takes an answer. The caller has checked that it comes from the principal that holds the volume.
+    /// Processes a holder's response to a task. The caller must have checked that it comes from the principal that
+    /// holds the volume.
     pub fn heard(&mut self, answer: TaskAnswer) {
         self.jobs.values_mut().for_each(|job| job.heard(&answer));
     }
 
-    /// The open orders to freeze guests of this export.
+    /// Iterates over the pending orders for `export` to freeze or thaw its guests' file systems.
     pub(crate) fn freeze_orders(
         &mut self,
         principal: &str,
@@ -184,7 +212,7 @@ impl SnapshotJobs {
         orders.filter(move |order| order.principal == principal && order.guest.export == export)
     }
 
-    /// Takes the outcome of a proposal. An unknown outcome comes as its refusal.
+    /// Records the outcome of `proposal`. An unknown outcome is passed as an error.
     pub fn applied(&mut self, proposal: Proposal, outcome: Result<Outcome, Refusal>) {
         // Only `EndAttempt` has this outcome, and no job waits for it.
         if let Ok(Outcome::Volume(id, _)) = outcome {
@@ -194,7 +222,8 @@ impl SnapshotJobs {
         }
     }
 
-    /// Does what is due. The leader calls it after each of the other calls, each applied command and each tick.
+    /// Advances all jobs and returns the actions to carry out. The leader calls it after every other method, every
+    /// applied command and every tick.
     pub fn step(&mut self, state: &State, view: &mut View, now: Time) -> Vec<Action> {
         self.follow(state);
         let busy = self.jobs.values().flat_map(Job::attempted).collect();
@@ -208,7 +237,7 @@ impl SnapshotJobs {
         };
         self.refreshes.retain(|id, (due, count)| {
             if *due <= now {
-                // A repair worker shall not go on flattening a clone in the trash.
+                // A repair worker must stop flattening a clone that is in the trash.
                 let is_trash = state
                     .volumes()
                     .get(id)
@@ -230,7 +259,7 @@ impl SnapshotJobs {
         turn.actions
     }
 
-    /// Finds in the events which holders have news, whoever has proposed the change.
+    /// Scans new cluster events for volumes whose holders must be notified, regardless of who proposed the change.
     fn follow(&mut self, state: &State) {
         for (_, event) in state.events_after(self.last_event) {
             let changed = event.volume.and_then(|id| match event.kind {

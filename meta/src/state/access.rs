@@ -1,7 +1,10 @@
-//! Who may call what. The table has one line for each RPC.
+//! Access control: which roles may call which RPC, on which volumes. The permission table has one row per RPC.
 //!
-//! A read is judged against the state that it reads. A command is judged twice: before it is proposed, and against the
-//! state that it meets. *Why again:* 1. A revocation is proposed. 2. The revoked principal's `Attach` is proposed.
+//! A read is authorized against the state that it reads. A command is authorized twice: before it is proposed, and
+//! again when it is applied. Without the second check:
+//!
+//! 1. A revocation is proposed.
+//! 2. An `Attach` from the principal being revoked is proposed.
 //! 3. Both are applied, and a revoked principal holds a volume.
 
 use cairn_api::Code;
@@ -18,43 +21,45 @@ use crate::state::volumes::not_found;
 use crate::state::{Refusal, State};
 
 record! {
-    /// Who calls, as its TLS connection proves.
+    /// Identity of an RPC caller, as authenticated by its TLS connection.
     pub struct Caller {
-        /// The name in its certificate.
+        /// Name in the caller's certificate.
         pub name: String,
-        /// Its key.
+        /// Fingerprint of the caller's public key.
         pub key: Fingerprint,
-        /// `host:port` of its end of the connection.
+        /// Remote address of the caller's connection, as `host:port`.
         pub from: String,
-        /// The roles that an owner of the cluster key gave itself. `None` for a principal: the state has its roles.
+        /// Roles that an owner of the cluster key assigned to itself. `None` for an ordinary principal, whose roles are
+        /// stored in the state.
         pub own_roles: Option<Roles>,
     }
 }
 
-/// For which volumes a role may make a call.
+/// The set of volumes on which a role may make a given RPC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Scope {
     No,
     All,
-    /// The volumes of its tenants.
+    /// Only volumes that belong to the caller's tenants.
     Own,
-    /// The volumes that meta gave it to repair, or to restore.
+    /// Only volumes that the metadata service has assigned to the caller to repair or restore.
     Task,
 }
 
 macro_rules! table {
     ($($rpc:ident: $($scope:ident)* $doing:literal;)*) => {
-        /// A call of the control plane.
+        /// An RPC of the control plane, as listed in the permission table.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Rpc {
             $(#[doc = concat!("To ", $doing, ".")] $rpc,)*
         }
 
         impl Rpc {
-            /// Every call.
+            /// All RPCs in the permission table.
             pub const ALL: &[Rpc] = &[$(Rpc::$rpc,)*];
 
-            /// The scopes in the order of [`Role::ALL`], and words for a refusal. A guest may call nothing.
+            /// Returns this RPC's row of the permission table: one scope per role in the order of [`Role::ALL`], and a
+            /// description of the action for error messages. The guest role may call nothing.
             fn line(self) -> ([Scope; 9], &'static str) {
                 match self { $(Rpc::$rpc => ([$(Scope::$scope,)* Scope::No], $doing),)* }
             }
@@ -191,14 +196,14 @@ table! {
     DiscardFound:      All      No       No         No          No     No   No   No    "discard replicas";
 }
 
-/// What a caller may do.
+/// The permissions of an authenticated caller: its roles and tenants.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Access {
     /// The caller's name.
     pub name: String,
-    /// Its roles.
+    /// The caller's effective roles.
     pub roles: Roles,
-    /// Its tenants; empty for all.
+    /// Tenants that the caller is restricted to. Empty means all tenants.
     pub tenants: Vec<String>,
 }
 
@@ -208,10 +213,10 @@ impl Access {
         line.filter(|(role, _)| self.roles.has(*role)).map(|(_, scope)| scope)
     }
 
-    /// Checks that one of the roles may make the call.
+    /// Checks that at least one of the caller's roles may call `rpc`.
     ///
     /// # Errors
-    /// `denied`, with the roles that may.
+    /// `denied`, with a message that lists the roles that are allowed.
     pub fn check(&self, rpc: Rpc) -> Result<(), Refusal> {
         if self.scopes(rpc).any(|scope| scope != Scope::No) {
             return Ok(());
@@ -228,7 +233,8 @@ impl Access {
         Err(self.denied(&format!("{doing}: use a credential with role {}", able.join(" or "))))
     }
 
-    /// Whether the call may touch a volume of this tenant. `repairs`: meta gave the caller that volume to repair.
+    /// Returns whether the caller may use `rpc` on a volume of `tenant`. `repairs` says whether the metadata service
+    /// has assigned that volume to the caller for repair.
     pub fn reaches(&self, rpc: Rpc, tenant: &str, repairs: bool) -> bool {
         self.scopes(rpc).any(|scope| match scope {
             Scope::No => false,
@@ -238,17 +244,17 @@ impl Access {
         })
     }
 
-    /// As [`reaches`](Self::reaches). All tenants get as far as a volume with a public snapshot, to list, read or
-    /// clone that. The call must still judge the snapshot.
+    /// Like [`reaches`](Self::reaches), but also lets any tenant list, read or clone the snapshots of a volume that has
+    /// a public snapshot. The RPC handler must still check access to the specific snapshot.
     pub fn reaches_volume(&self, rpc: Rpc, volume: &Volume, repairs: bool) -> bool {
         let is_open = matches!(rpc, Rpc::ListSnapshots | Rpc::OpenSnapshot | Rpc::CloneVolume) && volume.has_public();
         self.reaches(rpc, &volume.tenant, repairs) || (is_open && self.scopes(rpc).any(|scope| scope == Scope::Own))
     }
 
-    /// Checks a call about one volume.
+    /// Checks that the caller may use `rpc` on the volume named by `selector`.
     ///
     /// # Errors
-    /// `denied`; or `volume-not-found`, in the same words for a foreign volume as for a missing one.
+    /// `denied`, or `volume-not-found`. Another tenant's volume gets the same message as a missing one.
     pub fn check_volume(
         &self,
         state: &State,
@@ -265,7 +271,7 @@ impl Access {
         }
     }
 
-    /// The refusal for a volume that is missing, or out of reach.
+    /// Builds the `volume-not-found` error for a volume that does not exist or that the caller may not access.
     pub(crate) fn not_found(&self, selector: &Selector) -> Refusal {
         match (selector, self.tenants.first()) {
             (Selector::Name(name), Some(own)) if !name.contains('/') => Refusal::new(
@@ -285,7 +291,8 @@ impl Access {
         }
     }
 
-    /// Role `backup` deletes only the snapshots that its principal has taken.
+    /// Checks that the caller may delete these snapshots. Role `backup` may delete only the snapshots that its own
+    /// principal created.
     fn check_deletion(&self, state: &State, delete: &DeleteSnapshots) -> Result<(), Refusal> {
         for (id, layer) in &delete.snapshots {
             self.check_volume(state, Rpc::DeleteSnapshots, &Selector::Id(*id), |_| false)?;
@@ -297,13 +304,13 @@ impl Access {
         Ok(())
     }
 
-    /// Checks a job that needs no snapshot.
+    /// Checks that the caller may queue a backup-store job that needs no snapshot.
     pub(crate) fn check_order(&self, order: &Order) -> Result<(), Refusal> {
         self.check(order.kind.rpc())?;
         if order.kind == JobKind::Backup || order.volume == METADATA {
             self.check(Rpc::Backup)?;
         }
-        // The caller has shown no KEK, and would get the plaintext.
+        // The caller has not proved that it has the key-encryption key, and would obtain the plaintext.
         let changes_key = order.restore.as_ref().is_some_and(|it| it.decrypt || it.kek.is_some());
         if changes_key && !self.roles.has(Role::Operator) {
             return Err(self.denied("change the encryption in a restore: use a credential with role operator"));
@@ -314,7 +321,8 @@ impl Access {
         }
     }
 
-    /// A caller cancels only what it could have asked for, and role `backup` only its own jobs.
+    /// Checks that the caller may cancel job `id`. A caller may cancel only a job that it could have requested, and
+    /// role `backup` only its own jobs.
     fn check_cancellation(&self, state: &State, id: u64) -> Result<(), Refusal> {
         self.check(Rpc::CancelJob)?;
         let job = state.offsite.job(id)?;
@@ -364,7 +372,8 @@ impl From<Distrust> for Refusal {
 }
 
 impl State {
-    /// What a caller may do at this Unix time in milliseconds. The list of principals decides, not the certificate.
+    /// Returns the permissions of `caller` at Unix time `time_ms` (milliseconds). They come from the list of
+    /// principals, not from the certificate.
     ///
     /// # Errors
     /// `unauthenticated`: the key is unknown or revoked, or the principal has expired.
@@ -385,14 +394,16 @@ impl State {
             Some(end_ms) if time_ms >= end_ms => Err(Distrust::Expired(name, end_ms / 1000).into()),
             _ => Ok(Access {
                 name,
-                // Role `meta` stands for the cluster key in the file. The principal's own key has no such right.
+                // Role `meta` only means that the credential file contains the cluster key. The principal's own key
+                // does not get that role.
                 roles: self.confirmed_roles(caller, principal.profile.roles.without(Role::Meta))?,
                 tenants: principal.profile.tenants.clone(),
             }),
         }
     }
 
-    /// Judges a caller's command. Repair tasks are not in the state: the leader checks them before it proposes.
+    /// Checks that `caller` may execute `command`. Repair assignments are not in the replicated state, so the leader
+    /// checks them before it proposes.
     ///
     /// # Errors
     /// `unauthenticated`, `denied` or `volume-not-found`.
@@ -433,7 +444,7 @@ impl State {
             Command::ForgetStore(_) => access.check(Rpc::ForgetStore),
             Command::CloneVolume(clone) => {
                 let (id, layer) = clone.source;
-                // Who may create volumes for a tenant may clone its private snapshots.
+                // Cloning a private snapshot requires the right to create volumes for the snapshot's tenant.
                 let rpc = if self.is_public(id, layer) {
                     Rpc::CloneVolume
                 } else {
@@ -475,7 +486,8 @@ impl State {
             Command::NoteProbe(probe) => on(Rpc::Attach, &probe.volume, false),
             // A node attaches only as a repair worker, which never fences a living guest.
             Command::Attach(attach) => on(Rpc::Attach, &attach.volume, attach.repair_worker),
-            // An operator may end the grant of a process that it has found dead. It can't speak for the replicas.
+            // An operator may end the attachment of a process known to be dead, but may not make claims about the state
+            // of the replicas.
             Command::Detach(detach) if access.roles.has(Role::Operator) && detach.claims_nothing() => Ok(()),
             Command::Detach(detach) => as_holder(Rpc::Detach, &detach.volume, detach.generation),
             Command::ConfigureGroups(change) => as_holder(Rpc::ConfigureGroups, &change.volume, change.generation)
@@ -515,12 +527,12 @@ impl State {
             Command::RotateRoot(_) => with_key(Rpc::RotateRoot),
             Command::NoteRootStep(_) => access.check(Rpc::RefreshCredential),
             Command::EndRootStep(_) => access.check(Rpc::FinishRootRotation),
-            // The read that has made the capabilities has judged the volume.
+            // Access to the volume was already checked by the read that issued the capabilities.
             Command::NoteRead(_) => access.check(Rpc::OpenSnapshot),
             Command::NoteBackup(_) => access.check(Rpc::Backup),
             Command::NoteFound(_) | Command::RestoreRevoked(_) => access.check(Rpc::ReportFound),
             Command::NoteHolding(_) => access.check(Rpc::ReportHolding),
-            // A metadata server proposes it in the name of the caller.
+            // A metadata server proposes this command on behalf of the caller.
             Command::ReadmitPrincipal(_) => access.check(Rpc::Deliver),
             Command::FinishRecovery(_) => access.check(Rpc::FinishRecovery),
             Command::AdoptVolume(_) => access.check(Rpc::AdoptVolume),
@@ -549,7 +561,8 @@ impl State {
         }
     }
 
-    /// Only the holder's principal acts under the last grant. Each command judges other generations itself.
+    /// Checks that only the holder's principal acts under the volume's current generation. Other generations pass,
+    /// because each command handles them itself.
     fn check_holder(
         &self,
         access: &Access,
@@ -561,7 +574,7 @@ impl State {
         let is_allowed = match &volume.holder {
             _ if generation != volume.generation => true,
             Some(holder) => holder.principal == access.name,
-            // The answer to the first `Detach` may have been lost.
+            // Allow a retry: the response to the first `Detach` may have been lost.
             None => rpc == Rpc::Detach,
         };
         match is_allowed {

@@ -1,5 +1,5 @@
-//! How the records of the state machine are written: little-endian, in the order in which their fields are declared;
-//! strings and lists begin with a `u32` count, options with a byte 0 or 1, enums with their number.
+//! Binary encoding of the state machine's records: little-endian, with fields in declaration order. Strings and lists
+//! begin with a `u32` count, options with a byte 0 or 1, and enums with their number.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::descriptor::Descriptor;
@@ -17,22 +17,24 @@ use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::history::RequestId;
 use crate::state::samples::{Facts, Sample};
 
-/// A value with one explicit encoding.
+/// A type with a single, explicit binary encoding, used in the Raft log and in snapshots.
 pub(crate) trait Code: Sized {
-    /// Appends it.
+    /// Appends the encoding of `self` to `out`.
     fn encode(&self, out: &mut Vec<u8>);
-    /// Reads it.
+    /// Decodes one value from `reader`.
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError>;
 }
 
-/// Items that a list may have at the most when it is decoded: the bound of memory, not of meaning.
+/// Maximum number of items in a decoded list. This only bounds memory; commands enforce their own semantic limits.
 const LIST_MAX: usize = 1 << 20;
-/// Bytes that a string may have at the most when it is decoded; the same.
+/// Maximum length in bytes of a decoded string. This only bounds memory; commands enforce their own semantic limits.
 const STRING_MAX: usize = COMMAND_BYTES_MAX;
 
-// Whatever a command has room for can be decoded, so that it is refused where its meaning is checked. 1. Somebody creates a
-// volume with a name of 5000 bytes. 2. The entry is committed. 3. It can't be decoded: that stops the leader, then the next
-// one, and each of them again at every start.
+// Anything that fits into a command must be decodable, so that `apply` can refuse it. Otherwise:
+//
+// 1. A client creates a volume with a name of 5000 bytes.
+// 2. The entry is committed.
+// 3. Decoding fails, which stops the leader, then the next leader, and each of them again at every start.
 const _: () = assert!(LIST_MAX >= COMMAND_BYTES_MAX && STRING_MAX >= COMMAND_BYTES_MAX);
 
 macro_rules! numbers {
@@ -79,7 +81,7 @@ macro_rules! newtypes {
 newtypes! { ClusterId DeviceUuid ClientId VolumeId GroupIndex Incarnation Epoch Layer NodeId CommitSeq Fingerprint Roles }
 newtypes! { ClusterIncarnation Revision TableRevision RequestId }
 
-/// Types that have a wire form already.
+/// Implements `Code` for types that already have a wire encoding, by delegating to it.
 macro_rules! as_on_the_wire {
     ($($type:ident)*) => {
         $(impl Code for $type {
@@ -270,7 +272,8 @@ impl<T: Code> Code for Vec<T> {
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let count = reader.count("list", LIST_MAX)?;
-        // A count alone allocates little. The short lists, of which there are millions, waste nothing.
+        // Do not trust the count for a large allocation. Short lists, of which there are millions, still get their
+        // exact capacity.
         let mut items = Vec::with_capacity(count.min(8));
         for _ in 0..count {
             items.push(T::decode(reader)?);
@@ -302,7 +305,8 @@ impl<K: Code + Ord, V: Code> Code for std::collections::BTreeMap<K, V> {
     }
 }
 
-/// A struct whose encoding is its fields in the order of declaration. The order is part of the format.
+/// Defines a struct that is encoded as its fields in declaration order. The field order is part of the persistent
+/// format.
 macro_rules! record {
     ($(#[$doc:meta])* pub struct $name:ident { $($(#[$field_doc:meta])* pub $field:ident: $type:ty,)* }) => {
         $(#[$doc])*
@@ -325,7 +329,7 @@ macro_rules! record {
     };
 }
 
-/// An enum without content whose encoding is its number in one byte. Numbers are never used again.
+/// Defines a fieldless enum that is encoded as its one-byte number. Numbers must never be reused.
 macro_rules! numbered {
     ($(#[$doc:meta])* pub enum $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $number:literal,)* }) => {
         $(#[$doc])*
@@ -356,7 +360,7 @@ macro_rules! numbered {
     };
 }
 
-/// Encodes records of another crate like those of `record!`.
+/// Implements `Code` for structs from another crate, with the same encoding as `record!`.
 macro_rules! fields {
     ($($name:ident { $($field:ident)* })*) => {
         $($crate::state::samples::sample_fields! { $name { $($field)* } })*

@@ -1,8 +1,8 @@
-//! The commands of the state machine and their encoding, final since format 1.
+//! The commands of the metadata state machine and their encoding in the Raft log, which is frozen since format 1.
 //!
-//! `u8` format (1), `u16` tag, `u64` the proposer's Unix time in milliseconds, the caller, then the record's fields.
-//! A command that needs other fields gets a new tag and a new feature level; tags are never used again. An unknown tag
-//! in the log stops the member, because skipping it would let members differ.
+//! Layout: `u8` format (1), `u16` tag, `u64` Unix time of the proposer in milliseconds, the caller, then the command's
+//! fields. A command that needs different fields gets a new tag and a new feature level; tags are never reused. An
+//! unknown tag in the log stops the member, because skipping the entry would make the members diverge.
 
 use std::collections::BTreeMap;
 
@@ -45,15 +45,14 @@ pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
 pub use crate::state::upgrade::{NoteProgram, NoteReady, RaiseFeatureLevel};
 pub use crate::state::versions::NoteVersion;
 
-/// The format of every command so far.
+/// Version of the command encoding; the first byte of every command. It has never changed.
 pub const COMMAND_FORMAT: u8 = 1;
 
-/// A volume, by id or by name. Encoded as a byte 1 or 2 and the one or the other.
+/// Selects a volume by id or by name. Encoded as the byte 1 followed by the id, or the byte 2 followed by the name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Selector {
-    /// By id.
     Id(VolumeId),
-    /// By name.
+    /// The volume's full name, including its tenant.
     Name(String),
 }
 
@@ -90,79 +89,79 @@ impl Code for Selector {
 }
 
 record! {
-    /// Gives the cluster its id. The second one changes nothing.
+    /// Command that initialises the cluster with its id. Only the first one has an effect.
     pub struct InitCluster {
-        /// Drawn at random by the proposer.
+        /// Cluster id, generated at random by the proposer.
         pub cluster: ClusterId,
-        /// Its first incarnation.
+        /// Initial incarnation of the cluster's metadata.
         pub incarnation: ClusterIncarnation,
-        /// Where the cluster begins.
+        /// Initial feature level of the cluster.
         pub feature_level: u32,
     }
 }
 
 record! {
-    /// A device as its node registers it.
+    /// One device in a storage node's registration.
     pub struct DeviceRegistration {
-        /// Which one.
         pub id: DeviceId,
-        /// `host:port`, best first.
+        /// Data-plane addresses of the device as `host:port`, most preferred first.
         pub addresses: Vec<String>,
-        /// Bytes that it can hold.
+        /// Total capacity of the device in bytes.
         pub capacity_bytes: u64,
-        /// Bytes that are taken.
+        /// Bytes in use on the device.
         pub used_bytes: u64,
-        /// As recovered.
+        /// Commit sequence number that the device's store recovered when it was opened.
         pub commit_seq: CommitSeq,
-        /// What cluster it belongs to, if any yet.
+        /// Cluster that the device belongs to, or `None` if it has not joined one yet.
         pub cluster: Option<ClusterId>,
-        /// The proposer holds the node that it was registered from for dead, so it may be taken over.
+        /// Whether the device may be taken over from the node that registered it before, because the proposer considers
+        /// that node dead.
         pub displace: bool,
-        /// Meta has told this run that the device is behind. So the run is no earlier one, and the device has lost data.
+        /// Whether this run of the node has already been notified that the device's commit sequence is behind. If so,
+        /// the registration is not a delayed one from an earlier run, and the device has really lost data.
         pub confirms_forgot: bool,
     }
 }
 
 record! {
-    /// Makes a node and its devices known.
+    /// Command that registers a storage node and its devices.
     pub struct RegisterNode {
-        /// As the operator names hosts apart.
+        /// Unique node name, chosen by the operator.
         pub name: String,
-        /// This run of its process.
+        /// Id of this run of the node's process.
         pub run: [u8; 16],
-        /// Where its devices stand.
+        /// Failure domain (room, rack, host) of the node's devices.
         pub domain: FailureDomain,
-        /// The version of its program.
+        /// Software version of the node.
         pub version: String,
-        /// The highest feature level that it understands.
+        /// Highest feature level that the node supports.
         pub feature_level: u32,
-        /// Its devices.
+        /// The devices that the node serves.
         pub devices: Vec<DeviceRegistration>,
     }
 }
 
 record! {
-    /// How a device is, in passing.
+    /// Current usage and health of one device, as reported in heartbeats.
     pub struct DeviceReport {
-        /// Which one.
         pub id: DeviceId,
-        /// Bytes that it can hold.
+        /// Total capacity of the device in bytes.
         pub capacity_bytes: u64,
-        /// Bytes that are taken.
+        /// Bytes in use on the device.
         pub used_bytes: u64,
-        /// The highest that was durable.
+        /// Highest commit sequence number that is durable on the device.
         pub commit_seq: CommitSeq,
-        /// It can't acknowledge writes.
+        /// Whether the device has failed and cannot acknowledge writes.
         pub failed: bool,
-        /// What is wrong, for people.
+        /// Human-readable description of the device's problem, if any.
         pub trouble: String,
     }
 }
 
 record! {
-    /// What the leader has gathered from heartbeats, now and then.
+    /// Command with which the leader periodically records the device usage and health collected from heartbeats.
     pub struct ReportDevices {
-        /// Those that have changed.
+        /// Reports for the devices whose status has changed.
         pub devices: Vec<DeviceReport>,
     }
 }
@@ -170,49 +169,49 @@ record! {
 record! {
     /// Creates a volume and places its groups.
     pub struct CreateVolume {
-        /// Its name.
+        /// Name of the new volume.
         pub name: String,
-        /// Its tenant; empty for none.
+        /// Tenant that owns the volume; empty for none.
         pub tenant: String,
-        /// A multiple of 512.
+        /// Size of the volume in bytes; a multiple of 512.
         pub size_bytes: u64,
-        /// `None` lets the size of its groups follow the devices.
+        /// Mapping of chunks to groups. With `None`, the group size is derived from the devices.
         pub layout: Option<Layout>,
-        /// `R`.
+        /// Replication factor `R`: number of replicas of each group.
         pub replicas: u8,
-        /// `W`.
+        /// Write quorum `W`: number of replicas that must have a write before it is acknowledged.
         pub write_quorum: u8,
-        /// Whether writes go on with a single in-sync replica.
+        /// Whether writes continue when only one replica is in sync.
         pub allow_single_replica: bool,
         /// Whether writes wait for space instead of failing.
         pub waits_when_full: bool,
-        /// The KEK that will wrap its key; `None` for no encryption.
+        /// Name of the key-encryption key (KEK) that will wrap the volume's key; `None` for an unencrypted volume.
         pub kek: Option<String>,
-        /// How far apart the replicas stand at least.
+        /// Smallest failure domain that must separate the replicas of a group.
         pub spread: Spread,
-        /// The name of its profile; empty for none.
+        /// Name of the volume's placement profile; empty for none.
         pub profile: String,
-        /// Even beyond the overcommit.
+        /// Whether to create the volume even if that exceeds the overcommit limit.
         pub force: bool,
-        /// Whether all guests of one export may write.
+        /// Whether all guests of one export may write to the volume.
         pub shared: bool,
-        /// Notes for programs.
+        /// Key-value labels for use by external tools.
         pub labels: BTreeMap<String, String>,
-        /// Devices that the proposer holds for dead: nothing is placed there.
+        /// Devices that the proposer considers dead. Placement avoids them.
         pub silent: Vec<DeviceId>,
     }
 }
 
 record! {
-    /// Makes a volume larger.
+    /// Command that increases the size of a volume.
     pub struct GrowVolume {
-        /// Which one.
+        /// The volume to grow.
         pub volume: Selector,
-        /// Not below what it is.
+        /// New size in bytes; must not be less than the current size.
         pub size_bytes: u64,
-        /// Even beyond the overcommit.
+        /// Whether to grow the volume even if that exceeds the overcommit limit.
         pub force: bool,
-        /// Devices that the proposer holds for dead: no new group is placed there.
+        /// Devices that the proposer considers dead. Placement of new groups avoids them.
         pub silent: Vec<DeviceId>,
     }
 }
@@ -220,242 +219,248 @@ record! {
 record! {
     /// Deletes a volume.
     pub struct DeleteVolume {
-        /// Which one.
+        /// The volume to delete.
         pub volume: Selector,
-        /// Even when a client holds it, or a guest may come back.
+        /// Whether to delete the volume even if a client has it attached, or a guest may reconnect.
         pub force: bool,
     }
 }
 
 record! {
-    /// Grants the right to write under the next generation.
+    /// Command that attaches a volume: grants a client the exclusive right to write, under the next generation.
     pub struct Attach {
-        /// To which volume.
+        /// The volume to attach.
         pub volume: Selector,
-        /// To whom.
+        /// The client that is to become the volume's holder.
         pub client: ClientId,
-        /// What it says of itself.
+        /// The client's self-reported address, for display.
         pub address: String,
-        /// Even when another client holds it. Of no meaning for a repair worker.
+        /// Whether to take the volume even if another client holds it. Ignored for a repair worker.
         pub force: bool,
-        /// Only to repair it: a guest takes over from it without force.
+        /// Whether the client attaches only to repair the volume. A guest can take over from a repair worker without
+        /// `force`.
         pub repair_worker: bool,
-        /// The generation that a repair worker may take over from: the proposer holds its holder for dead.
+        /// Generation that a repair worker may take the volume from, because the proposer considers that generation's
+        /// holder dead.
         pub displace: Option<Generation>,
-        /// The last generation that was granted when the client decided to ask; refused when another was granted since.
-        /// Without it a request that comes late takes the volume from whoever has it by then.
+        /// The volume's latest generation when the client decided to attach. The command is refused if another
+        /// generation has been granted since. Without this check, a delayed request would take the volume from a newer
+        /// holder.
         pub after: Option<Generation>,
-        /// For a guest: the turn in the ruling on its claim. Refused in any other turn.
+        /// For a guest's attachment: the turn (count of grants to guests) in which the guest's claim was accepted. The
+        /// command is refused if the volume is in another turn.
         pub turn: Option<GuestTurn>,
-        /// Where the client runs.
+        /// Description of the client's process.
         pub process: super::model::Process,
     }
 }
 
 record! {
-    /// Gives the right to write back.
+    /// Command that releases an attachment, giving up the right to write to the volume.
     pub struct Detach {
-        /// Of which volume.
+        /// The volume to detach.
         pub volume: Selector,
-        /// Which was granted.
+        /// Generation of the attachment being released.
         pub generation: Generation,
-        /// Every in-sync replica of every group holds all that was written.
+        /// Whether every in-sync replica of every group has all writes.
         pub replicas_equal: bool,
-        /// Of the descriptor that all in-sync members have.
+        /// Revision of the volume descriptor that all in-sync members have stored.
         pub revision: Revision,
-        /// The table for which [`History::told`](super::history::History::told) holds, if any.
+        /// Revision of the snapshot table that all in-sync replicas have fully applied, if any. See
+        /// [`History::told`](super::history::History::told).
         pub told: Option<TableRevision>,
-        /// The write number at which a snapshot would be cut now. Without it the attachment may have written.
+        /// Write number at which a snapshot would be cut now. If `None`, the attachment must be assumed to have
+        /// written.
         pub next_write: Option<u64>,
     }
 }
 
 record! {
-    /// Stores the key that the first holder of an encrypted volume has drawn.
+    /// Command that stores the encryption key generated by the first holder of an encrypted volume.
     pub struct SetVolumeKey {
-        /// Of which volume.
+        /// The encrypted volume.
         pub volume: Selector,
-        /// The proposer's grant.
+        /// Generation of the requesting holder's attachment.
         pub generation: Generation,
-        /// Wrapped under the KEK that the volume names.
+        /// The new key, wrapped with the key-encryption key (KEK) named in the volume's record.
         pub key: VolumeKey,
     }
 }
 
 record! {
-    /// Replaces the wrapping of a volume's key, by compare-and-set.
+    /// Command that replaces a volume's wrapped key with another wrapping of the same key, by compare-and-set.
     pub struct RekeyVolume {
-        /// Of which volume.
+        /// The volume to rekey.
         pub volume: Selector,
-        /// What the proposer has read.
+        /// The wrapped key that the caller read; must match the stored one.
         pub old: VolumeKey,
-        /// The same key in its new wrapping.
+        /// The unchanged volume key in its new wrapping.
         pub new: VolumeKey,
     }
 }
 
 record! {
-    /// A change of one group.
+    /// A requested change to the membership of one group.
     pub struct GroupChange {
-        /// Which group.
+        /// Index of the group within its volume.
         pub index: GroupIndex,
-        /// What it is to replace.
+        /// Epoch of the configuration to replace; must match the group's current epoch.
         pub epoch: Epoch,
-        /// `I′`.
+        /// The new set of in-sync members (`I′`).
         pub in_sync: Vec<DeviceId>,
-        /// `J′`.
+        /// The new set of joining members (`J′`), which are still being filled.
         pub joining: Vec<DeviceId>,
-        /// Why, for people; may be empty.
+        /// Human-readable reason for the change; may be empty.
         pub cause: String,
     }
 }
 
 record! {
-    /// Changes configurations of groups, each by compare-and-set on (generation, epoch).
+    /// Command that changes the configurations of a volume's groups, each by compare-and-set on (generation, epoch).
     pub struct ConfigureGroups {
-        /// Of which volume.
+        /// The volume that the groups belong to.
         pub volume: Selector,
-        /// The proposer's grant.
+        /// Generation of the requesting holder's attachment.
         pub generation: Generation,
-        /// Each of another group.
+        /// The requested changes, at most one per group.
         pub changes: Vec<GroupChange>,
     }
 }
 
 record! {
-    /// Adds a metadata server. Travels as a Raft configuration change.
+    /// Command that adds a metadata server. Proposed as a Raft configuration change.
     pub struct AddMember {
-        /// An id that was never used.
+        /// Raft member id of the new server; must never have been used before.
         pub id: u64,
-        /// `host:port`.
+        /// Address of the new server, as `host:port`.
         pub address: String,
-        /// Of its directory; 0 while not known.
+        /// Id of the new server's data directory; 0 if not yet known.
         pub directory: u64,
-        /// Of its program.
+        /// Feature level that the new server's program supports.
         pub level: Level,
     }
 }
 
 record! {
-    /// Removes a metadata server. Travels as a Raft configuration change.
+    /// Command that removes a metadata server. Proposed as a Raft configuration change.
     pub struct RemoveMember {
-        /// Which one.
+        /// Raft member id of the server to remove.
         pub id: u64,
     }
 }
 
 record! {
-    /// Learns where a metadata server is and what directory it has.
+    /// Command that records the observed address and data directory id of a metadata server.
     pub struct UpdateMember {
-        /// Which one.
+        /// Raft member id of the server.
         pub id: u64,
-        /// `host:port`.
+        /// Current address of the server, as `host:port`.
         pub address: String,
-        /// Of its directory. Once known it never changes.
+        /// Id of the server's data directory. It never changes once recorded.
         pub directory: u64,
     }
 }
 
 record! {
-    /// Takes a member of a group out that is lost, and puts another device in its place, to be filled.
+    /// Command that removes a lost member from a group and assigns a spare device to be filled in its place.
     pub struct ReplaceMember {
-        /// Of which volume.
+        /// The volume that the group belongs to.
         pub volume: VolumeId,
-        /// Which group.
+        /// Index of the group within its volume.
         pub index: GroupIndex,
-        /// Of the configuration that is to be replaced.
+        /// Epoch of the configuration to replace; must match the group's current epoch.
         pub epoch: Epoch,
-        /// Who is lost: joining or stale, never in sync.
+        /// The lost device. It must be a joining or stale member, never an in-sync one.
         pub lost: DeviceId,
-        /// Who takes its place; nobody where enough others are left.
+        /// The replacement device, or `None` if the group has enough members without one.
         pub spare: Option<DeviceId>,
-        /// Why, for people.
+        /// Human-readable reason for the replacement.
         pub cause: String,
     }
 }
 
 record! {
-    /// Whether a device is heard of.
+    /// A change in whether one device is responsive.
     pub struct DeviceNote {
-        /// Which one.
         pub id: DeviceId,
-        /// It is not.
+        /// Whether the device is unresponsive.
         pub silent: bool,
-        /// How long leaders have waited for it, in milliseconds.
+        /// Total time for which successive leaders have waited for the device to return, in milliseconds.
         pub absent_ms: u64,
-        /// Why that is thought, for people.
+        /// Human-readable reason for this assessment of the device.
         pub cause: String,
     }
 }
 
 record! {
-    /// Which devices have fallen silent, and which are back.
+    /// Command that records which devices have become unresponsive and which have returned.
     pub struct NoteDevices {
-        /// Those that have changed.
+        /// Notes for the devices whose responsiveness has changed.
         pub devices: Vec<DeviceNote>,
     }
 }
 
 record! {
-    /// Has another device take the place of a member that is in sync, without a moment in which a replica is missing.
+    /// Command that starts moving a replica from an in-sync member to another device, without reducing redundancy at
+    /// any point.
     pub struct MoveMember {
-        /// Of which volume.
+        /// The volume that the group belongs to.
         pub volume: VolumeId,
-        /// Which group.
+        /// Index of the group within its volume.
         pub index: GroupIndex,
-        /// Of the configuration that is to be replaced.
+        /// Epoch of the configuration to replace; must match the group's current epoch.
         pub epoch: Epoch,
-        /// Who is to leave.
+        /// The in-sync device that the replica moves away from.
         pub from: DeviceId,
-        /// Who takes its place.
+        /// The device that the replica moves to.
         pub to: DeviceId,
-        /// Why.
+        /// Category of the reason for the move, which determines its priority.
         pub purpose: Purpose,
-        /// Why, for people.
+        /// Human-readable reason for the move.
         pub cause: String,
     }
 }
 
 record! {
-    /// Empties a node, or ends that.
+    /// Command that starts or cancels draining a node, which moves all its replicas to other nodes.
     pub struct DrainNode {
-        /// Which one.
         pub node: NodeId,
-        /// Whether it is to hold nothing.
+        /// `true` to start draining the node, `false` to cancel.
         pub drain: bool,
-        /// Devices that the proposer holds for dead: they can't take anything.
+        /// Devices that the proposer considers dead, and that therefore cannot receive the drained replicas.
         pub silent: Vec<DeviceId>,
     }
 }
 
 record! {
-    /// Writes an event: the caller reads a volume beside its holder.
+    /// Command that logs an event saying that the caller reads a volume by probe: without taking it from its holder.
     pub struct NoteProbe {
-        /// Which volume.
+        /// The volume being read.
         pub volume: Selector,
     }
 }
 
 macro_rules! commands {
     ($($(#[$doc:meta])* $name:ident = $tag:literal $(since $level:literal)?,)*) => {
-        /// A change of the state.
+        /// A command of the replicated state machine. Every change to the metadata is one of these.
         #[derive(Clone, PartialEq, Eq, Debug)]
         pub enum Command {
             $($(#[$doc])* $name($name),)*
         }
 
         impl Command {
-            /// Its number in the log, and what it is called in metrics.
+            /// Returns the command's numeric tag in the Raft log, and its name for metrics.
             pub fn tag(&self) -> (u16, &'static str) {
                 match self { $(Command::$name(_) => ($tag, stringify!($name)),)* }
             }
 
-            /// From which level on it may be proposed: `since` in the table of commands, or else the first.
+            /// Returns the lowest feature level at which this command may be proposed: its `since` value in the command
+            /// table, or else `Level::FIRST`.
             pub fn level(&self) -> Level {
                 match self { $(Command::$name(_) => Level::FIRST$(.max(Level($level)))?,)* }
             }
 
-            /// One of each.
+            /// Returns one sample value of each command.
             pub(super) fn samples(facts: &mut super::samples::Facts) -> Vec<Command> {
                 vec![$(Command::$name(super::samples::Sample::sample(1, facts)),)*]
             }
@@ -481,189 +486,189 @@ macro_rules! commands {
 }
 
 commands! {
-    /// Gives the cluster its id.
+    /// Initialises the cluster with its id.
     InitCluster = 1,
-    /// Makes a node and its devices known.
+    /// Registers a storage node and its devices.
     RegisterNode = 2,
-    /// How devices are.
+    /// Records the usage and health of devices.
     ReportDevices = 3,
     /// Creates a volume.
     CreateVolume = 4,
-    /// Makes a volume larger.
+    /// Increases the size of a volume.
     GrowVolume = 5,
     /// Deletes a volume.
     DeleteVolume = 6,
-    /// Grants the right to write.
+    /// Grants a client the right to write to a volume, under a new generation.
     Attach = 7,
-    /// Gives it back.
+    /// Releases a client's right to write to a volume.
     Detach = 8,
-    /// Judges a guest.
+    /// Decides whether a guest may use a volume.
     ClaimVolume = 90,
-    /// Changes the settings of a volume.
+    /// Sets whether a volume is shared.
     SetVolume = 91,
-    /// Takes the disk from its guest.
+    /// Takes a volume away from the guest that is using it.
     EvictVolume = 92,
-    /// Changes the name or the notes of a volume.
+    /// Changes the name, labels, description or schedules of a volume.
     UpdateVolume = 170,
-    /// Puts a volume into the trash.
+    /// Moves a volume to the trash.
     TrashVolume = 171,
-    /// Takes a volume out of the trash.
+    /// Restores a volume from the trash.
     RestoreVolume = 172,
-    /// Deletes a volume that is in the trash.
+    /// Permanently deletes a volume that is in the trash.
     PurgeVolume = 173,
-    /// Changes the schedules that stand on labels.
+    /// Changes the snapshot schedules that select volumes by label.
     ChangeSchedules = 174,
-    /// Changes configurations of groups.
+    /// Changes the membership of a volume's groups, at the holder's request.
     ConfigureGroups = 9,
-    /// Finishes an upgrade.
+    /// Finishes an upgrade by raising the cluster's feature level.
     RaiseFeatureLevel = 10,
-    /// Notes a new run of a metadata server.
+    /// Records that a metadata server has started a new run, and with which program.
     NoteProgram = 300,
-    /// Notes whether all processes have the next level.
+    /// Records whether all processes support the next feature level.
     NoteReady = 301,
-    /// Adds a version to the history.
+    /// Appends a software version to the cluster's version history.
     NoteVersion = 304 since 2,
-    /// Lets the servers of a host restart.
+    /// Reserves the right to restart the servers of one host.
     ReserveRestart = 302,
-    /// Takes that back.
+    /// Cancels a restart reservation.
     CancelRestart = 303,
     /// Adds a metadata server.
     AddMember = 11,
     /// Removes a metadata server.
     RemoveMember = 12,
-    /// Learns of a metadata server.
+    /// Records the address and directory id of a metadata server.
     UpdateMember = 13,
-    /// Puts a spare in the place of a member that is lost.
+    /// Replaces a lost group member with a spare device.
     ReplaceMember = 14,
-    /// Writes down who is silent, and who is back.
+    /// Records which devices are unresponsive and which have returned.
     NoteDevices = 15,
-    /// Has another device take the place of a member in sync.
+    /// Starts moving a replica from an in-sync member to another device.
     MoveMember = 16,
-    /// Empties a node, or ends that.
+    /// Starts or cancels draining a node.
     DrainNode = 17,
-    /// Empties a device, or ends that.
+    /// Starts or cancels draining a device.
     DrainDevice = 100,
-    /// Removes a node that holds nothing.
+    /// Removes a node that has no replicas.
     RemoveNode = 101,
-    /// Removes a device that holds nothing.
+    /// Removes a device that has no replicas.
     RemoveDevice = 102,
-    /// Begins or ends the maintenance of a node.
+    /// Starts or ends maintenance mode for a node.
     SetMaintenance = 103,
-    /// Ends what has had its time.
+    /// Ends time-limited records, such as maintenance windows, whose deadline has passed.
     Expire = 104,
-    /// Writes down which disks devices are.
+    /// Records the path, model and serial number of the disks behind devices.
     NoteHardware = 105,
-    /// Writes down that guests wait.
+    /// Logs events about guests whose I/O is stalled.
     NoteWaits = 107,
-    /// Mutes a problem.
+    /// Mutes a health problem.
     MuteProblem = 110,
-    /// Ends a mute.
+    /// Unmutes a health problem.
     EndMute = 111,
     /// Changes settings of the cluster.
     ChangeSettings = 106,
     /// Stores the key of an encrypted volume.
     SetVolumeKey = 18,
-    /// Replaces the wrapping of that key.
+    /// Replaces a volume's wrapped key with another wrapping of the same key.
     RekeyVolume = 19,
     /// Registers a principal.
     CreatePrincipal = 20,
-    /// Gives a principal a second key.
+    /// Starts a key rotation by giving a principal a second key.
     RotatePrincipal = 21,
-    /// Notes that the new key is in use.
+    /// Records that a principal has started using its new key.
     NoteKeyUsed = 22,
-    /// Revokes the old key.
+    /// Finishes a key rotation by revoking the principal's old key.
     FinishRotation = 23,
-    /// Shuts a principal out.
+    /// Revokes a principal and its keys.
     RevokePrincipal = 24,
-    /// Lets another principal serve a device.
+    /// Assigns a device to another principal, which may then serve it.
     AssignDevice = 25,
-    /// Notes who reads a volume beside its holder.
+    /// Logs that a caller reads a volume without taking it from its holder.
     NoteProbe = 26,
-    /// Makes an export known.
+    /// Registers a run of an export process.
     RegisterExport = 290,
-    /// Forgets an export.
+    /// Removes the record of an export process.
     RemoveExport = 291,
-    /// Notes who reads a snapshot.
+    /// Logs that a caller reads a snapshot.
     NoteRead = 238,
-    /// Notes who gets a backup of the metadata.
+    /// Logs that a caller fetches a backup of the metadata.
     NoteBackup = 239,
-    /// Queues a job that needs no snapshot.
+    /// Queues a backup-store job that needs no snapshot.
     QueueJob = 150,
-    /// Ends a job, as its mover reports.
+    /// Finishes a backup-store job with the result that its mover reported.
     FinishJob = 151,
-    /// Cancels a job.
+    /// Cancels a backup-store job.
     CancelJob = 152,
-    /// Forgets a store.
+    /// Removes the record of a backup store.
     ForgetStore = 153,
-    /// Forgets the series of deleted volumes and forgotten stores.
+    /// Removes the backup series of deleted volumes and of removed stores.
     DropSeries = 154,
-    /// Begins to replace the root.
+    /// Starts replacing the cluster's root key.
     RotateRoot = 240,
-    /// Notes that a credential file has taken a step to the new root.
+    /// Records that a credential file has completed a step of the root key rotation.
     NoteRootStep = 241,
-    /// Ends a step to the new root.
+    /// Finishes one step of the root key rotation.
     EndRootStep = 242,
-    /// Revokes keys again after a recovery.
+    /// Restores the list of revoked keys after a metadata recovery.
     RestoreRevoked = 243,
-    /// Gives a principal its rights back after a recovery.
+    /// Restores a principal's rights after a metadata recovery.
     ConfirmPrincipal = 244,
-    /// Tells a recovered cluster what a device holds.
+    /// Records which replicas a device holds, for a metadata recovery.
     NoteFound = 60,
-    /// Tells a recovered cluster who holds a volume.
+    /// Records which client holds a volume, for a metadata recovery.
     NoteHolding = 61,
-    /// Lists the owner of a certificate again.
+    /// Registers a principal again from its certificate, during a metadata recovery.
     ReadmitPrincipal = 62,
-    /// Ends a recovery.
+    /// Finishes a metadata recovery.
     FinishRecovery = 63,
-    /// Serves a volume that came too late for a recovery.
+    /// Puts into service a volume whose replicas were reported too late for a metadata recovery.
     AdoptVolume = 64,
-    /// Gives up replicas that a recovery has kept.
+    /// Discards replicas that a metadata recovery has kept.
     DiscardFound = 65,
-    /// Gives out layer numbers.
+    /// Allocates layer numbers for a snapshot attempt.
     NumberLayers = 140,
-    /// Ends an attempt at a snapshot.
+    /// Abandons a snapshot attempt.
     EndAttempt = 141,
-    /// Commits snapshots of one instant.
+    /// Commits snapshots of one or more volumes, taken at the same instant.
     CreateSnapshots = 142,
-    /// Notes that devices have frozen snapshots.
+    /// Records that devices have frozen snapshots, and so accept no new content for them.
     ConfirmSnapshots = 229,
     /// Deletes snapshots and bookmarks.
     DeleteSnapshots = 143,
-    /// Locks a snapshot.
+    /// Locks a snapshot against deletion.
     LockSnapshot = 225,
-    /// Advances the lock clock.
+    /// Advances the replicated clock that snapshot locks expire by.
     AdvanceLockClock = 226,
-    /// Removes locks that are over.
+    /// Removes expired snapshot locks.
     EndLocks = 227,
     /// Makes a snapshot public or private.
     PublishSnapshot = 228,
-    /// Gives the layers of deleted lines to a view again.
+    /// Reassigns the layers of deleted snapshot branches to a live view.
     CloseSpans = 144,
-    /// Takes disks from their guests, for a forced rollback.
+    /// Takes volumes away from their guests before a forced rollback.
     EvictGuests = 145,
-    /// Rolls volumes back.
+    /// Rolls volumes back to snapshots.
     RollBack = 146,
     /// Creates a volume from a snapshot.
     CloneVolume = 147,
-    /// Creates a volume from another one as it is now.
+    /// Creates a volume from the current contents of another volume.
     CloneHead = 130,
-    /// Has the origin of a clone copied.
+    /// Starts flattening a clone: copying the remaining data of its origin snapshot into it.
     FlattenVolume = 148,
-    /// Makes a clone a volume like any other.
+    /// Finishes flattening: removes the clone's link to its origin snapshot.
     EndOrigin = 149,
-    /// Undoes an import whose client has gone.
+    /// Rolls back an import whose client has disappeared.
     UndoImport = 180,
-    /// Creates, replaces or deletes a profile.
+    /// Creates, replaces or deletes a placement profile.
     SetProfile = 181,
-    /// Replaces the own limits of a volume.
+    /// Replaces the QoS limits set directly on a volume.
     SetVolumeLimits = 216,
-    /// Brings changed default limits to a page of volumes.
+    /// Applies changed default QoS limits to one page of volumes.
     InheritLimits = 217,
     /// Creates or changes a tenant.
     SetTenant = 222,
     /// Deletes a tenant.
     DeleteTenant = 223,
-    /// Notes that a tenant is full, or has room again.
+    /// Records that a tenant has reached its quota of used bytes, or is below it again.
     NoteTenantUsage = 224,
     /// Changes the weight, the medium or the IOPS of a device.
     UpdateDevice = 182,
@@ -671,39 +676,40 @@ commands! {
     UpdateNode = 183,
 }
 
-/// Why bytes are no command.
+/// Error in encoding or decoding a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
-    /// They are damaged.
+    /// The bytes are not a valid encoding of a command.
     #[error("the command is damaged: {0}")]
     Damaged(#[from] DecodeError),
-    /// A later version wrote it.
+    /// The command was written by a newer program version.
     #[error("the command has format {format} and tag {tag}, which this version does not know: run a newer one")]
     Unknown {
-        /// Of the command.
+        /// Format byte of the unknown command.
         format: u8,
-        /// Of the command.
+        /// Tag of the unknown command.
         tag: u16,
     },
-    /// It is larger than a command may be.
+    /// The encoded command, of the given size in bytes, exceeds `COMMAND_BYTES_MAX`.
     #[error("the command has {0} bytes, at most {COMMAND_BYTES_MAX} are allowed")]
     TooLarge(usize),
 }
 
-/// A command as it stands in the log.
+/// A command as stored in the Raft log, with its timestamp and caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Logged {
-    /// The proposer's Unix time in milliseconds: the only time the state machine knows.
+    /// The proposer's Unix time in milliseconds. This is the state machine's only source of time.
     pub time_ms: u64,
-    /// Who asked for it; `None` for the leader's own work.
+    /// The caller that requested the command; `None` if the leader issued it itself.
     pub by: Option<Caller>,
-    /// What to do.
     pub command: Command,
 }
 
 impl Logged {
+    /// Encodes the command for the Raft log.
+    ///
     /// # Errors
-    /// It would be too large for the log, or could not be read there.
+    /// The encoding is too large for the log, or would fail to decode.
     pub fn encode(&self) -> Result<Vec<u8>, CommandError> {
         let mut out = vec![COMMAND_FORMAT];
         out.put_u16(self.command.tag().0);
@@ -713,13 +719,15 @@ impl Logged {
         if out.len() > COMMAND_BYTES_MAX {
             return Err(CommandError::TooLarge(out.len()));
         }
-        // What stands in the log and can't be read stops every member for good.
+        // Verify the encoding, because a log entry that cannot be decoded stops every member permanently.
         Logged::decode(&out)?;
         Ok(out)
     }
 
+    /// Decodes a command from a Raft log entry.
+    ///
     /// # Errors
-    /// The bytes are damaged, or of a later version.
+    /// The bytes are malformed, or were written by a newer program version.
     pub fn decode(bytes: &[u8]) -> Result<Logged, CommandError> {
         if bytes.len() > COMMAND_BYTES_MAX {
             return Err(CommandError::TooLarge(bytes.len()));

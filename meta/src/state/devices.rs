@@ -1,4 +1,4 @@
-//! Storage nodes and their devices.
+//! Registration of storage nodes and their devices, and the handling of device usage and health reports.
 
 use cairn_api::Code;
 use cairn_proto::ids::*;
@@ -88,7 +88,8 @@ impl State {
         })
     }
 
-    /// Whether the device has forgotten something.
+    /// Registers one device of `node`. Returns `true` if the device seems to have lost writes, because its commit
+    /// sequence went backwards.
     fn register_device(&mut self, time_ms: u64, node: NodeId, device: &DeviceRegistration) -> Result<bool, Refusal> {
         let id = device.id;
         check_device(device)?;
@@ -117,10 +118,11 @@ impl State {
             )?;
         }
         let known = self.devices.get(&id);
-        // A run opens a device once, so what the same run says with a lower sequence is an earlier message that comes late.
+        // A run opens a device only once, so a lower commit sequence from the same run is just a delayed earlier
+        // message.
         let run = self.nodes[&node].run;
         let known_before = known.filter(|known| known.run != run);
-        // This may be a late message of a run that has ended. Only a living run can confirm.
+        // This may be a delayed message from a run that has exited. Only a live run can confirm the loss.
         if !device.confirms_forgot && known_before.is_some_and(|known| device.commit_seq < known.commit_seq) {
             return Ok(true);
         }
@@ -151,7 +153,7 @@ impl State {
         };
         let former_node = known.map(|known| known.node);
         let was_failed = known.is_some_and(|known| known.state == DeviceState::Failed);
-        // Formatted anew: what was a member under the former incarnation will not come back.
+        // The disk was reformatted, so its earlier incarnations will never return to their groups.
         let mut superseded = Vec::new();
         self.devices.change_range(formats(id.uuid), |former_id, former| {
             if *former_id != id && former.is_in_use() {
@@ -198,7 +200,8 @@ impl State {
         Ok(forgot_now)
     }
 
-    /// A new format of a disk keeps what an operator has told of the disk.
+    /// Returns the initial `DeviceLife` of a newly formatted disk. It inherits the medium and weight that an operator
+    /// set for the previous format.
     fn life_after_format(&self, id: DeviceId) -> DeviceLife {
         let former = self
             .devices_with(id.uuid)
@@ -211,7 +214,8 @@ impl State {
         }
     }
 
-    /// One device, one node: two that serve the same one would each acknowledge what the other does not have.
+    /// Checks that `node` may serve `device`. Only one node may serve a device, because two would each acknowledge
+    /// writes that the other lacks.
     fn check_owner(&self, node: NodeId, device: &DeviceRegistration) -> Result<(), Refusal> {
         let id = device.id;
         let known = self.devices.get(&id).map(|known| known.state);
@@ -224,10 +228,13 @@ impl State {
                 ),
             ));
         }
-        // 1. After a power cut all nodes are silent. 2. A broken-into node registers their devices as its own. 3. It
-        // holds every replica of their groups, or has declared them all formatted.
+        // A device stays bound to its principal even when its node is down. Otherwise:
+        //
+        // 1. After a power cut, all nodes are unresponsive.
+        // 2. A compromised node registers their devices as its own.
+        // 3. It now holds every replica of their groups, or has declared them all reformatted.
         let by = &self.nodes[&node].principal;
-        // A recovery believes the nodes: the disk may have moved after the backup.
+        // A metadata recovery trusts the nodes, because the disk may have moved since the backup.
         let is_claimed = |(id, known): &(&DeviceId, &Device)| {
             known.node != NO_NODE && !(self.is_recovering() && self.wants_found(id))
         };
@@ -267,7 +274,7 @@ impl State {
             ));
         }
         for report in &command.devices {
-            // A report that was on its way must not revive the device of a revoked node.
+            // A report that was already in flight must not revive the device of a revoked node.
             let is_shut_out = self
                 .devices
                 .get(&report.id)
@@ -306,7 +313,7 @@ impl State {
     }
 }
 
-/// The ids of a device in all its formats.
+/// Returns the range of `DeviceId`s that covers all incarnations (formats) of the disk `uuid`.
 pub(super) fn formats(uuid: DeviceUuid) -> std::ops::RangeInclusive<DeviceId> {
     let id = |incarnation| DeviceId {
         uuid,
@@ -315,7 +322,8 @@ pub(super) fn formats(uuid: DeviceUuid) -> std::ops::RangeInclusive<DeviceId> {
     id(0)..=id(u64::MAX)
 }
 
-/// Refuses one more of something if the principal has its share already.
+/// Fails with `too-many` if the principal `by` already owns `max` nodes or devices. `what` names the kind in the error
+/// message.
 fn check_share(by: &str, owned: impl Iterator, max: usize, what: &str) -> Result<(), Refusal> {
     if by.is_empty() || owned.count() < max {
         return Ok(());
@@ -376,7 +384,7 @@ fn check_device(device: &DeviceRegistration) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether a text looks like `host:port`.
+/// Returns whether `text` is syntactically a valid `host:port`.
 pub(crate) fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else {
         return false;

@@ -1,4 +1,4 @@
-//! Draining: an operator empties a storage node or a device while it serves on.
+//! Draining: an operator has all replicas moved off a storage node or device while it keeps serving I/O.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +12,15 @@ use crate::state::placement::Spares;
 use crate::state::{Outcome, Refusal};
 
 impl State {
-    /// Whether the device, or its node, is being emptied.
+    /// Returns whether the device or its node is being drained.
     pub fn is_draining(&self, device: &DeviceId) -> bool {
         self.devices.get(device).is_some_and(|device| {
             device.life.draining.is_some() || self.nodes.get(&device.node).is_some_and(|node| node.draining.is_some())
         })
     }
 
-    /// The replicas that a node has or is getting: each group, and the device that it is on. Replicas that only a rescue
-    /// set names are among them.
+    /// Iterates over the replicas that `node` holds or is being given, as (group id, group, device). Includes replicas
+    /// that are listed only in a group's rescue set.
     pub fn replicas_on(&self, node: NodeId) -> impl Iterator<Item = (&GroupId, &Group, DeviceId)> {
         let devices = self.devices_of(node);
         devices.flat_map(|(device, _)| self.replicas_on_device(*device))
@@ -64,7 +64,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The replicas that a device has or is getting, as in [`Self::replicas_on`].
+    /// Iterates over the replicas that a device holds or is being given, like [`Self::replicas_on`].
     pub fn replicas_on_device(&self, id: DeviceId) -> impl Iterator<Item = (&GroupId, &Group, DeviceId)> {
         self.groups_on(&id)
             .iter()
@@ -74,7 +74,7 @@ impl State {
     pub(super) fn drain_device(&mut self, time_ms: u64, command: &DrainDevice) -> Result<Outcome, Refusal> {
         let id = command.device;
         let device = self.device(&id)?;
-        // The replicas of a replaced device are made elsewhere anyway.
+        // A replaced device needs no drain: its replicas are rebuilt elsewhere anyway.
         if command.drain == device.life.draining.is_some() || !device.is_in_use() {
             return Ok(Outcome::Done);
         }
@@ -98,13 +98,13 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Checks whether the devices that are not silent can take all replicas of this one.
+    /// Checks that other devices, excluding the unresponsive ones in `silent`, can take all replicas of device `id`.
     pub(crate) fn check_drain(&self, id: DeviceId, silent: &[DeviceId]) -> Result<(), Refusal> {
         self.check_room_elsewhere(self.replicas_on_device(id), &self.device_message(&id), silent)
     }
 
-    /// Checks whether other devices have room for these replicas. Their node must be draining, or they are of one
-    /// device.
+    /// Checks that other devices have enough free space for the replicas in `copies`. These must all be on one device,
+    /// or on a node that is already marked as draining.
     fn check_room_elsewhere<'a>(
         &self,
         copies: impl Iterator<Item = (&'a GroupId, &'a Group, DeviceId)>,
@@ -114,12 +114,12 @@ impl State {
         let mut spares = Spares::new(self, |device| silent.contains(device), |_| None);
         let counted = |(_, group, device): &(&GroupId, &Group, DeviceId)| group.has(device);
         let (mut all, mut stuck, mut first) = (0, 0, None);
-        // The size of a single replica is not known. All replicas on a device together have the bytes that are used there.
+        // The size of a single replica is unknown, but the replicas on a device cannot total more than its used bytes.
         let mut rests: BTreeMap<DeviceId, u64> = BTreeMap::new();
         for (group_id, group, device) in copies.filter(counted) {
             all += 1;
             let volume = &self.volumes[&group_id.volume];
-            // A replica that is still being filled has not reached its size, so the used bytes are no bound for it.
+            // A replica that is still being filled has not reached its final size, so the used bytes do not bound it.
             let mut unbounded = u64::MAX;
             let rest = match group.in_sync.contains(&device) {
                 true => rests.entry(device).or_insert(self.devices[&device].used_bytes),

@@ -1,7 +1,11 @@
-//! The exports that have reported. The list only informs operators: no right to a volume depends on it.
+//! Registry of export processes, which serve volumes to guests. The list only informs operators: no right to a volume
+//! depends on it.
 //!
-//! *Why it is in the state:* 1. An export dies under a guest. 2. The leader changes. 3. The new one never hears of the
-//! export, and says that all is well.
+//! The list is part of the replicated state because otherwise:
+//!
+//! 1. An export dies while it serves a guest.
+//! 2. The leader changes.
+//! 3. The new leader never learns of the export, and reports the cluster as healthy.
 
 use std::collections::BTreeSet;
 
@@ -15,39 +19,42 @@ use super::{Outcome, Refusal, State};
 use crate::limits::{EXPORTS_MAX, EXPORTS_PER_PRINCIPAL_MAX};
 
 record! {
-    /// An export is the same across its restarts while principal, host and `listen` are.
+    /// Record of an export, a process that serves volumes to guests. `principal`, `host` and `listen` together identify
+    /// it across restarts.
     pub struct Export {
-        /// The principal that runs it.
+        /// Name of the principal that runs the export.
         pub principal: String,
-        /// The name of its host.
+        /// Name of the host that the export runs on.
         pub host: String,
-        /// Its NBD socket, or its TCP address.
+        /// NBD socket path or TCP address that the export listens on.
         pub listen: String,
-        /// `host:port`, from where it has registered.
+        /// Remote address from which the export registered, as `host:port`.
         pub from: String,
-        /// The version of its program.
+        /// Software version of the export.
         pub version: String,
-        /// The level of its program.
+        /// Feature level that the export's program supports.
         pub level: Level,
-        /// The client ids of its last run, and its export id. Holders and guests name these.
+        /// The client ids of the export's latest run, and its export id. Holder and guest records refer to the export
+        /// by these ids.
         pub ids: Vec<[u8; 16]>,
     }
 }
 
 record! {
-    /// Notes a new run of an export.
+    /// Command that registers a new run of an export process.
     pub struct RegisterExport {
-        /// The leader has filled in the caller's principal.
+        /// The export's record. The leader has set its `principal` to the caller's.
         pub export: Export,
-        /// An export that is down and has no guests. It makes room, if the principal has none left.
+        /// Name of an export to remove to free a slot, if the principal is at its limit. That export must be down and
+        /// have no guests.
         pub evict: Option<String>,
     }
 }
 
 record! {
-    /// Forgets an export.
+    /// Command that removes the record of an export process.
     pub struct RemoveExport {
-        /// Its name.
+        /// Name under which the export is registered.
         pub name: String,
     }
 }
@@ -66,12 +73,13 @@ impl State {
         })
     }
 
-    /// The name under which some run of this export is registered.
+    /// Returns the name under which any run of `export` is registered, if there is one.
     pub(crate) fn name_of_export(&self, export: &Export) -> Option<&String> {
         self.lookup().exports_by_identity.of(export.identity()).next()
     }
 
-    /// What the export holds, and what its guests have not said goodbye to (D2). A volume may come more than once.
+    /// Iterates over the volumes that `export` holds, or that one of its guests has not yet disconnected from cleanly
+    /// (D2). May yield a volume more than once.
     fn served_by<'a>(&'a self, export: &'a Export) -> impl Iterator<Item = &'a VolumeId> {
         export.ids.iter().flat_map(move |id| {
             let held = self.watchlist().clients.get(&(ClientId(*id), export.principal.clone()));
@@ -89,7 +97,7 @@ impl State {
         self.served_by(export).copied().collect()
     }
 
-    /// Refuses if one more export of this principal would be too many.
+    /// Fails with `too-many` if `principal` or the cluster already has the maximum number of exports.
     pub(crate) fn check_room_for_export(&self, principal: &str) -> Result<(), Refusal> {
         let own = self.lookup().exports_by_principal.of(principal).count();
         if own < EXPORTS_PER_PRINCIPAL_MAX && self.exports.len() < EXPORTS_MAX {
@@ -123,7 +131,7 @@ impl State {
             }
         };
         let old = self.exports.insert(name.clone(), export.clone());
-        // An export that restarts in a loop must not push other events out.
+        // Log an event only for a new export or version, so that a restart loop does not push other events out.
         if old.is_none_or(|old| old.version != export.version) {
             let message = format!("export `{name}` has registered with version {}", export.version);
             self.note(Event::new(time_ms, EventKind::ExportRegistered, message));

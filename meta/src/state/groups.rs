@@ -1,4 +1,5 @@
-//! Group configurations: compare-and-set, and the rules that meta can check (18, 20, and the form of 19).
+//! Applies a holder's changes to group membership by compare-and-set, and enforces the replication rules that the
+//! metadata service can check (18, 20, and the form of 19).
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,8 @@ impl State {
         let (id, volume) = self.find_for_holder(&command.volume, command.generation)?;
         let refuse = |code, why: String| Err(Refusal::new(code, why));
         if command.generation != volume.generation || command.generation == Generation::NONE {
-            // Rule 18: H1 must not eject a after H2 was granted and has read a's group.
+            // Rule 18: an old holder H1 must not eject a member after a newer holder H2 has been granted the volume and
+            // has read that member's group.
             return refuse(
                 Code::StaleGeneration,
                 format!(
@@ -61,7 +63,8 @@ impl State {
         Ok(Outcome::Configured(outcomes))
     }
 
-    /// A holder lets only devices join that meta has chosen (rule T3). Else it could fill any device.
+    /// Checks that the holder lets only devices join that the metadata service has chosen for the group (rule T3).
+    /// Otherwise it could fill up any device.
     pub(super) fn check_chosen(&self, command: &ConfigureGroups) -> Result<(), Refusal> {
         let (volume, _) = self.find(&command.volume)?;
         for change in &command.changes {
@@ -82,7 +85,7 @@ impl State {
         Ok(())
     }
 
-    /// Writes one event for each device and what it became, however many groups are concerned.
+    /// Logs one event per device, kind of membership change and cause, regardless of how many groups are affected.
     fn note_moves(&mut self, time_ms: u64, id: VolumeId, name: &str, moves: Moves) {
         for ((kind, device, cause), indexes) in moves {
             let (words, groups) = (self.device_message(&device), group_message(&indexes));
@@ -117,7 +120,8 @@ impl State {
         let (in_sync, joining) = (sorted(&change.in_sync), sorted(&change.joining));
         let now = &self.groups[&id];
         if now.epoch != change.epoch {
-            // The same change sent again after a lost answer: the generation shows that nobody else came between.
+            // A retry after a lost response is not an error. The generation check shows that no other holder acted in
+            // between.
             let repeated = change.epoch.0.checked_add(1) == Some(now.epoch.0);
             if repeated && now.in_sync == in_sync && now.joining == joining {
                 return Ok(());
@@ -200,10 +204,11 @@ impl State {
     }
 }
 
-/// What devices become, why, and in which groups.
+/// Membership changes to log: maps (kind of change, device, cause) to the affected groups.
 type Moves = BTreeMap<(EventKind, DeviceId, String), Vec<GroupIndex>>;
 
-/// What each device becomes from one configuration to the next.
+/// Lists the membership changes (ejected, joining, admitted, join ended) of each device between the configurations
+/// `now` and `next`.
 fn moved(now: &Group, next: &Group) -> Vec<(EventKind, DeviceId)> {
     let mut moved = Vec::new();
     for device in &now.in_sync {
@@ -229,11 +234,12 @@ fn moved(now: &Group, next: &Group) -> Vec<(EventKind, DeviceId)> {
     moved
 }
 
-/// The configuration after `now`.
+/// Builds the successor of configuration `now` from the new `in_sync` and `joining` sets. Derives the epoch, stale
+/// list, rescue set and move.
 fn succeed(now: &Group, volume: &Volume, in_sync: Vec<DeviceId>, joining: Vec<DeviceId>) -> Group {
     let quorum = usize::from(volume.write_quorum);
     let is_member = |device: &DeviceId| in_sync.contains(device) || joining.contains(device);
-    // Rule 20: the last in-sync set with a quorum is remembered until there is one again.
+    // Rule 20: remember the last in-sync set that had a write quorum until the group has a quorum again.
     let rescue = if in_sync.len() >= quorum {
         vec![]
     } else if now.in_sync.len() >= quorum {
@@ -257,8 +263,8 @@ fn succeed(now: &Group, volume: &Volume, in_sync: Vec<DeviceId>, joining: Vec<De
     stale.drain(..forgotten);
     let mut rebuilding = now.rebuilding.clone();
     rebuilding.retain(|device| joining.contains(device) || stale.contains(device));
-    // If the old member was still needed when the new one got in sync, the move stays open. The old one is ejected when
-    // there are enough others.
+    // If the old member was still needed when the new one became in sync, the move stays open. The old member is
+    // ejected once there are enough others.
     let has_surplus = in_sync.len() > usize::from(volume.replicas);
     let is_open = |moving: &Move| {
         let waits = joining.contains(&moving.to) || stale.contains(&moving.to);

@@ -1,6 +1,6 @@
-//! The groups of a volume: how large they are, and which ones a larger size adds (rule G1).
+//! Sizes a volume's groups, and adds groups when the volume grows (rule G1).
 //!
-//! Invariant: a volume has exactly the groups that its layout gives the largest size that it has had.
+//! Invariant: a volume has exactly the groups that its layout requires for the largest size that it has ever had.
 
 use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
 use cairn_proto::replication::Origin;
@@ -13,26 +13,26 @@ use crate::state::model::{Group, State, Volume};
 use crate::state::placement::{Placed, Placer};
 use crate::state::tenants::Tally;
 
-/// A larger size, with the devices of the groups that it adds.
+/// A validated plan for growing a volume: the new size, and the devices chosen for the additional groups.
 pub(super) struct Growth {
     size_bytes: u64,
     placed: Vec<Placed>,
 }
 
 impl Volume {
-    /// How many groups it has. A rollback to a smaller size takes none away.
+    /// Returns the number of groups of the volume. A rollback to a smaller size does not reduce it.
     pub fn group_count(&self) -> u8 {
         self.layout.group_count(self.extent_bytes())
     }
 
-    /// Bytes that one of its groups takes if the volume is filled.
+    /// Returns the size in bytes of group `index` when the volume is completely written.
     pub fn group_bytes(&self, index: GroupIndex) -> u64 {
         self.layout.bytes_of(index, self.extent_bytes())
     }
 }
 
-/// The size that the groups of a new volume should have: a small part of a small device. The lower quartile counts, so
-/// that one tiny device does not multiply the groups of all volumes.
+/// Returns the target group size for a new volume: a small fraction of a small device. Uses the lower quartile of
+/// `capacities`, so that one tiny device does not multiply the groups of all volumes.
 pub(super) fn wanted_group_bytes(capacities: impl Iterator<Item = u64>) -> u64 {
     let mut sizes = Vec::from_iter(capacities);
     sizes.sort_unstable();
@@ -40,7 +40,7 @@ pub(super) fn wanted_group_bytes(capacities: impl Iterator<Item = u64>) -> u64 {
 }
 
 impl State {
-    /// Appends groups to those that the volume has.
+    /// Appends one new group to `volume` for each entry of `placed`.
     pub(super) fn add_groups(&mut self, volume: VolumeId, placed: Vec<Placed>) {
         let (first, epoch) = (self.groups_of(volume).count() as u8, self.first_epoch(volume));
         let origin = self.first_origin(volume);
@@ -59,17 +59,18 @@ impl State {
         }
     }
 
-    /// The epoch of a new group. A recovery may have lost a group of the same index, and devices remember its epochs.
-    /// That recovery has raised those of the other groups (rule M5).
+    /// Returns the initial epoch for a new group: the highest epoch among the volume's groups. A metadata recovery may
+    /// have lost a group with the same index, whose epochs the devices remember. That recovery raised the epochs of the
+    /// other groups (rule M5).
     pub(super) fn first_epoch(&self, volume: VolumeId) -> Epoch {
         self.groups_of(volume)
             .map(|(_, group)| group.epoch)
             .fold(Epoch(1), Epoch::max)
     }
 
-    /// The origin of a new group. After an accepted loss, a late device may have data in a lost group of the same
-    /// index.
-    /// It keeps that replica only while the group has such an origin (rule M5).
+    /// Returns the `Origin` for a new group, inheriting an accepted data loss from the volume's other groups. After
+    /// such a loss, a late device may still have data of a lost group with the same index. It keeps that replica only
+    /// while the group's origin records the loss (rule M5).
     pub(super) fn first_origin(&self, volume: VolumeId) -> Origin {
         let mut origins = self.groups_of(volume).map(|(_, group)| group.origin);
         Origin {
@@ -78,7 +79,7 @@ impl State {
         }
     }
 
-    /// Checks a larger size, and changes nothing.
+    /// Validates growing volume `id` to `size_bytes` and places the additional groups, without changing the state.
     pub(super) fn plan_growth(
         &self,
         id: VolumeId,
@@ -107,7 +108,8 @@ impl State {
             size_bytes,
             ..volume.clone()
         };
-        // A device that keeps a newer replica may have data in a new group, so it is not in sync with the empty ones.
+        // A device that keeps a newer replica from before a recovery may have data in a new group, so it is not in sync
+        // with empty replicas.
         let keeping = self.recovery.newer.get(&id).into_iter().flatten();
         let silent = Vec::from_iter(silent.iter().chain(keeping).copied());
         let placed = Placer::new(self, Some(id), volume, medium, &silent).place_from(&grown, volume.group_count())?;

@@ -1,4 +1,5 @@
-//! One disk, one guest: who has a volume, and who has lost it. See `proto/RULES.md`, D1 to D8.
+//! Ensures that only one guest (one start of a VM or tool) uses a volume at a time. Tracks the current guest and the
+//! guests that have lost the volume. See `proto/RULES.md`, D1 to D8.
 
 mod devices;
 #[cfg(test)]
@@ -19,90 +20,97 @@ use super::model::{State, Volume};
 use super::{Outcome, Refusal};
 
 record! {
-    /// Judges what an export asks for one of its guests.
+    /// Command that decides a claim: an export's request to use a volume for one of its guests.
     pub struct ClaimVolume {
-        /// Which volume.
+        /// The volume being claimed.
         pub volume: Selector,
-        /// What the export asks.
+        /// The export's request, including the guest's identity and intent.
         pub claim: Claim,
-        /// The turn whose guest the leader believes dead (D7).
+        /// Set if the leader considers the current guest dead (D7): the turn in which that guest has the volume.
+        /// Ignored if the turn has advanced.
         pub dead: Option<GuestTurn>,
     }
 }
 
 record! {
-    /// Changes the settings of a volume that is not in use.
+    /// Command that changes whether a volume is shared. The volume must not be in use.
     pub struct SetVolume {
-        /// Which volume.
+        /// The volume to change.
         pub volume: Selector,
         /// Whether all guests of one export may write; `None` keeps the setting.
         pub shared: Option<bool>,
-        /// Takes the disk from a guest that may come back.
+        /// Whether to take the volume from a disconnected guest that may still reconnect.
         pub force: bool,
     }
 }
 
 record! {
-    /// The guests of a volume.
+    /// Per-volume record of which guest may use the volume, and which guests have lost it.
     #[derive(Default)]
     pub struct Guests {
-        /// All guests of one export may write. No names are kept meanwhile.
+        /// Whether all guests of one export may write. Guest names are not tracked while this is set.
         pub shared: bool,
-        /// Grows with each grant to a guest.
+        /// Counter that increases each time the volume is granted to a guest.
         pub turn: GuestTurn,
-        /// The guest that uses the volume, or may come back.
+        /// The guest that currently uses the volume, or that may reconnect to it.
         pub guest: Option<Owner>,
-        /// The last [`LOST_GUESTS_MAX`] names that lost it, read beside its guest or follow it, the oldest first.
+        /// The last [`LOST_GUESTS_MAX`] guests that lost the volume, read alongside its current guest, or follow that
+        /// guest as a migration target. Oldest first.
         pub lost: Vec<Loser>,
-        /// Where the rings of the last guest have stopped, until the next turn (D6).
+        /// Position at which the last guest's vhost-user rings stopped, which a migration target must match (D6).
+        /// Cleared at the next turn.
         pub handover: Option<RingPosition>,
-        /// The family of the last guest that had the disk, also after its goodbye (D8).
+        /// Family (one run of a VM across its migrations) of the last guest that had the volume. Kept after that guest
+        /// has disconnected (D8).
         pub last_family: Option<Family>,
-        /// A repair worker has displaced the guest's holder as dead. So D7 does not wait once more.
+        /// Whether a repair worker has displaced the guest's holder as dead. If so, rule D7 does not wait for the guest
+        /// a second time.
         pub is_displaced: bool,
     }
 }
 
 record! {
-    /// The last claim that was judged for a name. All zeroes after a recovery.
+    /// Identifies the most recent claim that was decided for a guest. All zeroes after a metadata recovery.
     #[derive(Copy, Default)]
     pub struct LastClaim {
-        /// The run of the export that made it.
+        /// Client id of the export run that made the claim.
         pub run: ClientId,
-        /// Its number there.
+        /// Sequence number of the claim within that export run.
         pub number: ClaimNumber,
     }
 }
 
 record! {
-    /// The guest that has the disk.
+    /// The guest that currently has the right to use a volume.
     pub struct Owner {
-        /// Who it is.
+        /// Identity and description of the guest.
         pub guest: Guest,
-        /// The claim of its last grant.
+        /// The claim under which the guest was last granted the volume.
         pub last: LastClaim,
     }
 }
 
 record! {
-    /// A name that is refused.
+    /// An entry in a volume's `lost` list: a guest that has lost the volume, or that may only read it for now.
     pub struct Loser {
-        /// The name.
+        /// Unique name of the guest.
         pub name: GuestName,
-        /// Tells which run answered it last.
+        /// The guest's most recent claim, which identifies the export run that last responded to the guest.
         pub last: LastClaim,
-        /// It reads beside another guest. Only that run knows whether it may still write (D5).
+        /// Whether this guest reads alongside another guest. Only the export run in `last` knows whether it may still
+        /// write (D5).
         pub is_beside: bool,
-        /// It began to read in this turn, while its export served no guest. Nobody writes until the next turn, so until
-        /// then any run may serve it.
+        /// The turn in which this guest began reading, if its export served no guest at that time. No guest writes
+        /// until the next turn, so until then any export run may serve this reader.
         pub quiet_turn: Option<GuestTurn>,
-        /// It follows the last guest that had the disk. Any run may serve it (D8).
+        /// Whether this guest is a migration target that follows the volume's last guest. Any export run may serve it
+        /// (D8).
         pub follows: bool,
-        /// The family of its guest.
+        /// Family (one run of a VM across its migrations) of this guest, if any.
         pub family: Option<Family>,
-        /// Who took or had the disk, for people.
+        /// Human-readable description of who took or had the volume instead of this guest.
         pub to: String,
-        /// When, as Unix time of the proposer in milliseconds; 0 if not known.
+        /// Time at which the guest lost the volume, as the proposer's Unix time in milliseconds; 0 if unknown.
         pub time_ms: u64,
     }
 }
@@ -115,7 +123,8 @@ impl LastClaim {
         }
     }
 
-    /// D2. A late goodbye must not count: the guest may have come back since.
+    /// Returns whether the disconnect notice `goodbye` ends this claim (D2). A delayed notice must not count, because
+    /// the guest may have reconnected since.
     fn is_ended_by(self, goodbye: &Claim) -> bool {
         let is_later = self.run == goodbye.run && self.number < goodbye.number;
         is_later || goodbye.want == Want::Ended || self == LastClaim::default()
@@ -133,7 +142,7 @@ impl Loser {
 }
 
 impl Guests {
-    /// What a recovery knows: the bare names. The caller sets the turn.
+    /// Rebuilds the record after a metadata recovery, which knows only the guests' names. The caller must set `turn`.
     pub fn of_names(shared: bool, name: Option<GuestName>, lost: &[GuestName]) -> Guests {
         let last = LastClaim::default();
         let guest = name.map(|name| Guest {
@@ -152,24 +161,25 @@ impl Guests {
         guests
     }
 
-    /// The name of the guest that uses the volume, or may come back.
+    /// Returns the name of the guest that uses the volume or may reconnect to it, if it has a name.
     pub fn name(&self) -> Option<GuestName> {
         self.named().map(|guest| guest.name)
     }
 
-    /// That guest, if it has a name.
+    /// Returns the volume's current guest, or `None` if there is none or it has no name.
     pub fn named(&self) -> Option<&Guest> {
         let guest = self.guest.as_ref().map(|owner| &owner.guest);
         guest.filter(|guest| guest.name != GuestName::NONE)
     }
 
-    /// The names that are refused, the oldest first.
+    /// Returns the names of the guests in the `lost` list, oldest first.
     pub fn lost_names(&self) -> Vec<GuestName> {
         self.lost.iter().map(|loser| loser.name).collect()
     }
 
-    /// Judges a claim. `held` is the grant under which the claim's run holds the volume, if it does.
-    /// `is_dead` is what the leader believes of the present guest.
+    /// Decides an export's `claim` for a guest, and updates the record. `held` is the generation under which the
+    /// claiming export run holds the volume, if it does. `is_dead` says whether the leader considers the current guest
+    /// dead.
     pub fn judge(&mut self, time_ms: u64, claim: &Claim, held: Option<Generation>, is_dead: bool) -> Ruling {
         Ruling {
             verdict: self.decide(time_ms, claim, held.is_some(), is_dead),
@@ -187,7 +197,7 @@ impl Guests {
             return Verdict::Nothing;
         }
         if self.guest.as_ref().is_some_and(|owner| owner.last == last) {
-            // The first answer was lost.
+            // This is a retry: the first response was lost.
             return Verdict::Granted;
         }
         if claim.want == Want::Look || claim.turn != self.turn || (claim.holds && !holds) {
@@ -235,12 +245,12 @@ impl Guests {
         Verdict::Granted
     }
 
-    /// D2 and D6.
+    /// Handles a guest's disconnect notice (D2), or its handover to a migration target (D6).
     fn hear_goodbye(&mut self, claim: &Claim) {
         let name = claim.guest.name;
         let is_leaving = |owner: &Owner| owner.guest.name == name && owner.last.is_ended_by(claim);
         if self.guest.as_ref().is_some_and(is_leaving) {
-            // The end of a process names no position. It must not undo the handover before it.
+            // A notice of process exit carries no ring position, and must not erase an earlier handover.
             self.handover = claim.rings.or(self.handover);
             self.is_displaced = false;
         }
@@ -251,14 +261,16 @@ impl Guests {
         }
     }
 
-    /// D6: whether a new name brings the memory of another one.
+    /// Returns whether `claim` comes from an unknown guest that continues with another guest's memory, as after a
+    /// migration or restore (D6).
     fn is_moved(&self, claim: &Claim) -> bool {
         let owner = self.guest.iter().map(|owner| owner.guest.name);
         let mut known = owner.chain(self.lost.iter().map(|loser| loser.name));
         claim.rings.is_some() && !known.any(|name| name == claim.guest.name)
     }
 
-    /// D6. The name goes to `lost`. Otherwise the guest would take the disk when it reboots.
+    /// Refuses a migrated guest that has no matching handover (D6), unless it may still wait for one. Its name goes
+    /// into `lost`; otherwise it would take the volume when it reboots.
     fn refuse_moved(&mut self, time_ms: u64, claim: &Claim) -> Verdict {
         if claim.may_wait {
             return Verdict::Nothing;
@@ -268,7 +280,7 @@ impl Guests {
         Verdict::Lost("it was migrated or restored, but its source has not handed the disk over to it".to_string())
     }
 
-    /// D5: puts the name into `lost`, unless it is there.
+    /// Records a guest that reads alongside the current one by adding it to `lost`, unless it is already listed (D5).
     fn note_reader(&mut self, time_ms: u64, claim: &Claim) {
         let name = claim.guest.name;
         if self.lost.iter().any(|loser| loser.name == name) {
@@ -281,7 +293,8 @@ impl Guests {
         }
     }
 
-    /// D1: moves the guest's name to `lost`. D8: its followers lose the disk with it.
+    /// Takes the volume from its current guest, whose name moves to `lost` (D1), and starts a new turn. The guest's
+    /// followers lose the volume too (D8).
     pub(super) fn take_disk(&mut self, by: &str, time_ms: u64) {
         if let Some(owner) = self.guest.take()
             && let Some(loser) = self.lose(owner.guest.name, owner.last, by, time_ms)
@@ -307,7 +320,7 @@ impl Guests {
         self.guest.take_if(|owner| owner.guest.name == name);
         self.lost.retain(|loser| loser.name != name);
         if self.lost.len() >= LOST_GUESTS_MAX {
-            // Many readers must not push out a guest that has had the disk.
+            // A flood of readers must not push out a guest that once had the volume.
             let reader = self.lost.iter().position(|loser| loser.is_beside);
             let are_many = self.lost.iter().filter(|loser| loser.is_beside).count() >= LOST_GUESTS_MAX / 2;
             self.lost.remove(reader.filter(|_| are_many).unwrap_or(0));
@@ -327,13 +340,13 @@ impl Guests {
 }
 
 impl Volume {
-    /// Refuses while the volume is in use. `advice` says what else the caller can do.
+    /// Fails if a client holds the volume or a guest may reconnect to it. `advice` is appended to the error message.
     pub(super) fn check_unused(&self, advice: &str) -> Result<(), Refusal> {
         self.check_no_holder(None, advice)?;
         self.check_no_guest(advice)
     }
 
-    /// Refuses while a guest may come back to the volume.
+    /// Fails if a guest, or a migration target that follows it, may reconnect to the volume.
     fn check_no_guest(&self, advice: &str) -> Result<(), Refusal> {
         match self.guests.named() {
             Some(guest) => Err(self.in_use(&format!("{}, which has not said goodbye", guest.words), advice)),
@@ -342,11 +355,13 @@ impl Volume {
         }
     }
 
-    /// Refuses while a client other than `own` holds the volume. A repair worker gives way to everybody.
+    /// Fails if a client other than `own` holds the volume. A repair worker does not count, because it yields to any
+    /// client.
     fn check_no_holder(&self, own: Option<ClientId>, advice: &str) -> Result<(), Refusal> {
         match &self.holder {
             Some(holder) if !holder.repair_worker && Some(holder.client) != own => {
-                // An export serves many guests, so its address does not tell which one to stop.
+                // Prefer the guest's description: an export serves many guests, so its address does not identify the
+                // one to stop.
                 let by = self.guests.named().map_or(&holder.address, |guest| &guest.words);
                 Err(self.in_use(by, advice))
             }
@@ -359,7 +374,8 @@ impl Volume {
         Refusal::new(Code::VolumeAttached, words)
     }
 
-    /// Refuses an attachment for a guest if another guest was granted the volume after it.
+    /// Fails with `lost-disk` if `turn` is given and is no longer current, meaning that another guest has been granted
+    /// the volume since the claim.
     pub(super) fn check_turn(&self, turn: Option<GuestTurn>) -> Result<(), Refusal> {
         if turn.is_none_or(|turn| turn == self.guests.turn) {
             return Ok(());
@@ -383,7 +399,7 @@ impl State {
             self.find_live(&command.volume)?.1.check_no_import(Some(claim.run))?;
         }
         let (id, volume) = self.find_mut(&command.volume)?;
-        // A ruling would tell this export that it holds nothing, and end its guest.
+        // Deciding now would report to this export that it holds nothing, which would end its guest's I/O.
         if claim.holds && volume.unclaimed && !claim.want.is_goodbye() {
             let words = format!(
                 "the client of volume `{}` has not reported since the recovery: try again",
@@ -432,7 +448,7 @@ impl State {
         if shared == volume.guests.shared && !(command.force && volume.check_no_guest("").is_err()) {
             return Ok(Outcome::Volume(id, volume.clone()));
         }
-        // Force does not help here: a holder would go on under the old setting.
+        // `force` does not override this check, because a holder would keep running with the old setting.
         volume.check_no_holder(None, "")?;
         if !command.force {
             volume.check_no_guest(", or take the disk from it with --force")?;

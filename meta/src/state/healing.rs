@@ -1,4 +1,5 @@
-//! What the leader proposes by itself so that groups get all their replicas back.
+//! Applies the commands that the leader proposes on its own to restore redundancy: replacing lost group members, moving
+//! replicas, and recording unresponsive devices.
 
 use cairn_api::Code;
 use cairn_proto::ids::*;
@@ -10,8 +11,8 @@ use crate::state::model::{DeviceState, Group, Move, State, Volume};
 use crate::state::{Outcome, Refusal, placement};
 
 impl State {
-    /// Replaces a member that is not in sync by a spare. `I` and the rescue set stay as they are: their devices may
-    /// have the only replica of something, and only a coordinator knows that.
+    /// Replaces a member that is not in sync with a spare. The in-sync set `I` and the rescue set stay unchanged: their
+    /// devices may have the only replica of some write, and only the holder can know that.
     pub(super) fn replace_member(&mut self, time_ms: u64, command: &ReplaceMember) -> Result<Outcome, Refusal> {
         let ReplaceMember {
             volume: volume_id,
@@ -54,7 +55,7 @@ impl State {
         Ok(Outcome::Configured(vec![(index, group, None)]))
     }
 
-    /// The group that a proposal of the leader is about, if it is still as the leader saw it.
+    /// Looks up the volume and group that a leader's proposal refers to. Fails unless the group is still at `epoch`.
     fn group_at(&self, id: GroupId, epoch: Epoch, cause: &str) -> Result<(&Volume, &Group), Refusal> {
         if cause.len() > TEXT_BYTES_MAX {
             return Err(Refusal::new(
@@ -80,7 +81,7 @@ impl State {
         Ok((volume, now))
     }
 
-    /// The configuration in which `spare` has replaced `lost`.
+    /// Returns the group configuration that results from replacing `lost` with `spare`.
     fn replaced(
         &self,
         id: GroupId,
@@ -102,7 +103,8 @@ impl State {
         }
         let is_kept = now.rescue.contains(&lost);
         if is_kept {
-            // It may have the last replica of an acknowledged write. A device drops its replica if no configuration names it.
+            // Keep it listed: it may have the last replica of an acknowledged write, and a device drops a replica that
+            // no configuration lists.
             next.stale.push(lost);
         }
         // If a replica was to move to the lost device, it moves to the spare instead.
@@ -124,8 +126,8 @@ impl State {
         Ok(next)
     }
 
-    /// Checks whether a spare may replace a device in a group. `now` is the group as it is, and `without` is the group
-    /// without the replaced device.
+    /// Checks that `spare` may replace `lost` in a group. `now` is the current configuration, and `without` is that
+    /// configuration minus the replaced device.
     fn check_spare(
         &self,
         id: GroupId,
@@ -160,8 +162,8 @@ impl State {
         Ok(())
     }
 
-    /// Notes that another device shall replace an in-sync member. The holder fills that device, and ejects the member
-    /// when the device has everything.
+    /// Records that another device is to replace an in-sync member. The holder then fills the new device, and ejects
+    /// the old member once the copy is complete.
     pub(super) fn move_member(&mut self, time_ms: u64, command: &MoveMember) -> Result<Outcome, Refusal> {
         let MoveMember {
             volume: volume_id,
@@ -209,7 +211,7 @@ impl State {
         Ok(Outcome::Configured(vec![(index, next, None)]))
     }
 
-    /// Notes which devices have fallen silent or come back.
+    /// Records which devices have become unresponsive or have returned, and logs an event for each change.
     pub(super) fn note_devices(&mut self, time_ms: u64, command: &NoteDevices) -> Result<Outcome, Refusal> {
         let is_long = |cause: &String| cause.len() > TEXT_BYTES_MAX;
         if command.devices.len() > REPORTS_MAX || command.devices.iter().any(|note| is_long(&note.cause)) {

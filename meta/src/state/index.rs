@@ -1,7 +1,8 @@
-//! The groups and their index. Placement and healing read the index, so that they need not visit all groups.
+//! Stores all groups together with an index by device and by health. Placement and healing use the index to avoid
+//! scanning every group.
 //!
-//! The index is not encoded. It depends only on the groups and volumes that exist, never on how they came to be.
-//! Otherwise a member that starts from a snapshot would place volumes differently from the others.
+//! The index is not encoded in snapshots. It must depend only on the current groups and volumes, never on their
+//! history. Otherwise a member that starts from a snapshot would place volumes differently from the others.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -14,8 +15,8 @@ use crate::limits::SELF_CHECK_RECORDS_MAX;
 use crate::state::map::{Map, Set};
 use crate::state::model::{Group, State, Volume};
 
-/// All groups. Other modules read them as a map, and change them only through [`State::put_group`] and
-/// [`State::remove_groups`].
+/// The groups of all volumes, with their index. Other modules read them as a map, and change them only through
+/// [`State::put_group`] and [`State::remove_groups`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Groups {
     map: Map<GroupId, Group>,
@@ -24,17 +25,19 @@ pub(crate) struct Groups {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Index {
-    /// The shape with which the groups of each volume are counted.
+    /// The properties of each volume at the time its groups were indexed, so that the same amounts are subtracted
+    /// later.
     shapes: Map<VolumeId, Shape>,
-    /// Has only devices that a group names.
+    /// Per-device index. Contains only devices that at least one group lists.
     devices: Map<DeviceId, Duties>,
-    /// For the same devices, the bytes that their groups take if the volumes are filled.
+    /// Bytes promised on each device in `devices`: the space its groups would take if their volumes were completely
+    /// written.
     promises: Map<DeviceId, u128>,
     not_whole: Set<GroupId>,
     under_way: Set<GroupId>,
 }
 
-/// What the index needs of a volume.
+/// The properties of a volume that the group index depends on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Shape {
     layout: Layout,
@@ -43,21 +46,21 @@ struct Shape {
     floor_iops: u64,
 }
 
-/// What the groups ask of one device.
+/// Index entry of one device: the groups that use it, and the load that they commit it to.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Duties {
-    /// In how many groups it is in sync or joining.
+    /// Number of groups in which the device is in sync or joining.
     memberships: u64,
-    /// The groups that name it.
+    /// The groups that list the device in any role.
     groups: Set<GroupId>,
-    /// The sum of the floors of these volumes.
+    /// Sum of the guaranteed minimum IOPS (floors) of the volumes that have a group on the device.
     pub(super) floor_iops: u64,
-    /// Its replica sets, each sorted, and how many groups use each.
+    /// The sorted replica sets that include the device, each with the number of groups that use it.
     pub(super) copysets: BTreeMap<Vec<DeviceId>, u32>,
 }
 
 impl Duties {
-    /// Whether a group of the volume names the device.
+    /// Returns whether any group of `volume` lists the device.
     pub(super) fn has_volume(&self, volume: VolumeId) -> bool {
         let first = GroupId {
             volume,
@@ -78,7 +81,7 @@ impl Deref for Groups {
 }
 
 impl Groups {
-    /// Groups without an index. [`State::reindex`] must follow.
+    /// Wraps `map` with an empty index. The caller must call [`State::reindex`] afterwards.
     pub(super) fn unindexed(map: Map<GroupId, Group>) -> Groups {
         Groups {
             map,
@@ -88,7 +91,7 @@ impl Groups {
 }
 
 impl State {
-    /// Adds or replaces a group. Its volume must exist.
+    /// Adds or replaces a group, and updates the index. The group's volume must exist.
     pub(crate) fn put_group(&mut self, id: GroupId, group: Group) {
         let Groups { map, index } = &mut self.groups;
         if let Some(old) = map.get(&id) {
@@ -113,15 +116,16 @@ impl State {
         removed
     }
 
-    /// Counts the groups of a volume anew. It must follow each change of the volume's size, floor or number of
-    /// replicas.
+    /// Reindexes the groups of `volume`. Must be called after every change of the volume's size, IOPS floor or replica
+    /// count.
     pub(crate) fn reindex_volume(&mut self, volume: VolumeId) {
         for (id, group) in self.remove_groups(volume) {
             self.put_group(id, group);
         }
     }
 
-    /// Computes anew all that is derived and not encoded. Each group must have its volume.
+    /// Rebuilds all derived data that snapshots do not encode: names, group index and lookup tables. Every group's
+    /// volume must exist.
     pub(crate) fn reindex(&mut self) {
         self.names = self
             .volumes
@@ -133,8 +137,8 @@ impl State {
         self.follow_changes();
     }
 
-    /// Repeats the volumes and their groups until there are so many. No index follows, so the
-    /// result can only be stored.
+    /// Duplicates existing volumes and their groups until the state has `count` volumes. The indexes are not updated,
+    /// so the result is only good for encoding.
     pub(crate) fn repeat_volumes(&mut self, count: usize) {
         let pattern = self.clone();
         for (id, volume) in pattern
@@ -159,37 +163,39 @@ impl State {
         }
     }
 
-    /// Whether the index equals one that is computed anew.
+    /// Returns whether the incrementally maintained index equals one rebuilt from scratch.
     pub(super) fn is_indexed(&self) -> bool {
         self.groups.index == Index::of(self)
     }
 
-    /// Whether to make the checks that visit the whole state: only with debug assertions, and while it is small.
+    /// Returns whether to run the self-checks that scan the whole state. True only with debug assertions, and while the
+    /// state is small.
     pub(crate) fn checks_itself(&self) -> bool {
         cfg!(debug_assertions) && self.groups.len() + self.devices.len() <= SELF_CHECK_RECORDS_MAX
     }
 
-    /// The groups that name the device in any role, in order.
+    /// Returns the ordered set of groups that list `device` in any role.
     pub fn groups_on(&self, device: &DeviceId) -> &Set<GroupId> {
         &self.duties(device).groups
     }
 
-    /// In how many groups the device is in sync or joining.
+    /// Returns the number of groups in which `device` is in sync or joining.
     pub(crate) fn memberships(&self, device: &DeviceId) -> u64 {
         self.duties(device).memberships
     }
 
-    /// All groups except those that have exactly `R` members, all in sync.
+    /// Returns the groups that are not fully healthy: all except those that list exactly `R` (the replica count)
+    /// members, all in sync.
     pub fn groups_not_whole(&self) -> &Set<GroupId> {
         &self.groups.index.not_whole
     }
 
-    /// The groups in which a spare is filled, or a replica moves.
+    /// Returns the groups in which a spare is being filled or a replica is being moved.
     pub fn groups_under_way(&self) -> &Set<GroupId> {
         &self.groups.index.under_way
     }
 
-    /// Looks up groups that exist, each with its volume.
+    /// Resolves each group id to its volume and group. All groups in `ids` must exist.
     pub(crate) fn resolve<'a>(
         &self,
         ids: impl IntoIterator<Item = &'a GroupId>,
@@ -198,7 +204,7 @@ impl State {
             .map(|id| (*id, &self.volumes[&id.volume], &self.groups[id]))
     }
 
-    /// What is promised on each device that a group names.
+    /// Returns the bytes promised on each device that has groups: the space they would take if completely written.
     pub(super) fn promises(&self) -> &Map<DeviceId, u128> {
         &self.groups.index.promises
     }
@@ -244,7 +250,7 @@ impl Index {
             duties.groups.insert(id);
             *self.promises.get_or_insert_with(*device, || 0) +=
                 u128::from(shape.layout.bytes_of(id.index, shape.extent_bytes));
-            // While a replica moves, the group names a device more and counts for no replica set.
+            // While a replica moves, the group lists an extra device and does not count towards any replica set.
             if named.len() == shape.replicas {
                 *duties.copysets.entry(named.clone()).or_default() += 1;
             }
@@ -279,7 +285,7 @@ impl Index {
     }
 }
 
-/// The devices that the group names, sorted, each once.
+/// Returns the devices that `group` lists in any role, sorted and deduplicated.
 fn named(group: &Group) -> Vec<DeviceId> {
     let mut named: Vec<DeviceId> = group.named().copied().collect();
     named.sort_unstable();

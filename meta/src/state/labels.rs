@@ -1,4 +1,5 @@
-//! What people attach to a volume: its name, labels, description and schedules.
+//! User-editable properties of a volume (name, labels, description, schedules), and the schedules that select volumes
+//! by label.
 
 use std::collections::BTreeMap;
 
@@ -20,89 +21,91 @@ use crate::limits::{
     SCHEDULE_EVERY_MS, SCHEDULE_KEEP_MAX, SCHEDULE_NAME_BYTES_MAX, TEXT_BYTES_MAX, VOLUME_SCHEDULES_MAX,
 };
 
-/// Changes of a map: a value replaces that of its key, and `None` removes the key.
+/// A set of edits to a string-keyed map: `Some` sets the key's value, and `None` removes the key.
 pub type Edits<T> = BTreeMap<String, Option<T>>;
 
 record! {
-    /// The part of a volume that is too large for its descriptor. Only a backup of the metadata brings it back.
+    /// A volume's labels, description and schedules. They do not fit into the descriptor on the devices, so only a
+    /// metadata backup can restore them.
     #[derive(Default)]
     pub struct Notes {
-        /// For programs.
+        /// Key-value labels, for external tools and for selecting schedules.
         pub labels: BTreeMap<String, String>,
-        /// For people.
+        /// Human-readable description of the volume.
         pub description: String,
-        /// By name.
+        /// The volume's own snapshot and backup schedules, by name.
         pub schedules: BTreeMap<String, Schedule>,
     }
 }
 
 record! {
-    /// Takes snapshots regularly, and deletes the oldest ones.
+    /// A schedule that takes snapshots or backups at a fixed interval, and deletes the oldest ones.
     pub struct Schedule {
-        /// The time between two snapshots.
+        /// Interval between two snapshots, in milliseconds.
         pub every_ms: u64,
-        /// How many snapshots stay; at least one.
+        /// Number of snapshots or backups to retain; at least one.
         pub keep: u32,
-        /// For how long each of them is locked.
+        /// Time in milliseconds for which each snapshot is locked against deletion; `None` for no lock.
         pub lock_ms: Option<u64>,
-        /// Whether the guest's file systems are frozen for each.
+        /// Whether the guest's file systems are frozen for each snapshot.
         pub freeze: bool,
-        /// It makes backups in this store instead of snapshots.
+        /// If set, the schedule makes backups in the backup store of this name instead of keeping snapshots.
         pub store: Option<String>,
     }
 }
 
 record! {
-    /// A schedule for all volumes that have a label.
+    /// A schedule that applies to all volumes with a given label.
     pub struct LabelSchedule {
-        /// The label's key; empty for a schedule of the metadata's backups.
+        /// Key of the label to match. Empty for a schedule that backs up the cluster's metadata.
         pub key: String,
-        /// The label's value.
+        /// Value that the label must have.
         pub value: String,
-        /// What these volumes get.
+        /// The schedule applied to the matching volumes.
         pub schedule: Schedule,
     }
 }
 
 record! {
-    /// Changes what it names.
+    /// Command that changes properties of a volume. Fields that are `None` or empty leave the property unchanged.
     pub struct UpdateVolume {
-        /// Which volume.
+        /// The volume to update.
         pub volume: Selector,
-        /// A name that no other volume has.
+        /// New name for the volume; must not be used by another volume.
         pub name: Option<String>,
-        /// Renames it even while it is in use.
+        /// Whether to rename the volume even while it is in use.
         pub force: bool,
-        /// See [`Volume::waits_when_full`].
+        /// New value of [`Volume::waits_when_full`]: whether writes wait for space instead of failing.
         pub waits_when_full: Option<bool>,
-        /// See [`Volume::profile`].
+        /// Name of the new placement profile; an empty string removes the profile. See [`Volume::profile`].
         pub profile: Option<String>,
-        /// See [`Notes::description`].
+        /// New description of the volume. See [`Notes::description`].
         pub description: Option<String>,
-        /// See [`Notes::labels`].
+        /// Labels to set or remove. See [`Notes::labels`].
         pub labels: Edits<String>,
-        /// See [`Notes::schedules`].
+        /// Schedules to set or remove. See [`Notes::schedules`].
         pub schedules: Edits<Schedule>,
-        /// The begin or the end of an import.
+        /// Starts or finishes an import into the volume.
         pub import: Option<super::history::ImportStep>,
     }
 }
 
 record! {
-    /// Changes the schedules that stand on labels.
+    /// Command that changes the schedules that select volumes by label.
     pub struct ChangeSchedules {
-        /// By name.
+        /// Schedules to set or remove, by schedule name.
         pub schedules: Edits<LabelSchedule>,
     }
 }
 
 impl State {
-    /// The schedules that stand on labels, by name.
+    /// Returns the schedules that select volumes by label, by schedule name.
     pub fn label_schedules(&self) -> &BTreeMap<String, LabelSchedule> {
         &self.settings.schedules
     }
 
-    /// The schedules that apply to a volume. Its own one replaces a label's schedule of the same name.
+    /// Returns the schedules that apply to `volume`, by name. The volume's own schedule overrides a label schedule with
+    /// the same name.
     pub fn schedules_of<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a str, &'a Schedule> {
         let Notes { labels, schedules, .. } = &volume.notes;
         let by_label = self
@@ -113,7 +116,7 @@ impl State {
         all.map(|(name, schedule)| (name.as_str(), schedule)).collect()
     }
 
-    /// Those of them that keep snapshots.
+    /// Iterates over the schedules of `volume` that keep snapshots, as opposed to making backups.
     pub(crate) fn snapshot_schedules<'a>(
         &'a self,
         volume: &'a Volume,
@@ -123,7 +126,8 @@ impl State {
             .filter(|(_, it)| it.store.is_none())
     }
 
-    /// The schedules that back up a volume or the metadata, each with its name and its store.
+    /// Returns the backup schedules of volume `id`, or of the metadata for `METADATA_ID`, as (schedule name, store
+    /// name, schedule).
     pub(crate) fn backup_schedules(&self, id: VolumeId) -> Vec<(&str, &str, &Schedule)> {
         let all = match self.volumes.get(&id) {
             Some(volume) => self.schedules_of(volume),
@@ -140,7 +144,7 @@ impl State {
             .collect()
     }
 
-    /// The volumes to which a schedule may apply.
+    /// Returns a superset of the volumes that have a schedule, either their own or through a label.
     pub(crate) fn maybe_scheduled(&self) -> &Set<VolumeId> {
         match self.label_schedules().values().all(LabelSchedule::is_of_metadata) {
             true => &self.watchlist().scheduled,
@@ -148,7 +152,8 @@ impl State {
         }
     }
 
-    /// Refuses a name that a volume has, or may have after a recovery.
+    /// Fails if `name` belongs to a volume, or may belong to one that a metadata recovery has not put back into
+    /// service.
     pub(super) fn check_name_is_free(&self, name: &str) -> Result<(), Refusal> {
         if let Some(id) = self.names.get(name) {
             return Err(Refusal::new(
@@ -273,8 +278,11 @@ impl State {
 }
 
 impl Volume {
-    /// *Why not in use:* 1. Another volume gets the old name. 2. The export restarts. 3. The guest connects again by
-    /// name, and writes its cache into the other volume.
+    /// Checks that the volume is not in use, unless `force` is set. Renaming a volume in use is dangerous:
+    ///
+    /// 1. Another volume gets the old name.
+    /// 2. The export restarts.
+    /// 3. The guest reconnects by name, and writes its cache into the other volume.
     fn check_may_rename(&self, force: bool) -> Result<(), Refusal> {
         if force {
             return Ok(());
@@ -307,7 +315,7 @@ impl LabelSchedule {
 }
 
 impl Schedule {
-    /// How many snapshots it has at the most: locked ones stay beyond `keep`.
+    /// Returns the maximum number of snapshots that the schedule can have at once. Locked snapshots may exceed `keep`.
     fn most(&self) -> u32 {
         let locked = self.lock_ms.unwrap_or(0).div_ceil(self.every_ms.max(1));
         self.keep.max(locked.try_into().unwrap_or(u32::MAX))
@@ -346,14 +354,15 @@ pub(super) fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), Refu
 }
 
 fn check_label(key: &str, value: &str) -> Result<(), Refusal> {
-    // Kubernetes writes keys such as `example.com/owner`.
+    // Allow `/`, because Kubernetes uses keys such as `example.com/owner`.
     if !is_name(&key.replace('/', "."), LABEL_KEY_BYTES_MAX) {
         return check_name(key, "label", LABEL_KEY_BYTES_MAX);
     }
     check_text(value, "the value of a label", TEXT_BYTES_MAX)
 }
 
-/// Control characters would let a tenant write to an operator's terminal.
+/// Checks that `text` has at most `bytes_max` bytes and no control characters, which would let a tenant manipulate an
+/// operator's terminal.
 pub(super) fn check_text(text: &str, what: &str, bytes_max: usize) -> Result<(), Refusal> {
     if text.len() <= bytes_max && !text.contains(char::is_control) {
         return Ok(());

@@ -1,7 +1,8 @@
-//! Finds records by something other than their key, so that no command visits all of them.
+//! Secondary indexes over the state, so that no command has to scan all records.
 //!
-//! It keeps a copy of each map, and follows what differs from it. So no change can bypass it. It is current between
-//! commands; a command that needs its own changes calls [`State::follow_changes`].
+//! The indexes keep a cheap copy of each map and update themselves from the differences to it, so no change can bypass
+//! them. They are up to date between commands; a command that needs to see its own changes calls
+//! [`State::follow_changes`].
 
 use std::ops::Bound;
 
@@ -17,7 +18,8 @@ use crate::state::profiles::Medium;
 use crate::state::recovery::Found;
 use crate::state::tenants::Tally;
 
-/// Derived, not encoded.
+/// The secondary indexes, and the copies of the state's maps from their last update. Derived data that snapshots do not
+/// encode.
 #[derive(Clone, Default)]
 pub(crate) struct Lookup {
     volumes: Map<VolumeId, Volume>,
@@ -30,31 +32,31 @@ pub(crate) struct Lookup {
     tables: Tables,
 }
 
-/// What can be looked up.
+/// The secondary indexes and counters derived from the state.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Tables {
     pub(crate) watchlist: super::watchlist::Watchlist,
-    /// Snapshots and bookmarks of all volumes.
+    /// Total number of snapshots and bookmarks of all volumes.
     pub(crate) snapshots: usize,
-    /// The public ones among them, the trash included.
+    /// Number of public snapshots, including those of volumes in the trash.
     pub(crate) public_snapshots: usize,
-    /// What each tenant has, if it has a volume.
+    /// Resource usage of each tenant that has at least one volume.
     pub(crate) tallies: Map<String, Tally>,
 
     pub(crate) listings: Listings,
-    /// By the principal of the holder.
+    /// Attached volumes, indexed by the principal of their holder.
     pub(crate) volumes_by_holder: Table<String, VolumeId>,
-    /// By the export id of their guest, and by the run that has served it last.
+    /// Volumes that have a guest, indexed by the guest's export id and by the export run that last served it.
     pub(crate) volumes_by_export: Table<[u8; 16], VolumeId>,
     pub(crate) volumes_by_origin: Table<VolumeId, VolumeId>,
-    /// By the requests that have taken their snapshots.
+    /// Volumes, indexed by the ids of the requests that took their snapshots.
     pub(crate) volumes_by_request: Table<RequestId, VolumeId>,
     pub(crate) found_by_origin: Table<VolumeId, VolumeId>,
     pub(crate) found_by_name: Table<String, VolumeId>,
-    /// How many volumes have each profile and number of replicas.
+    /// Number of volumes for each (profile name, replica count).
     pub(crate) volumes_per_profile: Map<(String, u8), u64>,
     pub(crate) commitments: super::space::Commitments,
-    /// Only those in use.
+    /// Devices indexed by storage medium. Excludes replaced and removed devices.
     pub(crate) devices_by_medium: Table<Medium, DeviceId>,
     pub(crate) devices_by_node: Table<NodeId, DeviceId>,
     pub(crate) devices_by_principal: Table<String, DeviceId>,
@@ -65,12 +67,13 @@ pub(crate) struct Tables {
     pub(crate) principals_by_key: Table<Fingerprint, String>,
 }
 
-/// The ids of the records that have some value. `None` is never stored: it is where a search begins.
+/// A secondary index from a key to the ids of the records with that key. `None` is never stored; it only serves as the
+/// lower bound of a range search.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Table<K: Ord, I: Ord>(Set<(K, Option<I>)>);
 
 impl<K: Ord + Clone, I: Ord + Clone> Table<K, I> {
-    /// The ids, in order.
+    /// Iterates in order over the ids of the records with `key`.
     pub(crate) fn of<Q: Into<K>>(&self, key: Q) -> impl Iterator<Item = &I> + use<'_, K, I, Q> {
         let key = key.into();
         let later = self.0.range((key.clone(), None)..);
@@ -94,7 +97,7 @@ impl<K: Ord, I: Ord> Default for Table<K, I> {
     }
 }
 
-/// What the calls that list volumes go through.
+/// Sorted indexes that the volume-listing RPCs page through.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Listings {
     pub(crate) live: Listing<String>,
@@ -103,7 +106,7 @@ pub(crate) struct Listings {
     pub(crate) trash: Listing<VolumeId>,
 }
 
-/// Who may see a volume.
+/// A class of callers that may see a volume in listings.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Audience {
     All,
@@ -111,12 +114,13 @@ pub(crate) enum Audience {
     Tenant(String),
 }
 
-/// Some of the volumes in the order of a key, for each audience.
+/// A subset of the volumes, sorted by a key and kept separately for each `Audience`.
 #[derive(Clone, Debug)]
 pub(crate) struct Listing<K: Ord> {
-    /// `None` for a volume that is not listed. No two volumes have the same key.
+    /// Computes a volume's sort key, or `None` if the volume is not in this listing. Keys are unique.
     pub(crate) key: fn(VolumeId, &Volume) -> Option<K>,
-    /// The id keeps two volumes apart while one takes over the key of the other.
+    /// Sorted keys for each audience. The volume id keeps two entries distinct while one volume takes over the other's
+    /// key.
     keys: Map<Audience, Set<(K, VolumeId)>>,
 }
 
@@ -244,7 +248,7 @@ impl State {
         &self.lookup.tables
     }
 
-    /// The devices of a node, former ones included.
+    /// Iterates over the devices of `node`, including replaced and removed ones.
     pub fn devices_of(&self, node: NodeId) -> impl Iterator<Item = (&DeviceId, &Device)> {
         self.lookup().devices_by_node.of(node).map(|id| (id, &self.devices[id]))
     }
@@ -282,7 +286,7 @@ impl State {
             tables.found_by_origin.follow(change, |it| origin(it.record.as_ref()?));
             tables.found_by_name.follow(change, |it| it.name().map(String::from));
         });
-        // First the new promises with the old devices, then the new devices.
+        // Apply the changed promises against the old device records first, then the changed devices.
         follow(&mut seen.promises, &promises, |(id, old, new)| {
             tables
                 .commitments
@@ -316,7 +320,7 @@ impl State {
     }
 }
 
-/// The copies are left out: the state compares the maps themselves.
+/// Compares only the indexes. The map copies are skipped, because `State` compares the original maps.
 impl PartialEq for Lookup {
     fn eq(&self, other: &Lookup) -> bool {
         self.tables == other.tables

@@ -1,4 +1,4 @@
-//! Ordered collections whose copies share structure, so that a copy of the state costs almost nothing.
+//! Ordered collections with structural sharing, so that cloning the state is almost free.
 
 use std::borrow::Borrow;
 use std::ops::{Index, RangeBounds};
@@ -7,32 +7,32 @@ use std::sync::Arc;
 use imbl::ordmap::{self, DiffItem, OrdMap};
 use imbl::shared_ptr::DefaultSharedPtr;
 
-/// An ordered set that is copied in constant time.
+/// An ordered set that can be cloned in constant time.
 pub type Set<T> = imbl::OrdSet<T>;
 
-/// An ordered map that is copied in constant time. Its methods are those of `BTreeMap`.
+/// An ordered map that can be cloned in constant time. Its methods mirror those of `BTreeMap`.
 ///
-/// Each value has its own allocation. So a change copies one record and not its whole leaf, and the empty half of a
+/// Each value has its own allocation. So a change copies one record instead of a whole leaf, and the empty half of a
 /// leaf wastes only pointers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Map<K: Ord, V>(OrdMap<K, Arc<V>>);
 
-/// The entries of a [`Map`], in order.
+/// Iterator over the entries of a [`Map`], in key order.
 pub type Iter<'a, K, V> =
     std::iter::Map<ordmap::Iter<'a, K, Arc<V>, DefaultSharedPtr>, fn((&'a K, &'a Arc<V>)) -> (&'a K, &'a V)>;
 
 impl<K: Ord + Clone, V: Clone> Map<K, V> {
-    /// The number of entries.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether it has no entry.
+    /// Returns whether the map is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The value of a key.
+    /// Returns the value for `key`, if present.
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
@@ -40,12 +40,12 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         self.0.get(key).map(Arc::as_ref)
     }
 
-    /// The entry of a key.
+    /// Returns the stored key and the value for `key`, if present.
     pub fn get_key_value(&self, key: &K) -> Option<(&K, &V)> {
         self.0.get_key_value(key).map(plain)
     }
 
-    /// Whether it has the key.
+    /// Returns whether the map contains `key`.
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
         K: Borrow<Q>,
@@ -53,27 +53,28 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         self.0.contains_key(key)
     }
 
-    /// The entries, in order.
+    /// Iterates over the entries in key order.
     pub fn iter(&self) -> Iter<'_, K, V> {
         self.0.iter().map(plain)
     }
 
-    /// The keys, in order.
+    /// Iterates over the keys in order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> + ExactSizeIterator + Clone {
         self.0.iter().map(|(key, _)| key)
     }
 
-    /// The values, in the order of their keys.
+    /// Iterates over the values in key order.
     pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> + ExactSizeIterator + Clone {
         self.0.iter().map(|(_, value)| &**value)
     }
 
-    /// The entries within a range of keys.
+    /// Iterates in key order over the entries whose keys are in `range`.
     pub fn range(&self, range: impl RangeBounds<K>) -> impl DoubleEndedIterator<Item = (&K, &V)> + Clone {
         self.0.range::<_, K>(range).map(plain)
     }
 
-    /// What differs from an earlier copy: the key, the old value and the new one. The cost follows the changes.
+    /// Iterates over the differences from `old`, an earlier clone of this map, as (key, old value, new value). The cost
+    /// is proportional to the number of changes.
     pub fn changes_since<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)>
     where
         V: Eq,
@@ -85,7 +86,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         })
     }
 
-    /// The value of a key, to change it.
+    /// Returns the value for `key` mutably, copying it first if it is shared with a clone of the map.
     pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
@@ -93,7 +94,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         self.0.get_mut(key).map(Arc::make_mut)
     }
 
-    /// The value of a key, which `new` makes if there is none.
+    /// Returns the value for `key` mutably, inserting the result of `new` if the key is absent.
     pub fn get_or_insert_with(&mut self, key: K, new: impl FnOnce() -> V) -> &mut V {
         Arc::make_mut(self.0.entry(key).or_insert_with(|| Arc::new(new())))
     }
@@ -116,7 +117,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         self.0.clear();
     }
 
-    /// Changes each value within a range of keys.
+    /// Calls `change` on each entry whose key is in `range`, with mutable access to the value.
     pub fn change_range(&mut self, range: impl RangeBounds<K>, mut change: impl FnMut(&K, &mut V)) {
         for key in Vec::from_iter(self.range(range).map(|(key, _)| key.clone())) {
             change(&key, self.get_mut(&key).expect("it was just found"));

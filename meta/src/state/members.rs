@@ -1,4 +1,4 @@
-//! The metadata servers.
+//! Membership of the metadata Raft group: adding and removing servers, and recording their addresses and directory ids.
 
 use cairn_api::Code;
 
@@ -11,10 +11,11 @@ use crate::state::restarts::Server;
 use crate::state::{Outcome, Refusal};
 
 impl State {
-    /// Whether the member may be added; what [`Self::apply`] checks again.
+    /// Checks that the metadata server in `command` may be added. [`Self::apply`] repeats this check.
     ///
     /// # Errors
-    /// It may not.
+    /// `invalid-member`: the address is malformed, the id is 0 or has already been used, or the group is at its maximum
+    /// size.
     pub fn check_add_member(&self, command: &AddMember) -> Result<(), Refusal> {
         let refuse = |why: String| Err(Refusal::new(Code::InvalidMember, why));
         if !is_address(&command.address) {
@@ -28,7 +29,7 @@ impl State {
             self.members.keys().chain(&self.former_members).max().unwrap_or(&0),
         );
         if let Some(known) = self.members.get(&id) {
-            // The same again, after a lost answer.
+            // An identical request is a retry after a lost response.
             if known.address == command.address && known.directory == command.directory {
                 return Ok(());
             }
@@ -65,10 +66,10 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Whether the member may be removed; what [`Self::apply`] checks again.
+    /// Checks that the metadata server in `command` may be removed. [`Self::apply`] repeats this check.
     ///
     /// # Errors
-    /// It may not.
+    /// `invalid-member`: the server never existed, or is the only member.
     pub fn check_remove_member(&self, command: &RemoveMember) -> Result<(), Refusal> {
         let id = command.id;
         if !self.members.contains_key(&id) && !self.was_member(id) {
@@ -98,8 +99,9 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The command that records a member's address and directory, if they are new and [`Self::apply`] takes them. A
-    /// leader that proposed a refused command would propose it again for ever, and nothing else.
+    /// Returns the command that records a member's address and directory id, or `None` if nothing has changed or
+    /// [`Self::apply`] would refuse it. A leader that proposed a refused command would repeat it forever, and propose
+    /// nothing else.
     pub fn news_of_member(&self, id: u64, address: &str, directory: u64) -> Option<UpdateMember> {
         let member = self.members.get(&id)?;
         let address = if is_address(address) { address } else { &member.address };

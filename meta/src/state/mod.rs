@@ -1,7 +1,9 @@
-//! The pure state machine of the metadata service: commands in, outcomes out.
+//! The deterministic state machine of the metadata service: `State::apply` takes a command and returns an outcome or a
+//! refusal.
 //!
-//! No clock, no randomness, no I/O: equal commands in equal order give equal bytes on every member. What depends on the
-//! moment (time, who seems dead) is an argument inside the command.
+//! It uses no clock, randomness or I/O, so the same commands in the same order produce byte-identical state on every
+//! member. Anything that depends on the moment, such as the time or which devices seem dead, is an argument of the
+//! command.
 
 pub mod access;
 #[cfg(test)]
@@ -67,18 +69,18 @@ use command::{Command, InitCluster, Logged};
 pub use model::State;
 use model::{Group, Volume};
 
-/// Why a command changed nothing.
+/// The error returned when a command or request is rejected. A refused command changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
-    /// For programs.
+    /// Stable, machine-readable error code.
     pub code: Code,
-    /// For people.
+    /// Human-readable error message.
     pub message: String,
 }
 
 impl Refusal {
-    /// A refusal with these words.
+    /// Creates a refusal from an error code and a message.
     pub fn new(code: Code, message: impl Into<String>) -> Refusal {
         Refusal {
             code,
@@ -87,52 +89,53 @@ impl Refusal {
     }
 }
 
-/// What a command did.
+/// Result of a successfully applied command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// It is done, and there is nothing to say.
+    /// The command succeeded and has no return value.
     Done,
-    /// The volume as it is now, or as it was when it was deleted.
+    /// The affected volume after the command or, for a deletion, just before it.
     Volume(VolumeId, Volume),
-    /// The layer numbers that were given out.
+    /// The layer number allocated to each volume for a snapshot attempt.
     Numbered(BTreeMap<VolumeId, Layer>),
-    /// The answer to a claim.
+    /// The decision on a guest's claim to use a volume.
     Ruled(cairn_proto::guests::Ruling),
-    /// The principal as it is now, or as it was when it was revoked.
+    /// The affected principal after the command or, for a revocation, just before it.
     Principal(principals::Principal),
-    /// A grant, with the groups as of its commit.
+    /// An attachment was granted. Includes the group configurations as of the commit.
     Attached {
-        /// Which volume.
+        /// Id of the attached volume.
         id: VolumeId,
-        /// As it is now: its generation is the grant.
+        /// The volume's record after the attach. Its `generation` is the one just granted.
         volume: Volume,
-        /// In order of their index.
+        /// The volume's group configurations, ordered by group index.
         groups: Vec<Group>,
     },
-    /// What became of each change, in order, and the group as it is now.
+    /// Result of each requested group change, in request order: the group's index, its current configuration, and the
+    /// refusal if the change was rejected.
     Configured(Vec<(GroupIndex, Group, Option<Refusal>)>),
-    /// What became of each device, in order.
+    /// A storage node was registered. Includes the result for each of its devices.
     Registered {
-        /// The node's id.
+        /// Id of the registered node.
         node: NodeId,
-        /// In order.
+        /// Registration result of each device, in request order.
         devices: Vec<DeviceOutcome>,
     },
 }
 
-/// What became of the registration of one device.
+/// Result of registering one device.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeviceOutcome {
-    /// Which one.
     pub id: DeviceId,
-    /// Why it was refused, if it was.
+    /// Reason why the device was refused, or `None` if it was not.
     pub refusal: Option<Refusal>,
-    /// It says a lower commit sequence than it did before. It is registered only once its node has confirmed that.
+    /// Whether the device reported a lower commit sequence than before, and so seems to have lost writes. Such a device
+    /// is registered only once its node has confirmed the loss.
     pub forgot: bool,
 }
 
 impl State {
-    /// Applies one command. A refused one changes nothing.
+    /// Authorizes and applies one committed command. A refused command changes nothing.
     pub fn apply(&mut self, logged: &Logged) -> Result<Outcome, Refusal> {
         if self.cluster.is_none() && !matches!(logged.command, Command::InitCluster(_) | Command::UpdateMember(_)) {
             return Err(Refusal::new(
@@ -270,7 +273,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// What must hold between any two commands; the error says what does not.
+    /// Checks the invariants that must hold between any two commands. The error describes the first violation.
     pub fn check_invariants(&self) -> Result<(), String> {
         self.offsite.check()?;
         let fail = |what: String| Err(what);
@@ -351,7 +354,8 @@ impl State {
     }
 }
 
-/// Whether a text may name a volume or a node.
+/// Returns whether `text` is a valid name for a volume or node: at most `bytes_max` ASCII letters, digits, `-`, `_` or
+/// `.`, starting with a letter or digit.
 pub(crate) fn is_name(text: &str, bytes_max: usize) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let first = text.chars().next();

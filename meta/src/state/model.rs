@@ -1,4 +1,5 @@
-//! What the cluster knows: the records of the state.
+//! The data model of the metadata service: `State` and its records of volumes, groups, devices, nodes and metadata
+//! servers.
 
 use std::collections::BTreeMap;
 
@@ -28,33 +29,34 @@ use crate::state::space::UsageDays;
 use crate::state::trash::Trashed;
 
 record! {
-    /// Where a device stands, from the outside in; the device itself is the innermost level. Empty is not told apart.
+    /// Physical location of a device, from the outermost level inwards; the device itself is the innermost level. Empty
+    /// names count as equal.
     pub struct FailureDomain {
-        /// The room.
+        /// Name of the room.
         pub room: String,
-        /// The rack within the room.
+        /// Name of the rack within the room.
         pub rack: String,
-        /// The host within the rack.
+        /// Name of the host within the rack.
         pub host: String,
     }
 }
 
 numbered! {
-    /// How far apart the replicas of a group stand at least.
+    /// The failure domain level at which the replicas of a group must be separated.
     pub enum Spread {
-        /// On distinct devices.
+        /// Replicas must be on distinct devices.
         Device = 1,
-        /// On distinct hosts.
+        /// Replicas must be on distinct hosts.
         Host = 2,
-        /// In distinct racks.
+        /// Replicas must be in distinct racks.
         Rack = 3,
-        /// In distinct rooms.
+        /// Replicas must be in distinct rooms.
         Room = 4,
     }
 }
 
 impl Spread {
-    /// The failure domain, as users name it.
+    /// Returns the user-facing name of the failure domain level, such as `rack`.
     pub fn as_str(self) -> &'static str {
         match self {
             Spread::Device => "device",
@@ -66,62 +68,62 @@ impl Spread {
 }
 
 numbered! {
-    /// Why a replica moves. All but the first give way to repairs.
+    /// Reason for moving a replica to another device. All reasons except `Safety` yield to repairs.
     pub enum Purpose {
-        /// Its device is lost or drained, or stands too close to another.
+        /// The source device is lost or being drained, or shares a failure domain with another replica.
         Safety = 1,
-        /// Its device is about to refuse writes.
+        /// The source device is nearly full, and is about to refuse writes.
         Full = 2,
-        /// Its device does not fit its volume.
+        /// The source device does not match the volume's placement profile.
         Profile = 3,
-        /// Another device is emptier.
+        /// The target device is emptier, so the move balances space usage.
         Balance = 4,
     }
 }
 
 numbered! {
-    /// What meta thinks of a device.
+    /// Lifecycle state of a device, as recorded by the metadata service.
     pub enum DeviceState {
-        /// It may be used and may get new groups.
+        /// The device is usable and may be given new groups.
         Active = 1,
-        /// It can't acknowledge writes.
+        /// The device has failed and cannot acknowledge writes.
         Failed = 2,
-        /// A later format of the same device is registered.
+        /// The disk has been reformatted, and its newer incarnation is registered.
         Replaced = 3,
-        /// An operator has taken it out.
+        /// An operator has removed the device from the cluster.
         Removed = 4,
     }
 }
 
 record! {
-    /// The process of a client.
+    /// Description of the operating system process in which a client runs.
     #[derive(Default)]
     pub struct Process {
-        /// Only processes of the same host understand it. Empty if it is not known.
+        /// Identifier of the process, meaningful only to other processes on the same host. Empty if unknown.
         pub name: String,
-        /// It is a command, such as an import, and has no guest.
+        /// Whether the process is a one-off command, such as an import, and serves no guest.
         pub is_command: bool,
-        /// Of its program.
+        /// Feature level that the client's program supports.
         pub level: Level,
     }
 }
 
 record! {
-    /// Who may write a volume.
+    /// The client that has a volume attached, and so has the exclusive right to write to it.
     pub struct Holder {
-        /// One run of a client process.
+        /// Client id, which identifies one run of the client process.
         pub client: ClientId,
-        /// The principal that runs it.
+        /// Name of the principal that the client authenticated as.
         pub principal: String,
-        /// What it says of itself, for people.
+        /// The client's self-reported address, for display.
         pub address: String,
-        /// Where it runs.
+        /// The process in which the client runs.
         pub process: Process,
-        /// Under which grant.
+        /// Generation that was granted to this attachment.
         pub generation: Generation,
-        /// Unix time of the proposer, in milliseconds.
+        /// Time at which the volume was attached, as the proposer's Unix time in milliseconds.
         pub since_ms: u64,
-        /// It only repairs the volume, and gives way to everybody else.
+        /// Whether the holder is a repair worker, which only repairs the volume and yields to any other client.
         pub repair_worker: bool,
     }
 }
@@ -129,188 +131,198 @@ record! {
 record! {
     /// The key of an encrypted volume, wrapped under a key-encryption key (KEK) that only clients have.
     pub struct VolumeKey {
-        /// The name of the KEK.
+        /// Name of the key-encryption key (KEK) that wraps the volume's key.
         pub kek: String,
-        /// Only clients understand it. Empty until the first holder has generated the key.
+        /// The wrapped key, opaque to the metadata service. Empty until the first holder has generated the key.
         pub wrapped: Vec<u8>,
     }
 }
 
 record! {
-    /// A volume.
+    /// Metadata record of one volume (virtual disk).
     pub struct Volume {
-        /// Unique among the volumes outside the trash. With a tenant it is `TENANT/NAME`.
+        /// Volume name, unique among the volumes outside the trash. Has the form `TENANT/NAME` if the volume has a
+        /// tenant.
         pub name: String,
-        /// When it got that name: the incarnation, and the last event then (rule M6).
+        /// Logical time at which the volume got its name: the cluster incarnation and the latest event id. A recovery
+        /// uses it to resolve name conflicts (rule M6).
         pub named: (ClusterIncarnation, u64),
-        /// Fixed at creation; empty for none.
+        /// Tenant that owns the volume; empty for none. Fixed at creation.
         pub tenant: String,
-        /// Labels, description and schedules.
+        /// The volume's labels, description and schedules.
         pub notes: Notes,
-        /// `None` outside the trash.
+        /// Details of the deletion while the volume is in the trash; `None` otherwise.
         pub trash: Option<Trashed>,
-        /// A multiple of 512.
+        /// Size of the volume in bytes; a multiple of 512.
         pub size_bytes: u64,
-        /// Which chunk is in which group. Fixed at creation.
+        /// Mapping of the volume's chunks to groups. Fixed at creation.
         pub layout: Layout,
-        /// `R`: replicas that it was created with.
+        /// Replication factor `R`: number of replicas of each group, as chosen at creation.
         pub replicas: u8,
-        /// `W`: durable answers that acknowledge a write.
+        /// Write quorum `W`: number of replicas on which a write must be durable before it is acknowledged.
         pub write_quorum: u8,
-        /// Whether writes go on with a single in-sync replica.
+        /// Whether writes continue when only one replica is in sync.
         pub allow_single_replica: bool,
         /// Whether writes wait for space instead of failing.
         pub waits_when_full: bool,
-        /// Its limits, floor and weight.
+        /// The volume's QoS settings: limits, guaranteed minimum IOPS (floor) and weight.
         pub qos: VolumeQos,
-        /// How block checksums are computed.
+        /// Algorithm used for the volume's block checksums.
         pub checksum: ChecksumAlgorithm,
-        /// How far apart its replicas stand at least.
+        /// Smallest failure domain that must separate the replicas of a group.
         pub spread: Spread,
-        /// The name of its profile; empty for none. While it has one, [`State::spread_of`] has its spread.
+        /// Name of the volume's placement profile; empty for none. If set, [`State::spread_of`] gives the effective
+        /// spread instead of the `spread` field.
         pub profile: String,
-        /// `None` for a volume without encryption.
+        /// The volume's wrapped encryption key; `None` if the volume is not encrypted.
         pub key: Option<VolumeKey>,
-        /// The head of its table.
+        /// Layer of the volume's writable head. Always equals the head of `history.table`.
         pub layer: Layer,
-        /// Its snapshots, and its origin.
+        /// The volume's snapshots, view table and clone origin.
         pub history: History,
-        /// Of its descriptor.
+        /// Current revision of the volume's descriptor, the summary of this record that devices store.
         pub revision: Revision,
-        /// The revision of the last change of name, size or key. The replicas are not equal until they have it.
+        /// Descriptor revision of the last urgent change, such as of name, size or key. The replicas do not count as
+        /// equal until they have this revision.
         pub revision_needed: Revision,
-        /// No lower generation is granted: a lost incarnation may have granted it (rule M4).
+        /// Lower bound for future generations. Metadata that was lost before a recovery may have granted lower ones
+        /// (rule M4).
         pub generation_floor: u32,
-        /// A client from before a recovery may hold the volume, and has not reported.
+        /// Whether a client from before a metadata recovery may still hold the volume and has not reported yet.
         pub unclaimed: bool,
-        /// The last one granted.
+        /// The most recently granted attachment generation.
         pub generation: Generation,
-        /// Who has it, unless it was given back.
+        /// The client that has the volume attached; `None` if the volume is not attached.
         pub holder: Option<Holder>,
-        /// Which guest has it, and which have lost it.
+        /// The guest that may use the volume, and the guests that have lost it.
         pub guests: Guests,
-        /// Unix time of the proposer, in milliseconds.
+        /// Creation time, as the proposer's Unix time in milliseconds.
         pub created_ms: u64,
-        /// All in-sync replicas were equal when the last attachment ended, or there never was one. False from each grant
-        /// on until it is given back in order, with nothing lacking.
+        /// Whether all in-sync replicas were equal when the last attachment ended, or the volume was never attached.
+        /// Cleared by each attach, and set again only by a clean release in which no replica lacks a write.
         pub replicas_equal: bool,
-        /// The last grant or its principal was revoked, so a newer generation must be sealed soon.
+        /// Whether the last attachment or its principal was revoked, so that the devices must soon be sealed with a
+        /// newer generation to fence it.
         pub holder_revoked: bool,
     }
 }
 
 record! {
-    /// A replica that moves to another device. The coordinator fills that device. One change then admits it and ejects the
-    /// old member.
+    /// A replica move in progress. The holder fills the target device, and then one configuration change admits that
+    /// device and ejects the old member.
     pub struct Move {
-        /// The old member, which is in sync.
+        /// The in-sync member that the replica moves away from.
         pub from: DeviceId,
-        /// The new one: joining or stale, and rebuilding. It is in sync already if the old member was still needed when
-        /// it was full, because another one was away.
+        /// The target device, normally joining or stale, and listed in `rebuilding`. It is already in sync if the old
+        /// member could not be ejected when the copy finished, because another member was down.
         pub to: DeviceId,
-        /// Why it moves.
+        /// Reason for the move.
         pub purpose: Purpose,
     }
 }
 
 record! {
-    /// The configuration of one group. Every list is sorted and names nobody twice.
+    /// Membership configuration of one group, a set of a volume's chunks that share the same replicas. No list contains
+    /// a device twice, and all lists except `stale` are sorted.
     pub struct Group {
-        /// Grows by one with each change.
+        /// Configuration number; increases by one with each change.
         pub epoch: Epoch,
-        /// Which metadata it comes from.
+        /// The metadata incarnation that this configuration comes from, and whether a recovery accepted data loss.
         pub origin: Origin,
-        /// `I`.
+        /// The in-sync members (`I`), which together hold every acknowledged write.
         pub in_sync: Vec<DeviceId>,
-        /// `J`.
+        /// The joining members (`J`), which are still being filled.
         pub joining: Vec<DeviceId>,
         /// Ejected members that still have data, in the order in which they were ejected.
         pub stale: Vec<DeviceId>,
-        /// The last `I` that had `W` members, while there are fewer; else empty.
+        /// While fewer than a write quorum (`W`) of members are in sync: the last in-sync set that had a quorum. Empty
+        /// otherwise.
         pub rescue: Vec<DeviceId>,
         /// Joining or stale members that replace another one and have not been in sync yet.
         pub rebuilding: Vec<DeviceId>,
-        /// The replica that moves, if one does.
+        /// The replica move in progress, if any.
         pub moving: Option<Move>,
     }
 }
 
 record! {
-    /// A device in one of its formats.
+    /// Record of one incarnation of a device. Reformatting the disk creates a new record.
     pub struct Device {
-        /// Who serves it.
+        /// The storage node that serves the device.
         pub node: NodeId,
-        /// The only principal that may serve it.
+        /// Name of the only principal that may serve the device.
         pub principal: String,
-        /// `host:port` of its data plane, best first.
+        /// Data-plane addresses of the device as `host:port`, most preferred first.
         pub addresses: Vec<String>,
-        /// Bytes that it can hold.
+        /// Total capacity of the device in bytes.
         pub capacity_bytes: u64,
-        /// Bytes that were taken when it was last reported.
+        /// Bytes in use on the device, as last reported.
         pub used_bytes: u64,
-        /// What meta thinks of it.
+        /// Whether the device is active, failed, replaced or removed.
         pub state: DeviceState,
-        /// The highest commit sequence reported.
+        /// Highest commit sequence number that the device has reported.
         pub commit_seq: CommitSeq,
-        /// It once came back with a lower commit sequence.
+        /// Whether the device has ever restarted with a lower commit sequence than it had reported, meaning that it
+        /// lost durable writes.
         pub forgot: bool,
-        /// What its node says is wrong.
+        /// Human-readable description of the device's problem, as reported by its node; empty if none.
         pub trouble: String,
-        /// No node serves it, as the last event about it says.
+        /// Whether the device was last recorded as down, with no node serving it. Only the leader knows the current
+        /// liveness.
         pub silent: bool,
-        /// What outlasts its registrations.
+        /// Hardware details and operator settings that persist when the device registers again.
         pub life: DeviceLife,
-        /// The run of its node's process that has opened it.
+        /// Id of the node process run that opened the device.
         pub run: [u8; 16],
     }
 }
 
 record! {
-    /// A node or a device that an operator empties.
+    /// Record of an operator-requested drain of a node or device, for reporting progress.
     pub struct Drain {
-        /// Unix time of the proposer, in milliseconds.
+        /// Time at which the drain started, as the proposer's Unix time in milliseconds.
         pub since_ms: u64,
-        /// Replicas that it had then.
+        /// Number of replicas on the node or device when the drain started.
         pub copies: u64,
     }
 }
 
 record! {
-    /// A storage node.
+    /// Record of a storage node, the process that serves a host's devices.
     pub struct Node {
-        /// As the operator names hosts apart.
+        /// Unique node name, chosen by the operator.
         pub name: String,
-        /// The principal that runs it.
+        /// Name of the principal that runs the node.
         pub principal: String,
-        /// The run of its process that registered last.
+        /// Id of the node's most recently registered process run.
         pub run: [u8; 16],
-        /// Where its devices stand.
+        /// Failure domain (room, rack, host) of the node's devices.
         pub domain: FailureDomain,
-        /// What an operator says of it, for profiles.
+        /// Operator-assigned labels, which placement profiles can select on.
         pub labels: BTreeMap<String, String>,
-        /// The version of its program.
+        /// Software version of the node.
         pub version: String,
-        /// The highest feature level that it understands.
+        /// Highest feature level that the node supports.
         pub feature_level: u32,
-        /// An operator empties it: it gets no new replicas, and those that it has move to other nodes.
+        /// Set while the node is being drained: it gets no new replicas, and its existing ones move to other nodes.
         pub draining: Option<Drain>,
-        /// While it is in maintenance: the Unix time in milliseconds at which the leader ends that.
+        /// While the node is in maintenance: the Unix time in milliseconds at which the leader ends the maintenance.
         pub maintenance_until_ms: Option<u64>,
     }
 }
 
 record! {
-    /// A metadata server.
+    /// Record of a metadata server, a member of the Raft group.
     pub struct Member {
-        /// `host:port` of its gRPC service.
+        /// Address of the server's gRPC service, as `host:port`.
         pub address: String,
-        /// Drawn when its directory was made; 0 while not known.
+        /// Random id generated when the server's data directory was created; 0 if not yet known.
         pub directory: u64,
     }
 }
 
 impl Volume {
-    /// How many copies its groups need for what.
+    /// Returns the quorum parameters of the volume's groups.
     pub fn quorums(&self) -> Quorums {
         Quorums {
             write_quorum: self.write_quorum,
@@ -319,8 +331,30 @@ impl Volume {
     }
 }
 
-/// Everything that Raft agrees on. Pure: it changes through [`State::apply`] alone, and equal commands give equal
-/// bytes. A copy shares the large maps, and costs almost nothing.
+/// The replicated state of the metadata service: everything that the Raft group agrees on.
+///
+/// It owns the records of volumes (with their holders, guests and snapshots), groups, devices, storage nodes, metadata
+/// servers, principals, tenants, settings, backup jobs and recent events. It has no record per chunk or block. Liveness
+/// is not stored here either: only the leader tracks heartbeats.
+///
+/// The only input is a committed `Logged` command, passed to [`State::apply`]. The output is an `Outcome` or a
+/// `Refusal`, plus any events appended to the event list. A refused command changes nothing. `apply` reads no clock and
+/// uses no randomness, so the same commands in the same order give byte-identical state on every member. The time, and
+/// the leader's view of which devices are dead, are arguments of the command.
+///
+/// The owner, `MetaNode`, starts from an empty state or a decoded snapshot, and applies each committed log entry in
+/// order. Between commands it serves reads from the state, and clones it so that another thread can write a snapshot. A
+/// clone shares the large maps, and is almost free.
+///
+/// An `Attach` command, for example, goes through these steps:
+///
+/// 1. `apply` checks that the cluster is initialised, and authorizes the caller against the current principals.
+/// 2. The handler checks the preconditions, such as that no generation was granted since the client read the volume.
+/// 3. It increments the volume's generation, records the new `Holder`, and clears `replicas_equal`.
+/// 4. `apply` tags any new events with the caller, and updates the secondary indexes.
+/// 5. `Outcome::Attached` returns the volume and its group configurations to the client.
+///
+/// `names`, `lookup` and the group index are derived data: snapshots omit them, and decoding rebuilds them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct State {
     pub(crate) cluster: Option<ClusterId>,
@@ -328,23 +362,23 @@ pub struct State {
     pub(crate) recovery: Recovery,
     pub(crate) feature_level: Level,
     pub(crate) upgrade: super::upgrade::Upgrade,
-    /// The versions that it has run, each with the Unix time in milliseconds at which it was noted.
+    /// Software versions that the cluster has run, each with the Unix time in milliseconds at which it was recorded.
     pub(crate) versions: Vec<(u64, super::versions::NoteVersion)>,
-    /// The id of the volume created last. See [`State::is_deleted`].
+    /// Id of the most recently created volume. See [`State::is_deleted`].
     pub(crate) last_volume: u64,
     pub(crate) last_node: u64,
-    /// Counts deletions of volumes. After one, devices report their inventories again.
+    /// Number of volume deletions so far. When it changes, devices report their replica inventories again.
     pub(crate) deletions: u64,
-    /// Counts what may have made replicas superfluous, for the same purpose: a member was replaced, or a group has got
-    /// all its replicas back.
+    /// Counts changes that may have made replicas unnecessary: a member was replaced, or a group regained all its
+    /// replicas. When it changes, devices report their replica inventories again.
     pub(crate) releases: u64,
     /// Ids of the metadata servers that were removed.
     pub(crate) former_members: Vec<u64>,
     pub(crate) principals: Map<String, Principal>,
-    /// Revoked keys, the oldest first. Only a new root takes some away.
+    /// Revoked keys, oldest first. Entries are removed only when the root key is replaced.
     pub(crate) revoked: Vec<Fingerprint>,
     pub(crate) root: super::root::RootHistory,
-    /// The keys whose files have reached the present step to a new root.
+    /// The keys whose credential files have reached the current step of a root key rotation.
     pub(crate) refreshed: Map<Fingerprint, cairn_trust::RootStep>,
     pub(crate) volumes: Map<VolumeId, Volume>,
     pub(crate) groups: Groups,
@@ -355,14 +389,14 @@ pub struct State {
     pub(crate) usage_days: UsageDays,
     pub(crate) offsite: super::offsite::Offsite,
     pub(crate) tenants: Map<String, super::tenants::Tenant>,
-    /// For how long the cluster has had both a leader and a locked snapshot.
+    /// The lock clock: total time in milliseconds during which the cluster had both a leader and a locked snapshot.
     pub(crate) lock_clock_ms: u64,
     pub(crate) members: BTreeMap<u64, Member>,
     /// The id of the newest event.
     pub(crate) last_event: u64,
-    /// The last events, by id.
+    /// The retained cluster events, by id.
     pub(crate) events: Map<u64, Event>,
-    /// Derived from `volumes`, not encoded.
+    /// Ids of the volumes outside the trash, by name. Derived from `volumes`, and not encoded.
     pub(crate) names: Map<String, VolumeId>,
     pub(crate) lookup: Lookup,
 }
@@ -378,7 +412,7 @@ impl Code for ChecksumAlgorithm {
 }
 
 impl State {
-    /// The state before the first command of a cluster that begins with these metadata servers.
+    /// Creates the empty state of a new cluster whose initial metadata servers are `members`.
     pub fn new(members: BTreeMap<u64, Member>) -> State {
         State {
             members,
@@ -386,62 +420,62 @@ impl State {
         }
     }
 
-    /// `None` until the cluster is initialised.
+    /// Returns the cluster id, or `None` until the cluster is initialised.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster
     }
 
-    /// The level whose formats the cluster writes.
+    /// Returns the cluster's feature level, which determines the formats that it writes.
     pub fn feature_level(&self) -> Level {
         self.feature_level
     }
 
-    /// How many volumes were ever deleted.
+    /// Returns the total number of volumes ever deleted.
     pub fn deletions(&self) -> u64 {
         self.deletions
     }
 
-    /// How often replicas somewhere may have become superfluous.
+    /// Returns a counter that increases whenever some replica may have become unnecessary.
     pub fn releases(&self) -> u64 {
         self.releases
     }
 
-    /// The volumes.
+    /// Returns all volumes by id, including those in the trash.
     pub fn volumes(&self) -> &Map<VolumeId, Volume> {
         &self.volumes
     }
 
-    /// The groups of all volumes.
+    /// Returns the group configurations of all volumes.
     pub fn groups(&self) -> &Map<GroupId, Group> {
         &self.groups
     }
 
-    /// The devices.
+    /// Returns all device records, including those of replaced and removed devices.
     pub fn devices(&self) -> &Map<DeviceId, Device> {
         &self.devices
     }
 
-    /// The storage nodes.
+    /// Returns the registered storage nodes.
     pub fn nodes(&self) -> &Map<NodeId, Node> {
         &self.nodes
     }
 
-    /// The metadata servers.
+    /// Returns the metadata servers, by Raft member id.
     pub fn members(&self) -> &BTreeMap<u64, Member> {
         &self.members
     }
 
-    /// Whether a metadata server with this id was removed.
+    /// Returns whether `id` belongs to a metadata server that has been removed.
     pub fn was_member(&self, id: u64) -> bool {
         self.former_members.contains(&id)
     }
 
-    /// The volumes outside the trash, by name.
+    /// Returns the ids of the volumes outside the trash, by name.
     pub fn names(&self) -> &Map<String, VolumeId> {
         &self.names
     }
 
-    /// The groups of one volume, in order.
+    /// Iterates over the groups of `volume` in index order.
     pub fn groups_of(&self, volume: VolumeId) -> impl Iterator<Item = (GroupIndex, &Group)> {
         let id = |index| GroupId {
             volume,
@@ -452,9 +486,9 @@ impl State {
             .map(|(id, group)| (id.index, group))
     }
 
-    /// Whether a device may drop its replica of the group. `last` is the last configuration that named the device. The
-    /// replica is superfluous if no later configuration names it and the group has all its replicas in sync. With fewer
-    /// copies it is kept: it may be all that is left.
+    /// Returns whether `device` may delete its replica of group `id`. `last` is the epoch of the last configuration
+    /// that listed the device. The replica is unnecessary if a later configuration no longer lists the device and the
+    /// group has all its replicas in sync. With fewer in sync it is kept, because it may be the only one left.
     pub fn is_unnamed(&self, id: GroupId, device: &DeviceId, last: Epoch) -> bool {
         let (Some(group), Some(volume)) = (self.groups.get(&id), self.volumes.get(&id.volume)) else {
             return false;
@@ -463,8 +497,8 @@ impl State {
         !is_named && group.epoch > last && group.in_sync.len() >= usize::from(volume.replicas)
     }
 
-    /// Whether the volume was deleted: true for ever after, since ids are never used again. An id that was never drawn
-    /// here (of another cluster, or from after a backup) is not deleted.
+    /// Returns whether `volume` has been deleted. This is permanent, because ids are never reused. An id that this
+    /// state never allocated (from another cluster, or from after a restored backup) does not count as deleted.
     pub fn is_deleted(&self, volume: VolumeId) -> bool {
         volume.0 != 0
             && volume.0 <= self.last_volume
@@ -474,7 +508,7 @@ impl State {
 }
 
 impl Group {
-    /// The configuration as holders and devices know it.
+    /// Converts the group to the `GroupConfig` that holders and devices use, without a signature.
     pub fn config(&self) -> GroupConfig {
         GroupConfig {
             epoch: self.epoch,
@@ -491,23 +525,24 @@ impl Group {
         }
     }
 
-    /// Its move, unless the safety of the group needs that.
+    /// Returns the group's replica move in progress, unless the move is required for safety.
     pub fn optional_move(&self) -> Option<&Move> {
         self.moving.as_ref().filter(|moving| moving.purpose != Purpose::Safety)
     }
 
-    /// Whether the device is a member, in sync or joining.
+    /// Returns whether `device` is an in-sync or joining member of the group.
     pub fn has(&self, device: &DeviceId) -> bool {
         self.in_sync.contains(device) || self.joining.contains(device)
     }
 
-    /// Whether the device was absent when the group was created, and the group has not changed since. Such a device has
-    /// no data of the group.
+    /// Returns whether `device` is a placeholder: it was down when the group was created, and the group has not changed
+    /// since. A placeholder has no data of the group.
     pub fn is_placeholder(&self, device: &DeviceId) -> bool {
         self.epoch == Epoch(1) && self.stale.contains(device)
     }
 
-    /// Every device that the configuration names.
+    /// Iterates over every device that the configuration lists: in sync, joining, stale or in the rescue set. May yield
+    /// duplicates.
     pub fn named(&self) -> impl Iterator<Item = &DeviceId> {
         let lists = [&self.in_sync, &self.joining, &self.stale, &self.rescue];
         lists.into_iter().flatten()

@@ -1,6 +1,11 @@
-//! Mutes. One covers only what the operator could see: these subjects, at these extents.
+//! Mutes, with which an operator silences a known health problem. A mute covers only the subjects that the operator
+//! could see, up to the extent that each had at the time.
 //!
-//! *Why not a count:* 1. Node a is down, and `node-down` is muted. 2. a returns, and b fails. 3. Nobody hears of b.
+//! A mere count of affected subjects would not do:
+//!
+//! 1. Node a is down, and `node-down` is muted.
+//! 2. Node a returns, and node b fails.
+//! 3. The count is unchanged, so the failure of b is never reported.
 
 use std::collections::BTreeMap;
 
@@ -14,53 +19,55 @@ use crate::state::labels::check_text;
 use crate::state::{Outcome, Refusal, State};
 
 record! {
-    /// A problem that an operator knows of.
+    /// Record of a health problem that an operator has muted.
     pub struct Mute {
-        /// When it ends, as Unix time.
+        /// Unix time in milliseconds at which the mute expires.
         pub until_ms: u64,
-        /// For the next operator.
+        /// The operator's reason for the mute, shown to other operators.
         pub why: String,
-        /// Who has muted it.
+        /// Name of the principal that muted the problem.
         pub by: String,
-        /// How large the problem of each subject was.
+        /// Size of the problem for each affected subject (such as a node or volume) when it was muted. The mute does
+        /// not cover anything worse.
         pub extents: BTreeMap<String, u64>,
     }
 }
 
 record! {
-    /// Mutes a problem.
+    /// Command that mutes a health problem.
     pub struct MuteProblem {
-        /// Code and subject. An empty subject stands for all.
+        /// The problem to mute, as (problem code, subject). An empty subject matches all subjects.
         pub key: (String, String),
-        /// For how long.
+        /// Duration of the mute in milliseconds.
         pub duration_ms: u64,
-        /// For the next operator.
+        /// The operator's reason for the mute, shown to other operators. Must not be empty.
         pub why: String,
-        /// How large the problem of each subject is.
+        /// Current size of the problem for each affected subject (such as a node or volume).
         pub extents: BTreeMap<String, u64>,
     }
 }
 
 record! {
-    /// Ends a mute.
+    /// Command that unmutes a health problem.
     pub struct EndMute {
-        /// Code and subject.
+        /// The muted problem, as (problem code, subject).
         pub key: (String, String),
-        /// Only the mute with this end. So the leader does not end one that an operator has just renewed.
+        /// If set, the mute is ended only if it has this expiry time. This keeps the leader from ending a mute that an
+        /// operator has just renewed.
         pub until_ms: Option<u64>,
-        /// Why, for people.
+        /// Human-readable reason for ending the mute.
         pub cause: String,
     }
 }
 
-/// `CODE` or `CODE:SUBJECT`.
+/// Formats a mute's key for messages, as `CODE` or `CODE:SUBJECT`.
 pub(crate) fn name((code, subject): &(String, String)) -> String {
     let name = if subject.is_empty() {
         code.clone()
     } else {
         format!("{code}:{subject}")
     };
-    // A refusal repeats what the caller has sent.
+    // Escape and truncate, because error messages echo this caller-supplied text.
     name.escape_debug().take(TEXT_BYTES_MAX).collect()
 }
 

@@ -1,7 +1,7 @@
-//! The life of nodes and devices after their registration: hardware, maintenance, removal.
+//! Lifecycle of nodes and devices after registration: hardware details, maintenance and removal.
 //!
-//! A removed node leaves no record. A removed device keeps its record for [`GONE_KEPT_MS`], so that a node which is
-//! started by mistake does not bring it back.
+//! A removed node leaves no record. A removed device keeps its record for [`GONE_KEPT_MS`], so that a node started by
+//! mistake cannot register it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,91 +20,90 @@ use crate::state::stop::Outage;
 use crate::state::{DeviceOutcome, Outcome, Refusal, State};
 
 record! {
-    /// The disk behind a device. A text is empty if it is unknown.
+    /// Hardware details of the disk behind a device. Unknown strings are empty.
     #[derive(Default)]
     pub struct Hardware {
-        /// As in the configuration of its node.
+        /// Path of the disk, as given in its node's configuration.
         pub path: String,
-        /// Its name in `/dev/disk/by-id`.
+        /// Name of the disk in `/dev/disk/by-id`.
         pub by_id: String,
-        /// The maker's name for the model.
+        /// The manufacturer's model name.
         pub model: String,
-        /// The serial number.
+        /// Serial number of the disk.
         pub serial: String,
-        /// `nvme`, `ssd`, `hdd` or `file`.
+        /// Detected type of storage medium: `nvme`, `ssd`, `hdd` or `file`.
         pub medium: String,
-        /// Of the block device or file.
+        /// Size in bytes of the block device or file.
         pub size_bytes: u64,
-        /// As measured when it was formatted; 0 if it was not.
+        /// IOPS measured when the device was formatted; 0 if not measured.
         pub iops: u32,
     }
 }
 
 record! {
-    /// What a new registration of a device leaves as it is.
+    /// The parts of a device's record that are preserved when the device registers again.
     #[derive(Default)]
     pub struct DeviceLife {
-        /// It is in the state because operators look for dead disks, which send no heartbeats.
+        /// Hardware details of the disk. They are replicated because operators need them to locate dead disks, which
+        /// send no heartbeats.
         pub hardware: Hardware,
-        /// An operator empties this device.
+        /// Set while an operator is draining this device.
         pub draining: Option<Drain>,
-        /// How long leaders have waited for it, in milliseconds.
+        /// Total time for which successive leaders have waited for the unresponsive device to return, in milliseconds.
         pub absent_ms: u64,
-        /// Unix time in milliseconds at which it was removed or replaced.
+        /// Unix time in milliseconds at which the device was removed or replaced.
         pub gone_ms: Option<u64>,
-        /// As an operator has told: see [`Device::medium`].
+        /// Storage medium set by an operator, overriding the detected one. See [`Device::medium`].
         pub medium: Option<Medium>,
-        /// Likewise: see [`Device::weight`].
+        /// Placement weight set by an operator, if any. See [`Device::weight`].
         pub weight: Option<u32>,
-        /// Likewise, or 0: see [`Device::iops`].
+        /// IOPS capacity set by an operator, or 0 if not set. See [`Device::iops`].
         pub iops: u32,
     }
 }
 
 record! {
-    /// Empties a device, or ends that.
+    /// Command that starts or cancels draining a device, which moves all its replicas to other devices.
     pub struct DrainDevice {
-        /// Which one.
         pub device: DeviceId,
-        /// Whether it is to hold nothing.
+        /// `true` to start draining the device, `false` to cancel.
         pub drain: bool,
-        /// Devices that the proposer does not hear. They can't take a replica.
+        /// Devices that the proposer sees as unresponsive, and that therefore cannot receive the drained replicas.
         pub silent: Vec<DeviceId>,
     }
 }
 
 record! {
-    /// Removes a node and its devices, unless a group names one of them.
+    /// Command that removes a node and its devices. Refused while any group lists one of the devices.
     pub struct RemoveNode {
-        /// Which one.
         pub node: NodeId,
     }
 }
 
 record! {
-    /// Removes a device, unless a group names it.
+    /// Command that removes a device. Refused while any group lists it.
     pub struct RemoveDevice {
-        /// Which one.
         pub device: DeviceId,
     }
 }
 
 record! {
-    /// Lets a node be away without a rebuild or an alert.
+    /// Command that starts or ends maintenance mode, in which a node may be down without triggering a rebuild or an
+    /// alert.
     pub struct SetMaintenance {
-        /// Which one.
         pub node: NodeId,
-        /// For how long at the most. 0 ends the maintenance.
+        /// Maximum duration of the maintenance in milliseconds. 0 ends the maintenance.
         pub duration_ms: u64,
-        /// Even if a volume would stop without the node.
+        /// Whether to proceed even if a volume would become unavailable without the node.
         pub force: bool,
-        /// Devices that the proposer does not hear. They count as stopped.
+        /// Devices that the proposer sees as unresponsive. The availability check treats them as down.
         pub silent: Vec<DeviceId>,
     }
 }
 
 record! {
-    /// Ends maintenance and reservations whose time is over, and drops the records of devices that are long gone.
+    /// Command that ends expired maintenance windows and restart reservations, and drops the records of devices removed
+    /// or replaced long ago.
     pub struct Expire {
         /// The leader's Unix time in milliseconds.
         pub now_ms: u64,
@@ -112,15 +111,16 @@ record! {
 }
 
 record! {
-    /// What heartbeats have said about disks. The leader has bounded the texts.
+    /// Command that records the hardware details reported in heartbeats. The leader has already limited the string
+    /// lengths.
     pub struct NoteHardware {
-        /// Those that have changed.
+        /// New hardware details of the devices for which they have changed.
         pub devices: BTreeMap<DeviceId, Hardware>,
     }
 }
 
 impl Device {
-    /// Whether it was neither replaced nor removed.
+    /// Returns whether the device has been neither replaced nor removed.
     pub fn is_in_use(&self) -> bool {
         matches!(self.state, DeviceState::Active | DeviceState::Failed)
     }
@@ -132,7 +132,7 @@ impl Device {
 }
 
 impl State {
-    /// A storage node.
+    /// Looks up a storage node by id.
     ///
     /// # Errors
     /// `node-not-found`.
@@ -143,7 +143,7 @@ impl State {
         })
     }
 
-    /// A device, also a removed one.
+    /// Looks up a device by id, including removed devices.
     ///
     /// # Errors
     /// `device-not-found`.
@@ -154,7 +154,7 @@ impl State {
         })
     }
 
-    /// Whether the node of the device is in maintenance.
+    /// Returns whether the node that serves `device` is in maintenance.
     pub fn is_in_maintenance(&self, device: &DeviceId) -> bool {
         let node = self.devices.get(device).and_then(|device| self.nodes.get(&device.node));
         node.is_some_and(|node| node.maintenance_until_ms.is_some())
@@ -181,7 +181,7 @@ impl State {
             return Ok(Outcome::Done);
         }
         self.check_keeps_nothing(|device| *device == id)?;
-        // Its earlier formats go with it.
+        // The disk's earlier incarnations are removed with it.
         let goes = |other: &DeviceId, device: &Device| *other == id || !device.is_in_use();
         let going = self.devices_with(id.uuid).filter(|(other, device)| goes(other, device));
         let copies = going.flat_map(|(other, _)| self.replicas_on_device(*other));
@@ -196,13 +196,15 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Whether a node brings removed devices, and no others.
+    /// Returns whether a registration lists at least one device, and all listed devices have been removed by an
+    /// operator.
     pub(super) fn has_only_removed(&self, command: &RegisterNode) -> bool {
         let mut known = command.devices.iter().map(|device| self.devices.get(&device.id));
         !command.devices.is_empty() && known.all(|known| known.is_some_and(|known| known.state == DeviceState::Removed))
     }
 
-    /// Refuses each device of such a node. The node gets no record, because that would be an alarm again.
+    /// Refuses every device of a node that has only removed devices. The node is not registered, because its record
+    /// would raise an alert again.
     pub(super) fn turn_away(&self, command: &RegisterNode) -> Outcome {
         let refuse = |device: &DeviceRegistration| {
             let words = format!(
@@ -221,7 +223,8 @@ impl State {
         }
     }
 
-    /// Checks that all volumes go on without the node.
+    /// Checks that all volumes stay available if `node` stops. `is_sound` says whether a device's replica of a group
+    /// can be relied on.
     ///
     /// # Errors
     /// `would-stop`.
@@ -252,7 +255,10 @@ impl State {
             let words = format!("maintenance lasts at most {days} days: drain a node that stays away for longer");
             return Err(Refusal::new(Code::InvalidArgument, words));
         }
-        // The leader's own check is not enough. 1. Two operators ask at once, for two nodes. 2. Both pass that check.
+        // The leader's check before proposing is not enough:
+        //
+        // 1. Two operators request maintenance for two nodes at once.
+        // 2. Both requests pass that check.
         // 3. Both nodes stop, and so do the volumes with replicas on both.
         if !command.force {
             let silent: BTreeSet<&DeviceId> = command.silent.iter().collect();
@@ -281,7 +287,8 @@ impl State {
         }
     }
 
-    /// The command that the leader should propose at this Unix time in milliseconds, if anything has expired.
+    /// Returns the `Expire` command that the leader should propose at Unix time `now_ms` (milliseconds), or `None` if
+    /// nothing has expired.
     pub fn due_expiry(&self, now_ms: u64) -> Option<Expire> {
         let (nodes, devices) = self.expired(now_ms);
         let is_unused = self.upgrade.reserved.values().any(|it| it.until_ms <= now_ms);

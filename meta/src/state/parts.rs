@@ -1,7 +1,8 @@
-//! A stream of records in parts, so that neither its writer nor its reader holds all of it.
+//! A record stream split into checksummed parts, so that neither writer nor reader needs the whole stream in memory.
 //!
-//! A magic of 8 bytes, a `u16` format, and the parts. A part is a `u32` length, whole records, and a `u32` CRC-32 over
-//! the records of all parts so far: so a part that is missing or out of place shows. An empty part ends the stream.
+//! Layout: an 8-byte magic, a `u16` format, and the parts. A part is a `u32` length, complete records, and a `u32`
+//! CRC-32 over the records of all parts so far, so that a missing or misplaced part is detected. An empty part ends the
+//! stream.
 
 use std::io::{self, Read, Write};
 
@@ -42,7 +43,7 @@ impl<'a> PartWriter<'a> {
             .try_for_each(|(key, value)| self.record(key).and_then(|()| self.record(value)))
     }
 
-    /// Ends a stream that has at least one record.
+    /// Writes the last part and the end marker. The stream must contain at least one record.
     pub(crate) fn finish(mut self) -> io::Result<()> {
         self.end_part()?;
         self.end_part()
@@ -61,7 +62,8 @@ impl<'a> PartWriter<'a> {
     }
 }
 
-/// Decodes no byte before it has checked its part, and reads no byte beyond the stream.
+/// Reader for a stream of checksummed parts. Verifies each part before decoding it, and never reads past the end of the
+/// stream.
 pub(crate) struct PartReader<'a> {
     input: &'a mut dyn Read,
     part: Vec<u8>,

@@ -1,9 +1,9 @@
-//! Where the replicas of groups go: into distinct failure domains, into a bounded number of replica sets (copysets), and
-//! to the least loaded devices first. The state alone decides it.
+//! Chooses the devices for new groups. Replicas go into distinct failure domains, into a bounded number of replica sets
+//! (copysets), and to the least loaded devices first. The choice is a deterministic function of the state.
 //!
-//! Why copysets are bounded: if every set of three devices were in use, any three devices that die at once would take a
-//! volume with them. With few sets hardly any three do. Why there are not fewer still: all devices that share a set
-//! with a dead one help to make its replicas again.
+//! The number of copysets is bounded because, if every set of three devices were in use, any three simultaneous device
+//! failures would lose a volume. With few sets, hardly any three do. The bound is not lower because all devices that
+//! share a set with a dead one help to rebuild its replicas.
 
 mod rule;
 mod site;
@@ -25,28 +25,28 @@ use crate::state::model::{Device, DeviceState, State, Volume};
 use crate::state::profiles::Medium;
 use crate::state::space::Fullness;
 
-/// The devices of a new group. Both lists are sorted.
+/// The devices chosen for a new group. Both lists are sorted.
 pub(super) struct Placed {
-    /// At least a write quorum.
+    /// Working devices that start out in sync; at least a write quorum.
     pub(super) in_sync: Vec<DeviceId>,
-    /// Absent devices. They stand for the replicas that have no place now.
+    /// Unavailable devices, used as placeholders for the replicas that cannot be placed now.
     pub(super) stale: Vec<DeviceId>,
 }
 
-/// A device that a group may name.
+/// A device that is eligible for a replica of the volume being placed.
 struct Candidate<'a> {
     id: DeviceId,
     site: Site<'a>,
-    /// It is silent or has failed.
+    /// Whether the device is unresponsive, has failed, or is in maintenance.
     absent: bool,
     device: &'a Device,
     promised_bytes: u128,
-    /// See [`load`].
+    /// Promised fraction of the device's weighted capacity, times 2²⁰. See [`load`].
     load: u128,
     copysets: &'a BTreeMap<Vec<DeviceId>, u32>,
 }
 
-/// The part of a device's weighted capacity that is promised, times 2²⁰.
+/// Returns `promised_bytes` as a fraction of the device's weighted capacity, multiplied by 2²⁰.
 fn load(device: &Device, promised_bytes: u128) -> u128 {
     promised_bytes.saturating_mul(1 << 20) / u128::from(device.weighted_bytes())
 }
@@ -58,29 +58,30 @@ impl Candidate<'_> {
     }
 }
 
-/// The placement of some groups of one volume.
+/// Chooses the devices for new groups of one volume, from a sample of the cluster's devices.
 pub(super) struct Placer<'a> {
     pub(super) rule: Rule<'a>,
     state: &'a State,
-    /// `None` for a new volume.
+    /// Id of the volume being grown; `None` for a new volume.
     id: Option<VolumeId>,
     floor_iops: u64,
-    /// Of the devices without room for the floor, the one with the most, and how much that is.
+    /// Among the devices that cannot guarantee the volume's minimum IOPS, the one with the most unreserved IOPS, and
+    /// that amount.
     short_of_floor: Option<(u64, DeviceId)>,
     replicas: u8,
     write_quorum: u8,
     silent: BTreeSet<&'a DeviceId>,
-    /// The sample, and the members of the replica sets that were considered.
+    /// The sampled devices, plus the members of the existing replica sets that were considered.
     candidates: BTreeMap<DeviceId, Candidate<'a>>,
-    /// The replica sets that this volume is the first to use.
+    /// Replica sets created by this placement, which no existing group uses.
     new_sets: BTreeSet<Vec<DeviceId>>,
-    /// Why devices are not in the sample.
+    /// Counts of the reasons why devices were rejected from the sample.
     obstacles: Obstacles,
-    /// The failure domains of the devices that were drawn and fit, the full ones too.
+    /// Failure domains of the sampled devices that match the volume's rule, including full devices.
     domains: BTreeSet<Site<'a>>,
 }
 
-/// How bad a replica set is. Less is better, and the first field counts most.
+/// Cost of using a replica set. Lower is better; fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Default)]
 struct Burden {
     absent: usize,
@@ -89,8 +90,8 @@ struct Burden {
 }
 
 impl<'a> Placer<'a> {
-    /// For a volume that is on this medium. Without one it takes the fastest that has a failure domain for each
-    /// replica, even if that is full: a volume on hard disks must not be a surprise.
+    /// Creates a placer for a volume on `medium`. If that is `None`, picks the fastest medium that has a failure domain
+    /// for each replica, even if it is full: a volume must not land on hard disks unexpectedly.
     pub(super) fn new(
         state: &'a State,
         id: Option<VolumeId>,
@@ -126,12 +127,12 @@ impl<'a> Placer<'a> {
         best
     }
 
-    /// The capacities of a sample of the devices that the volume may use.
+    /// Iterates over the capacities in bytes of the sampled devices that the volume may use.
     pub(super) fn capacities(&self) -> impl Iterator<Item = u64> {
         self.candidates.values().map(|it| it.device.capacity_bytes)
     }
 
-    /// The devices for each group of the volume from this index on.
+    /// Chooses the devices for each group of `volume`, starting at group index `first`.
     pub(super) fn place_from(mut self, volume: &Volume, first: u8) -> Result<Vec<Placed>, Refusal> {
         let sizes = (first..volume.group_count()).map(|index| volume.group_bytes(GroupIndex(index)));
         sizes
@@ -139,8 +140,8 @@ impl<'a> Placer<'a> {
             .collect()
     }
 
-    /// Draws devices until enough are up, in a failure domain for each replica. If there are too few, it takes all. So
-    /// a sample never costs a volume a replica.
+    /// Samples devices until enough are up and cover a failure domain for each replica. If there are too few, it takes
+    /// all devices, so sampling never costs a volume a replica.
     fn sample(&mut self) {
         let (spread, mut up, mut domains) = (self.rule.spread, 0, BTreeSet::new());
         let all = devices_from_random(self.state, self.state.last_volume, self.state.last_event);
@@ -203,8 +204,8 @@ impl<'a> Placer<'a> {
         (in_sync.len() >= self.write_quorum.into()).then_some(Placed { in_sync, stale })
     }
 
-    /// Chooses the least loaded device first. Each further one is the furthest from those chosen; of several, the least
-    /// loaded. Absent devices come last.
+    /// Builds a replica set greedily. The first device is the least loaded. Each further one is the farthest from those
+    /// already chosen, with ties going to the least loaded. Unavailable devices come last.
     fn fresh_set(&self) -> Option<Vec<DeviceId>> {
         let spread = self.rule.spread;
         let (mut set, mut sites, mut taken) = (Vec::new(), Vec::new(), Vec::new());
@@ -222,12 +223,16 @@ impl<'a> Placer<'a> {
         Some(set)
     }
 
-    /// The replica set to use instead of `fresh`, if that would be one too many for one of its devices.
+    /// Returns an existing replica set to use instead of `fresh`, if `fresh` would exceed the copyset limit of one of
+    /// its devices.
     fn existing_set(&mut self, fresh: &[DeviceId]) -> Option<Vec<DeviceId>> {
         let counts = fresh.iter().map(|device| self.sets_of(device).count());
         let (fewest, most) = (counts.clone().min()?, counts.max()?);
-        // 1. All devices have as many sets as they may. 2. A device is added. 3. Without the exception for devices with
-        // few sets, it would never get a replica.
+        // Devices with few sets are exempt from the limit. Otherwise:
+        //
+        // 1. All devices have the maximum number of sets.
+        // 2. A device is added.
+        // 3. It never gets a replica.
         if most < COPYSETS_PER_DEVICE || fewest < COPYSETS_PER_DEVICE_MIN {
             return None;
         }
@@ -243,14 +248,14 @@ impl<'a> Placer<'a> {
         (best <= bound).then_some(set)
     }
 
-    /// A candidate's replica sets that have the size that the volume needs.
+    /// Iterates over the replica sets of `device` whose size equals the volume's replica count.
     fn sets_of(&self, device: &DeviceId) -> impl Iterator<Item = &Vec<DeviceId>> {
         let new = self.new_sets.iter().filter(|set| set.contains(device));
         let all = self.candidates[device].copysets.keys().chain(new);
         all.filter(|set| set.len() == usize::from(self.replicas))
     }
 
-    /// `None` if the volume can't use the set.
+    /// Returns the cost of using the replica set `set`, or `None` if the volume cannot use it.
     fn burden(&mut self, set: &[DeviceId]) -> Option<Burden> {
         let (spread, mut burden, mut taken) = (self.rule.spread, Burden::default(), Vec::new());
         for device in set {
@@ -313,7 +318,8 @@ impl<'a> Placer<'a> {
     }
 }
 
-/// All devices, from one on that the two numbers choose. UUIDs are random, so the first few are a fair sample.
+/// Iterates over all devices, wrapping around from a pseudo-random start derived from `seed` and `round`. UUIDs are
+/// random, so the first few are a fair sample.
 fn devices_from_random(state: &State, seed: u64, round: u64) -> impl Iterator<Item = (&DeviceId, &Device)> {
     const STEPS: usize = 1 << 30;
     let number = |id: Option<&DeviceId>| id.map_or(0, |id| u128::from_be_bytes(id.uuid.0));
@@ -329,8 +335,8 @@ fn devices_from_random(state: &State, seed: u64, round: u64) -> impl Iterator<It
     state.devices.range(start..).chain(state.devices.range(..start))
 }
 
-/// Number `round` of the SplitMix64 sequence of `seed`, scaled to below `bound`. It must never change: all members
-/// replay the log with it.
+/// Returns element `round` of the SplitMix64 sequence for `seed`, scaled to `0..bound`. This function must never
+/// change, because all members replay the log with it.
 fn draw(seed: u64, round: u64, bound: usize) -> usize {
     let word = seed.wrapping_add(round.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,4 +1,4 @@
-//! Principals: everybody who has a credential. They are created, rotated and revoked here.
+//! Creates, rotates and revokes principals: the hosts, people and tools that have a credential for the cluster.
 
 use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, DeviceUuid, VolumeId};
@@ -16,126 +16,128 @@ use crate::state::model::{Device, DeviceState, State};
 use crate::state::{Outcome, Refusal, is_name};
 
 record! {
-    /// What a principal is. It never changes: `--replace` makes a new principal.
+    /// The roles and scope of a principal. Immutable: `--replace` creates a new principal instead.
     #[derive(Default)]
     pub struct Profile {
-        /// Its roles.
+        /// Roles granted to the principal.
         pub roles: Roles,
-        /// Its tenants; empty for all.
+        /// Tenants that the principal is restricted to. Empty means all tenants.
         pub tenants: Vec<String>,
-        /// The volumes of a guest.
+        /// For a principal with role `guest`: the volumes that it may access.
         pub volumes: Vec<VolumeId>,
-        /// DNS names and IP addresses for its certificate.
+        /// DNS names and IP addresses to include in the principal's certificate.
         pub hosts: Vec<String>,
     }
 }
 
 record! {
-    /// The owner of a credential.
+    /// Record of a principal: a host, person or tool that has a credential for the cluster.
     pub struct Principal {
-        /// What it is.
+        /// The principal's roles and scope.
         pub profile: Profile,
-        /// Its newest key.
+        /// Fingerprint of the principal's newest key.
         pub key: Fingerprint,
-        /// The key before, while a rotation is not finished.
+        /// Fingerprint of the previous key, which stays valid until the key rotation is finished.
         pub old_key: Option<Fingerprint>,
-        /// Whether the newest key has made a call since the rotation.
+        /// Whether any request has been made with the newest key since the rotation.
         pub is_key_used: bool,
-        /// When the newest key was registered, as Unix time in milliseconds.
+        /// Unix time in milliseconds at which the newest key was registered.
         pub created_ms: u64,
-        /// When the principal ends, as Unix time in milliseconds.
+        /// Unix time in milliseconds at which the principal expires; `None` for never.
         pub expires_ms: Option<u64>,
     }
 }
 
 record! {
-    /// Registers a principal. The same key again changes nothing.
+    /// Command that registers a principal. Repeating it with the same key changes nothing.
     pub struct CreatePrincipal {
-        /// Its name.
+        /// Name of the new principal.
         pub name: String,
-        /// Its key.
+        /// Fingerprint of the principal's key.
         pub key: Fingerprint,
-        /// What it is.
+        /// The principal's roles and scope.
         pub profile: Profile,
-        /// How long it lives, in milliseconds; `None` for ever.
+        /// Lifetime of the principal in milliseconds; `None` means that it never expires.
         pub lifetime_ms: Option<u64>,
-        /// Revokes the keys of a principal that has the name already.
+        /// Whether to replace an existing principal of the same name, revoking its keys.
         pub replace: bool,
-        /// Replaces a node's principal even if a volume stops.
+        /// Whether to replace a node's principal even if that makes a volume unavailable.
         pub force: bool,
-        /// Devices that the proposer takes for dead.
+        /// Devices that the proposer considers dead, for the availability check.
         pub silent: Vec<DeviceId>,
     }
 }
 
 record! {
-    /// Gives a principal a second key. The same key again changes nothing.
+    /// Command that starts a key rotation by giving a principal a second key. Repeating it with the same key changes
+    /// nothing.
     pub struct RotatePrincipal {
-        /// Which principal.
+        /// Name of the principal.
         pub name: String,
-        /// The new key.
+        /// Fingerprint of the new key.
         pub key: Fingerprint,
-        /// How long it lives from now on, in milliseconds; `None` for as long as the last time.
+        /// New lifetime of the principal in milliseconds, counted from now. `None` reuses the previous lifetime.
         pub lifetime_ms: Option<u64>,
     }
 }
 
 record! {
-    /// Notes that the new key of a rotation has made a call.
+    /// Command that records that a request has been made with a principal's new key during a key rotation.
     pub struct NoteKeyUsed {
-        /// Which principal.
+        /// Name of the principal.
         pub name: String,
-        /// The new key. If the principal has a newer one, nothing changes.
+        /// Fingerprint of the new key. If the principal has an even newer key, the command does nothing.
         pub key: Fingerprint,
     }
 }
 
 record! {
-    /// Revokes the old key of a rotation.
+    /// Command that finishes a key rotation by revoking the principal's old key.
     pub struct FinishRotation {
-        /// Which principal.
+        /// Name of the principal.
         pub name: String,
-        /// The new key. If the principal has a newer one, nothing changes.
+        /// Fingerprint of the new key. If the principal has an even newer key, the command does nothing.
         pub key: Fingerprint,
     }
 }
 
 record! {
-    /// Shuts a principal out.
+    /// Command that removes a principal and revokes its keys.
     pub struct RevokePrincipal {
-        /// Which principal.
+        /// Name of the principal to revoke.
         pub name: String,
-        /// Even if a volume stops without its devices.
+        /// Whether to proceed even if a volume becomes unavailable without the principal's devices.
         pub force: bool,
-        /// Devices that the proposer takes for dead.
+        /// Devices that the proposer considers dead, for the availability check.
         pub silent: Vec<DeviceId>,
     }
 }
 
 record! {
-    /// Lets another principal serve a device, after the disk was moved to its host.
+    /// Command that lets another principal serve a device, after the disk has been moved to that principal's host.
     pub struct AssignDevice {
-        /// The device, in all its formats.
+        /// UUID of the disk. The assignment covers all its incarnations.
         pub device: DeviceUuid,
-        /// The principal.
+        /// Name of the principal that will serve the device.
         pub name: String,
     }
 }
 
 impl Principal {
-    /// Its one or two keys, the newest first.
+    /// Iterates over the principal's valid keys, newest first: two during a rotation, otherwise one.
     pub fn keys(&self) -> impl Iterator<Item = Fingerprint> + use<> {
         std::iter::once(self.key).chain(self.old_key)
     }
 
-    /// Whether it runs a service, so that guests or backups depend on its keys.
+    /// Returns whether the principal runs a service (node, hypervisor or mover), so that guests or backups depend on
+    /// its keys.
     pub fn is_host(&self) -> bool {
         [Role::Node, Role::Hypervisor, Role::Mover]
             .into_iter()
             .any(|role| self.profile.roles.has(role))
     }
 
-    /// What its certificate says. Role `meta` is never in it.
+    /// Returns the claims to put into the principal's certificate. They never include role `meta`.
     pub fn claims(&self, name: &str) -> Claims {
         Claims {
             name: name.to_string(),
@@ -148,7 +150,7 @@ impl Principal {
 }
 
 impl State {
-    /// The principal of this name.
+    /// Looks up a principal by name.
     ///
     /// # Errors
     /// `principal-not-found`.
@@ -160,7 +162,7 @@ impl State {
         })
     }
 
-    /// Whether the principal that served the device was revoked.
+    /// Returns whether the principal that served `device` has been revoked.
     pub fn is_shut_out(&self, device: &Device) -> bool {
         !device.principal.is_empty() && !self.principals.contains_key(&device.principal)
     }
@@ -212,15 +214,19 @@ impl State {
         }
         check_profile(&known.profile, *lifetime_ms)?;
         self.check_new_key(*key)?;
-        // A new root gives these principals new keys, and only a new root empties a full list.
+        // Principals with role `meta` may use the reserved slots: a root rotation gives them new keys, and only a root
+        // rotation empties a full revocation list.
         let is_meta = known.profile.roles.has(Role::Meta);
         self.check_room_to_revoke(if is_meta {
             usize::from(known.old_key.is_some())
         } else {
             REVOCATIONS_RESERVED
         })?;
-        // The key in use stays. 1. The file of a rotation is lost before it reaches its host. 2. The operator rotates
-        // again. 3. If the oldest key went, the host would be shut out.
+        // Keep the key that is actually in use. Otherwise:
+        //
+        // 1. The credential file of a rotation is lost before it reaches its host.
+        // 2. The operator rotates again.
+        // 3. The oldest key is revoked, and the host is locked out.
         let (kept, dropped) = match known.old_key {
             Some(old) if !known.is_key_used => (old, Some(known.key)),
             old => (known.key, old),
@@ -285,10 +291,13 @@ impl State {
         Ok(Outcome::Principal(principal))
     }
 
-    /// Removes a principal, revokes its keys, and takes its volumes away.
+    /// Removes a principal, revokes its keys, and ends its attachments.
     ///
-    /// The replicas of these volumes count as unequal, so a repair worker seals a new generation. *Why:* 1. A hypervisor
-    /// is revoked. 2. A node restarts while meta is away, and has no list. 3. The hypervisor writes there again.
+    /// The replicas of those volumes are marked as unequal, so that a repair worker seals a new generation. Otherwise:
+    ///
+    /// 1. A hypervisor is revoked.
+    /// 2. A node restarts while the metadata service is down, and so has no revocation list.
+    /// 3. The hypervisor writes to that node again.
     fn shut_out(&mut self, time_ms: u64, name: &str, force: bool, silent: &[DeviceId]) -> Result<Principal, Refusal> {
         let principal = self.principal(name)?.clone();
         self.check_room_to_revoke(principal.keys().count())?;
@@ -300,11 +309,11 @@ impl State {
         Ok(principal)
     }
 
-    /// Removes a principal whose keys are revoked.
+    /// Removes a principal whose keys are already revoked, together with its exports and attachments.
     pub(super) fn remove_principal(&mut self, time_ms: u64, name: &str, key: Fingerprint) {
         self.principals.remove(name);
         self.recovery.returned.remove(name);
-        // Nobody waits for these, and the host's next credential shall get their names.
+        // These exports will not return, and the host's next credential should be able to reuse their names.
         for export in Vec::from_iter(self.lookup().exports_by_principal.of(name).cloned()) {
             self.exports.remove(&export);
         }
@@ -318,7 +327,7 @@ impl State {
         self.note(Event::new(time_ms, EventKind::PrincipalRevoked, message));
     }
 
-    /// Refuses if a group could not acknowledge writes without the devices of this principal.
+    /// Fails if some group could not acknowledge writes without the devices of principal `name`.
     fn check_dispensable(&self, name: &str, silent: &[DeviceId]) -> Result<(), Refusal> {
         let silent = std::collections::BTreeSet::from_iter(silent);
         let is_theirs = |id: &DeviceId| self.devices[id].principal == name;
@@ -384,7 +393,7 @@ impl State {
     }
 }
 
-/// Checks the name of a volume, a credential or a tenant.
+/// Validates the name of a volume, credential, tenant or similar object. `what` names the kind in the error message.
 pub(super) fn check_name(name: &str, what: &str, bytes_max: usize) -> Result<(), Refusal> {
     if is_name(name, bytes_max) {
         return Ok(());

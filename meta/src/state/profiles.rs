@@ -1,12 +1,16 @@
-//! Which devices a volume may use: media, weights, labels of nodes, and profiles.
+//! Controls which devices a volume may use: storage media, device weights, node labels, and placement profiles.
 //!
-//! The replicas of a volume share one medium. *Why:* 1. A hard disk stands beside two flash devices. 2. It lags, and
-//! the holder ejects it. 3. It joins again, and so on.
+//! All replicas of a volume are on the same medium. Otherwise:
 //!
-//! A volume keeps the number of replicas and the write quorum that it was created with, whatever its profile says
-//! later.
-//! *Why:* 1. With `W` = 2, a and b acknowledge a write. 2. `W` becomes 3, so one sealed member is enough for the next
-//! holder. 3. That holder hears only c, and the write is gone.
+//! 1. A hard disk is in a group with two flash devices.
+//! 2. It lags behind, and the holder ejects it.
+//! 3. It joins again, and the cycle repeats.
+//!
+//! A volume keeps the replica count and write quorum that it was created with, even if its profile changes. Otherwise:
+//!
+//! 1. With `W` = 2, replicas a and b acknowledge a write.
+//! 2. `W` becomes 3, so the next holder needs to seal only one member.
+//! 3. That holder reaches only c, and the write is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,11 +31,11 @@ use super::{Outcome, Refusal};
 use crate::limits::{PROFILE_NAME_BYTES_MAX, PROFILES_MAX, WEIGHT_MAX};
 
 numbered! {
-    /// What a device stores its data on, the fastest first.
+    /// Type of storage medium behind a device, ordered from fastest to slowest.
     pub enum Medium {
-        /// Flash behind NVMe.
+        /// An NVMe flash device.
         Nvme = 1,
-        /// Other flash.
+        /// A flash device that is not NVMe.
         Ssd = 2,
         /// A rotating disk.
         Hdd = 3,
@@ -41,10 +45,10 @@ numbered! {
 }
 
 impl Medium {
-    /// All of them.
+    /// All storage media, fastest first.
     pub const ALL: [Medium; 4] = [Medium::Nvme, Medium::Ssd, Medium::Hdd, Medium::File];
 
-    /// The name that users see.
+    /// Returns the user-facing name of the medium, such as `nvme`.
     pub fn as_str(self) -> &'static str {
         match self {
             Medium::Nvme => "nvme",
@@ -54,7 +58,7 @@ impl Medium {
         }
     }
 
-    /// The medium of this name.
+    /// Parses a user-facing medium name. Returns `None` if it is unknown.
     pub fn named(name: &str) -> Option<Medium> {
         Medium::ALL.into_iter().find(|medium| medium.as_str() == name)
     }
@@ -67,76 +71,76 @@ impl fmt::Display for Medium {
 }
 
 record! {
-    /// Where volumes are kept, and how safely.
+    /// A named placement profile: the devices that its volumes may use, their redundancy, and their default QoS limits.
     pub struct Profile {
-        /// `None` leaves each volume on its medium.
+        /// Required storage medium. With `None`, each volume stays on its current medium.
         pub medium: Option<Medium>,
-        /// A node must have all of these.
+        /// Labels that a node must have, all of them, to hold replicas of the profile's volumes.
         pub labels: BTreeMap<String, String>,
-        /// `R` of new volumes.
+        /// Replication factor `R` for new volumes.
         pub replicas: u8,
-        /// `W` of new volumes.
+        /// Write quorum `W` for new volumes.
         pub write_quorum: u8,
-        /// How far apart the replicas stand at least.
+        /// Smallest failure domain that must separate the replicas of a group.
         pub spread: Spread,
-        /// The default limits of its volumes.
+        /// Default QoS limits for the profile's volumes.
         pub qos: Qos,
     }
 }
 
 record! {
-    /// Creates, replaces or deletes a profile.
+    /// Command that creates, replaces or deletes a placement profile.
     pub struct SetProfile {
-        /// Its name.
+        /// Name of the profile.
         pub name: String,
-        /// `None` deletes it, unless a volume has it.
+        /// The new definition. `None` deletes the profile, which is refused while a volume uses it.
         pub profile: Option<Profile>,
     }
 }
 
 record! {
-    /// Changes what it names.
+    /// Command that changes the operator settings of a device. Fields that are `None` are left unchanged.
     pub struct UpdateDevice {
-        /// Which device.
         pub device: DeviceId,
-        /// See [`Device::weight`].
+        /// New placement weight, in percent of the device's capacity. See [`Device::weight`].
         pub weight: Option<u32>,
-        /// `Some(None)` returns to the medium that its node has detected.
+        /// New override of the storage medium. `Some(None)` reverts to the medium that the node detected.
         pub medium: Option<Option<Medium>>,
-        /// See [`Device::iops`]. 0 returns to the measured figure.
+        /// New override of the device's IOPS capacity; 0 reverts to the measured value. See [`Device::iops`].
         pub iops: Option<u32>,
     }
 }
 
 record! {
-    /// Changes the labels of a node.
+    /// Command that changes the labels of a storage node.
     pub struct UpdateNode {
-        /// Which node.
         pub node: NodeId,
-        /// The changes.
+        /// Labels to set or remove.
         pub labels: Edits<String>,
     }
 }
 
 impl Device {
-    /// As an operator has told, else as its node has detected. `None` until the node's first heartbeats.
+    /// Returns the device's storage medium: the operator's override, or else the one that its node detected. `None`
+    /// until the node's first heartbeats.
     pub fn medium(&self) -> Option<Medium> {
         self.life.medium.or_else(|| Medium::named(&self.life.hardware.medium))
     }
 
-    /// The part of its capacity that placement and balancing count, in percent. With 0 it gets no more replicas.
+    /// Returns the percentage of the device's capacity that placement and balancing take into account. A device with
+    /// weight 0 gets no new replicas.
     pub fn weight(&self) -> u32 {
         self.life.weight.unwrap_or(WEIGHT_MAX)
     }
 
-    /// Its capacity times its weight; at least 1.
+    /// Returns the device's capacity in bytes scaled by its weight; at least 1.
     pub(crate) fn weighted_bytes(&self) -> u64 {
         (self.capacity_bytes / u64::from(WEIGHT_MAX) * u64::from(self.weight())).max(1)
     }
 }
 
 impl State {
-    /// A profile.
+    /// Looks up a placement profile by name.
     ///
     /// # Errors
     /// `profile-not-found`.
@@ -148,12 +152,14 @@ impl State {
         })
     }
 
-    /// The medium on which a volume belongs: that of its profile, else the one that most devices of its first group
-    /// have.
-    /// `None` if there is no such medium.
+    /// Returns the storage medium that volume `id` belongs on: that of its profile, or else that of a majority of the
+    /// devices in its first group. `None` if neither exists.
     ///
-    /// The volume's record does not name it. *Why:* 1. Virtual disks claim to rotate, and a volume is created on them.
-    /// 2. An operator tells their true medium. 3. No device has the volume's medium, so no replica is ever rebuilt.
+    /// The medium is deliberately not stored in the volume's record. Otherwise:
+    ///
+    /// 1. Virtual disks claim to be rotating disks, and a volume is created on them.
+    /// 2. An operator corrects their medium.
+    /// 3. No device has the volume's medium any more, so no replica is ever rebuilt.
     pub fn medium_of(&self, id: VolumeId) -> Option<Medium> {
         let profile = self.settings.profiles.get(&self.volumes.get(&id)?.profile);
         profile.and_then(|profile| profile.medium).or_else(|| {
@@ -166,18 +172,18 @@ impl State {
         })
     }
 
-    /// The known media of the devices, the fastest first.
+    /// Iterates over the storage media that at least one device in use has, fastest first.
     pub(crate) fn media(&self) -> impl Iterator<Item = Medium> {
         let has_device = |medium: &Medium| self.lookup().devices_by_medium.of(*medium).next().is_some();
         Medium::ALL.into_iter().filter(has_device)
     }
 
-    /// How many volumes have the profile, the trash included.
+    /// Returns the number of volumes that use profile `name`, including those in the trash.
     pub fn volumes_in_profile(&self, name: &str) -> u64 {
         self.profile_counts(name).map(|(_, count)| count).sum()
     }
 
-    /// How many volumes of the profile have each number of replicas.
+    /// Iterates over (replica count, number of volumes) for the volumes that use profile `name`.
     fn profile_counts(&self, name: &str) -> impl Iterator<Item = (u8, u64)> {
         let counts = self
             .lookup()
@@ -186,7 +192,8 @@ impl State {
         counts.map(|((_, replicas), count)| (*replicas, *count))
     }
 
-    /// How far apart the replicas of a volume must stand.
+    /// Returns the failure domain level that must separate the replicas of `volume`: that of its profile, or else its
+    /// own.
     pub fn spread_of(&self, volume: &Volume) -> Spread {
         let profile = self.settings.profiles.get(&volume.profile);
         profile.map_or(volume.spread, |profile| profile.spread)
@@ -239,7 +246,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Gives a volume another profile, or none if the name is empty.
+    /// Assigns profile `name` to `volume`, or removes the volume's profile if `name` is empty.
     pub(super) fn assign_profile(&self, id: VolumeId, volume: &mut Volume, name: &str) -> Result<(), Refusal> {
         volume.spread = self.spread_of(volume);
         if !name.is_empty() {
@@ -260,7 +267,8 @@ impl State {
         self.check_floor(id, volume.qos)
     }
 
-    /// Checks that devices of one medium fit the profile in so many failure domains. They may be down or full now.
+    /// Checks that devices of a single medium match the profile in at least `replicas` failure domains. Devices that
+    /// are currently down or full count too.
     fn check_fit(&self, name: &str, profile: &Profile, medium: Option<Medium>, replicas: u8) -> Result<(), Refusal> {
         let rule = Rule::of_profile(profile, medium);
         let (mut obstacles, mut most) = (Obstacles::default(), 0);

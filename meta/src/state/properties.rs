@@ -1,4 +1,4 @@
-//! What holds for any commands.
+//! Property tests: invariants of the state machine that must hold for any sequence of commands.
 
 use cairn_proto::ids::*;
 use proptest::prelude::*;
@@ -249,7 +249,7 @@ fn any_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// What replacing a member must never do, whatever was asked for.
+/// Checks the safety properties of a successful `ReplaceMember`, whatever its arguments were.
 fn check_replacement(
     before: &State,
     after: &State,
@@ -279,7 +279,8 @@ fn check_replacement(
     Ok(())
 }
 
-/// A group in the midst of changes, whatever its holder does.
+/// Generates a command sequence that creates and attaches a volume, then applies arbitrary membership changes and
+/// replacements to one group.
 fn any_story() -> impl Strategy<Value = Vec<Command>> {
     let first: Vec<Command> = vec![
         CreateVolume {
@@ -342,13 +343,13 @@ proptest! {
         }
     }
 
-    /// Replacing a member touches neither `I` nor the rescue set, whatever holders do in between.
+    /// Replacing a member changes neither the in-sync set nor the rescue set, whatever holders do in between.
     #[test]
     fn a_replacement_leaves_alone_what_counts(story in any_story()) {
         let mut fixture = Fixture::new(6);
         let mut epoch = Epoch(1);
         for mut command in story {
-            // With a number drawn at random hardly any would meet the epoch that is.
+            // A random epoch would hardly ever match, so substitute the current one in most commands.
             match &mut command {
                 Command::ConfigureGroups(configure) if configure.changes[0].epoch.0 > 1 => {
                     configure.changes[0].epoch = epoch;
@@ -363,8 +364,8 @@ proptest! {
         }
     }
 
-    /// Equal commands give equal bytes; a snapshot in the middle changes nothing; invariants hold after each; epochs
-    /// and generations never go back.
+    /// Identical commands give byte-identical state, even with a snapshot and restore in between. The invariants hold
+    /// after each command, and epochs and generations never decrease.
     #[test]
     fn any_commands_give_one_state(commands in proptest::collection::vec(any_command(), 0..60), cut in 0..60usize) {
         let mut direct = Fixture::new(4);

@@ -1,7 +1,9 @@
-//! Limits, floors and weights of volumes, and the admission of floors (rule Q4).
+//! QoS settings of volumes (limits, weights, and floors, which are guaranteed minimum IOPS), and admission control for
+//! floors (rule Q4).
 //!
-//! Each volume keeps a copy of its defaults. So a change raises its revision, which tells its holder, and its
-//! descriptor brings the limits through a recovery. Changed defaults reach the volumes page by page.
+//! Each volume keeps a copy of its inherited defaults. So a change raises the volume's revision, which notifies its
+//! holder, and its descriptor carries the limits through a metadata recovery. Changed defaults are applied to the
+//! volumes one page at a time.
 
 use cairn_api::Code;
 use cairn_proto::codec::{DecodeError, Reader};
@@ -23,36 +25,37 @@ fields! {
 }
 
 record! {
-    /// Where the limits of a volume come from.
+    /// A volume's QoS settings, split into its own and its inherited values.
     #[derive(Copy, Default)]
     pub struct VolumeQos {
-        /// What an operator has set for this volume.
+        /// Settings that an operator has made for this volume. They override the inherited ones.
         pub own: Qos,
-        /// Its defaults.
+        /// Defaults copied from the volume's profile and tenant.
         pub inherited: Qos,
     }
 }
 
 record! {
-    /// Replaces the own limits of a volume.
+    /// Command that replaces the QoS limits set directly on a volume.
     pub struct SetVolumeLimits {
-        /// Which volume.
+        /// The volume to change.
         pub volume: Selector,
-        /// See [`VolumeQos::own`].
+        /// The volume's new QoS settings. See [`VolumeQos::own`].
         pub own: Qos,
     }
 }
 
 record! {
-    /// Brings changed defaults to a page of volumes.
+    /// Command that applies changed default QoS limits to one page of volumes.
     pub struct InheritLimits {
-        /// Where the page begins. The command does nothing if another page is next.
+        /// First volume id of the page. The command does nothing unless this is the next page due.
         pub from: VolumeId,
     }
 }
 
 impl VolumeQos {
-    /// What counts. Limit and floor may have different sources, and then the limit cuts the floor.
+    /// Returns the settings in effect: the volume's own, with inherited defaults for the rest. The IOPS limit caps the
+    /// floor, since the two may come from different sources.
     pub fn effective(self) -> Qos {
         let mut qos = self.own.or(self.inherited);
         if let limit @ 1.. = qos.rates.iops.per_second {
@@ -67,7 +70,8 @@ impl VolumeQos {
 }
 
 impl Device {
-    /// Small requests that it serves each second: as an operator has told, else as measured, else a guess.
+    /// Returns the device's capacity in small requests per second: the operator's value, or else the measured one, or
+    /// else `ASSUMED_IOPS`.
     pub fn iops(&self) -> u32 {
         let known = [self.life.iops, self.life.hardware.iops]
             .into_iter()
@@ -75,7 +79,7 @@ impl Device {
         known.unwrap_or(ASSUMED_IOPS)
     }
 
-    /// The sum of floors that it admits.
+    /// Returns the maximum total of guaranteed IOPS (floors) that volumes may reserve on this device.
     pub fn floors_max(&self) -> u64 {
         u64::from(self.iops()) * FLOORS_PERCENT / 100
     }
@@ -87,26 +91,29 @@ pub(super) fn check_qos(qos: Qos) -> Result<(), Refusal> {
 }
 
 impl State {
-    /// The sum of the floors of the volumes that name the device.
+    /// Returns the total guaranteed IOPS (floors) of the volumes that have a group on `device`.
     pub fn floors_on(&self, device: &DeviceId) -> u64 {
         self.duties(device).floor_iops
     }
 
-    /// Whether a device can keep the floor of a volume if it gets a replica. A new volume has no id.
+    /// Returns whether `device` can guarantee `floor` IOPS to a volume if it gets one of its replicas. `volume` is
+    /// `None` for a new volume.
     pub(super) fn admits_floor(&self, device: &DeviceId, volume: Option<VolumeId>, floor: u64) -> bool {
         floor == 0
             || volume.is_some_and(|id| self.duties(device).has_volume(id))
             || self.floors_on(device) + floor <= self.devices[device].floors_max()
     }
 
-    /// The defaults of a volume as they are now: those of its profile, then those of its tenant.
+    /// Returns the current default QoS settings for `volume`: those of its profile, falling back to those of its
+    /// tenant.
     pub(super) fn defaults_of(&self, volume: &Volume) -> Qos {
         let of_profile = self.settings.profiles.get(&volume.profile).map(|it| it.qos);
         let of_tenant = self.tenants.get(&volume.tenant).map(|it| it.qos);
         of_profile.unwrap_or_default().or(of_tenant.unwrap_or_default())
     }
 
-    /// Checks that the quota and the devices of a volume allow its new floor. A floor may always stay or fall.
+    /// Checks that the tenant's quota and the volume's devices allow the guaranteed IOPS (floor) in `new`. An unchanged
+    /// or lower floor is always allowed.
     pub(super) fn check_floor(&self, id: VolumeId, new: VolumeQos) -> Result<(), Refusal> {
         let volume = &self.volumes[&id];
         let (old, new) = (volume.qos.floor(), new.floor());
@@ -161,13 +168,13 @@ impl State {
         revise(volume);
         if std::mem::replace(&mut volume.qos, new).floor() != new.floor() {
             self.reindex_volume(id);
-            // The quota of the next volume of a page counts this one.
+            // Update the tallies now, so that the quota check for the next volume of a page includes this one.
             self.follow_changes();
         }
     }
 
-    /// Makes a change of defaults, and brings it to the first page of volumes. It is refused if one of these that it
-    /// `concerns` can't get its floor.
+    /// Applies `change` to the default QoS settings, and propagates it to the first page of volumes. Fails without any
+    /// effect if a volume on that page for which `concerns` is true cannot get its floor.
     pub(super) fn change_defaults(
         &mut self,
         concerns: impl Fn(&Volume) -> bool,
@@ -183,7 +190,7 @@ impl State {
         Ok(())
     }
 
-    /// What the leader must propose while some volumes may have old defaults.
+    /// Returns the command that the leader must propose next while some volumes may still have outdated default limits.
     pub(crate) fn due_inheritance(&self) -> Option<InheritLimits> {
         self.settings.inherit_from.map(|from| InheritLimits { from })
     }
@@ -199,7 +206,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Brings a page of volumes up to date. Returns those that keep their old floor.
+    /// Applies the current defaults to the page of volumes that starts at `from`. Returns the volumes that had to keep
+    /// their old floor, with the reason.
     fn inherit_from(&mut self, from: VolumeId) -> Vec<(VolumeId, Refusal)> {
         let ids = Vec::from_iter(self.volumes.range(from..).map(|(id, _)| *id).take(INHERIT_PAGE + 1));
         self.settings.inherit_from = ids.get(INHERIT_PAGE).copied();
@@ -211,14 +219,14 @@ impl State {
                 ..volume.qos
             };
             if let Err(refusal) = self.check_floor(id, new) {
-                // A higher limit raises a floor that the old limit has cut, even the volume's own.
+                // A higher limit can raise a floor that the old limit had capped, so cap the volume's own floor too.
                 let old = volume.qos.effective().share.floor_iops;
                 new.inherited.share.floor_iops = old;
                 new.own.share.floor_iops = new.own.share.floor_iops.min(old);
                 refused.push((id, refusal));
             }
             if new != volume.qos {
-                // At once, each volume without a holder would need a repair worker.
+                // Not `revise_at_once`: every volume without a holder would then need a repair worker.
                 self.put_qos(id, new, Volume::revise);
             }
         }

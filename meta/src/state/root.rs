@@ -1,4 +1,5 @@
-//! The replacement of the root. `proto/trust/DESIGN.md`, "A new root", has the steps and their invariants.
+//! Rotates the cluster's root key in three steps: all processes accept both roots, the new root signs, and the old root
+//! is dropped. `proto/trust/DESIGN.md`, "A new root", describes the steps and their invariants.
 
 use cairn_api::Code;
 use cairn_proto::keys::{Fingerprint, PublicKey, Roots};
@@ -11,70 +12,73 @@ use crate::state::principals::Principal;
 use crate::state::{Outcome, Refusal, State};
 
 record! {
-    /// The cluster's roots, but for a single present one: the credential has that.
+    /// The cluster's former root keys and any root rotation in progress. Outside a rotation, the current root is only
+    /// in the credentials.
     #[derive(Default)]
     pub struct RootHistory {
-        /// The replacement that is under way.
+        /// The root rotation in progress, if any.
         pub change: Option<RootChange>,
-        /// The roots that were replaced, the oldest first.
+        /// Root keys that have been replaced, oldest first.
         pub former: Vec<PublicKey>,
-        /// How many keys have left the front of the list of revoked keys.
+        /// Number of keys that root rotations have removed from the front of the revocation list.
         pub revoked_dropped: u32,
     }
 }
 
 record! {
-    /// A replacement of the root.
+    /// A root key rotation in progress.
     pub struct RootChange {
-        /// How it began.
+        /// The command that started the rotation, with the old and new root keys.
         pub roots: RotateRoot,
-        /// From step 2 on: so many keys were revoked before the new root signed anything.
+        /// Number of keys that were revoked before the new root signed anything. `None` in step 1, and set from step 2
+        /// on.
         pub revoked_before: Option<u32>,
     }
 }
 
 record! {
-    /// Begins step 1, or begins it again with another new root.
+    /// Command that starts step 1 of a root key rotation, or restarts it with a different new root.
     pub struct RotateRoot {
-        /// The root that goes.
+        /// The root key being replaced.
         pub old: PublicKey,
-        /// The root that comes.
+        /// The new root key.
         pub new: PublicKey,
-        /// Their own certificates, in DER.
+        /// DER-encoded certificates of the two root keys.
         pub certificates: Vec<Vec<u8>>,
     }
 }
 
 record! {
-    /// The file of a key has reached a step.
+    /// Command that records that a credential file has reached a step of the root key rotation.
     pub struct NoteRootStep {
-        /// The key.
+        /// Fingerprint of the key in the credential file.
         pub key: Fingerprint,
-        /// The step.
+        /// The rotation step that the file has reached.
         pub step: RootStep,
     }
 }
 
 record! {
-    /// Ends a step. The proposer has seen that nobody is missing.
+    /// Command that finishes a step of the root key rotation. The proposer has verified that all participants have
+    /// reached the step.
     pub struct EndRootStep {
-        /// If the cluster is at another step, nothing changes.
+        /// The step to finish. The command does nothing if the cluster is at another step.
         pub step: RootStep,
     }
 }
 
 impl RootChange {
-    /// 1 or 2.
+    /// Returns the number of the rotation's current step: 1 (both roots are accepted) or 2 (the new root signs).
     pub fn number(&self) -> u32 {
         1 + u32::from(self.revoked_before.is_some())
     }
 
-    /// Both roots.
+    /// Returns the old and the new root key.
     pub fn both(&self) -> Roots {
         Roots(vec![self.roots.old, self.roots.new])
     }
 
-    /// The step that everybody has to reach.
+    /// Returns the rotation step that all participants must reach next.
     pub fn step(&self) -> RootStep {
         RootStep::of(
             &self.both(),
@@ -84,18 +88,19 @@ impl RootChange {
 }
 
 impl State {
-    /// The step that everybody has to reach, while the root is replaced.
+    /// Returns the step that all participants must reach while a root rotation is in progress, and otherwise `None`.
     pub fn root_step(&self) -> Option<RootStep> {
         self.root.change.as_ref().map(RootChange::step)
     }
 
-    /// Whether the file that a principal uses has reached the present step. Files with the cluster key come by hand.
+    /// Returns whether the principal's credential file has reached the current root rotation step. Always true for
+    /// files with the cluster key, which are distributed by hand.
     pub(crate) fn is_refreshed(&self, principal: &Principal) -> bool {
         let mut in_use = principal.keys().take(if principal.is_key_used { 1 } else { 2 });
         principal.profile.roles.has(Role::Meta) || in_use.all(|key| self.refreshed.contains_key(&key))
     }
 
-    /// The file of this key has reached the present step, or is just being made.
+    /// Records that the credential file of `key` has reached the current root rotation step, or is just being created.
     pub(super) fn note_refreshed(&mut self, key: Fingerprint) {
         if let Some(step) = self.root_step() {
             self.refreshed.insert(key, step);
@@ -137,7 +142,7 @@ impl State {
     }
 
     pub(super) fn end_root_step(&mut self, time_ms: u64, command: &EndRootStep) -> Result<Outcome, Refusal> {
-        // A recovery does not know everybody yet.
+        // During a recovery, not all participants are known yet.
         self.check_not_recovering()?;
         let Some(change) = self.root.change.as_mut().filter(|change| change.step() == command.step) else {
             return Ok(Outcome::Done);
@@ -149,7 +154,7 @@ impl State {
         let old = change.roots.old;
         self.root.change = None;
         self.root.former.push(old);
-        // These keys lay beside the old cluster key, and have no certificate of the new root.
+        // These keys were stored alongside the old cluster key, and have no certificate from the new root.
         for name in Vec::from_iter(self.watchlist().rotating.iter().cloned()) {
             if let Some(principal) = self
                 .principals
@@ -173,7 +178,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The revoked keys after the first `known` that were ever revoked, and how many came before them.
+    /// Returns the revoked keys that a caller is missing if it has the first `known` keys ever revoked, preceded by the
+    /// number of keys revoked before those returned.
     pub(crate) fn revoked_after(&self, known: usize) -> (usize, &[Fingerprint]) {
         let dropped = self.root.revoked_dropped as usize;
         let start = known.saturating_sub(dropped).min(self.revoked.len());

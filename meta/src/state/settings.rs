@@ -1,4 +1,4 @@
-//! Settings of the cluster. They are in the state, so every leader has the same ones.
+//! Cluster-wide settings. They are part of the replicated state, so every leader uses the same ones.
 
 use std::collections::BTreeMap;
 
@@ -15,33 +15,35 @@ use crate::state::profiles::Profile;
 use crate::state::{Outcome, Refusal, State};
 
 record! {
-    /// What an operator can set.
+    /// Cluster-wide settings that an operator can change.
     pub struct Settings {
-        /// How long a device may be down before its replicas are rebuilt elsewhere.
+        /// Time in milliseconds for which a device may be down before its replicas are rebuilt elsewhere.
         pub rebuild_after_ms: u64,
-        /// How long a volume stays in the trash.
+        /// Time in milliseconds for which a deleted volume stays in the trash.
         pub trash_keep_ms: u64,
-        /// How long a device must be slow to be a problem.
+        /// Time in milliseconds for which a device must be slow before that is reported as a problem.
         pub slow_after_ms: u64,
-        /// How long a guest's holder must be silent to count as dead.
+        /// Time in milliseconds for which a guest's holder must be unresponsive before it is considered dead.
         pub dead_after_ms: u64,
-        /// How long all processes must have the next level before the leader raises it; 0 for never.
+        /// Time in milliseconds for which all processes must support the next feature level before the leader raises it
+        /// automatically; 0 for never.
         pub finish_upgrade_after_ms: u64,
-        /// Whether the trash and scheduled snapshots may go before their time when devices are full.
+        /// Whether trashed volumes and scheduled snapshots may be deleted early when devices are full.
         pub purge_when_full: bool,
-        /// How much of its capacity a pool may promise to volumes.
+        /// Overcommit limit: the space that a pool may promise to volumes, in percent of its capacity.
         pub overcommit_percent: u32,
-        /// Whether a volume beyond that is refused. Otherwise the answer only warns.
+        /// Whether exceeding the overcommit limit is refused. Otherwise the response only carries a warning.
         pub refuse_overcommit: bool,
-        /// Whether replicas move only for repairs, drains and distance.
+        /// Whether balancing is paused. Replicas then move only for repairs, drains and failure domain separation.
         pub balance_paused: bool,
-        /// By name.
+        /// Placement profiles, by name.
         pub profiles: BTreeMap<String, Profile>,
-        /// From this one on, volumes may have old default limits.
+        /// While changed default QoS limits are being propagated: the first volume id that may still have the old
+        /// defaults.
         pub inherit_from: Option<cairn_proto::ids::VolumeId>,
-        /// The schedules that stand on labels, by name.
+        /// Schedules that select volumes by label, by schedule name.
         pub schedules: BTreeMap<String, LabelSchedule>,
-        /// By code and subject.
+        /// Muted health problems, by (problem code, subject).
         pub mutes: BTreeMap<(String, String), super::mutes::Mute>,
     }
 }
@@ -67,32 +69,33 @@ impl Default for Settings {
 }
 
 record! {
-    /// Changes the settings that it names.
+    /// Command that changes cluster settings. Fields that are `None` are left unchanged.
     #[derive(Default)]
     pub struct ChangeSettings {
-        /// See [`Settings::rebuild_after_ms`].
+        /// New time for which a device may be down before a rebuild. See [`Settings::rebuild_after_ms`].
         pub rebuild_after_ms: Option<u64>,
-        /// See [`Settings::trash_keep_ms`].
+        /// New retention time of the trash. See [`Settings::trash_keep_ms`].
         pub trash_keep_ms: Option<u64>,
-        /// See [`Settings::slow_after_ms`].
+        /// New time after which a slow device is reported. See [`Settings::slow_after_ms`].
         pub slow_after_ms: Option<u64>,
-        /// See [`Settings::dead_after_ms`].
+        /// New time after which an unresponsive holder is considered dead. See [`Settings::dead_after_ms`].
         pub dead_after_ms: Option<u64>,
-        /// See [`Settings::finish_upgrade_after_ms`].
+        /// New delay before an upgrade is finished automatically. See [`Settings::finish_upgrade_after_ms`].
         pub finish_upgrade_after_ms: Option<u64>,
-        /// See [`Settings::purge_when_full`].
+        /// Whether to purge the trash and scheduled snapshots early when devices are full. See
+        /// [`Settings::purge_when_full`].
         pub purge_when_full: Option<bool>,
-        /// See [`Settings::overcommit_percent`].
+        /// New overcommit limit, in percent of a pool's capacity. See [`Settings::overcommit_percent`].
         pub overcommit_percent: Option<u32>,
-        /// See [`Settings::refuse_overcommit`].
+        /// Whether exceeding the overcommit limit is refused. See [`Settings::refuse_overcommit`].
         pub refuse_overcommit: Option<bool>,
-        /// See [`Settings::balance_paused`].
+        /// Whether to pause balancing. See [`Settings::balance_paused`].
         pub balance_paused: Option<bool>,
     }
 }
 
 impl State {
-    /// The settings of the cluster.
+    /// Returns the cluster-wide settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
@@ -184,7 +187,7 @@ impl State {
                 *setting = after;
             }
         }
-        // The new time counts from now. Otherwise it could end the way back at once.
+        // Restart the timer. Otherwise the new delay could finish the upgrade immediately, which rules out a downgrade.
         if new.finish_upgrade_after_ms != self.settings.finish_upgrade_after_ms {
             self.upgrade.ready_ms = None;
         }

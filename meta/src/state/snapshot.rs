@@ -1,7 +1,7 @@
-//! The whole state as bytes: what a Raft snapshot carries and a snapshot file holds.
+//! Serialises the entire state, as carried in a Raft snapshot and stored in the snapshot file.
 //!
-//! A stream of parts (`parts.rs`) with the magic `CAIRNMET` and the fields in the order below. The feature level
-//! comes first, and decides what follows.
+//! The encoding is a stream of checksummed parts (`parts.rs`) with the magic `CAIRNMET`, and the fields in the order of
+//! `State::write`. The feature level comes first, and determines which fields follow.
 
 use std::io::{self, Read, Write};
 
@@ -16,31 +16,31 @@ use crate::state::recovery::Recovery;
 use crate::state::versions::HISTORY_LEVEL;
 
 const MAGIC: &[u8; 8] = b"CAIRNMET";
-/// The format of the stream of parts. It does not change with the feature level.
+/// Format version of the stream of parts. It is independent of the feature level.
 pub const STATE_FORMAT: u16 = 3;
 
-/// Why bytes are no state.
+/// Error in decoding a serialised `State`.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StateError {
-    /// They are something else.
+    /// The input does not start with the expected magic bytes.
     #[error("this is not the state of a metadata server")]
     NotAState,
-    /// A later version wrote them.
+    /// The input has a different format version, given here, than this program reads.
     #[error("the state has format {0}, this version reads {STATE_FORMAT}: run the version that wrote it")]
     Format(u16),
-    /// This program is too old or too new for them.
+    /// This program is too old or too new for the state's feature level.
     #[error("{0}")]
     Level(#[from] LevelError),
-    /// Their checksum does not match.
+    /// The checksum of a part does not match.
     #[error("the state is damaged: its checksum does not match")]
     Checksum,
-    /// They end too early, or can't be decoded.
+    /// The input is truncated or cannot be decoded.
     #[error("the state is damaged: {0}")]
     Damaged(#[from] DecodeError),
-    /// What they say contradicts itself.
+    /// The decoded state violates an invariant.
     #[error("the state contradicts itself: {0}")]
     Inconsistent(String),
-    /// The system could not deliver them.
+    /// Reading the input failed with an I/O error.
     #[error("the state can't be read: {0}")]
     Io(String),
 }
@@ -55,27 +55,28 @@ impl From<io::Error> for StateError {
 }
 
 impl State {
-    /// As [`write`](Self::write), into memory.
+    /// Serialises the state into a byte vector, like [`write`](Self::write).
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.write(&mut bytes).expect("each record fits into a part");
         bytes
     }
 
-    /// As [`read`](Self::read), from memory.
+    /// Decodes a state from a byte slice, like [`read`](Self::read).
     ///
     /// # Errors
-    /// The bytes are not what [`Self::encode`] wrote.
+    /// The bytes are not valid output of [`Self::encode`].
     pub fn decode(mut bytes: &[u8]) -> Result<State, StateError> {
         let state = State::read(&mut bytes)?;
         Reader::new(bytes).finish()?;
         Ok(state)
     }
 
-    /// Writes the state part by part, in the format of its own feature level. Equal states give equal bytes.
+    /// Serialises the state to `out` part by part, in the format of the state's feature level. Equal states produce
+    /// equal bytes.
     ///
     /// # Errors
-    /// The writer fails.
+    /// Writing to `out` fails.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut out = PartWriter::new(out, MAGIC)?;
         out.record(&self.feature_level)?;
@@ -115,10 +116,10 @@ impl State {
         out.finish()
     }
 
-    /// Reads a state part by part, and builds its indexes.
+    /// Decodes a state from `input` part by part, rebuilds its indexes, and checks its invariants.
     ///
     /// # Errors
-    /// The bytes are not what [`Self::write`] wrote.
+    /// The bytes are not valid output of [`Self::write`].
     pub fn read(input: &mut dyn Read) -> Result<State, StateError> {
         let (mut reader, feature_level) = read_level(input)?;
         let mut state = State {
@@ -170,7 +171,7 @@ impl State {
     }
 }
 
-/// Reads the start of a state, and checks that this program can read the rest.
+/// Reads the header and feature level of a serialised state, and checks that this program can read the rest.
 pub(crate) fn read_level(input: &mut dyn Read) -> Result<(PartReader<'_>, Level), StateError> {
     let mut reader = PartReader::new(input, MAGIC)?;
     let level = reader.record()?;
@@ -178,7 +179,8 @@ pub(crate) fn read_level(input: &mut dyn Read) -> Result<(PartReader<'_>, Level)
     Ok((reader, level))
 }
 
-/// Checks that a program can use a state of this level. A state has no level before its first command.
+/// Checks that a program at feature level `program` can use a state at level `found`. A state has no level before its
+/// first command, and then always passes.
 pub(crate) fn check_level(program: Level, found: Level) -> Result<(), LevelError> {
     if found < Level::FIRST {
         return Ok(());

@@ -1,6 +1,7 @@
-//! How full devices and pools are, how much is promised, and when a pool will be full.
+//! Space accounting: how full devices and pools are, how much space is promised to volumes, and when a pool will be
+//! full.
 //!
-//! A *pool* is all devices of one medium.
+//! A *pool* is the set of all devices with the same storage medium.
 
 use std::collections::BTreeMap;
 
@@ -20,36 +21,36 @@ use crate::limits::{
 
 const DAY_MS: u64 = 86_400_000;
 
-/// For each pool, its used bytes at the first report of each Unix day.
+/// Usage history for forecasts: for each pool (storage medium), the used bytes at the first report of each Unix day.
 pub(crate) type UsageDays = BTreeMap<Option<Medium>, BTreeMap<u64, u64>>;
 
-/// The level of a device.
+/// Classification of how full a device is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Fullness {
-    /// It has room.
+    /// The device has enough free space.
     Normal,
-    /// From [`NEARLY_FULL_PERCENT`] on an operator should know.
+    /// At least [`NEARLY_FULL_PERCENT`] full: an operator should be warned.
     NearlyFull,
-    /// From [`CLOSED_PERCENT`] on it gets no new replicas, and replicas leave it.
+    /// At least [`CLOSED_PERCENT`] full: the device gets no new replicas, and existing ones are moved away.
     Closed,
-    /// At [`FULL_PERCENT`] it refuses writes that need new blocks.
+    /// At least [`FULL_PERCENT`] full: the device refuses writes that need new blocks.
     Full,
 }
 
-/// `part` of `whole` in percent, rounded to the nearest. So a device that stops a few blocks below a level has reached
-/// it.
+/// Returns `part` as a percentage of `whole`, rounded to the nearest integer. So a device that stops a few blocks short
+/// of a threshold counts as having reached it.
 pub(crate) fn percent(part: u64, whole: u64) -> u64 {
     let halves = u128::from(part) * 200 / u128::from(whole.max(1));
     u64::try_from(halves.div_ceil(2)).unwrap_or(u64::MAX)
 }
 
 impl Device {
-    /// How full it was at its last report.
+    /// Returns the percentage of the device's capacity that was in use at its last report.
     pub fn used_percent(&self) -> u64 {
         percent(self.used_bytes, self.capacity_bytes)
     }
 
-    /// Its level.
+    /// Classifies how full the device was at its last report.
     pub fn fullness(&self) -> Fullness {
         match self.used_percent() {
             FULL_PERCENT.. => Fullness::Full,
@@ -59,40 +60,42 @@ impl Device {
         }
     }
 
-    /// Whether placement and balancing should know of this report at once.
+    /// Returns whether `report` changes the device's used percentage, so that placement and balancing should learn of
+    /// it immediately.
     pub fn is_outdated_by(&self, report: &DeviceReport) -> bool {
         self.used_percent() != percent(report.used_bytes, report.capacity_bytes)
     }
 }
 
-/// What a pool has promised to volumes. Both figures count all replicas.
+/// Space that a pool (all devices of one medium) has promised to volumes, and its capacity. Both figures count all
+/// replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Commitment {
-    /// What the volumes take if they are filled.
+    /// Bytes that the pool's volumes would take if they were completely written.
     pub promised_bytes: u64,
-    /// What the devices can hold.
+    /// Total capacity of the pool's devices in bytes.
     pub capacity_bytes: u64,
 }
 
 impl Commitment {
-    /// The part of a volume that has room if all volumes are filled alike.
+    /// Returns how many bytes of a volume of `size_bytes` would fit if all volumes filled up in the same proportion.
     pub fn covered_bytes(&self, size_bytes: u64) -> u64 {
         let whole = self.promised_bytes.max(self.capacity_bytes).max(1);
         (u128::from(size_bytes) * u128::from(self.capacity_bytes) / u128::from(whole)) as u64
     }
 
-    /// Whether more is promised than so many percent of the capacity.
+    /// Returns whether the promised bytes exceed `percent` % of the capacity.
     pub fn exceeds(&self, percent: u32) -> bool {
         u128::from(self.promised_bytes) * 100 > u128::from(self.capacity_bytes) * u128::from(percent)
     }
 }
 
-/// The promised bytes and the capacity of each pool, so that no creation visits all devices.
+/// Running totals of promised bytes and capacity for each pool, so that creating a volume need not scan all devices.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Commitments(BTreeMap<Option<Medium>, [i128; 2]>);
 
 impl Commitments {
-    /// Takes a device with the bytes promised on it, before and after a change.
+    /// Updates the totals for one changed device. `change` holds the device and its promised bytes, before and after.
     pub(super) fn follow(&mut self, change: [(Option<&Device>, Option<&u128>); 2]) {
         for ((device, promise), sign) in change.into_iter().zip([-1, 1]) {
             let Some(device) = device else { continue };
@@ -104,38 +107,39 @@ impl Commitments {
     }
 }
 
-/// The space of a pool.
+/// Space summary of a pool: all devices with the same storage medium.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pool {
-    /// `None` for devices whose medium is not known yet.
+    /// Storage medium of the pool; `None` for devices whose medium is not known yet.
     pub medium: Option<Medium>,
-    /// Of its devices.
+    /// Total capacity of the pool's devices in bytes.
     pub capacity_bytes: u64,
-    /// Of its devices.
+    /// Total bytes in use on the pool's devices.
     pub used_bytes: u64,
-    /// What guests can still write to volumes with `replicas` replicas.
+    /// Bytes that guests can still write to volumes with `replicas` replicas.
     pub writable_bytes: u64,
-    /// The default, or fewer if the pool has fewer devices.
+    /// Replica count assumed for `writable_bytes`: the default, or fewer if the pool has fewer devices.
     pub replicas: u64,
-    /// Its fullest device.
+    /// The device with the highest used percentage in the pool.
     pub fullest: DeviceId,
-    /// How many devices are nearly full, or fuller.
+    /// Number of devices that are at least `Fullness::NearlyFull`.
     pub nearly_full: u64,
-    /// Whether too few failure domains have a device that takes the replicas of a new volume.
+    /// Whether the pool is too full for a new volume: too few failure domains have a device that accepts new replicas.
     pub is_closed: bool,
 }
 
-/// The devices of a pool in one failure domain.
+/// Space totals of a pool's devices within one failure domain.
 #[derive(Clone, Copy, Default)]
 struct Domain {
-    /// What they hold when they are full.
+    /// Bytes that the domain's devices hold when they reach their fill limit.
     limit_bytes: u64,
     free_bytes: u64,
     is_open: bool,
 }
 
 impl State {
-    /// What is promised in a pool. Devices of an unknown medium count for each pool.
+    /// Returns the promised space and the capacity of the pool for `medium`. Devices of unknown medium count towards
+    /// every pool.
     pub fn commitment(&self, medium: Option<Medium>) -> Commitment {
         let pools = self.lookup().commitments.0.iter();
         let counted = pools.filter(|(own, _)| medium.zip(**own).is_none_or(|(wanted, own)| wanted == own));
@@ -147,7 +151,8 @@ impl State {
         }
     }
 
-    /// Checks that a pool may promise so many more bytes in each of so many replicas.
+    /// Checks that the pool for `medium` stays within the overcommit limit if it promises `bytes` more on each of
+    /// `replicas` replicas.
     pub(super) fn check_overcommit(&self, medium: Option<Medium>, bytes: u64, replicas: u8) -> Result<(), Refusal> {
         if !self.settings.refuse_overcommit {
             return Ok(());
@@ -170,8 +175,8 @@ impl State {
         Err(Refusal::new(Code::Overcommitted, words))
     }
 
-    /// The space of each pool, without the devices that `is_lost` names. It visits all devices.
-    /// `leftover` gives the used bytes that a device is about to free. They count as writable.
+    /// Returns a space summary of each pool, excluding devices for which `is_lost` is true. Scans all devices.
+    /// `leftover` gives the used bytes that a device is about to free, which count as writable.
     pub fn pools(&self, is_lost: impl Fn(&DeviceId) -> bool, leftover: impl Fn(&DeviceId) -> u64) -> Vec<Pool> {
         let mut by_medium: BTreeMap<Option<Medium>, Vec<(&DeviceId, &Device)>> = BTreeMap::new();
         for (id, device) in &self.devices {
@@ -200,7 +205,7 @@ impl State {
             medium: device.medium(),
             capacity_bytes: sum(|it| it.capacity_bytes),
             used_bytes,
-            // Replicas that leave a drained device take some of the free space.
+            // Replicas moving off a draining device will consume some of the free space.
             writable_bytes: after_moves.max(if is_draining { 0 } else { fitting(|it| it.free_bytes) }),
             replicas,
             fullest: **fullest,
@@ -215,8 +220,8 @@ impl State {
             || self.nodes.values().any(|node| node.draining.is_some())
     }
 
-    /// The widest kind of failure domain of which the pool has one for each replica. Placement uses that kind, and
-    /// balancing keeps it.
+    /// Sums up `devices` by failure domain, at the widest level that has one domain per replica. Placement uses that
+    /// level, and balancing preserves it.
     fn domains(&self, devices: &[(&DeviceId, &Device)]) -> Vec<Domain> {
         let usable = Vec::from_iter(devices.iter().filter_map(|(id, device)| {
             let node = self.nodes.get(&device.node)?;
@@ -245,7 +250,7 @@ impl State {
         domains.into_values().collect()
     }
 
-    /// Notes the use of each pool, if this is the first report of its day.
+    /// Records the used bytes of each pool, if this is the first report of the day.
     pub(super) fn sample_usage(&mut self, time_ms: u64) {
         let today = time_ms / DAY_MS;
         if self.usage_days.values().any(|days| days.contains_key(&today)) {
@@ -261,13 +266,13 @@ impl State {
             *sum = sum.saturating_add(device.used_bytes);
         }
         for days in self.usage_days.values_mut() {
-            // A later day comes from a wrong clock.
+            // Also drop samples dated in the future, which come from a wrong clock.
             days.retain(|day, _| *day <= today && today - day < USAGE_DAYS_KEPT);
         }
     }
 
-    /// In how many days the pool is full, by the median of its daily growth. So a single import does not count.
-    /// `None` if it does not grow, or if there are too few samples.
+    /// Estimates the number of days until `pool` is full. Uses the median daily growth, so that a single import does
+    /// not distort the result. Returns `None` if the pool is not growing, or there are too few samples.
     pub fn days_until_full(&self, pool: &Pool, unix_ms: u64) -> Option<u64> {
         let today = unix_ms / DAY_MS;
         let days = self.usage_days.get(&pool.medium)?;
@@ -280,8 +285,8 @@ impl State {
     }
 }
 
-/// The most data of which so many replicas fit into these failure domains. A domain takes one replica at the most, so
-/// the surplus of a large one is of no use.
+/// Returns the most data that fits with `replicas` replicas into failure domains whose available bytes are `rooms`.
+/// Each domain holds at most one replica, so the surplus of a large domain is unusable.
 fn fitting(mut rooms: Vec<u64>, replicas: u64) -> u64 {
     rooms.sort_unstable();
     let (mut rest, mut most) = (rooms.iter().copied().fold(0, u64::saturating_add), u64::MAX);

@@ -1,4 +1,5 @@
-//! Which volumes would stop if some devices stopped. `cairn explain stop` and maintenance use the same count.
+//! Computes which volumes would become unavailable if some devices stopped. `cairn explain stop` and the maintenance
+//! check share this computation.
 
 use std::collections::BTreeSet;
 
@@ -8,24 +9,25 @@ use crate::limits::STOP_VISITS_MAX;
 use crate::state::State;
 use crate::state::model::DeviceState;
 
-/// The cluster without some devices.
+/// The effect on volume availability of a hypothetical outage of some devices.
 pub struct Outage<'a, F> {
-    /// Volumes with a group that has a replica on these devices, and lacks its quorum without them.
+    /// Volumes that would become unavailable: one of their groups has a replica on the stopped devices, and lacks a
+    /// quorum without them.
     pub stopped: BTreeSet<VolumeId>,
-    /// Other volumes with such a group that keeps a single replica.
+    /// Volumes that would stay available, but with a group reduced to a single replica.
     pub one_replica_left: BTreeSet<VolumeId>,
     state: &'a State,
     is_sound: F,
     devices: BTreeSet<DeviceId>,
-    /// Groups that [`try_stop`](Self::try_stop) has counted.
+    /// Number of groups that [`try_stop`](Self::try_stop) has examined, used to bound its work.
     visits: usize,
 }
 
 impl<'a, F: Fn(GroupId, &DeviceId) -> bool> Outage<'a, F> {
-    /// Counts the replicas that remain without these devices.
+    /// Computes the effect of stopping `devices`, by counting the replicas that remain.
     ///
-    /// A replica remains if it is in sync, `is_sound` holds for it, its device is active, and its node is not in
-    /// maintenance. A group needs enough replicas to acknowledge a write, and enough for the seal of its next holder.
+    /// A replica remains if it is in sync, `is_sound` is true for it, its device is active, and its node is not in
+    /// maintenance. A group needs enough replicas to acknowledge a write, and enough for its next holder to seal it.
     pub fn new(state: &'a State, devices: impl IntoIterator<Item = DeviceId>, is_sound: F) -> Self {
         let mut outage = Outage {
             stopped: BTreeSet::new(),
@@ -54,7 +56,8 @@ impl<'a, F: Fn(GroupId, &DeviceId) -> bool> Outage<'a, F> {
         outage
     }
 
-    /// Stops this node too, if all its groups keep their quorum. Returns whether it is known that they do.
+    /// Adds the devices of `node` to the outage if all its groups keep their quorum. Returns `false` if they would not,
+    /// or if the work limit has been reached.
     pub fn try_stop(&mut self, node: NodeId) -> bool {
         if self.visits >= STOP_VISITS_MAX {
             return false;

@@ -1,11 +1,12 @@
-//! Tenants: their names and their quotas. Invariants:
+//! Tenants, their volume namespaces and their quotas. Invariants:
 //!
-//! 1. A volume of tenant `alpha` is called `alpha/NAME`, and no other name has a `/`. So tenants never compete for a
-//!    name, and a name means the same volume for every caller.
-//! 2. The tenant of each volume exists.
-//! 3. No command raises a tenant's use above its quota. The use may be above a quota that was lowered.
+//! 1. A volume of tenant `alpha` is called `alpha/NAME`, and no other volume name contains a `/`. So tenants never
+//!    compete for a name, and a name means the same volume for every caller.
+//! 2. Every volume's tenant exists.
+//! 3. No command raises a tenant's usage above its quota. Usage may exceed a quota that was lowered afterwards.
 //!
-//! Used bytes are not in the state. The leader adds them up (`retention/policy.rs`), and notes who is full.
+//! Used bytes are not in the replicated state. The leader adds them up (`retention/policy.rs`), and records only which
+//! tenants are full.
 
 use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
@@ -23,72 +24,73 @@ use super::{Outcome, Refusal};
 use crate::limits::{TENANT_BYTES_MAX, TENANTS_MAX};
 
 record! {
-    /// An owner of volumes.
+    /// A tenant: an owner of volumes, with its own namespace and quotas.
     #[derive(Default)]
     pub struct Tenant {
-        /// What it may have.
+        /// Resource quotas of the tenant.
         pub quotas: Quotas,
-        /// The default limits of each of its volumes.
+        /// Default QoS limits for each of the tenant's volumes.
         pub qos: Qos,
-        /// It has reached its quota of used bytes, so devices refuse its new data.
+        /// Whether the tenant has reached its quota of used bytes, so that devices refuse its new data.
         pub is_full: bool,
     }
 }
 
 record! {
-    /// What a tenant may have, the trash included. `None` is no limit. Bytes count one replica.
+    /// A tenant's resource limits, which include volumes in the trash. `None` means unlimited. Byte quotas count a
+    /// single replica.
     #[derive(Copy, Default)]
     pub struct Quotas {
-        /// Volumes.
+        /// Maximum number of volumes.
         pub volumes: Option<u64>,
-        /// Snapshots and bookmarks.
+        /// Maximum number of snapshots and bookmarks.
         pub snapshots: Option<u64>,
-        /// The sum of the sizes of its volumes.
+        /// Maximum total size of the tenant's volumes, in bytes.
         pub provisioned_bytes: Option<u64>,
-        /// The data of its volumes and snapshots.
+        /// Maximum bytes of data actually stored in the tenant's volumes and snapshots.
         pub used_bytes: Option<u64>,
-        /// The sum of the floors of its volumes, in IOPS.
+        /// Maximum total of guaranteed IOPS (floors) over the tenant's volumes.
         pub floor_iops: Option<u64>,
     }
 }
 
 record! {
-    /// Creates or changes a tenant. The same again is no error.
+    /// Command that creates or changes a tenant. Idempotent.
     #[derive(Default)]
     pub struct SetTenant {
-        /// Its name.
+        /// Name of the tenant.
         pub name: String,
-        /// Whether it is new.
+        /// `true` to create a new tenant, `false` to change an existing one.
         pub create: bool,
-        /// Its default limits, if they change.
+        /// New default QoS limits for the tenant's volumes; `None` leaves them unchanged.
         pub qos: Option<Qos>,
-        /// The quotas to change. [`NO_QUOTA`] removes one.
+        /// The quotas to change. `None` leaves a quota unchanged, and [`NO_QUOTA`] removes it.
         pub quotas: Quotas,
     }
 }
 
-/// In [`SetTenant`] it stands for no limit.
+/// Quota value that removes the limit when used in [`SetTenant`].
 pub const NO_QUOTA: u64 = u64::MAX;
 
 record! {
-    /// Deletes a tenant that has no volume and no credential.
+    /// Command that deletes a tenant. Refused while the tenant has a volume or a credential.
     pub struct DeleteTenant {
-        /// Its name.
+        /// Name of the tenant to delete.
         pub name: String,
     }
 }
 
 record! {
-    /// The used bytes of a tenant have crossed its quota, in either direction.
+    /// Command that records that a tenant's used bytes have crossed its quota, in either direction.
     pub struct NoteTenantUsage {
-        /// Its name.
+        /// Name of the tenant.
         pub name: String,
-        /// As the nodes have reported.
+        /// The tenant's used bytes, summed from the nodes' reports.
         pub used_bytes: u64,
     }
 }
 
-/// What a tenant has, or asks for.
+/// Amounts of quota-limited resources that a tenant uses, or requests in addition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Tally {
     pub(crate) volumes: u64,
@@ -98,7 +100,8 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// Follows the change of one volume. A rollback to a smaller size frees nothing: it can be undone.
+    /// Updates `tallies` for one volume that changed from `old` to `new`. A rollback to a smaller size frees no quota,
+    /// because it can be undone.
     pub(super) fn follow(tallies: &mut Map<String, Tally>, old: Option<&Volume>, new: Option<&Volume>) {
         if let Some(new) = new.filter(|it| !it.tenant.is_empty()) {
             let tally = tallies.get_or_insert_with(new.tenant.clone(), Tally::default);
@@ -122,7 +125,7 @@ impl Tally {
 }
 
 impl Quotas {
-    /// Whether a tenant with so much data is full.
+    /// Returns whether `used_bytes` reaches the quota of used bytes.
     pub(crate) fn is_filled_by(&self, used_bytes: u64) -> bool {
         self.used_bytes.is_some_and(|quota| used_bytes >= quota)
     }
@@ -153,7 +156,7 @@ impl std::fmt::Display for Quotas {
 }
 
 impl State {
-    /// The tenants, by name.
+    /// Returns all tenants, by name.
     pub fn tenants(&self) -> &Map<String, Tenant> {
         &self.tenants
     }
@@ -166,15 +169,16 @@ impl State {
         self.lookup().tallies.get(tenant).copied().unwrap_or_default()
     }
 
-    /// The volumes of a tenant outside the trash.
+    /// Iterates over the volumes of `tenant` that are not in the trash.
     pub(crate) fn volumes_of_tenant(&self, tenant: &str) -> impl Iterator<Item = VolumeId> {
-        // In ASCII, `0` follows `/`.
+        // In ASCII, `0` directly follows `/`, so this range covers exactly the names with the tenant's prefix.
         self.names
             .range(format!("{tenant}/")..format!("{tenant}0"))
             .map(|(_, id)| *id)
     }
 
-    /// Checks that a tenant may have so much more. It visits no volume.
+    /// Checks that tenant `name` stays within its quotas if it gets the additional resources in `more`. Does not scan
+    /// any volumes.
     pub(crate) fn check_quotas(&self, name: &str, more: Tally) -> Result<(), Refusal> {
         if name.is_empty() {
             return Ok(());
@@ -221,14 +225,15 @@ impl State {
             more.floor_iops.into(),
             iops,
         )?;
-        // Devices hear of a new volume only after a moment, in which it could take data.
+        // A full tenant gets no new volume: devices learn of it only after a short delay, during which it could accept
+        // data.
         if tenant.is_full && more.volumes > 0 {
             return Err(Refusal::new(Code::QuotaExceeded, tenant.full_message(name)));
         }
         Ok(())
     }
 
-    /// Checks that the floors of a tenant may rise by so many IOPS.
+    /// Checks that tenant `name` stays within its quota if its guaranteed IOPS (floors) rise by `floor_iops`.
     pub(super) fn check_floor_quota(&self, name: &str, floor_iops: u64) -> Result<(), Refusal> {
         self.check_quotas(
             name,
@@ -286,7 +291,7 @@ impl State {
             let words = format!("tenant `{name}` has volumes ({count}, the trash included): delete and purge them");
             return Err(Refusal::new(Code::TenantInUse, words));
         }
-        // It would reach the volumes of the next tenant of this name.
+        // A leftover credential would give access to the volumes of a future tenant with the same name.
         if let Some((user, _)) = self.principals.iter().find(|(_, it)| it.profile.tenants.contains(name)) {
             let words = format!("the credential `{user}` names tenant `{name}`: revoke or replace it first");
             return Err(Refusal::new(Code::TenantInUse, words));
@@ -319,7 +324,7 @@ impl State {
 }
 
 impl Tenant {
-    /// What people hear while it is full.
+    /// Returns the error message for users while tenant `name` has exhausted its quota of used bytes.
     pub(crate) fn full_message(&self, name: &str) -> String {
         let quota = ByteSize(self.quotas.used_bytes.unwrap_or(0));
         format!(
@@ -343,7 +348,7 @@ pub(crate) fn no_tenant(name: &str) -> Refusal {
     Refusal::new(Code::TenantNotFound, words)
 }
 
-/// Checks the full name of a volume of this tenant, or of none.
+/// Validates the full name of a volume of `tenant`, which is empty for a volume without a tenant.
 pub(super) fn check_volume_name(name: &str, tenant: &str) -> Result<(), Refusal> {
     if tenant.is_empty() {
         return check_name(name, "volume", VOLUME_NAME_BYTES_MAX);

@@ -1,4 +1,4 @@
-//! Commands that change nothing, and leave a trail: somebody has got data that no attachment accounts for.
+//! Commands that only log an audit event, for callers that obtain data without attaching a volume.
 
 use cairn_proto::ids::{Layer, VolumeId};
 
@@ -8,19 +8,19 @@ use crate::state::events::{Event, EventKind};
 use crate::state::{Outcome, Refusal, State};
 
 record! {
-    /// Writes an event: the caller gets capabilities for a snapshot and its origins.
+    /// Command that logs an event saying that the caller was given capabilities to read a snapshot and its origins.
     pub struct NoteRead {
-        /// Which volume.
+        /// The volume that the snapshot belongs to.
         pub volume: VolumeId,
-        /// Which snapshot; `None` for the origins alone.
+        /// Layer of the snapshot; `None` if the caller reads only the volume's clone origins.
         pub layer: Option<Layer>,
     }
 }
 
 record! {
-    /// Writes an event: the caller gets a backup of the metadata.
+    /// Command that logs an event saying that the caller is fetching a backup of the metadata.
     pub struct NoteBackup {
-        /// The time in the backup, as Unix time in milliseconds.
+        /// Timestamp recorded in the backup, as Unix time in milliseconds.
         pub time_ms: u64,
     }
 }

@@ -1,10 +1,13 @@
-//! The trash. A volume there has no name and no guest. It keeps its id and its replicas, and the cluster still heals it.
+//! The trash for deleted volumes. A volume in the trash cannot be found by name and has no guest. It keeps its id and
+//! its replicas, and the cluster still heals it.
 //!
-//! A volume that was deleted with `when_unused` is *retained* while it has snapshots (rule C7). Invariants:
+//! A volume deleted with `when_unused` is *retained* while it has snapshots (rule C7). Invariants:
 //!
-//! 1. Nobody purges a retained volume. Its snapshots can be listed, read, cloned and deleted, and they expire.
-//! 2. It is called `NAME~ID`, which no other volume can be. *Why not `NAME`:* 1. A new volume takes that name, and gets
-//!    a snapshot of the same name. 2. Somebody deletes what a list has shown, and hits the new snapshot.
+//! 1. A retained volume is never purged. Its snapshots can be listed, read, cloned and deleted, and they expire as
+//!    usual.
+//! 2. A retained volume is called `NAME~ID`, which no other volume can be. If it kept `NAME`: (1) A new volume takes
+//!    that name, and gets a snapshot of the same name. (2) A user deletes a snapshot seen in an earlier listing, and
+//!    hits the new one.
 
 use cairn_api::Code;
 use cairn_api::names::full_name;
@@ -20,59 +23,65 @@ use super::tenants::check_volume_name;
 use super::{Outcome, Refusal};
 
 record! {
-    /// A volume's stay in the trash. Times are Unix times of the proposer.
+    /// Details of a volume's stay in the trash. Times are the proposer's Unix times in milliseconds.
     #[derive(Copy)]
     pub struct Trashed {
-        /// When it began.
+        /// Unix time in milliseconds at which the volume was moved to the trash.
         pub since_ms: u64,
-        /// When the leader deletes the volume. `None` after a recovery, which may have missed a restore.
+        /// Unix time in milliseconds at which the leader purges the volume. `None` (never) after a metadata recovery,
+        /// which may have missed that the volume was restored.
         pub until_ms: Option<u64>,
-        /// The volume is retained while it has snapshots. The stay begins anew after the last one.
+        /// Whether the volume is retained while it has snapshots. Its time in the trash restarts when the last one is
+        /// deleted.
         pub when_unused: bool,
     }
 }
 
 record! {
-    /// Puts a volume into the trash.
+    /// Command that moves a volume to the trash.
     pub struct TrashVolume {
-        /// Which one.
+        /// The volume to move to the trash.
         pub volume: Selector,
-        /// Even when a client holds it, or a guest may come back.
+        /// Whether to proceed even if a client has the volume attached, or a guest may reconnect.
         pub force: bool,
-        /// Retains it for its snapshots.
+        /// Whether to retain the volume, with its snapshots still usable, for as long as it has snapshots.
         pub when_unused: bool,
-        /// The turn of its guest, if the proposer believes that guest dead (D7).
+        /// Set if the proposer considers the volume's guest dead (D7): the turn in which that guest has the volume.
         pub dead: Option<GuestTurn>,
     }
 }
 
 record! {
-    /// Takes a volume out of the trash.
+    /// Command that restores a volume from the trash.
     pub struct RestoreVolume {
-        /// Which one.
+        /// The volume to restore.
         pub volume: Selector,
-        /// `None` for the name that it had.
+        /// New name for the restored volume; `None` keeps its former name.
         pub name: Option<String>,
     }
 }
 
 record! {
-    /// Deletes a volume that is in the trash.
+    /// Command that permanently deletes a volume that is in the trash.
     ///
-    /// *Why not [`DeleteVolume`]:* 1. The leader decides to purge. 2. A restore is committed first. 3. The deletion
-    /// destroys the restored volume.
+    /// A plain [`DeleteVolume`] would be unsafe here:
+    ///
+    /// 1. The leader decides to purge the volume.
+    /// 2. A restore is committed first.
+    /// 3. The deletion destroys the restored volume.
     pub struct PurgeVolume {
-        /// Which one.
+        /// The volume to purge.
         pub volume: Selector,
-        /// The stay that the proposer has seen.
+        /// The volume's trash record as the proposer saw it. The command is refused if the record has changed.
         pub stay: Option<Trashed>,
-        /// Why, for people.
+        /// Human-readable reason for the purge.
         pub cause: String,
     }
 }
 
 impl Volume {
-    /// Whether `when_unused` would retain it. A schedule's snapshots would do that for ever: nobody replaces them.
+    /// Returns whether the volume has snapshots for which `when_unused` would retain it. Scheduled snapshots without
+    /// clones do not count: nothing would replace them, so they would retain it forever.
     pub(crate) fn has_lasting_snapshots(&self) -> bool {
         let mut snapshots = self.history.snapshots.values();
         snapshots.any(|it| it.is_cloned() || (it.kind == Kind::Kept && it.schedule.is_empty()))
@@ -82,12 +91,12 @@ impl Volume {
         self.trash.is_some_and(|stay| stay.when_unused) && self.has_lasting_snapshots()
     }
 
-    /// Whether users may list, read and clone its snapshots.
+    /// Returns whether users may list, read and clone the volume's snapshots: it is outside the trash, or retained.
     pub(crate) fn offers_snapshots(&self) -> bool {
         self.trash.is_none() || self.is_retained()
     }
 
-    /// Its name in the API.
+    /// Returns the volume's name in the API, which is `NAME~ID` for a deleted volume retained for its snapshots.
     pub(crate) fn api_name(&self, id: VolumeId) -> String {
         if !self.is_retained() {
             return self.name.clone();
@@ -106,7 +115,8 @@ impl Volume {
         Err(Refusal::new(Code::SnapshotInUse, words))
     }
 
-    /// Its name in reports. Another volume may have the name of one in the trash.
+    /// Returns the volume's name for reports. A volume in the trash is marked as such, because another volume may have
+    /// its name.
     pub(crate) fn shown_name(&self) -> String {
         format!(
             "{}{}",
@@ -117,10 +127,10 @@ impl Volume {
 }
 
 impl State {
-    /// As [`find`](Self::find), for everything but healing.
+    /// Like [`find`](Self::find), but excludes volumes in the trash. Used for everything except healing.
     ///
     /// # Errors
-    /// There is no such volume, or it is in the trash.
+    /// The volume does not exist, or is in the trash.
     pub fn find_live(&self, selector: &Selector) -> Result<(VolumeId, &Volume), Refusal> {
         let (id, volume) = self.find(selector)?;
         if volume.trash.is_none() {
@@ -133,7 +143,7 @@ impl State {
         Err(Refusal::new(Code::VolumeNotFound, words))
     }
 
-    /// As [`find_live`](Self::find_live), for the use of a snapshot.
+    /// Like [`find_live`](Self::find_live), but also finds a deleted volume that is retained for its snapshots.
     pub(crate) fn find_for_snapshot(&self, id: VolumeId) -> Result<&Volume, Refusal> {
         match self.volumes.get(&id) {
             Some(volume) if volume.is_retained() => Ok(volume),
@@ -141,13 +151,14 @@ impl State {
         }
     }
 
-    /// The retained volume of this name.
+    /// Resolves a name of the form `NAME~ID` to the deleted volume that is retained under it.
     pub(super) fn retained_as(&self, name: &str) -> Option<VolumeId> {
         let id = VolumeId(name.split_once('~')?.1.parse().ok()?);
         (self.volumes.get(&id)?.api_name(id) == name).then_some(id)
     }
 
-    /// The volume has lost a snapshot. If that has retained it, its time in the trash begins.
+    /// Called after volume `id` has lost a snapshot. If that was the last one retaining the volume, starts its normal
+    /// time in the trash.
     pub(super) fn end_retention(&mut self, time_ms: u64, id: VolumeId) {
         if let Some(volume) = self.volumes.get_mut(&id)
             && let Some(stay) = volume.trash.filter(|stay| stay.when_unused && !volume.is_retained())
@@ -194,7 +205,7 @@ impl State {
             false => ("`cairn volume delete --when-unused`", "its guest was dead or evicted"),
         };
         volume.guests.take_disk(by, time_ms);
-        // A repair worker seals a newer generation soon, which ends the I/O of this holder.
+        // A repair worker soon seals a newer generation, which fences this holder.
         let holder = volume.holder.take_if(|holder| !holder.repair_worker);
         volume.holder_revoked |= holder.is_some();
         volume.revise_at_once();
@@ -240,7 +251,7 @@ impl State {
         if volume.trash.is_none() || volume.trash != command.stay {
             return Err(not_in_trash(volume));
         }
-        // What needs force was decided when the volume went into the trash.
+        // The checks that need `force` were already passed when the volume was moved to the trash.
         let outcome = self.delete_volume(
             time_ms,
             &DeleteVolume {
@@ -252,7 +263,7 @@ impl State {
         Ok(outcome)
     }
 
-    /// Says of the last event why it has happened.
+    /// Sets the cause of the most recent event.
     pub(super) fn give_cause(&mut self, cause: &str) {
         if let Some(event) = self.events.get_mut(&self.last_event) {
             event.cause = cause.to_string();

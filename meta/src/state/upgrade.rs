@@ -1,6 +1,6 @@
-//! The feature level of the cluster, and the programs that its processes run (rules U1 to U4).
+//! Rolling upgrades: the cluster's feature level, and the program versions that its processes run (rules U1 to U4).
 //!
-//! Nothing here looks at the level of this program: an old and a new member must apply each command alike.
+//! Nothing here depends on this program's own level, because old and new members must apply each command identically.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,60 +16,61 @@ use super::restarts::{Reservation, Server};
 use super::{Outcome, Refusal, State};
 
 record! {
-    /// What a metadata server tells of its process.
+    /// A metadata server's report about its process and software version.
     #[derive(Default)]
     pub struct Program {
-        /// The name of its host.
+        /// Name of the host that the server runs on.
         pub host: String,
-        /// As `--version` prints it.
+        /// Software version, as printed by `--version`.
         pub version: String,
-        /// The highest level that it reads.
+        /// Highest feature level that the program supports.
         pub level: Level,
-        /// Drawn anew at each start.
+        /// Random id of this run, generated at each start.
         pub run: u64,
     }
 }
 
 record! {
-    /// What upgrades need beyond the records of nodes, exports and holders.
+    /// Upgrade state that is not already in the records of nodes, exports and holders.
     #[derive(Default)]
     pub struct Upgrade {
-        /// The last report of each metadata server.
+        /// The program that each metadata server last reported, by Raft member id.
         pub members: BTreeMap<u64, Program>,
-        /// Since when all processes have the next level, as Unix time in milliseconds.
+        /// Unix time in milliseconds since which all processes have supported the next feature level; `None` if they do
+        /// not.
         pub ready_ms: Option<u64>,
-        /// The servers that may restart now.
+        /// Active restart reservations: the servers that may restart now.
         pub reserved: BTreeMap<Server, Reservation>,
     }
 }
 
 record! {
-    /// Notes a new run of a metadata server.
+    /// Command that records a new run of a metadata server.
     pub struct NoteProgram {
-        /// Which one.
+        /// Raft member id of the server.
         pub member: u64,
-        /// What it has told.
+        /// The host, version and feature level that the server has reported.
         pub program: Program,
     }
 }
 
 record! {
-    /// Starts or stops the time after which an upgrade finishes by itself.
+    /// Command that starts or stops the timer after which an upgrade finishes automatically.
     pub struct NoteReady {
-        /// Whether all processes have the next level.
+        /// Whether all processes support the next feature level.
         pub is_ready: bool,
     }
 }
 
 record! {
-    /// Finishes an upgrade.
+    /// Command that finishes an upgrade by raising the cluster's feature level.
     pub struct RaiseFeatureLevel {
-        /// The next level. One that the cluster has reached changes nothing.
+        /// The feature level to raise the cluster to. The command does nothing if the cluster has already reached it.
         pub level: Level,
     }
 }
 
-/// Which process.
+/// Identifies a process of the cluster in upgrade reports and messages.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Who<'a> {
     Meta(u64),
@@ -91,18 +92,18 @@ impl fmt::Display for Who<'_> {
     }
 }
 
-/// The last report of a process.
+/// The software version and feature level that a process last reported.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reported<'a> {
     pub(crate) who: Who<'a>,
     pub(crate) host: &'a str,
-    /// Empty if it is not known.
+    /// Software version of the process; empty if unknown.
     pub(crate) version: &'a str,
     pub(crate) level: Level,
 }
 
 impl Reported<'_> {
-    /// Refuses if this process keeps the cluster from the level.
+    /// Fails with `feature-level` if this process does not support `level`, and so blocks the upgrade.
     pub(crate) fn check_has(&self, level: Level) -> Result<(), Refusal> {
         let way_out = match self.who {
             _ if self.level >= level => return Ok(()),
@@ -118,7 +119,7 @@ impl Reported<'_> {
 }
 
 impl Command {
-    /// The level of the process that this command lets into the cluster, if it tells one.
+    /// Returns the feature level of the process that this command admits to the cluster, if the command states one.
     fn joining_level(&self) -> Option<Level> {
         let told = |level: Level| Some(level).filter(|level| *level >= Level::FIRST);
         match self {
@@ -132,7 +133,8 @@ impl Command {
 }
 
 impl State {
-    /// The metadata servers, nodes and exports, running or not. A revoked node can't come back, and is left out.
+    /// Iterates over the versions of all metadata servers, nodes and exports, running or not. Revoked nodes cannot
+    /// return, and are omitted.
     pub(crate) fn servers(&self) -> impl Iterator<Item = Reported<'_>> {
         let members = self.members.keys().map(|id| {
             let told = self.upgrade.members.get(id);
@@ -160,7 +162,8 @@ impl State {
         members.chain(nodes).chain(exports)
     }
 
-    /// The clients that hold volumes. A repair worker counts as its node.
+    /// Iterates over the feature levels of the clients that hold volumes. Repair workers are omitted, because their
+    /// nodes cover them.
     pub(crate) fn attached_clients(&self) -> impl Iterator<Item = Reported<'_>> {
         self.watchlist().clients.values().filter_map(|held| {
             let holder = self.volumes[held.volumes.first()?].holder.as_ref()?;
@@ -173,13 +176,13 @@ impl State {
         })
     }
 
-    /// Checks that a program of this level fits the cluster.
+    /// Checks that a program at feature level `level` is compatible with the cluster's level.
     pub(crate) fn check_program(&self, level: Level) -> Result<(), Refusal> {
         let checked = level.check(self.feature_level, "the cluster");
         checked.map_err(|error| Refusal::new(Code::FeatureLevel, error.to_string()))
     }
 
-    /// Refuses a command that an older member could not read (rule U1).
+    /// Refuses a command above the cluster's feature level, which an older member could not decode (rule U1).
     pub(crate) fn check_may_propose(&self, command: &Command) -> Result<(), Refusal> {
         let level = command.level();
         if level <= self.feature_level.max(Level::FIRST) {
@@ -189,7 +192,8 @@ impl State {
         Err(Refusal::new(Code::FeatureLevel, words))
     }
 
-    /// Applies a command, unless it lets in a program that does not fit (rule U3).
+    /// Applies a command, unless it would admit a program that is incompatible with the cluster's feature level (rule
+    /// U3).
     pub(super) fn admit(&mut self, time_ms: u64, by: &str, command: &Command) -> Result<Outcome, Refusal> {
         let joining = command.joining_level();
         joining.map_or(Ok(()), |level| self.check_program(level))?;
@@ -200,17 +204,18 @@ impl State {
         Ok(outcome)
     }
 
-    /// Checks that all processes in the state have the next level (rule U2).
+    /// Checks that all processes recorded in the state support the next feature level (rule U2).
     ///
     /// # Errors
-    /// `feature-level` names one that has not. A recovery does not know all processes.
+    /// `feature-level`, naming a process that does not. Also fails during a metadata recovery, when not all processes
+    /// are known.
     pub fn check_ready(&self) -> Result<(), Refusal> {
         self.check_not_recovering()?;
         let mut all = self.servers().chain(self.attached_clients());
         all.try_for_each(|it| it.check_has(self.feature_level.next()))
     }
 
-    /// The command that records what a member has told, if that is new.
+    /// Returns the command that records the `program` reported by `member`, or `None` if it is already recorded.
     pub fn news_of_program(&self, member: u64, program: &Program) -> Option<NoteProgram> {
         let is_news = self.members.contains_key(&member) && self.upgrade.members.get(&member) != Some(program);
         is_news.then(|| NoteProgram {
@@ -219,18 +224,19 @@ impl State {
         })
     }
 
-    /// When the upgrade finishes by itself, as Unix time in milliseconds.
+    /// Returns the Unix time in milliseconds at which the upgrade finishes automatically, if one is scheduled.
     pub(crate) fn finish_ms(&self) -> Option<u64> {
         let after_ms = Some(self.settings.finish_upgrade_after_ms).filter(|ms| *ms > 0);
         Some(self.upgrade.ready_ms?.saturating_add(after_ms?))
     }
 
-    /// The leader's next step towards the next level. `is_ready`: all processes that it knows have that level.
+    /// Returns the command that the leader should propose next to advance an upgrade, if any. `is_ready` says whether
+    /// all processes known to the leader support the next feature level.
     pub fn due_upgrade(&self, is_ready: bool, now_ms: u64) -> Option<Command> {
         if is_ready != self.upgrade.ready_ms.is_some() {
             return Some(NoteReady { is_ready }.into());
         }
-        // A host that restarts now may be on its way back to the old version.
+        // A host that is restarting now may be downgrading to the old version.
         let is_due = self.finish_ms()? <= now_ms && self.upgrade.reserved.is_empty();
         let level = self.feature_level.next();
         is_due.then(|| RaiseFeatureLevel { level }.into())

@@ -1,4 +1,5 @@
-//! The versions that the cluster has run. They tell an operator where to go back to, long after the events are gone.
+//! History of the software versions that the cluster has run. It shows an operator which version to go back to, long
+//! after the events have been dropped.
 
 use cairn_proto::level::Level;
 
@@ -6,24 +7,24 @@ use super::codec::record;
 use super::{Outcome, Refusal, State};
 use crate::limits::{META_MEMBERS_MAX, VERSIONS_MAX};
 
-/// From this level on the state has the history.
+/// Lowest feature level at which the state includes the version history.
 pub(super) const HISTORY_LEVEL: Level = Level(2);
 
-// Otherwise the versions of the members could push each other out for ever.
+// The history must fit one version per member, or the members' versions could evict each other forever.
 const _: () = assert!(VERSIONS_MAX >= META_MEMBERS_MAX);
 
 record! {
-    /// Adds a version to the history.
+    /// Command that appends a software version to the cluster's version history.
     pub struct NoteVersion {
-        /// As `--version` prints it.
+        /// Software version, as printed by `--version`.
         pub version: String,
-        /// Its feature level.
+        /// Feature level that this version supports.
         pub level: Level,
     }
 }
 
 impl State {
-    /// The command for a version that a metadata server runs, and the history lacks.
+    /// Returns the command that records a version which a metadata server runs but the history lacks, if there is one.
     pub fn due_version(&self) -> Option<NoteVersion> {
         let mut running = self.upgrade.members.values().map(|it| NoteVersion {
             version: it.version.clone(),

@@ -1,12 +1,13 @@
-//! The wrapped keys of encrypted volumes. Meta stores them, and can't open them. Invariants:
+//! Stores the wrapped keys of encrypted volumes, which the metadata service cannot unwrap. Invariants:
 //!
-//! 1. A volume is encrypted from its creation, or never.
-//! 2. A volume gets one key, from the client that holds it. *Why one:* (1) H1 stores its key, and writes. (2) H2, who
-//!    saw no key before, stores another. (3) Nobody can read what H1 wrote.
-//! 3. A new wrapping replaces only the wrapping that its proposer has read, and neither adds nor removes a key. *Why:*
-//!    (1) An operator sees no key yet, and only names another KEK. (2) The first holder stores its key, and writes.
-//!    (3) The operator's command arrives, and would erase that key.
-//! 4. A command that is sent twice succeeds twice, and changes the state once: its first answer may be lost.
+//! 1. A volume is either encrypted from its creation, or never.
+//! 2. A volume gets exactly one key, from the client that holds it. Otherwise: (1) Holder H1 stores its key, and
+//!    writes. (2) Holder H2, which saw no key earlier, stores another. (3) The data that H1 wrote is unreadable.
+//! 3. A rekey replaces only the wrapping that its proposer has read, and neither adds nor removes a key. Otherwise: (1)
+//!    An operator sees no key yet, and only names another key-encryption key (KEK). (2) The first holder stores its
+//!    key, and writes. (3) The operator's command arrives, and erases that key.
+//! 4. Commands are idempotent, because the first response may be lost: a repeated command succeeds again, but changes
+//!    the state only once.
 
 use cairn_api::Code;
 use cairn_proto::limits::{KEK_NAME_BYTES_MAX, WRAPPED_KEY_BYTES_MAX};
@@ -17,7 +18,7 @@ use crate::state::model::{State, Volume, VolumeKey};
 use crate::state::{Outcome, Refusal, is_name};
 
 impl VolumeKey {
-    /// What a new volume has: the name of a KEK, and no key yet.
+    /// Returns the key record of a new encrypted volume: the name of its key-encryption key, and no volume key yet.
     pub(super) fn undrawn(kek: &str) -> Result<VolumeKey, Refusal> {
         let key = VolumeKey {
             kek: kek.to_string(),
@@ -78,7 +79,8 @@ impl State {
     }
 
     pub(super) fn rekey_volume(&mut self, time_ms: u64, command: &RekeyVolume) -> Result<Outcome, Refusal> {
-        // Meta can't check the new wrapping. It may be noise, or open only with the key of a blackmailer.
+        // Refuse while a snapshot is locked: the new wrapping cannot be verified here, and may be garbage or need an
+        // attacker's key.
         let (_, known) = self.find(&command.volume)?;
         known
             .check_unlocked("its key stays as it is until then. `cairn volume copy` makes a volume with another one")?;

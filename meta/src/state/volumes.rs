@@ -1,4 +1,4 @@
-//! Volumes and grants.
+//! Creates, grows and deletes volumes, and grants and releases their attachments.
 
 use cairn_api::Code;
 use cairn_proto::checksum::ChecksumAlgorithm;
@@ -42,7 +42,7 @@ pub(super) fn check_size(size_bytes: u64) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// A size as a command line takes it, without rounding.
+/// Formats `bytes` as a size argument for the command line, without rounding.
 fn exact(bytes: u64) -> String {
     let short = ByteSize(bytes).to_string().replace(' ', "");
     if short.parse().ok() == Some(ByteSize(bytes)) {
@@ -58,17 +58,18 @@ pub(super) fn not_found(selector: &Selector) -> Refusal {
 }
 
 impl Detach {
-    /// Whether it ends the grant, and says nothing of what the holder has left.
+    /// Returns whether this `Detach` only ends the attachment, without asserting anything about the state of the
+    /// replicas.
     pub(super) fn claims_nothing(&self) -> bool {
         !self.replicas_equal && self.told.is_none() && self.next_write.is_none()
     }
 }
 
 impl State {
-    /// The volume that is meant.
+    /// Looks up a volume by id or name. A volume in the trash is found by its id.
     ///
     /// # Errors
-    /// There is none.
+    /// The volume does not exist, or is out of service because of a metadata recovery.
     pub fn find(&self, selector: &Selector) -> Result<(VolumeId, &Volume), Refusal> {
         let id = match selector {
             Selector::Id(id) => Some(*id),
@@ -80,7 +81,8 @@ impl State {
             .ok_or_else(|| self.not_served(selector))
     }
 
-    /// As [`find`](Self::find), for a client that acts under a grant.
+    /// Like [`find`](Self::find), for a client that acts under the generation `grant`. Fails if that client must first
+    /// report after a metadata recovery.
     pub(super) fn find_for_holder(
         &self,
         selector: &Selector,
@@ -92,7 +94,7 @@ impl State {
         }
     }
 
-    /// How many in-sync copies the worst group of the volume lacks.
+    /// Returns the number of in-sync replicas missing from the volume's most degraded group.
     pub fn replicas_missing(&self, id: VolumeId) -> usize {
         let missing =
             |(_, group): (_, &Group)| usize::from(self.volumes[&id].replicas).saturating_sub(group.in_sync.len());
@@ -139,7 +141,7 @@ impl State {
             },
             trash: None,
             size_bytes: command.size_bytes,
-            // The devices decide it below.
+            // Placeholder: the real layout is chosen below, from the device sizes.
             layout: Layout::choose(command.size_bytes, command.size_bytes),
             replicas: command.replicas,
             write_quorum: command.write_quorum,
@@ -217,7 +219,7 @@ impl State {
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))
     }
 
-    /// Whether a volume that exists may be deleted, or put into the trash.
+    /// Checks that the existing volume `id` may be deleted or moved to the trash.
     pub(crate) fn check_may_delete(&self, id: VolumeId, force: bool) -> Result<(), Refusal> {
         let volume = &self.volumes[&id];
         self.check_not_cloned(volume, force || volume.trash.is_some())?;
@@ -278,10 +280,10 @@ impl State {
             ));
         }
         let in_the_way = |holder: &&Holder| {
-            // Client ids are no secret, so the principal must be the same too.
+            // Client ids are not secret, so the principal must match too.
             let is_same = holder.client == command.client && holder.principal == by;
             if command.repair_worker {
-                // Whatever it is called, and however hard it asks: a living guest is never fenced by a repair worker.
+                // A repair worker never fences a live guest, regardless of its client id or of `force`.
                 !(holder.repair_worker && is_same) && command.displace != Some(holder.generation)
             } else {
                 !is_same && !holder.repair_worker && !command.force
@@ -314,7 +316,7 @@ impl State {
             })?;
         volume.guests.is_displaced |= command.repair_worker && volume.is_guest_held();
         volume.guests.is_displaced &= command.turn.is_none();
-        // A holder that renews its attachment still serves the guest that was evicted.
+        // A holder that renews its attachment still serves the evicted guest, so the eviction must stay pending.
         let serves_loser = volume.guests.lost.iter().any(|loser| loser.last.run == command.client);
         let evicted = volume
             .history
@@ -358,10 +360,10 @@ impl State {
                 ),
             ));
         }
-        // An older grant has ended already: there is nothing left to give back.
+        // An older attachment has already ended, so there is nothing to release.
         let is_last = command.generation == volume.generation;
         if let Some(holder) = volume.holder.take_if(|_| is_last) {
-            // A holder from before a recovery may speak of other members.
+            // A holder from before a metadata recovery may be reporting on a different set of members.
             let is_current = command.generation.get() >= volume.generation_floor;
             volume.replicas_equal = command.replicas_equal && is_current && command.revision >= volume.revision_needed;
             volume.history.told = is_current && command.told == Some(volume.history.table.revision());
@@ -403,7 +405,7 @@ pub(super) fn check_copies(replicas: u8, write_quorum: u8) -> Result<(), Refusal
     Ok(())
 }
 
-/// What is written down of a grant.
+/// Builds the event that records a successful attach.
 fn attached(time_ms: u64, command: &Attach, former: Option<&Holder>, volume: &Volume) -> Event {
     let name = &volume.name;
     let holder = volume.holder.as_ref().map(say).unwrap_or_default();
@@ -412,7 +414,7 @@ fn attached(time_ms: u64, command: &Attach, former: Option<&Holder>, volume: &Vo
             EventKind::RepairWorkerBegan,
             format!("{holder} repairs volume `{name}`"),
         ),
-        // The claim of a guest has named both sides already.
+        // For a guest, the claim has already logged a takeover event that names both parties.
         Some(former) if command.turn.is_none() || volume.guests.shared || former.repair_worker => (
             EventKind::TakenOver,
             format!("{holder} has taken volume `{name}` over from {}", say(former)),

@@ -1,4 +1,5 @@
-//! The records that periodic work and `Status` must visit, so that they visit no others. Derived, not encoded.
+//! Sets of the records that periodic work and `Status` must visit, so that they need not scan all records. Derived from
+//! the state, and not encoded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,43 +9,44 @@ use crate::limits::SWEEP_MAX;
 use crate::state::map::{Map, Set};
 use crate::state::model::{State, Volume};
 
-/// A client and its principal. Another principal may claim the same id.
+/// A client id together with its principal. The id alone is not enough, because another principal may claim the same
+/// one.
 pub(crate) type Client = (ClientId, String);
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Watchlist {
-    /// All holders but repair workers.
+    /// The volumes held by each client, excluding repair workers.
     pub(crate) clients: Map<Client, Attached>,
-    /// They may need a repair worker, though their groups are whole and no guest has died.
+    /// Volumes that may need a repair worker even if their groups are healthy and no guest has died.
     pub(crate) unsettled: Set<VolumeId>,
-    /// A repair worker holds them.
+    /// Volumes held by a repair worker.
     pub(crate) in_repair: Set<VolumeId>,
-    /// A command is at work on them, or has left them.
+    /// Volumes that an import, copy or restore is filling, or has left incomplete.
     pub(crate) unfinished: Set<VolumeId>,
     pub(crate) unclaimed: Set<VolumeId>,
-    /// They are in the trash, or have snapshots that go by themselves.
+    /// Volumes that are in the trash, or have expiring or scheduled snapshots.
     pub(crate) ageing: Set<VolumeId>,
-    /// They have a locked snapshot.
+    /// Volumes with a locked snapshot.
     pub(crate) locked: Set<VolumeId>,
-    /// They have a snapshot that their devices have not confirmed.
+    /// Volumes with a snapshot that the devices have not yet confirmed as frozen.
     pub(crate) unconfirmed: Set<VolumeId>,
-    /// They have a public snapshot.
+    /// Volumes with a public snapshot.
     pub(crate) public: Set<VolumeId>,
-    /// They have schedules of their own.
+    /// Volumes with schedules of their own.
     pub(crate) scheduled: Set<VolumeId>,
-    /// The same, or they have labels.
+    /// Volumes with schedules of their own, or with labels that a schedule could select.
     pub(crate) schedulable: Set<VolumeId>,
-    /// By the snapshot that they come from.
+    /// Ids of clones, by their origin snapshot (volume id, layer).
     pub(crate) clones: Map<(VolumeId, Layer), BTreeSet<VolumeId>>,
-    /// Principals with two keys.
+    /// Principals that have two keys because a key rotation is in progress.
     pub(crate) rotating: Set<String>,
 }
 
-/// What one client holds.
+/// The volumes that one client has attached.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Attached {
     pub(crate) volumes: BTreeSet<VolumeId>,
-    /// How many of them each tenant has.
+    /// Number of the client's attached volumes for each tenant.
     pub(crate) tenants: BTreeMap<String, u64>,
 }
 
@@ -122,13 +124,14 @@ impl Watchlist {
 }
 
 impl Volume {
-    /// Its holder, unless that is a repair worker.
+    /// Returns the client id and principal of the volume's holder, unless the holder is a repair worker.
     pub(crate) fn client(&self) -> Option<Client> {
         let holder = self.holder.as_ref().filter(|holder| !holder.repair_worker)?;
         Some((holder.client, holder.principal.clone()))
     }
 
-    /// Whether it has the name under which a command fills a new volume.
+    /// Returns whether the volume has the temporary name that a copy, restore or import uses while it fills a new
+    /// volume.
     pub(crate) fn is_partial(&self) -> bool {
         self.name.ends_with(".copying")
             || self.name.ends_with(cairn_api::names::RESTORING)
@@ -141,19 +144,21 @@ impl State {
         &self.lookup().watchlist
     }
 
-    /// Whether the node of the device has two keys.
+    /// Returns whether the principal that serves `device` is in the middle of a key rotation.
     pub(crate) fn is_rotating(&self, device: &DeviceId) -> bool {
         let rotating = &self.watchlist().rotating;
         !rotating.is_empty() && rotating.contains(&self.devices[device].principal)
     }
 }
 
-/// Goes round an ordered collection, [`SWEEP_MAX`] keys at a time. It visits all of a smaller one each time.
+/// A cursor that cycles through an ordered collection, [`SWEEP_MAX`] keys at a time. A smaller collection is visited
+/// completely each time.
 #[derive(Debug, Default)]
 pub(crate) struct Sweep<K>(K);
 
 impl<K: Ord + Copy + Default> Sweep<K> {
-    /// The next keys. `from` lists those that are not below a key.
+    /// Returns the next page of keys, and advances the cursor. `from` must iterate over the keys at or above its
+    /// argument.
     pub(crate) fn next<I: Iterator<Item = K>>(&mut self, from: impl FnOnce(K) -> I) -> Vec<K> {
         let mut keys = from(self.0).fuse();
         let page = keys.by_ref().take(SWEEP_MAX).collect();

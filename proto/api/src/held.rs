@@ -1,7 +1,8 @@
-//! How a node keeps the leader's copy of its living attachments up to date (rule H1). Pure.
+//! Keeps the leader's copy of a node's list of live attachments in sync, by sending changes in heartbeats (rule H1).
+//! Does no I/O.
 //!
-//! Changes name the list that they apply to by its digest. So a lost, late or repeated heartbeat, or another leader,
-//! shows as another digest, and the node sends its whole list again.
+//! Each set of changes carries the digest of the list that it applies to. A lost, late or duplicated heartbeat, or a
+//! new leader, therefore shows up as a digest mismatch, and the node resends its entire list.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use cairn_proto::message::Holder;
 use crate::internal::{HeldChanges, HeldVolume};
 use crate::limits::HELD_VOLUMES_MAX;
 
-/// The digest of a list of attachments.
+/// Computes an order-independent digest of a set of attachments. The empty set has digest 0.
 pub fn digest<'a>(held: impl IntoIterator<Item = &'a Holder>) -> u64 {
     let marks = held
         .into_iter()
@@ -19,22 +20,23 @@ pub fn digest<'a>(held: impl IntoIterator<Item = &'a Holder>) -> u64 {
     marks.fold(0, u64::wrapping_add)
 }
 
-/// The node's side. While the list stays as it is, a heartbeat costs nothing for each attachment.
+/// Node-side state for reporting live attachments to the leader as deltas. While the list is unchanged, a heartbeat has
+/// no per-attachment cost.
 #[derive(Debug, Default)]
 pub struct HeldSender {
-    /// Sorted.
+    /// The node's live attachments, sorted.
     held: Vec<Holder>,
     digest: u64,
-    /// The digest of the leader's copy.
+    /// Digest of the leader's copy of the attachment list.
     base: u64,
-    /// What is in only one of the two lists.
+    /// Attachments that are in the node's list or the leader's copy, but not in both.
     differing: BTreeSet<Holder>,
-    /// The changes of the last heartbeat, and the digest that the copy has with them.
+    /// Changes sent in the last heartbeat, and the digest that the leader's copy should have after applying them.
     sent: (Vec<Holder>, u64),
 }
 
 impl HeldSender {
-    /// These attachments are alive now.
+    /// Replaces the set of live attachments.
     pub fn set(&mut self, held: impl IntoIterator<Item = Holder>) {
         let held = BTreeSet::from_iter(held);
         if held.iter().ne(&self.held) {
@@ -45,7 +47,7 @@ impl HeldSender {
         }
     }
 
-    /// What the next heartbeat says.
+    /// Returns the changes to send in the next heartbeat, at most `HELD_VOLUMES_MAX`.
     pub fn changes(&mut self) -> HeldChanges {
         let page = Vec::from_iter(self.differing.iter().take(HELD_VOLUMES_MAX).copied());
         let (added, removed): (Vec<Holder>, _) = page.iter().partition(|it| self.held.binary_search(it).is_ok());
@@ -65,7 +67,8 @@ impl HeldSender {
         }
     }
 
-    /// The leader has answered with the digest of its copy.
+    /// Processes the digest of the leader's copy from a heartbeat response. An unexpected digest causes the entire list
+    /// to be resent.
     pub fn answered(&mut self, copy: u64) {
         let (page, expected) = std::mem::take(&mut self.sent);
         if copy == expected {

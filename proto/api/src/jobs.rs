@@ -1,10 +1,10 @@
-//! The words for jobs.
+//! Display text and error codes for backup jobs.
 
 use crate::Code;
 use crate::admin::{Job, JobFailure, JobKind, JobState};
 
 impl Job {
-    /// What it is about, for people.
+    /// Returns a human-readable name of the job's subject, such as `volume@backup`.
     pub fn object(&self) -> String {
         match (&self.volume, &self.backup, &self.target) {
             (None, ..) => "all backups".to_string(),
@@ -16,7 +16,7 @@ impl Job {
 }
 
 impl JobKind {
-    /// The text that users see.
+    /// Returns the job kind as shown to users.
     pub fn as_str(self) -> &'static str {
         match self {
             JobKind::Unspecified => "unknown",
@@ -30,7 +30,7 @@ impl JobKind {
 }
 
 impl JobState {
-    /// The text that users see.
+    /// Returns the job state as shown to users.
     pub fn as_str(self) -> &'static str {
         match self {
             JobState::Unspecified => "unknown",
@@ -44,7 +44,7 @@ impl JobState {
 }
 
 impl JobFailure {
-    /// `message` says what has failed, and what to do.
+    /// Creates a job failure. `message` should say what failed and what to do about it.
     pub fn new(code: Code, message: impl Into<String>) -> JobFailure {
         JobFailure {
             code: code.as_str().to_string(),
@@ -52,7 +52,7 @@ impl JobFailure {
         }
     }
 
-    /// Its code. That of a later version counts as `job-failed`.
+    /// Returns the failure's error code. A code unknown to this version maps to `job-failed`.
     pub fn known_code(&self) -> Code {
         Code::from_text(&self.code).unwrap_or(Code::JobFailed)
     }

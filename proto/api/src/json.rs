@@ -1,4 +1,4 @@
-//! The JSON of admin messages.
+//! JSON serialization of the admin API's protobuf messages.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -8,7 +8,7 @@ use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, Refle
 use serde::ser::{Error as _, SerializeMap as _};
 use serde::{Serialize, Serializer};
 
-/// All messages and services, with their comments.
+/// Returns the protobuf descriptors of all messages and services, including their comments.
 pub fn descriptors() -> &'static DescriptorPool {
     static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
         let bytes = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
@@ -17,13 +17,14 @@ pub fn descriptors() -> &'static DescriptorPool {
     &POOL
 }
 
-/// Serializes a message as Cairn prints it everywhere.
+/// Wrapper that serializes a protobuf message in Cairn's standard JSON format.
 ///
-/// - Keys are the names of the `.proto` file, in its order. Every key is always there.
-/// - What is absent or unspecified is `null`.
+/// - Keys are the field names of the `.proto` file, in declaration order. No key is ever omitted.
+/// - Absent or unspecified values are `null`.
 /// - An enum is its value in lower case, without the prefix: `HEALTH_DEGRADED` is `"degraded"`.
-/// - Numbers are numbers. Only fields with `jstype = JS_STRING` are text: many parsers would round them.
-/// - `bytes` are left out. They are keys and certificates, which should not end up in logs.
+/// - Integers are JSON numbers, except fields with `jstype = JS_STRING`: these are strings, because many parsers would
+///   round them.
+/// - `bytes` fields are left out. They hold keys and certificates, which should not end up in logs.
 #[derive(Clone, Copy, Debug)]
 pub struct Json<'a, M>(pub &'a M);
 
@@ -49,7 +50,7 @@ fn object<S: Serializer>(message: &DynamicMessage, serializer: S) -> Result<S::O
     map.end()
 }
 
-/// A value of a field, or an element of it.
+/// Serializable value of a protobuf field, or one element of a repeated or map field.
 struct Field<'a>(&'a FieldDescriptor, &'a Value);
 
 impl Serialize for Field<'_> {
@@ -81,7 +82,8 @@ impl Serialize for Field<'_> {
     }
 }
 
-/// `None` for the unspecified value, and for one of a later version.
+/// Returns the lower-case name of an enum value without its prefix. `None` if the value is unspecified or unknown to
+/// this version.
 fn enum_name(field: &FieldDescriptor, number: i32) -> Option<String> {
     let kind = field.kind();
     let (unspecified, value) = (kind.as_enum()?.default_value(), kind.as_enum()?.get_value(number)?);

@@ -1,9 +1,9 @@
-//! The API of the metadata servers, generated from `proto/`, and its client.
+//! The gRPC API of the metadata servers, generated from `proto/`, and a client for it.
 //!
-//! - [`admin`] is public. Its messages are also the JSON of `cairn --json`: see [`Json`].
-//! - [`internal`] is what clients of volumes, storage nodes and metadata servers say. It changes with feature levels.
-//! - [`MetaClient`] has a method for each call. It finds the leader, and repeats a call whose `idempotency_level`
-//!   allows that.
+//! - [`admin`] is the public API. Its messages also define the output of `cairn --json`: see [`Json`].
+//! - [`internal`] is used by volume clients, storage nodes and metadata servers. It changes between feature levels.
+//! - [`MetaClient`] has one method per RPC. It finds the leader, and retries an RPC if its `idempotency_level` allows
+//!   that.
 //!
 //! Connections use TLS 1.3 with certificates on both sides. Every error has a stable [`Code`].
 

@@ -1,56 +1,57 @@
-//! The bounds that both sides of a call must know.
+//! Limits and intervals shared by the clients and servers of the metadata API.
 
-/// Volumes of one cluster at the most.
+/// Maximum number of volumes in a cluster.
 pub const VOLUMES_MAX: usize = 1_000_000;
-/// Volumes with damage in one heartbeat of a node at the most.
+/// Maximum number of damaged volumes reported in one node heartbeat.
 pub const DAMAGED_VOLUMES_MAX: usize = 64;
-/// Changes of attachments in one heartbeat of a node at the most.
+/// Maximum number of attachment changes in one node heartbeat.
 pub const HELD_VOLUMES_MAX: usize = 4096;
-/// A larger heartbeat goes to the leader, not to a relay.
+/// Maximum size of a heartbeat sent through a relay server. Larger ones go directly to the leader.
 pub const RELAYED_BYTES_MAX: usize = 16 << 10;
-/// How long a node waits for the answer of a relay.
+/// Timeout for a relay server's response to a node's heartbeat.
 pub const RELAY_ANSWER_MS: u64 = 1000;
-/// How long it then waits for each other server.
+/// Per-server timeout when a node resends a heartbeat after its relay failed.
 pub const RELAY_FALLBACK_MS: u64 = 2000;
-/// Heartbeats that it then sends to the leader.
+/// Number of heartbeats that a node sends directly to the leader after its relay failed.
 pub const RELAY_SHUNNED_HEARTBEATS: u32 = 30;
-/// Entries of each list in an export's report of its guests.
+/// Maximum number of entries in each list of an export's guest report.
 pub const REPORTED_GUESTS_MAX: usize = 1024;
-/// Requests in work at one gRPC connection at the most.
+/// Maximum number of concurrent requests on one gRPC connection.
 pub const RPCS_PER_CONNECTION_MAX: u32 = 48;
-/// The same with volumes that somebody waits for. Repairs may take hours.
+/// Maximum number of concurrent repair tasks on one node, including urgent ones that a caller is waiting for. The extra
+/// slot is needed because ordinary repairs can take hours.
 pub const URGENT_TASKS_PER_NODE_MAX: usize = REPAIRS_PER_NODE_MAX + 1;
-/// Volumes that one node repairs at the same time.
+/// Maximum number of volumes that one node repairs concurrently.
 pub const REPAIRS_PER_NODE_MAX: usize = 2;
-/// How often the leader sends a notice on `Watch` at the least.
+/// Maximum interval between two notices from the leader on a `Watch` stream.
 pub const WATCH_INTERVAL_MS: u64 = 1000;
-/// How often an export says that it runs.
+/// Interval between an export's liveness reports to the leader.
 pub const EXPORT_REPORT_MS: u64 = 1000;
-/// Bytes of one process's part of a support bundle at the most, packed.
+/// Maximum compressed size of one process's contribution to a support bundle.
 pub const DIAGNOSTICS_BYTES_MAX: usize = 240 << 10;
-/// How long the leader waits for that part.
+/// Time the leader waits for a process's contribution to a support bundle.
 pub const DIAGNOSTICS_WAIT_MS: u64 = 10_000;
-/// Bytes of one answer at the most.
+/// Maximum size of one gRPC response.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// How often clients and nodes report their load in a small cluster.
+/// Shortest interval between load reports of clients and nodes, used in small clusters.
 pub const LOAD_INTERVAL_MIN: std::time::Duration = std::time::Duration::from_secs(2);
-/// The same in the largest one.
+/// Longest interval between load reports of clients and nodes, used in the largest clusters.
 pub const LOAD_INTERVAL_MAX: std::time::Duration = std::time::Duration::from_secs(300);
-/// Volumes or devices in one such report.
+/// Maximum number of volumes or devices in one load report.
 pub const LOAD_SAMPLES_MAX: usize = 128;
-/// Devices that the sample of a volume names.
+/// Maximum number of devices listed in a volume's load sample.
 pub const LOAD_PATHS_MAX: usize = 8;
-/// Volumes that the sample of a device names.
+/// Maximum number of volumes listed in a device's load sample.
 pub const LOAD_SHARES_MAX: usize = 5;
 
-/// Jobs that one mover works on at the same time.
+/// Maximum number of backup jobs that one mover (backup worker process) runs concurrently.
 pub const JOBS_PER_MOVER_MAX: usize = 4;
-/// Stores of one mover, and of one cluster.
+/// Maximum number of backup stores per mover, and per cluster.
 pub const STORES_MAX: usize = 16;
-/// Bytes in the name of a store.
+/// Maximum length of a backup store's name.
 pub const STORE_NAME_BYTES_MAX: usize = 32;
-/// Damaged series that one job reports.
+/// Maximum number of damaged backup series that one job reports.
 pub const DAMAGED_SERIES_MAX: usize = 64;
-/// Bytes that the cluster keeps of a text about a job.
+/// Maximum stored length of a text about a job, such as its failure message.
 pub const JOB_TEXT_BYTES_MAX: usize = 2048;

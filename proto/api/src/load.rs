@@ -1,14 +1,15 @@
-//! What clients and nodes measure their load with. Counting takes a few additions, and reads no clock.
+//! Load measurement for clients and nodes: latency histograms and CPU wait time. Recording a sample takes a few
+//! additions and reads no clock.
 
 use std::time::Duration;
 
 use crate::internal::{CpuWait, IoSample, ReportLoadResponse};
 use crate::limits::{LOAD_INTERVAL_MAX, LOAD_INTERVAL_MIN};
 
-/// Four for each power of two.
+/// Number of histogram buckets: four per power of two of microseconds.
 const BUCKETS: usize = 128;
 
-/// Operations by their duration.
+/// Histogram of operation latencies, with totals of bytes and time.
 #[derive(Clone, Debug)]
 pub struct Latencies {
     counts: [u64; BUCKETS],
@@ -27,7 +28,7 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Counts an operation.
+    /// Records an operation that took `took_us` microseconds and transferred `bytes`.
     #[inline]
     pub fn record(&mut self, took_us: u32, bytes: u64) {
         let shift = (took_us | 4).ilog2() - 2;
@@ -36,7 +37,7 @@ impl Latencies {
         self.sum_us += u64::from(took_us);
     }
 
-    /// What was counted. A percentile is the upper end of its bucket.
+    /// Summarizes the recorded operations. Each percentile is the upper bound of its histogram bucket.
     pub fn sample(&self) -> IoSample {
         let operations: u64 = self.counts.iter().sum();
         let percentile = |percent: u64| {
@@ -59,23 +60,23 @@ impl Latencies {
     }
 }
 
-/// Whole microseconds, at most 71 minutes.
+/// Converts a duration to whole microseconds, saturating at `u32::MAX` (71 minutes).
 #[inline]
 pub fn micros(time: Duration) -> u32 {
     u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }
 
-/// The mean of nothing is 0.
+/// Returns `sum / count`, or 0 if `count` is 0.
 pub fn mean(sum: u64, count: u64) -> u32 {
     u32::try_from(sum.checked_div(count).unwrap_or(0)).unwrap_or(u32::MAX)
 }
 
-/// 0 to 100.
+/// Returns `part` as a percentage of `whole`, from 0 to 100.
 pub fn percent(part: u64, whole: u64) -> u32 {
     mean(part.saturating_mul(100), whole).min(100)
 }
 
-/// `85 µs`, `1.4 ms`, `41 ms`, `2.0 s`.
+/// Formats a latency given in microseconds, for example `85 µs`, `1.4 ms`, `41 ms` or `2.0 s`.
 pub fn latency_text(us: u64) -> String {
     match us {
         0..1000 => format!("{us} µs"),
@@ -85,7 +86,7 @@ pub fn latency_text(us: u64) -> String {
     }
 }
 
-/// The kernel's count of how long the calling thread has waited for a CPU.
+/// Tracks the time the calling thread has spent waiting for a CPU, from the kernel's scheduler statistics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RunQueue {
     waited_us: u64,
@@ -93,7 +94,8 @@ pub struct RunQueue {
 }
 
 impl RunQueue {
-    /// The waits since the last call, which was `span` ago. Zero if the kernel does not count them.
+    /// Returns the CPU wait since the previous call, which was `span` ago. Zero if the kernel has no scheduler
+    /// statistics.
     pub fn take(&mut self, span: Duration) -> CpuWait {
         let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
         let mut numbers = text.split_whitespace().skip(1).map_while(|it| it.parse::<u64>().ok());
@@ -116,7 +118,7 @@ impl RunQueue {
 }
 
 impl ReportLoadResponse {
-    /// How often to report, within the bounds.
+    /// Returns the load report interval requested by the leader, clamped to the allowed range.
     pub fn interval(&self) -> Duration {
         Duration::from_millis(self.interval_ms.into()).clamp(LOAD_INTERVAL_MIN, LOAD_INTERVAL_MAX)
     }

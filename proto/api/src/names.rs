@@ -1,13 +1,14 @@
-//! The names of volumes.
+//! Reserved names and naming conventions for volumes and backups.
 
-/// Stands for the cluster's metadata where backups name a volume. No volume can have this name.
+/// Name used in place of a volume name for backups of the cluster's metadata. No volume can have this name.
 pub const METADATA: &str = "_metadata";
-/// Ends the name of a volume until its restore is complete.
+/// Suffix of a volume's name until its restore from a backup is complete.
 pub const RESTORING: &str = ".restoring";
-/// Stands for the newest backup of a series.
+/// Backup name that refers to the newest backup of a series.
 pub const LATEST: &str = "latest";
 
-/// The full name for a new or renamed volume. A name without a `/` gets `tenant`, unless that is empty.
+/// Returns the full name for a new or renamed volume: `tenant/name`, unless `name` already contains a `/` or `tenant`
+/// is empty.
 pub fn full_name(tenant: &str, name: &str) -> String {
     match tenant.is_empty() || name.contains('/') {
         true => name.to_string(),
@@ -15,7 +16,7 @@ pub fn full_name(tenant: &str, name: &str) -> String {
     }
 }
 
-/// The name that a deleted volume had. A retained one is called `NAME~ID`.
+/// Returns the original name of a deleted volume. A deleted volume that is still retained is named `NAME~ID`.
 pub fn former_name(name: &str) -> &str {
     name.split_once('~').map_or(name, |(former, _)| former)
 }

@@ -11,20 +11,20 @@ macro_rules! problems {
         }
 
         impl ProblemCode {
-            /// Every code.
+            /// All problem codes.
             pub const ALL: &[ProblemCode] = &[$(ProblemCode::$name,)*];
 
-            /// The code with this text.
+            /// Parses a problem code from its text form. `None` if it is unknown.
             pub fn parse(text: &str) -> Option<ProblemCode> {
                 ProblemCode::ALL.iter().copied().find(|code| code.as_str() == text)
             }
 
-            /// How urgent it is for an operator.
+            /// Returns the severity of this kind of problem for an operator.
             pub fn severity(self) -> Severity {
                 match self { $(ProblemCode::$name => Severity::$severity,)* }
             }
 
-            /// The text that users see.
+            /// Returns the problem code as shown to users.
             pub fn as_str(self) -> &'static str {
                 match self { $(ProblemCode::$name => $text,)* }
             }
@@ -79,7 +79,7 @@ problems! {
 }
 
 impl Problem {
-    /// `message` says what is wrong, and what to do.
+    /// Creates a problem report. `message` should say what is wrong and what to do about it.
     pub fn new(code: ProblemCode, message: impl Into<String>) -> Problem {
         Problem {
             code: code.as_str().to_string(),
@@ -90,7 +90,7 @@ impl Problem {
         }
     }
 
-    /// Names what has the problem, as commands take it.
+    /// Sets the affected object, in the form that CLI commands accept as an argument.
     #[must_use]
     pub fn about(self, subject: impl ToString) -> Problem {
         Problem {
@@ -99,7 +99,7 @@ impl Problem {
         }
     }
 
-    /// Says how large it is. A mute ends when that rises.
+    /// Sets the problem's magnitude. A muted problem is unmuted when this value increases.
     #[must_use]
     pub fn with_extent(self, extent: u64) -> Problem {
         Problem { extent, ..self }
@@ -107,7 +107,7 @@ impl Problem {
 }
 
 impl Severity {
-    /// The text that users see.
+    /// Returns the severity as shown to users.
     pub fn as_str(self) -> &'static str {
         match self {
             Severity::Unspecified => "unknown",

@@ -1,25 +1,26 @@
-//! What only the program knows of itself. Libraries learn it at run time, so that a new commit recompiles none of them.
+//! Version and diagnostics hook of the running binary. They are passed to libraries at run time, so that a new commit
+//! does not recompile every library.
 
 use std::sync::OnceLock;
 
-/// The program that this library is a part of.
+/// Information about the binary that this library is linked into.
 #[derive(Clone, Copy, Debug)]
 pub struct Program {
-    /// What `--version` prints.
+    /// Version string printed by `--version`.
     pub version: &'static str,
-    /// Makes this process's part of a support bundle. It may block.
+    /// Function that produces this process's contribution to a support bundle. May block.
     pub diagnostics: fn() -> Vec<u8>,
 }
 
 static PROGRAM: OnceLock<Program> = OnceLock::new();
 
 impl Program {
-    /// Makes this the program of the process. Only the first call counts.
+    /// Registers this value for the entire process. Only the first call has an effect.
     pub fn install(self) {
         PROGRAM.get_or_init(|| self);
     }
 
-    /// The installed program. Without one, it has the library's version and no diagnostics.
+    /// Returns the value registered with `install`, or else a default with the library's version and empty diagnostics.
     pub fn current() -> Program {
         PROGRAM.get().copied().unwrap_or(Program {
             version: env!("CARGO_PKG_VERSION"),
@@ -28,12 +29,12 @@ impl Program {
     }
 }
 
-/// The version of the program, with its commit if that is known.
+/// Returns the version of the running binary, including its commit if known.
 pub fn version() -> &'static str {
     Program::current().version
 }
 
-/// The name of this host; `localhost` where the system does not tell.
+/// Returns the name of this host, or `localhost` if it can't be determined.
 pub fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     match name.trim() {

@@ -1,23 +1,25 @@
-//! Text that a tenant, a node or a file has chosen.
+//! Sanitizing of untrusted text that comes from a tenant, a node or a file.
 
-/// Text that nobody has checked. As it is, it could clear a terminal, forge a line, or reverse what follows it.
+/// Untrusted text. Printed unescaped, it could clear a terminal, forge a log line, or reverse the text that follows.
 #[derive(Clone, Copy, Debug)]
 pub struct FreeText<'a>(pub &'a str);
 
 impl FreeText<'_> {
-    /// At most so many bytes of it.
+    /// Truncates the text to at most `bytes_max` bytes, at a character boundary.
     #[must_use]
     pub fn cut(self, bytes_max: usize) -> Self {
         let end = (0..=bytes_max.min(self.0.len())).rfind(|end| self.0.is_char_boundary(*end));
         FreeText(&self.0[..end.unwrap_or(0)])
     }
 
-    /// For storing: one line that is no longer than the text, with `?` for each control character.
+    /// Returns the text as a single line for storage, with each control character replaced by `?`. The result is never
+    /// longer than the input.
     pub fn to_line(self) -> String {
         self.0.replace(is_control, "?")
     }
 
-    /// For output. Newlines and tabs stay. Other control characters become `\u001b`, which means the same in JSON.
+    /// Escapes the text for output. Newlines and tabs are kept; other control characters become escapes like `\u001b`,
+    /// which are also valid in JSON.
     pub fn escaped(self) -> String {
         let mut out = String::with_capacity(self.0.len());
         for c in self.0.chars() {
@@ -30,7 +32,7 @@ impl FreeText<'_> {
     }
 }
 
-/// C0, C1, and Unicode's controls of lines and of direction.
+/// Returns true for C0 and C1 control characters, Unicode line and paragraph separators, and bidirectional controls.
 fn is_control(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

@@ -1,13 +1,14 @@
-//! Every metric, with its meaning. The text for Prometheus and the guide's page are made from this table.
+//! The catalog of all metrics. The Prometheus help text and the metrics page of the guide are generated from this
+//! table.
 
-/// A family of series.
+/// Description of a Prometheus metric family.
 #[derive(Clone, Copy, Debug)]
 pub struct Metric {
-    /// Its name. A histogram has the series `NAME_bucket`, `NAME_count` and `NAME_sum`.
+    /// Name of the metric. A histogram has the series `NAME_bucket`, `NAME_count` and `NAME_sum`.
     pub name: &'static str,
-    /// `counter`, `gauge` or `histogram`.
+    /// Prometheus type: `counter`, `gauge` or `histogram`.
     pub kind: &'static str,
-    /// What it measures.
+    /// Help text that describes the metric.
     pub help: &'static str,
 }
 
@@ -35,7 +36,7 @@ const fn histogram(name: &'static str, help: &'static str) -> Metric {
     }
 }
 
-/// The family of the series with this name.
+/// Looks up the metric family to which the series named `series` belongs.
 pub fn of_series(series: &str) -> Option<&'static Metric> {
     let is_family = |metric: &&Metric| match series.strip_prefix(metric.name) {
         Some("_bucket" | "_count" | "_sum") => metric.kind == "histogram",
@@ -44,7 +45,7 @@ pub fn of_series(series: &str) -> Option<&'static Metric> {
     ALL.iter().flat_map(|(_, metrics)| *metrics).find(is_family)
 }
 
-/// Who has the metrics, and the metrics.
+/// All metrics, in sections. Each section has a heading that names the kind of process that exports them.
 #[rustfmt::skip]
 pub const ALL: &[(&str, &[Metric])] = &[
     ("Storage nodes. Series of a device have the label `device`.", &[

@@ -1,4 +1,4 @@
-//! The connections of the HTTP port. Each carries one request.
+//! Accepts and authenticates HTTP connections. Each connection carries one request.
 
 use std::io;
 use std::net::SocketAddr;
@@ -34,30 +34,31 @@ const TLS_HANDSHAKE: u8 = 22;
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// Whom a port lets in.
+/// Access policy of an HTTP port: its TLS settings and how it authenticates requests.
 pub trait Policy: Send + Sync + 'static {
-    /// How long an accepted request may take, until its answer is read.
+    /// Timeout for an accepted request, including the time the client takes to read the response.
     const ANSWER_TIMEOUT: Duration;
 
-    /// The settings for a new connection, if the port speaks TLS.
+    /// Returns the TLS configuration for a new connection, or `None` if the port uses plain HTTP.
     fn tls(&self) -> Option<Arc<ServerConfig>>;
 
-    /// Accepts a request, or answers it within the bounds of an unauthenticated peer.
+    /// Returns the request if it is accepted. Otherwise returns a response, which is sent under the limits for
+    /// unauthenticated peers.
     fn admit(&self, request: Request, from: SocketAddr) -> impl Future<Output = Result<Request, Response>> + Send;
 
-    /// The answer to a client that speaks no TLS, although the port does.
+    /// Returns the response for a client that sends plain HTTP to a TLS port.
     fn refuse_plain(&self, from: SocketAddr) -> Response;
 }
 
-/// What all connections of a port share.
+/// State shared by all connections of a port.
 struct Shared<P> {
     policy: P,
     turns: Semaphore,
     routes: Router,
 }
 
-/// Serves the port for ever. Idle sockets keep nobody out, because a newcomer takes the place of the oldest
-/// unauthenticated peer.
+/// Serves `routes` on `listener` forever. Idle sockets cannot lock clients out, because a new connection evicts the
+/// oldest unauthenticated one.
 pub async fn serve_routes<P: Policy>(listener: TcpListener, policy: P, routes: Router) {
     let turns = Semaphore::new(ANSWERS_MAX);
     let shared = Arc::new(Shared { policy, turns, routes });
@@ -91,11 +92,12 @@ pub async fn serve_routes<P: Policy>(listener: TcpListener, policy: P, routes: R
     }
 }
 
-/// The rest of a connection whose request was accepted.
+/// Future that finishes serving a connection after its request has been accepted.
 type Answer = std::pin::Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>;
 
 impl<P: Policy> Shared<P> {
-    /// Drives the connection until its request is accepted. A refused client gets its answer here.
+    /// Drives the connection until its request is accepted. A rejected client is sent its response here, and the result
+    /// is `None`.
     async fn admit(self: Arc<Self>, socket: TcpStream, from: SocketAddr) -> io::Result<Option<Answer>> {
         let mut first = [0];
         socket.peek(&mut first).await?;
@@ -135,7 +137,7 @@ impl<P: Policy> Shared<P> {
     }
 }
 
-/// The policy of the port for metrics.
+/// Access policy of the metrics port: bearer token authentication.
 pub(super) struct Bearer {
     port: HttpPort,
     identity: Identity,

@@ -1,6 +1,7 @@
-//! The HTTP port of a process: `GET /metrics`, for every kind of Cairn process.
+//! The HTTP server that serves `GET /metrics` in every kind of Cairn process.
 //!
-//! Metrics name volumes and devices. So every address but loopback has TLS and a bearer token: see [`HttpPort`].
+//! Metrics reveal the names of volumes and devices, so every address except loopback requires TLS and a bearer token:
+//! see [`HttpPort`].
 
 pub mod catalog;
 mod connection;
@@ -22,10 +23,10 @@ use registry::Registry;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-/// Why there is no endpoint.
+/// Error from starting the metrics endpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum MetricsError {
-    /// The address can't be listened on.
+    /// Listening on the address failed.
     #[error("can't serve metrics on {0} ({1}): choose another address for them, or end what uses it")]
     Listen(SocketAddr, #[source] std::io::Error),
     /// Another recorder of metrics is installed in this process.
@@ -33,7 +34,7 @@ pub enum MetricsError {
     Recorder(String),
 }
 
-/// A running endpoint. Dropping it stops it; what was recorded stays.
+/// A running metrics endpoint. Dropping the value stops the server but keeps the recorded metrics.
 #[derive(Debug)]
 pub struct MetricsServer {
     local_addr: SocketAddr,
@@ -41,7 +42,7 @@ pub struct MetricsServer {
 }
 
 impl MetricsServer {
-    /// Where it listens: the port is the real one when 0 was asked for.
+    /// Returns the listening address, with the port that the OS assigned if port 0 was requested.
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
     }
@@ -53,13 +54,13 @@ impl Drop for MetricsServer {
     }
 }
 
-/// Records the metrics of this process and serves them at `/metrics`. TLS shows the newest key of `identity`. May be
-/// called again for another address: the recorder is shared. Must be called within a tokio runtime.
+/// Starts recording this process's metrics and serves them at `/metrics`. TLS uses the newest key of `identity`. May be
+/// called again for another address, because the recorder is shared. Must be called within a tokio runtime.
 ///
-/// A port that is in use is tried again until it is free: no guest should lose its disk for that.
+/// If the port is in use, binding is retried in the background: a port conflict must not cost a guest its disk.
 ///
 /// # Errors
-/// The address can't be listened on for another reason, or the process records its metrics elsewhere.
+/// Listening fails for another reason, or a different metrics recorder is already installed.
 pub async fn serve_metrics(port: HttpPort, identity: &Identity) -> Result<MetricsServer, MetricsError> {
     let (registry, listen) = (recorder()?, port.address);
     let failed = |error| MetricsError::Listen(listen, error);
@@ -87,17 +88,17 @@ pub async fn serve_metrics(port: HttpPort, identity: &Identity) -> Result<Metric
     Ok(MetricsServer { local_addr, task })
 }
 
-/// Records the metrics of this process from now on, also without a port: a support bundle wants them.
+/// Starts recording this process's metrics even if no port serves them, because support bundles include them.
 ///
 /// # Errors
-/// The process records its metrics elsewhere.
+/// A different metrics recorder is already installed.
 pub fn record_metrics(service: &'static str, version: &'static str) -> Result<(), MetricsError> {
     recorder()?;
     metrics::gauge!("cairn_build_info", "service" => service, "version" => version).set(1);
     Ok(())
 }
 
-/// What `GET /metrics` would answer.
+/// Returns the current metrics in Prometheus text format, as served by `GET /metrics`.
 pub fn metrics_text() -> String {
     recorder().map(|registry| registry.to_string()).unwrap_or_default()
 }

@@ -1,18 +1,18 @@
-//! Bounds of the HTTP port. Until its request is accepted, a client has the bounds of [`cairn_trust::limits`].
+//! Limits of the HTTP port. Until its request is accepted, a client is subject to [`cairn_trust::limits`].
 
 use std::time::Duration;
 
-/// Answers that are written at a time. Further requests wait.
+/// Maximum number of responses produced concurrently. Further requests wait.
 pub(super) const ANSWERS_MAX: usize = 8;
-/// How long a client may take to read its answer.
+/// Timeout for a client to read its response.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Characters of a bearer token at least, so that nobody guesses it.
+/// Minimum length of a bearer token in characters, so that it cannot be guessed.
 pub(super) const TOKEN_CHARS_MIN: usize = 16;
-/// Characters of a bearer token at the most, so that it fits into an unauthenticated peer's request.
+/// Maximum length of a bearer token in characters, so that it fits in the request size allowed before authentication.
 pub(super) const TOKEN_CHARS_MAX: usize = 1024;
-/// The pause after a connection could not be accepted.
+/// Delay before retrying after `accept` fails.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// One refusal is logged in this time. The others are only counted.
+/// Minimum interval between log messages about rejected requests. Other rejections are only counted.
 pub(super) const REFUSAL_LOG_PERIOD: Duration = Duration::from_secs(10);
-/// The pause before a port that is in use is tried again.
+/// Delay between attempts to bind a port that is in use.
 pub(super) const BIND_PAUSE: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Which requests the HTTP port answers.
+//! Access control of the HTTP port: the bearer token and the `Host` header check.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +15,7 @@ use super::limits::{TOKEN_CHARS_MAX, TOKEN_CHARS_MIN};
 
 const MAKE_TOKEN: &str = "make one with `(umask 077; head -c 24 /dev/urandom | base64 > FILE)`";
 
-/// Where a process serves HTTP, and to whom. An address that is not loopback always has TLS and a token. Clones
+/// Listening address and bearer token of an HTTP port. A non-loopback address always requires TLS and a token. Clones
 /// share the token.
 #[derive(Clone, Debug)]
 pub struct HttpPort {
@@ -23,12 +23,13 @@ pub struct HttpPort {
     token: Arc<Mutex<Option<TokenHash>>>,
 }
 
-/// The SHA-256 of a token. The time that it takes to compare two hashes tells nothing about the token.
+/// SHA-256 hash of a bearer token. Hashes are compared instead of tokens, so the comparison time reveals nothing about
+/// the token.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct TokenHash([u8; 32]);
 
 impl TokenHash {
-    /// The hash of this token.
+    /// Hashes `token`.
     pub fn of(token: &[u8]) -> TokenHash {
         TokenHash(
             digest(&SHA256, token)
@@ -38,10 +39,10 @@ impl TokenHash {
         )
     }
 
-    /// The hash of the token in a file.
+    /// Reads a token from the file at `path` and hashes it.
     ///
     /// # Errors
-    /// The file is open to others, or has no token.
+    /// The file is accessible to other users, or contains no valid token.
     pub fn read(path: &Path) -> Result<TokenHash, SecretError> {
         let content = secret_file::read(path)?;
         let token = content.trim_ascii();
@@ -64,7 +65,7 @@ impl fmt::Debug for TokenHash {
     }
 }
 
-/// Why a request is refused.
+/// Reason for rejecting an HTTP request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Refusal {
     NoTls,
@@ -97,10 +98,12 @@ impl IntoResponse for Refusal {
 }
 
 impl HttpPort {
-    /// A port at this address. With a token file, clients must show the token, on loopback too.
+    /// Creates the settings of a port at `address`. If `token_file` is given, clients must present its token, even on
+    /// loopback.
     ///
     /// # Errors
-    /// The address is not loopback and there is no token file, or the file is open to others or has no token.
+    /// The address is not loopback and there is no token file, or the file is accessible to other users or contains no
+    /// valid token.
     pub fn new(address: SocketAddr, token_file: Option<&Path>) -> Result<HttpPort, SecretError> {
         let token = token_file.map(TokenHash::read).transpose()?;
         let port = HttpPort {
@@ -116,10 +119,11 @@ impl HttpPort {
         Ok(port)
     }
 
-    /// From now on this port and its clones want the token of `other`.
+    /// Replaces the token of this port and of its clones with the token of `other`.
     ///
     /// # Panics
-    /// The ports have different addresses: only that of `other` may be one that needs no token.
+    /// The ports have different addresses. `other` could then be a loopback port without a token, while this port needs
+    /// one.
     pub fn take_token(&self, other: &HttpPort) {
         assert_eq!(self.address, other.address);
         let token = *other.token();
@@ -134,10 +138,10 @@ impl HttpPort {
         !self.address.ip().to_canonical().is_loopback()
     }
 
-    /// Judges the headers of a request.
+    /// Checks the `Host` and `Authorization` headers of a request.
     pub(super) fn judge(&self, head: &HeaderMap) -> Result<(), Refusal> {
-        // 1. The operator opens a web page. 2. The page's DNS name changes to 127.0.0.1. 3. The browser lets the page
-        // read this port. Only `Host` gives that away.
+        // Prevents DNS rebinding: 1. The operator opens a web page. 2. The page's DNS name changes to 127.0.0.1. 3. The
+        // browser lets the page read this port. Only the `Host` header reveals the attack.
         if !self.has_tls() && !header(head, "host").is_some_and(is_loopback_host) {
             return Err(Refusal::ForeignHost);
         }
@@ -151,13 +155,13 @@ impl HttpPort {
     }
 }
 
-/// The value of a header that is there exactly once.
+/// Returns the value of the header `name`, or `None` unless it occurs exactly once.
 pub fn header<'a>(head: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut found = head.get_all(name).iter();
     found.next().filter(|_| found.next().is_none())?.to_str().ok()
 }
 
-/// Whether the value of a `Host` header names this host's loopback.
+/// Whether the value of a `Host` header is `localhost` or a loopback address.
 pub fn is_loopback_host(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.parse::<u16>().is_ok() => name,

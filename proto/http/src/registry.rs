@@ -1,4 +1,4 @@
-//! Every counter and gauge of the process, and their text for Prometheus.
+//! Stores all counters and gauges of the process, and formats them for Prometheus.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -12,11 +12,11 @@ use crate::catalog::{self, Metric};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kind {
     Counter,
-    /// Its number is an `f64`.
+    /// A gauge. The stored number holds the bits of an `f64`.
     Gauge,
 }
 
-/// A number that its users change without a lock.
+/// One time series, whose value is updated atomically without a lock.
 #[derive(Clone, Debug)]
 struct Series {
     kind: Kind,
@@ -26,12 +26,13 @@ struct Series {
 #[derive(Default, Debug)]
 struct Table {
     series: BTreeMap<Arc<Key>, Series>,
-    /// How many series the last sweep has left.
+    /// Number of series that remained after the last `sweep`.
     swept: usize,
 }
 
 impl Table {
-    /// Volumes come and go without end, so their series go with their last handle.
+    /// Removes the series with a `volume` label that no handle refers to any more. They would otherwise accumulate as
+    /// volumes come and go.
     fn sweep(&mut self) {
         self.series
             .retain(|key, it| Arc::strong_count(&it.number) > 1 || key.labels().all(|label| label.key() != "volume"));
@@ -39,7 +40,7 @@ impl Table {
     }
 }
 
-/// Records what the macros of `metrics` count. Clones share the numbers. Histograms are not recorded: see
+/// Recorder behind the macros of the `metrics` crate. Clones share the values. Histograms are not recorded here: see
 /// `Seconds` in `cairn-wire`.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Registry {
@@ -63,7 +64,7 @@ impl Registry {
             number: Arc::clone(&number),
         };
         table.series.insert(Arc::new(key.clone()), series);
-        // Memory stays bounded also if nobody scrapes.
+        // Keeps memory bounded even if the metrics are never scraped.
         if table.series.len() > 2 * table.swept {
             table.sweep();
         }
@@ -91,11 +92,11 @@ impl Recorder for Registry {
     }
 }
 
-/// Prometheus' text format, version 0.0.4.
+/// Formats the metrics in the Prometheus text format, version 0.0.4.
 impl fmt::Display for Registry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut all = {
-            // Threads that serve I/O take the lock too, so the text is made without it.
+            // I/O threads take this lock too, so release it before formatting.
             let mut table = self.table();
             table.sweep();
             Vec::from_iter(table.series.iter().map(|(key, it)| (key.clone(), it.clone())))
@@ -130,7 +131,7 @@ impl fmt::Display for Registry {
     }
 }
 
-/// The conventions of Prometheus keep these suffixes for the series of a histogram.
+/// Returns the name of the metric family: the series name without the suffixes that Prometheus reserves for histograms.
 fn family_of(key: &Key) -> &str {
     ["_bucket", "_count", "_sum"]
         .into_iter()
@@ -138,15 +139,16 @@ fn family_of(key: &Key) -> &str {
         .unwrap_or(key.name())
 }
 
-/// The format wants the series of one histogram together, and its buckets in rising order.
+/// Returns the sort key of a series. The text format requires the series of one histogram to be adjacent, with the
+/// buckets in ascending order.
 fn place_of(key: &Key) -> (String, Vec<Label>, u64) {
     let (bound, labels): (Vec<_>, Vec<_>) = key.labels().cloned().partition(|label| label.key() == "le");
     let bound = bound.first().and_then(|label| label.value().parse().ok());
-    // Positive numbers are ordered as their bits are.
+    // Positive floats sort in the same order as their bit patterns.
     (family_of(key).to_string(), labels, bound.map_or(u64::MAX, f64::to_bits))
 }
 
-/// The value of a label as the format wants it between quotation marks.
+/// Displays a label value with the escaping that the Prometheus text format requires.
 struct Escaped<'a>(&'a str);
 
 impl fmt::Display for Escaped<'_> {

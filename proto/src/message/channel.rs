@@ -1,4 +1,5 @@
-//! What drivers say about the channels of a shared connection. Cores never see it. DESIGN.md, "Channels".
+//! Flow-control message for the channels of a shared connection. Only the I/O drivers handle it; the state machines
+//! never see it. See DESIGN.md, "Channels".
 
 use bytes::Bytes;
 
@@ -6,10 +7,10 @@ use super::no_data;
 use crate::codec::{DecodeError, Put, Reader};
 use crate::frame::DataPart;
 
-/// The device has taken frames of this channel, so the client may send more.
+/// Flow-control credit: the device has consumed frames of this channel, so the client may send more.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Credit {
-    /// The [`window_cost`](crate::frame::window_cost) of those frames. Zero confirms a new channel.
+    /// Total [`window_cost`](crate::frame::window_cost) of the consumed frames. Zero acknowledges a new channel.
     pub bytes: u64,
 }
 

@@ -1,4 +1,5 @@
-//! Collect and its answer: what a replica holds, page by page, so that replicas can be compared (rules 9 and 21).
+//! The `Collect` request and its response: a paginated list of a replica's block versions, used to compare replicas
+//! (rules 9 and 21).
 
 use bytes::Bytes;
 
@@ -9,20 +10,19 @@ use crate::frame::DataPart;
 use crate::ids::{CommitSeq, GroupIndex, Version};
 use crate::limits::COLLECT_RUNS_MAX;
 
-/// List the blocks of a group from one place to another.
+/// Request to list the block versions of a group between two positions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Collect {
-    /// Who asks.
     pub holder: Holder,
-    /// Which group.
     pub group: GroupIndex,
-    /// From where on.
+    /// Start position, inclusive.
     pub from: Cursor,
-    /// Up to where, exclusive. An answer may go on a little further.
+    /// End position, exclusive. The response may extend slightly beyond it.
     pub to: Cursor,
-    /// Only versions above this one.
+    /// Only blocks with a version greater than this are listed.
     pub above: Version,
-    /// `Born` lists all views, each with its own blocks. `Shown` lists only the view that the layer of `from` names.
+    /// Selects the blocks to list. `Born`: for every view, the blocks written in it. `Shown`: the blocks visible in the
+    /// view identified by `from.layer`.
     pub blocks: Blocks,
 }
 
@@ -54,14 +54,15 @@ impl Collect {
     }
 }
 
-/// What the replica held when it was asked: durable blocks only.
+/// Response to `Collect`: one page of the replica's block versions at the time of the request. Lists durable blocks
+/// only.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Collected {
-    /// The device's commit sequence.
+    /// The device's current count of durable commits.
     pub commit: CommitSeq,
-    /// In order of the cursor.
+    /// Runs of blocks with equal version, in cursor order.
     pub runs: Vec<Run>,
-    /// Where to go on; `None` at the end.
+    /// Start position of the next page; `None` if the list is complete.
     pub next: Option<Cursor>,
 }
 

@@ -1,4 +1,5 @@
-//! Copy: blocks as another replica has them, each with its own version (rules 9, 13 and 21). Answered with `Durable`.
+//! The `Copy` request, which writes blocks read from another replica, each with its original version (rules 9, 13 and
+//! 21). The response is `Durable`.
 
 use bytes::Bytes;
 
@@ -9,40 +10,37 @@ use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Layer, TableNumber};
 use crate::units::BlockRange;
 
-/// Why a copy is sent, and so when it applies.
+/// Kind of a copy between replicas, which determines when it overwrites the target's block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum CopySource {
-    /// To a member that lacks what the others hold: applied if newer.
+    /// Copy to a member that lacks blocks which the others hold. Applied only if newer.
     Repair = 1,
-    /// To a member whose past is not known: applied if the local block is of an older generation than the holder's, else
-    /// if newer.
+    /// Copy to a member whose history is unknown. Replaces any block from a generation older than the holder's;
+    /// otherwise applied only if newer.
     Resync = 2,
 }
 
-/// Write blocks as another replica has them.
+/// Request to write blocks copied from another replica, with their original versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Copy {
-    /// Who coordinates.
     pub holder: Holder,
-    /// Into which group.
     pub group: GroupIndex,
-    /// Into which layer.
     pub layer: Layer,
-    /// Where; at most 256 blocks.
+    /// Blocks to write; at most 256.
     pub range: BlockRange,
-    /// Why.
+    /// Kind of copy, which determines when it overwrites a block.
     pub source: CopySource,
-    /// The number of the holder's table. A device with another one refuses (rule V16).
+    /// Number of the holder's view table. A device with a different table rejects the request (rule V16).
     pub table: TableNumber,
-    /// What each block is to become. `Damaged` says that nobody can read this version any more.
+    /// New state of each block. `Damaged` means that this version is lost: no replica can read it.
     pub blocks: Vec<BlockState>,
-    /// The content of the blocks that are `Data`, in order.
+    /// Concatenated content of the blocks whose state is `Data`, in order.
     pub bytes: Bytes,
 }
 
 impl CopySource {
-    /// When a copy of this holder applies.
+    /// Returns the condition under which this kind of copy from `holder` overwrites a block.
     pub(super) fn apply(self, holder: Holder) -> Apply {
         match self {
             CopySource::Repair => Apply::IfNewer,
@@ -50,7 +48,7 @@ impl CopySource {
         }
     }
 
-    /// The source `u8`, three zero bytes.
+    /// Encodes the kind as `u8`, followed by three zero bytes.
     pub(super) fn encode(self, out: &mut Vec<u8>) {
         out.put_u8(self as u8);
         out.put_bytes(&[0; 3]);
@@ -68,7 +66,7 @@ impl CopySource {
 }
 
 impl Copy {
-    /// When it applies.
+    /// Returns the condition under which this copy overwrites a block.
     pub fn apply(&self) -> Apply {
         self.source.apply(self.holder)
     }

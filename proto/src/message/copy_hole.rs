@@ -1,5 +1,5 @@
-//! CopyHole: a copy of blocks that are one hole on another replica, run-length (rules 9, 13 and 21). Answered with
-//! `Durable`.
+//! The `CopyHole` request: a run-length encoded copy of a range that is one hole (absent or zero blocks) on another
+//! replica (rules 9, 13 and 21). The response is `Durable`.
 
 use bytes::Bytes;
 
@@ -10,28 +10,26 @@ use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Layer, TableNumber};
 use crate::units::BlockRange;
 
-/// Make a range the hole that it is on another replica. Each block is decided on its own, as in a [`Copy`](super::Copy).
+/// Request to make a range a hole (absent or zero), as it is on another replica. The version check is per block, as in
+/// a [`Copy`](super::Copy).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CopyHole {
-    /// Who coordinates.
     pub holder: Holder,
-    /// Into which group.
     pub group: GroupIndex,
-    /// Into which layer.
     pub layer: Layer,
-    /// Where; up to a whole chunk.
+    /// Blocks of the hole; up to an entire chunk.
     pub range: BlockRange,
-    /// Why.
+    /// Kind of copy, which determines when it overwrites a block.
     pub source: CopySource,
-    /// The number of the holder's table. A device with another one refuses (rule V16).
+    /// Number of the holder's view table. A device with a different table rejects the request (rule V16).
     pub table: TableNumber,
-    /// What every block of it is to become: `Absent` or `Zero`, with the version of the hole; zero where nothing was ever
-    /// written.
+    /// New state of every block in the range: `Absent` or `Zero`, with the hole's version. The version is zero if the
+    /// blocks were never written.
     pub state: BlockState,
 }
 
 impl CopyHole {
-    /// When it applies.
+    /// Returns the condition under which this copy overwrites a block.
     pub fn apply(&self) -> Apply {
         self.source.apply(self.holder)
     }

@@ -1,5 +1,5 @@
-//! Damaged: a device tells the holder of a volume which blocks it can't read any more. The only message that a device
-//! sends without being asked. It is not answered: it is said again until the blocks are good.
+//! The `Damaged` message, by which a device reports unreadable blocks to the volume's holder. It is unsolicited and has
+//! no response; the device repeats it until the blocks are repaired.
 
 use bytes::Bytes;
 
@@ -10,14 +10,13 @@ use crate::ids::{ChunkIndex, GroupIndex, Layer};
 use crate::limits::DAMAGED_RUNS_MAX;
 use crate::units::BlockRange;
 
-/// Blocks of one group that the device holds and can't read. It still knows their versions.
+/// Report of blocks in one group that the device stores but can't read. The device still knows their versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damaged {
-    /// Who is told: who holds the volume, as far as the device knows.
+    /// The recipient: the volume's current holder, as known to the device.
     pub holder: Holder,
-    /// Of which group.
     pub group: GroupIndex,
-    /// Where; 1 to 256 runs. There may be more blocks than are told at a time.
+    /// The damaged blocks, as 1 to 256 runs. More blocks may be damaged than one message lists.
     pub runs: Vec<(Layer, BlockRange)>,
 }
 

@@ -1,4 +1,4 @@
-//! Failed: a request was not done, and why.
+//! The `Failed` message: a device's error response to any request.
 
 use std::fmt;
 
@@ -9,52 +9,52 @@ use crate::codec::{DecodeError, Put, Reader};
 use crate::frame::DataPart;
 use crate::ids::Generation;
 
-/// Bytes of the words at the most.
+/// Maximum length of the error text.
 const MESSAGE_BYTES_MAX: usize = 512;
 
-/// Why a request was not done. The numbers are final and never reused.
+/// Reason why a device rejected a request. The numeric values are stable and never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u16)]
 pub enum FailureKind {
-    /// A higher generation has been seen: the sender's attachment is over (rule 5).
+    /// The device has seen a higher generation, so the sender's attachment has ended (rule 5).
     Fenced = 1,
-    /// The generation of the request was never sealed here.
+    /// The request's generation was never sealed on this device.
     NotSealed = 2,
-    /// The group has no replica here.
+    /// This device has no replica of the group.
     NoReplica = 3,
-    /// The capability is not one of this cluster's meta.
+    /// The request lacks a valid capability from this cluster's metadata servers.
     Unauthorized = 4,
     /// The device is full.
     NoSpace = 5,
     /// The device has failed, and acknowledges nothing until it is reopened.
     DeviceFailed = 6,
-    /// A read failed at the device.
+    /// A disk read failed on the device.
     Unreadable = 7,
-    /// The request is outside what the protocol allows.
+    /// The request violates the protocol.
     Invalid = 8,
-    /// A block's checksum does not match: damaged on the way.
+    /// A block's checksum does not match, so it was corrupted in transit.
     ChecksumMismatch = 9,
-    /// This is another device, or another format of it.
+    /// The client expected a different device, or a different incarnation (format) of it.
     WrongDevice = 10,
-    /// This device is of another cluster.
+    /// This device belongs to a different cluster.
     WrongCluster = 11,
-    /// The two sides have no version in common.
+    /// The two sides have no protocol version in common.
     VersionUnsupported = 12,
-    /// More requests or bytes in flight than the hello allows.
+    /// The client has more requests or bytes in flight than the device's `Hello` allows.
     TooManyInFlight = 13,
-    /// The device is not ready yet; ask again.
+    /// The device is still starting; retry later.
     Starting = 14,
-    /// To a fetch: the other device can't be reached from here, or does not answer in time.
+    /// Response to `Fetch`: the source device is unreachable from this one, or timed out.
     PeerUnreachable = 15,
-    /// To a fetch: it was not done, and that says nothing about whether others can be: the other device refused, has
-    /// damaged blocks there, or too much is being fetched.
+    /// Response to `Fetch`: this fetch failed, but others may succeed. The source rejected it or has damaged blocks in
+    /// the range, or too many fetches are in flight.
     NotFetched = 16,
-    /// The request rests on the word of metadata servers that a recovery has replaced (rules 61 and 62). The sender's
-    /// attachment goes on.
+    /// The request is based on data from metadata servers that a recovery has replaced (rules 61 and 62). The sender's
+    /// attachment stays valid.
     Outdated = 17,
-    /// The request does not fit the device's table of views (rules V8 and V16). Send the table, then ask again.
+    /// The request does not match the device's view table (rules V8 and V16). Send the table, then retry.
     OtherTable = 18,
-    /// The device does not know this snapshot, or its copy is not known to have all of it. Ask another member.
+    /// The device does not know this snapshot, or its replica may be missing part of it. Retry on another member.
     NotWhole = 19,
 }
 
@@ -82,14 +82,13 @@ impl FailureKind {
     ];
 }
 
-/// A request was not done. Nothing of it will show.
+/// Error response: the request was not executed and has no visible effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failed {
-    /// Why.
     pub kind: FailureKind,
-    /// For `Fenced`: the highest generation seen; else none.
+    /// For `Fenced`: the highest generation that the device has seen. Otherwise `Generation::NONE`.
     pub seen: Generation,
-    /// For people: what failed, on what, what to do.
+    /// Human-readable message: what failed, on which object, and what to do.
     pub words: String,
 }
 
@@ -100,7 +99,7 @@ impl fmt::Display for Failed {
 }
 
 impl Failed {
-    /// Words longer than the bound are cut.
+    /// Creates an error response. The message `words` is truncated to `MESSAGE_BYTES_MAX`.
     pub fn new(kind: FailureKind, words: impl Into<String>) -> Failed {
         let mut words = words.into();
         let mut end = words.len().min(MESSAGE_BYTES_MAX);
@@ -115,7 +114,7 @@ impl Failed {
         }
     }
 
-    /// A newer attachment has been seen.
+    /// Creates a `Fenced` response, which reports that the newer generation `seen` has taken over the volume.
     pub fn fenced(seen: Generation) -> Failed {
         let words = format!("generation {seen} has taken the volume over");
         Failed {

@@ -1,5 +1,5 @@
-//! Fetch: read blocks from another device and write them as it has them, like a [`Copy`] whose content takes the short
-//! way, from node to node. Answered with `Durable`, or with what went wrong.
+//! The `Fetch` request: a device reads blocks from another device and writes them with their original versions. Works
+//! like a [`Copy`], but the data travels directly between nodes. The response is `Durable` or `Failed`.
 
 use std::sync::Arc;
 
@@ -15,36 +15,37 @@ use crate::frame::DataPart;
 use crate::ids::{CommitSeq, GroupIndex, Layer, TableNumber};
 use crate::units::BlockRange;
 
-/// Read blocks from another device, and write them as it has them.
+/// Request to copy blocks directly from another device (the source), with their original versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fetch {
-    /// Who coordinates. The other device must be sealed for exactly this holder too.
+    /// The coordinating attachment. The source device must be sealed for exactly this generation too.
     pub holder: Holder,
-    /// Into which group, and from which.
+    /// Group of the blocks, on both source and target.
     pub group: GroupIndex,
-    /// Into which layer.
     pub layer: Layer,
-    /// Where; at most 256 blocks.
+    /// Blocks to copy; at most 256.
     pub range: BlockRange,
-    /// Why, and so when it applies.
+    /// Kind of copy, which determines when it overwrites a block.
     pub why: CopySource,
-    /// The number of the holder's table. A device with another one refuses (rule V16).
+    /// Number of the holder's view table. A device with a different table rejects the request (rule V16).
     pub table: TableNumber,
-    /// The device that has the blocks, and how to reach it.
+    /// Signed address and keys of the source device.
     pub from: Arc<DeviceCard>,
-    /// The commit sequence that device has recovered at its start, as its hello has told the coordinator: it names the
-    /// run of its process.
+    /// Commit sequence that the source device recovered at startup, as reported in its `Hello` to the coordinator.
+    /// Identifies the run of the source's process.
     pub recovered: CommitSeq,
-    /// The highest commit sequence that the coordinator has seen of it: who shows a lower one has forgotten something.
+    /// Highest commit sequence that the coordinator has seen from the source. A source that reports a lower one has
+    /// lost committed writes.
     pub commit: CommitSeq,
-    /// The proof that the holder may read there.
+    /// Capability that authorizes the read from the source device.
     pub capability: Box<Capability>,
-    /// Empty, or the blocks as the holder has read them there. Then exactly these are written, also lost ones.
+    /// Either empty, or the block states that the holder has read from the source. If given, exactly these blocks are
+    /// written, including lost ones.
     pub expected: Vec<BlockState>,
 }
 
 impl Fetch {
-    /// What the other device is asked.
+    /// Builds the `Read` request to send to the source device.
     pub fn read(&self) -> Read {
         Read {
             holder: self.holder,
@@ -55,10 +56,10 @@ impl Fetch {
         }
     }
 
-    /// The copy that it comes to, with what the other device has answered. Block checksums are not looked at here.
+    /// Builds the `Copy` to apply locally from the source device's read response. Does not verify block checksums.
     ///
     /// # Errors
-    /// In words, when the answer can't be copied.
+    /// The response can't be used; the text says why.
     pub fn copy(&self, answer: ReadAnswer) -> Result<Copy, &'static str> {
         if answer.blocks.len() != self.range.count() as usize {
             return Err("it answered with another number of blocks");

@@ -1,5 +1,5 @@
-//! Hello: the first message of both sides of a connection. Its layout is the same in all versions; what may follow is
-//! the highest version that both ranges have.
+//! The `Hello` handshake, the first message that each side sends. Its layout is the same in all protocol versions;
+//! later messages use the highest version that both sides support.
 
 use bytes::Bytes;
 
@@ -13,40 +13,40 @@ use crate::limits::{
     FRAME_CONTROL_BYTES_MAX, FRAME_DATA_BYTES_MAX, REQUEST_BYTES_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX,
 };
 
-/// Bits for what a peer can do beyond its version.
+/// Feature bits: optional capabilities of a peer, independent of its protocol version.
 pub mod features {
-    /// Nothing beyond the version.
+    /// No optional features.
     pub const NONE: u64 = 0;
-    /// The device knows [`Fetch`](super::super::Fetch): it reads from another device what it is to write.
+    /// The device supports [`Fetch`](super::super::Fetch): it can copy blocks directly from another device.
     pub const FETCH: u64 = 1;
-    /// The client can share this connection among the devices of the node.
+    /// The client can multiplex sessions with several devices of the node on this connection.
     pub const CHANNELS: u64 = 2;
 }
 
-/// What a connection is for. Repair and scrub never share one with guest I/O.
+/// Kind of traffic that a connection carries. Repair and scrub never share a connection with guest I/O.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Purpose {
-    /// Guest I/O of all volumes that the client has on the device.
+    /// Guest I/O for all volumes that the client has attached on the device.
     Guest = 0,
     /// Copies between replicas.
     Repair = 1,
-    /// Verification in the background.
+    /// Background verification of stored data.
     Scrub = 2,
-    /// Reads and lists of snapshots.
+    /// Reading and listing of snapshots.
     Snapshot = 3,
 }
 
-/// What a peer takes at the most on this connection.
+/// Limits on the traffic that a peer accepts on this connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerLimits {
-    /// Requests without an answer.
+    /// Maximum number of in-flight requests.
     pub requests_in_flight: u32,
-    /// Bytes of data in requests without an answer.
+    /// Maximum total data bytes of in-flight requests.
     pub request_bytes_in_flight: u64,
-    /// Bytes of a control part.
+    /// Maximum size of a frame's control part.
     pub control_bytes: u32,
-    /// Bytes of a data part.
+    /// Maximum size of a frame's data part.
     pub data_bytes: u32,
 }
 
@@ -61,41 +61,41 @@ impl Default for PeerLimits {
     }
 }
 
-/// Who speaks. The side that connects says which device it wants to reach; the device answers who it is.
+/// Handshake message. The client names the device it wants to reach; the device responds with its own identity.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
-    /// The oldest version of the messages it speaks.
+    /// Oldest protocol version that the sender supports.
     pub version_min: u16,
-    /// The newest.
+    /// Newest protocol version that the sender supports.
     pub version_max: u16,
-    /// What the connection is for.
+    /// Kind of traffic that the connection will carry.
     pub purpose: Purpose,
-    /// What it can do beyond its version; see [`features`].
+    /// Bit mask of the sender's optional [`features`].
     pub features: u64,
-    /// Its cluster.
+    /// The sender's cluster.
     pub cluster: ClusterId,
-    /// The device that is wanted, or that answers.
+    /// From a client: the requested device. From a device: its own id.
     pub device: DeviceId,
-    /// From a device: its commit sequence as recovered at its start, at least. Zero from a client.
+    /// From a device: the commit sequence it recovered at startup, or a higher one. Zero from a client.
     pub recovered: CommitSeq,
-    /// From a device: its commit sequence now. Zero from a client.
+    /// From a device: its current commit sequence. Zero from a client.
     pub commit: CommitSeq,
-    /// The client process, zero from a device.
+    /// Id of the client process; zero if the sender is a device.
     pub client: ClientId,
-    /// What it takes.
+    /// Limits on the traffic that the sender accepts.
     pub limits: PeerLimits,
-    /// Proof of what it may do, where the purpose asks for one. Volumes are proven by each seal.
-    /// It is boxed to keep every [`Message`](super::Message) small.
+    /// Capability that authorizes the connection, if its purpose requires one. Access to volumes is authorized by each
+    /// `Seal` instead. Boxed to keep every [`Message`](super::Message) small.
     pub capability: Option<Box<Capability>>,
 }
 
 impl Hello {
-    /// The newest version of the messages that this program speaks: its feature level.
+    /// Newest protocol version that this program supports; equal to its feature level.
     pub const VERSION: u16 = FEATURE_LEVEL.0 as u16;
-    /// The oldest.
+    /// Oldest protocol version that this program supports.
     pub const VERSION_MIN: u16 = FEATURE_LEVEL.previous().0 as u16;
 
-    /// The newest version that both speak.
+    /// Returns the newest protocol version that both sides support, if any.
     pub fn common_version(&self, other: &Hello) -> Option<u16> {
         let newest = self.version_max.min(other.version_max);
         (newest >= self.version_min.max(other.version_min)).then_some(newest)

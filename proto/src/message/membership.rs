@@ -1,4 +1,5 @@
-//! Seal, Join, Confirm, Release: how a holder takes a volume, makes its members, and leaves.
+//! The `Seal`, `Join`, `Confirm` and `Release` requests, by which a holder fences older holders, makes devices members
+//! of groups, checks that it is still the holder, and detaches.
 
 use bytes::Bytes;
 
@@ -10,18 +11,18 @@ use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Version};
 use crate::replication::GroupConfig;
 
-/// Make the generation of a capability durable; refuse every lower one from then on (rule 3). Answered only when every
-/// read grant given to an older holder has run out (rule 8).
+/// Request to record a capability's generation durably and reject all lower ones from then on (rule 3). The device
+/// responds only after every read grant given to an older holder has expired (rule 8).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Seal {
-    /// The grant, with its proof. In a box, because each message takes as much memory as the largest.
+    /// Signed grant of the generation to seal. Boxed, because every `Message` is as large as its largest variant.
     pub capability: Box<Capability>,
-    /// A signed configuration that names the device. The volume's first seal on a device needs it (rule T1).
+    /// A signed group configuration that lists the device. Required for the volume's first seal on a device (rule T1).
     pub named_in: Option<Box<(GroupIndex, GroupConfig)>>,
 }
 
 impl Seal {
-    /// The seal of this capability's generation.
+    /// Creates a `Seal` for the generation of `capability`.
     pub fn new(capability: Capability) -> Seal {
         Seal {
             capability: Box::new(capability),
@@ -29,7 +30,8 @@ impl Seal {
         }
     }
 
-    /// The same for a device that may not know the volume.
+    /// Creates a `Seal` that includes a configuration listing the device, for a device that may not know the volume
+    /// yet.
     pub fn of_member(capability: Capability, group: GroupIndex, config: GroupConfig) -> Seal {
         Seal {
             named_in: Some(Box::new((group, config))),
@@ -57,10 +59,10 @@ impl Seal {
     }
 }
 
-/// The generation is durable on the device.
+/// Response to `Seal`: the generation is durable on the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sealed {
-    /// What is sealed.
+    /// The volume and generation that were sealed.
     pub holder: Holder,
 }
 
@@ -78,18 +80,18 @@ impl Sealed {
     }
 }
 
-/// What a replica is in its group's configuration, as its coordinator last said.
+/// Role of a replica in its group's configuration, as last assigned by the coordinator.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum ReplicaRole {
-    /// In the in-sync set.
+    /// Member of the in-sync set, which counts towards quorums.
     InSync = 1,
-    /// In the joining set.
+    /// Member of the joining set, which is still being filled.
     Joining = 2,
 }
 
 impl ReplicaRole {
-    /// `None` for a number that is none.
+    /// Returns the role with this wire value, or `None` if the value is invalid.
     pub fn from_u8(number: u8) -> Option<ReplicaRole> {
         match number {
             1 => Some(ReplicaRole::InSync),
@@ -99,16 +101,14 @@ impl ReplicaRole {
     }
 }
 
-/// Be a member of a group. Creates the replica if it is not there: nothing else does (rule 4).
+/// Request to become a member of a group. Creates the replica if it does not exist; no other request does (rule 4).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Join {
-    /// Who asks.
     pub holder: Holder,
-    /// Which group.
     pub group: GroupIndex,
-    /// As what.
+    /// The device's role in `config`.
     pub role: ReplicaRole,
-    /// The configuration that says so. The device keeps it (rule 64).
+    /// The group configuration that assigns the role. The device stores it (rule 64).
     pub config: Box<GroupConfig>,
 }
 
@@ -138,16 +138,14 @@ impl Join {
     }
 }
 
-/// The device has a replica of the group, under the holder's generation.
+/// Response to `Join`: the device has a replica of the group, under the holder's generation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Joined {
-    /// Who asked.
     pub holder: Holder,
-    /// Which group.
     pub group: GroupIndex,
-    /// Whether the replica was made by this request, and so is empty.
+    /// True if this request created the replica, which is therefore empty.
     pub created: bool,
-    /// The stable watermark that it knows: every version up to it is on all members. Zero if it knows none.
+    /// The stable watermark known to the device: every version up to it is on all members. Zero if unknown.
     pub stable: Version,
 }
 
@@ -177,10 +175,9 @@ impl Joined {
     }
 }
 
-/// Is the device exactly at this generation (rule 17)? The same layout asks and answers.
+/// Request to confirm that the device still serves exactly this generation (rule 17). The response has the same layout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Confirm {
-    /// Who asks.
     pub holder: Holder,
 }
 
@@ -198,12 +195,13 @@ impl Confirm {
     }
 }
 
-/// The holder is done: it will use no read grant of this generation any more.
+/// Request by which a detaching holder gives up the read grants of its generation, so that the next holder need not
+/// wait for them to expire.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Release {
-    /// Who leaves.
     pub holder: Holder,
-    /// The last stable watermark of each of these groups (rule 30), which no write has told. At most 32.
+    /// Final stable watermark of each listed group (rule 30), which no write has carried yet. At most
+    /// `GROUPS_PER_VOLUME_MAX` entries.
     pub stable: Vec<(GroupIndex, Version)>,
 }
 

@@ -1,4 +1,5 @@
-//! The messages of the data plane: one file per exchange. Byte by byte in DESIGN.md, "Messages".
+//! The messages of the data plane, with one submodule per request and its response. DESIGN.md, "Messages", has the byte
+//! layouts.
 
 mod channel;
 mod collect;
@@ -37,38 +38,36 @@ use crate::ids::{Correlation, Generation, GroupId, GroupIndex, Layer, VolumeId};
 use crate::limits::{BLOCK_BYTES, FRAME_BLOCKS_MAX, FRAME_HEADER_BYTES};
 use crate::units::BlockRange;
 
-/// A message with what its frame says of it.
+/// A message together with the fields of its frame header.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Envelope {
-    /// Pairs an answer with its request. Chosen by the side that asks, unique among its requests without an answer.
+    /// Id that matches a response to its request. Chosen by the requester; unique among its in-flight requests.
     pub correlation: Correlation,
-    /// What it is scheduled as.
+    /// Traffic class for I/O scheduling.
     pub class: Class,
-    /// About its answer and handling.
     pub flags: Flags,
-    /// What logs call it; zero without the trace bit.
+    /// Id under which a traced message is logged; zero unless the trace flag is set.
     pub trace_id: u64,
-    /// The message.
     pub message: Message,
 }
 
 macro_rules! messages {
     ($($(#[$doc:meta])* $name:ident($inner:ty) = $kind:literal,)*) => {
-        /// Every message of the data plane. The numbers are final and never reused.
+        /// A data plane message. The type numbers are stable and never reused.
         #[derive(Clone, PartialEq, Eq, Debug)]
         pub enum Message {
             $($(#[$doc])* $name($inner),)*
         }
 
         impl Message {
-            /// The type number in the frame's header.
+            /// Returns the message's type number, as used in the frame header.
             pub fn kind(&self) -> u8 {
                 match self {
                     $(Message::$name(_) => $kind,)*
                 }
             }
 
-            /// What logs and metrics call this type.
+            /// Returns the name of the message type, for logs and metrics.
             pub fn name(&self) -> &'static str {
                 match self {
                     $(Message::$name(_) => stringify!($name),)*
@@ -92,69 +91,70 @@ macro_rules! messages {
 }
 
 messages! {
-    /// The first message both ways: who speaks, and what it can do.
+    /// First message in each direction: identifies the sender and its supported versions and features.
     Hello(Hello) = 0x01,
-    /// Are you there?
+    /// Liveness check.
     Ping(Empty) = 0x02,
-    /// Yes.
+    /// Response to `Ping`.
     Pong(Empty) = 0x03,
-    /// The cluster has this incarnation. Either side may say so after the hellos, and nobody answers.
+    /// Announces the cluster's incarnation. Either side may send it after the `Hello` exchange; there is no response.
     Incarnation(ShownIncarnation) = 0x04,
-    /// The client may send more on this channel.
+    /// Flow control: allows the client to send more on this channel.
     Credit(Credit) = 0x05,
-    /// This channel is over. Either side may say so.
+    /// Closes this channel. Either side may send it.
     Close(Empty) = 0x06,
-    /// The device stops in order, and closes the connection next. From version 2 on; nobody answers.
+    /// Notice that the device is shutting down cleanly and will close the connection. Exists since version 2; there is
+    /// no response.
     Stopping(Empty) = 0x07,
-    /// Make a generation durable, and refuse every lower one from then on.
+    /// Request to record a generation durably and reject all lower ones from then on, which fences older holders.
     Seal(Seal) = 0x10,
-    /// The generation is durable.
+    /// Response to `Seal`: the generation is durable.
     Sealed(Sealed) = 0x11,
-    /// Be a member of a group: create the replica if it is not there.
+    /// Request to become a member of a group, creating the replica if it does not exist.
     Join(Join) = 0x12,
-    /// It is a member.
+    /// Response to `Join`: the device is a member of the group.
     Joined(Joined) = 0x13,
-    /// Are you exactly at this generation?
+    /// Request to confirm that the device still serves exactly this generation.
     Confirm(Confirm) = 0x14,
-    /// Yes, since the question was asked.
+    /// Response to `Confirm`: the generation was still current after the request was sent.
     Confirmed(Confirm) = 0x15,
-    /// The holder is done with the volume: its read grants end at once.
+    /// Request to end the holder's read grants immediately, because it is detaching from the volume.
     Release(Release) = 0x16,
-    /// The grants have ended.
+    /// Response to `Release`: the read grants have ended.
     Released(Confirm) = 0x17,
-    /// Keep the volume's descriptor.
+    /// Request to store the volume's descriptor.
     Describe(Describe) = 0x18,
-    /// The descriptor is durable, or a newer one is.
+    /// Response to `Describe`: this descriptor or a newer one is durable.
     Described(Empty) = 0x19,
-    /// Work with this table of views.
+    /// Request to install the volume's view table.
     Views(Views) = 0x1a,
-    /// The table is durable.
+    /// Response to `Views`: the table is durable.
     Viewed(Viewed) = 0x1b,
-    /// Write a range under one version.
+    /// Request to write a range of blocks under one version.
     Write(Write) = 0x20,
-    /// A write or copy is durable, or what superseded it is.
+    /// Response to a write or copy: it is durable, or a newer write that superseded it is.
     Durable(Durable) = 0x21,
-    /// Write blocks as another replica has them.
+    /// Request to write blocks copied from another replica, with their original versions.
     Copy(Copy) = 0x22,
-    /// Make a range the hole that it is on another replica.
+    /// Request to make a range a hole (absent or zero), as it is on another replica.
     CopyHole(CopyHole) = 0x23,
-    /// Read a range.
+    /// Request to read a range of blocks.
     Read(Read) = 0x24,
-    /// What was read.
+    /// Response to a read, with block states and data.
     ReadAnswer(ReadAnswer) = 0x25,
-    /// List the versions that a replica holds.
+    /// Request to list the block versions that a replica holds.
     Collect(Collect) = 0x26,
-    /// The list.
+    /// Response to `Collect`: one page of block versions.
     Collected(Collected) = 0x27,
-    /// Blocks that the device can't read any more. Nobody has asked, and nobody answers.
+    /// Unsolicited report of blocks that the device can no longer read. There is no response.
     Damaged(Damaged) = 0x28,
-    /// Read blocks from another device, and write them as it has them.
+    /// Request to copy blocks directly from another device, with their original versions.
     Fetch(Fetch) = 0x29,
-    /// Read a range of a snapshot.
+    /// Request to read a range of a snapshot.
     ReadSnapshot(ReadSnapshot) = 0x2a,
-    /// List the versions that a snapshot shows.
+    /// Request to list the block versions visible in a snapshot.
     CollectSnapshot(CollectSnapshot) = 0x2b,
-    /// A request was not done, and why.
+    /// Error response to any request.
     Failed(Failed) = 0x3f,
 }
 
@@ -174,7 +174,8 @@ impl Empty {
 }
 
 impl Message {
-    /// The oldest version of the messages that has it. A peer with an older one would break the connection.
+    /// Returns the oldest protocol version that has this message. A peer on an older version would close the connection
+    /// on receiving it.
     pub fn first_version(&self) -> u16 {
         match self {
             Message::Stopping(_) => 2,
@@ -182,7 +183,7 @@ impl Message {
         }
     }
 
-    /// Whether it asks for an answer.
+    /// Returns true if the message expects a response.
     pub fn is_request(&self) -> bool {
         use Message as M;
         match self {
@@ -195,8 +196,8 @@ impl Message {
         }
     }
 
-    /// Bytes to set aside for the control part: as many as it has for what I/O consists of, so that a frame's head is
-    /// allocated once.
+    /// Returns the capacity to reserve for the control part. Exact for messages on the I/O path, so that their buffer
+    /// is allocated only once.
     fn control_room(&self) -> usize {
         match self {
             Message::Write(write) => 56 + write.checksums().len() * 4,
@@ -210,7 +211,7 @@ impl Message {
 }
 
 impl Envelope {
-    /// A message of guest class without trace.
+    /// Wraps `message` with traffic class `Guest` and no flags.
     pub fn new(correlation: Correlation, message: Message) -> Envelope {
         Envelope {
             correlation,
@@ -221,7 +222,7 @@ impl Envelope {
         }
     }
 
-    /// Its wire form. Panics when a bound of the protocol is broken: that is a bug of the sender.
+    /// Encodes the message as a frame. Panics if a protocol limit is exceeded, which is a bug in the sender.
     pub fn encode(&self) -> EncodedFrame {
         let mut head = Vec::with_capacity(FRAME_HEADER_BYTES + self.message.control_room());
         head.put_bytes(&FrameHeader::UNWRITTEN);
@@ -245,8 +246,8 @@ impl Envelope {
         }
     }
 
-    /// Reads a whole frame: `head` is the header and the control part, `data` the data part, which stays as it lies in
-    /// memory. The checksums of data blocks are not verified here: whoever stores or uses them does that.
+    /// Decodes a complete frame. `head` holds the header and the control part; `data` is the data part, which is not
+    /// copied. Block checksums are not verified here: the code that stores or uses the blocks does that.
     pub fn decode(header: &FrameHeader, head: &[u8], data: Bytes) -> Result<Envelope, FrameError> {
         let kind = header.kind;
         let (start, control) = head
@@ -279,12 +280,12 @@ impl Envelope {
     }
 }
 
-/// What every message about a volume starts with: a device refuses it unless the generation is the highest it has seen.
+/// Volume and generation of the sender's attachment; the first field of every message about a volume. A device rejects
+/// the message unless the generation is the highest it has seen.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Holder {
-    /// Which volume.
     pub volume: VolumeId,
-    /// The sender's attachment.
+    /// Generation of the sender's attachment.
     pub generation: Generation,
 }
 
@@ -302,7 +303,7 @@ impl Holder {
         })
     }
 
-    /// A group of the volume.
+    /// Returns the id of this volume's group `index`.
     pub fn group(&self, index: GroupIndex) -> GroupId {
         GroupId {
             volume: self.volume,
@@ -318,7 +319,7 @@ fn get_generation(reader: &mut Reader<'_>) -> Result<Generation, DecodeError> {
         .ok_or(DecodeError::Invalid("generation"))
 }
 
-/// A place in a group: group, layer and range as `u8`, three zero bytes, and four `u32`.
+/// Encodes a block location: the group as `u8`, three zero bytes, then layer, chunk, start and count as `u32`.
 fn put_place(out: &mut Vec<u8>, index: GroupIndex, layer: Layer, range: BlockRange) {
     out.put_u8(index.0);
     out.put_bytes(&[0; 3]);
@@ -345,7 +346,7 @@ fn get_group_index(reader: &mut Reader<'_>) -> Result<GroupIndex, DecodeError> {
     Ok(GroupIndex(index))
 }
 
-/// A range that carries a block of data, or a state, for each of its blocks.
+/// Checks that `range` fits in one frame, for messages that carry data or a state for each block.
 fn check_blocks_bounded(range: BlockRange) -> Result<(), DecodeError> {
     if range.count() > FRAME_BLOCKS_MAX {
         let (value, limit) = (range.count().into(), FRAME_BLOCKS_MAX.into());

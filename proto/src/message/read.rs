@@ -1,4 +1,4 @@
-//! Read and its answer.
+//! The `Read` request and its response.
 
 use bytes::Bytes;
 
@@ -10,18 +10,15 @@ use crate::ids::{CommitSeq, GroupIndex, Layer};
 use crate::limits::FRAME_BLOCKS_MAX;
 use crate::units::BlockRange;
 
-/// Read a range; at most 256 blocks.
+/// Request to read a range of at most 256 blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Read {
-    /// Who reads.
     pub holder: Holder,
-    /// From which group.
     pub group: GroupIndex,
-    /// From which view. [`Layer::HEAD`] names the head.
+    /// Layer number of the view to read. [`Layer::HEAD`] selects the head.
     pub layer: Layer,
-    /// Where.
     pub range: BlockRange,
-    /// Whether inherited blocks count.
+    /// Selects whether blocks inherited from ancestor views are included.
     pub blocks: Blocks,
 }
 
@@ -48,19 +45,19 @@ impl Read {
     }
 }
 
-/// What was read: the state of each block, and the content of those that are `Data`. Absent is not zero: the reader of
-/// a clone goes to the parent.
+/// Response to a read: the state of each block, and the content of the data blocks. Absent differs from zero: a clone
+/// reads an absent block from its parent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReadAnswer {
-    /// The device's commit sequence.
+    /// The device's current count of durable commits.
     pub commit: CommitSeq,
-    /// Microseconds in the device's queue.
+    /// Time the request waited in the device's queue, in microseconds.
     pub queue_us: u32,
-    /// Microseconds of reading.
+    /// Time spent reading, in microseconds.
     pub read_us: u32,
-    /// One per block of the range.
+    /// State of each block of the requested range.
     pub blocks: Vec<BlockState>,
-    /// The content of the blocks that are `Data`, in order, in pieces of whole blocks.
+    /// Content of the blocks whose state is `Data`, in order, as buffers of whole blocks.
     pub bytes: Vec<Bytes>,
 }
 

@@ -1,4 +1,5 @@
-//! Describe and Incarnation: what a device must know so that lost metadata can be recovered (rules 60 and 63).
+//! The `Describe` and `Incarnation` messages, which give a device the information needed to recover lost metadata
+//! (rules 60 and 63).
 
 use bytes::Bytes;
 
@@ -8,12 +9,11 @@ use crate::descriptor::Descriptor;
 use crate::frame::DataPart;
 use crate::incarnation::IncarnationCard;
 
-/// Keep the volume's descriptor, unless you have a newer one.
+/// Request to store the volume's descriptor, unless the device already has a newer one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Describe {
-    /// Who asks.
     pub holder: Holder,
-    /// What the root has signed. It is boxed to keep every [`Message`](super::Message) small.
+    /// The descriptor, signed by the root key. Boxed to keep every [`Message`](super::Message) small.
     pub descriptor: Box<Descriptor>,
 }
 
@@ -33,10 +33,10 @@ impl Describe {
     }
 }
 
-/// The highest incarnation of the cluster that the sender knows.
+/// Announcement of the highest cluster incarnation known to the sender.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShownIncarnation {
-    /// The receiver must verify its signature.
+    /// Signed card of the incarnation. The receiver must verify the signature.
     pub card: Box<IncarnationCard>,
 }
 

@@ -1,4 +1,4 @@
-//! Reads and lists of a snapshot. They need no seal, because each one brings its capability.
+//! Requests to read and list a snapshot. They need no prior `Seal`, because each request carries its own capability.
 
 use bytes::Bytes;
 
@@ -10,18 +10,18 @@ use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Layer, Version};
 use crate::units::BlockRange;
 
-/// Read a range as a snapshot shows it. Answered with `ReadAnswer`.
+/// Request to read a range of a snapshot. The response is `ReadAnswer`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadSnapshot {
-    /// Names the volume, and grants `layer`.
+    /// Capability that identifies the volume and grants access to `layer`.
     pub capability: Box<Capability>,
-    /// The snapshot's cut, as meta has it. The device answers only if its copy is whole up to there.
+    /// The snapshot's cut (its highest version), as recorded by meta. The device serves the read only if its replica is
+    /// synced through this version.
     pub cut: Version,
-    /// From which group.
     pub group: GroupIndex,
-    /// The snapshot's view.
+    /// Layer number that identifies the snapshot's view.
     pub layer: Layer,
-    /// Where; at most 256 blocks.
+    /// Blocks to read; at most 256.
     pub range: BlockRange,
 }
 
@@ -49,20 +49,20 @@ impl ReadSnapshot {
     }
 }
 
-/// List the blocks of a group as a snapshot shows them. Answered with `Collected`.
+/// Request to list the blocks of a group that are visible in a snapshot. The response is `Collected`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CollectSnapshot {
-    /// Names the volume, and grants the layer of `from`.
+    /// Capability that identifies the volume and grants access to `from.layer`.
     pub capability: Box<Capability>,
-    /// As in [`ReadSnapshot`].
+    /// The snapshot's cut (its highest version), checked as in [`ReadSnapshot`].
     pub cut: Version,
-    /// Which group.
     pub group: GroupIndex,
-    /// Only versions above this one.
+    /// Only blocks with a version greater than this are listed.
     pub above: Version,
-    /// From where on. Its layer is the snapshot's view, and that of all runs and of the cursor in the answer.
+    /// Start position, inclusive. Its layer identifies the snapshot; all runs and the cursor in the response carry that
+    /// layer too.
     pub from: Cursor,
-    /// Up to where, exclusive. An answer may go on a little further.
+    /// End position, exclusive. The response may extend slightly beyond it.
     pub to: Cursor,
 }
 

@@ -1,4 +1,5 @@
-//! Views and its answer: the holder brings the volume's table to a device (rule V8).
+//! The `Views` request and its response, by which the holder installs the volume's view table (its snapshots and head)
+//! on a device (rule V8).
 
 use bytes::Bytes;
 
@@ -14,25 +15,26 @@ const _: () = assert!(
     ViewTable::BYTES_MAX + 24 + TableProof::BYTES + GROUPS_PER_VOLUME_MAX as usize * 12 <= FRAME_CONTROL_BYTES_MAX
 );
 
-/// Work with this table from now on. Requests that came earlier are done by the table before.
+/// Request to use this view table from now on. Earlier requests are still executed under the previous table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Views {
-    /// Who asks.
     pub holder: Holder,
-    /// Higher for each other table that this holder sends. The same table may come again under the same number.
+    /// Sequence number, increased for each different table that this holder sends. The same table may be resent under
+    /// the same number.
     pub number: TableNumber,
-    /// The table.
     pub table: ViewTable,
-    /// The root's signature of the table without its attempt (rule T2).
+    /// The root's signature of the table, excluding any uncommitted snapshot attempt (rule T2).
     pub proof: Box<TableProof>,
-    /// The device's copy of each of these groups has every version up to this one. At most 32.
+    /// For each listed group, the version through which the device's replica is synced. At most `GROUPS_PER_VOLUME_MAX`
+    /// entries.
     pub whole: Vec<(GroupIndex, Version)>,
-    /// Whether the device should write a checkpoint soon. The answer does not wait for it.
+    /// Requests that the device write a checkpoint soon. The response does not wait for it.
     pub wants_checkpoint: bool,
 }
 
 impl Views {
-    /// The place of this table among all that the volume's holders send.
+    /// Returns the stamp (generation and table number) that orders this table among all tables sent by the volume's
+    /// holders.
     pub fn stamp(&self) -> TableStamp {
         TableStamp {
             generation: self.holder.generation,
@@ -83,16 +85,16 @@ pub(super) fn get_group_versions(reader: &mut Reader<'_>) -> Result<Vec<(GroupIn
         .collect()
 }
 
-/// The table is durable, and so is what [`Views::whole`] said of the copies that the device has.
+/// Response to `Views`: the table is durable, as are the marks in [`Views::whole`] for the replicas that the device
+/// has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Viewed {
-    /// Who asked.
     pub holder: Holder,
-    /// False only if the removal of all pages of deleted views is durable.
+    /// True if index pages of deleted views may remain. False only once the removal of all of them is durable.
     pub pages_left: bool,
-    /// The device's commit sequence.
+    /// The device's current count of durable commits.
     pub commit: CommitSeq,
-    /// The last commit that a durable checkpoint has.
+    /// Last commit included in a durable checkpoint.
     pub checkpointed: CommitSeq,
 }
 
@@ -119,13 +121,13 @@ impl Viewed {
     }
 }
 
-/// Which blocks a read or a list is about.
+/// Selects whether a read or listing includes blocks inherited from ancestor views.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Blocks {
-    /// All that the view shows, also those that it inherits.
+    /// All blocks visible in the view, including inherited ones.
     Shown,
-    /// Those born in the view; the others count as never written (rule V13). A device whose table has another number
-    /// refuses (rule V16).
+    /// Only blocks written in the view itself; the others are reported as never written (rule V13). A device whose view
+    /// table has a different number rejects the request (rule V16).
     Born(TableNumber),
 }
 

@@ -1,4 +1,4 @@
-//! Write and its answer.
+//! The `Write` request and its response, `Durable`.
 
 use std::time::Duration;
 
@@ -11,45 +11,40 @@ use crate::frame::DataPart;
 use crate::ids::{CommitSeq, GroupIndex, Layer, Version};
 use crate::units::BlockRange;
 
-/// What a write puts into its range.
+/// Payload of a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WriteData {
-    /// Bytes as long as the range, at most 256 blocks, and the checksum of each block.
+    /// Data for the entire range (at most 256 blocks), with a checksum for each block.
     Data {
-        /// The bytes.
         bytes: Bytes,
-        /// One per block.
+        /// One checksum per block.
         checksums: Checksums,
     },
-    /// Zeroes, run-length.
+    /// Marks the range as zero, without transferring data.
     Zero,
-    /// Absence, run-length.
+    /// Marks the range as absent, without transferring data.
     Discard,
 }
 
-/// Write a range under one version (rule 12). Its version's generation is the holder's.
+/// Request to write a range of blocks under one version (rule 12). The version's generation must be the holder's.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Write {
-    /// Who writes.
     pub holder: Holder,
-    /// Into which group.
     pub group: GroupIndex,
-    /// Into which layer.
     pub layer: Layer,
-    /// Where.
     pub range: BlockRange,
-    /// The version of every block of it.
+    /// Version assigned to every block of the range.
     pub version: Version,
-    /// Every version of the group up to this one is durable on all its members (rule 11).
+    /// Stable watermark: every version of the group up to this one is durable on all its members (rule 11).
     pub stable: Version,
-    /// What.
     pub data: WriteData,
-    /// Whether it puts back what a refused write has replaced. A full device then takes the space from its reserve.
+    /// True if this write restores the old content after a write that failed for lack of space. A full device then uses
+    /// its reserve.
     pub puts_back: bool,
 }
 
 impl Write {
-    /// One for each block of data.
+    /// Returns one checksum per data block; empty for zeroes and discards.
     pub(super) fn checksums(&self) -> &[Checksum] {
         match &self.data {
             WriteData::Data { checksums, .. } => checksums,
@@ -119,21 +114,21 @@ impl Write {
     }
 }
 
-/// A write or copy is durable, or what superseded it is (rule 13).
+/// Response to a write or copy: it is durable, or a newer write that superseded it is (rule 13).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Durable {
-    /// The device's commit sequence.
+    /// The device's current count of durable commits.
     pub commit: CommitSeq,
-    /// Microseconds in the device's queue.
+    /// Time the request waited in the device's queue, in microseconds.
     pub queue_us: u32,
-    /// Microseconds of writing.
+    /// Time spent writing, in microseconds.
     pub write_us: u32,
-    /// Microseconds of flushing.
+    /// Time spent flushing, in microseconds.
     pub flush_us: u32,
 }
 
 impl Durable {
-    /// How long the device took, without the wait for its turn.
+    /// Returns the time the device spent writing and flushing, excluding the queue wait.
     pub fn device_time(&self) -> Duration {
         Duration::from_micros(u64::from(self.write_us) + u64::from(self.flush_us))
     }

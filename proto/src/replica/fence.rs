@@ -1,28 +1,28 @@
-//! Which generation of a volume a device serves.
+//! Tracks which generation of a volume a device serves, in order to fence older holders.
 
 use crate::ids::Generation;
 
-/// Why a request is refused.
+/// Reason why a device rejects a request of some generation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// A higher generation, this one, has been seen.
+    /// The device has seen the given higher generation.
     Fenced(Generation),
-    /// The generation was not sealed here, or its seal has not been answered yet.
+    /// The generation was never sealed here, or its seal has not been acknowledged yet.
     NotSealed,
 }
 
-/// What is to be done about a seal.
+/// Next step for the caller after a seal has arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SealStep {
-    /// Make it durable; lower generations are refused already.
+    /// Persist the seal. Lower generations are already being rejected.
     MakeDurable,
-    /// It is durable.
+    /// The seal is already durable.
     Durable,
-    /// A higher generation, this one, has been seen.
+    /// Reject the seal: the device has seen the given higher generation.
     Fenced(Generation),
 }
 
-/// How far the highest generation of one volume is: open ≤ durable ≤ seen.
+/// The highest generation of one volume at each stage of sealing. Invariant: open ≤ durable ≤ seen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Fence {
     seen: Generation,
@@ -31,7 +31,7 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// After a restart: what was durable is known, and nothing is open.
+    /// Creates the state after a restart: `generation` is durable, but not served until it is sealed again.
     pub fn recovered(generation: Generation) -> Fence {
         Fence {
             seen: generation,
@@ -40,20 +40,20 @@ impl Fence {
         }
     }
 
-    /// The highest generation that was seen.
+    /// Returns the highest generation seen in any seal.
     pub fn seen(&self) -> Generation {
         self.seen
     }
 
-    /// The highest generation that will be remembered.
+    /// Returns the highest generation whose seal is durable.
     pub fn durable(&self) -> Generation {
         self.durable
     }
 
-    /// Whether a request of this generation is served.
+    /// Checks that requests of `generation` may be served.
     ///
     /// # Errors
-    /// Why it is not.
+    /// The generation is fenced, or its seal has not been acknowledged.
     pub fn admit(&self, generation: Generation) -> Result<(), Refusal> {
         if generation < self.seen {
             Err(Refusal::Fenced(self.seen))
@@ -64,8 +64,8 @@ impl Fence {
         }
     }
 
-    /// A seal with a valid capability has come: every lower generation is refused from now on. That is safe before the
-    /// seal is durable, because meta has granted the higher generation already.
+    /// Processes a seal with a valid capability: every lower generation is rejected from now on. That is safe even
+    /// before the seal is durable, because meta has already granted the higher generation.
     pub fn seal(&mut self, generation: Generation) -> SealStep {
         if generation < self.seen {
             return SealStep::Fenced(self.seen);
@@ -78,7 +78,7 @@ impl Fence {
         }
     }
 
-    /// The device will remember it.
+    /// Records that the seal of `generation` is now durable.
     pub fn made_durable(&mut self, generation: Generation) {
         assert!(
             generation <= self.seen,
@@ -88,7 +88,7 @@ impl Fence {
         self.durable = self.durable.max(generation);
     }
 
-    /// Its requests are served from now on.
+    /// Starts serving requests of `generation`, which must be the highest seen.
     pub fn open(&mut self, generation: Generation) {
         assert!(
             generation == self.seen,

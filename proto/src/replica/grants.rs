@@ -1,4 +1,4 @@
-//! Read grants: how long a holder may read without asking (rule 8).
+//! Read grants: leases during which a holder may read without reconfirming its generation with the device (rule 8).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use crate::ids::{Generation, VolumeId};
 use crate::message::Holder;
 use crate::time::Time;
 
-/// The read grants that a device has given, at most one per volume: a generation is opened only when those of lower ones
-/// have ended.
+/// The read grants (leases) that a device has given. There is at most one per volume, because a generation opens only
+/// after the grants of lower ones have ended.
 #[derive(Clone, Debug)]
 pub struct ReadGrants {
     length: Duration,
@@ -17,15 +17,15 @@ pub struct ReadGrants {
 
 #[derive(Clone, Copy, Debug)]
 struct Grant {
-    /// To whom; `None` for a grant that may have been given before the device started.
+    /// Generation that has the grant; `None` for a grant that may have been given before the device started.
     to: Option<Generation>,
     until: Time,
-    /// The holder said that it is done.
+    /// True once the holder has released the volume.
     released: bool,
 }
 
 impl ReadGrants {
-    /// Grants of this length.
+    /// Creates an empty set of grants, each of which will last for `length`.
     pub fn new(length: Duration) -> ReadGrants {
         ReadGrants {
             length,
@@ -33,21 +33,22 @@ impl ReadGrants {
         }
     }
 
-    /// A device that starts does not know what it has granted: at most one grant, to anybody, that began at `now`.
+    /// Assumes that an unknown holder got a grant for `volume` at `now`. Called at startup, when the device does not
+    /// know what it granted earlier.
     pub fn assume(&mut self, now: Time, volume: VolumeId) {
         let (to, until) = (None, now + self.length);
         let released = false;
         self.volumes.insert(volume, Grant { to, until, released });
     }
 
-    /// Until when this holder's seal must not be answered because of a grant to a lower generation.
+    /// Returns the expiry of a lower generation's grant that still blocks the seal of `holder`, if there is one.
     pub fn blocks_until(&self, now: Time, holder: Holder) -> Option<Time> {
         let grant = self.volumes.get(&holder.volume)?;
         let lower = grant.to.is_none_or(|to| to < holder.generation);
         (lower && !grant.released && grant.until > now).then_some(grant.until)
     }
 
-    /// The volume is this holder's from now on.
+    /// Makes `holder` the only one eligible for read grants on its volume.
     pub fn begin(&mut self, holder: Holder) {
         let grant = self.volumes.entry(holder.volume).or_insert(Grant {
             to: None,
@@ -64,7 +65,8 @@ impl ReadGrants {
         grant.released = false;
     }
 
-    /// Grants from now on, if the holder may have it.
+    /// Extends the grant of `holder` to last one full duration from `now`. Returns false if it is not the current
+    /// holder or has released the volume.
     pub fn extend(&mut self, now: Time, holder: Holder) -> bool {
         let until = now + self.length;
         match self.volumes.get_mut(&holder.volume) {
@@ -76,8 +78,8 @@ impl ReadGrants {
         }
     }
 
-    /// The holder is done. Nothing happens unless the volume is this holder's: what a device granted before it started
-    /// may have been somebody else's.
+    /// Ends the grant of `holder`. Does nothing unless it is the current holder, because a grant from before the device
+    /// started may belong to another one.
     pub fn release(&mut self, holder: Holder) {
         if let Some(grant) = self.volumes.get_mut(&holder.volume)
             && grant.to == Some(holder.generation)

@@ -1,23 +1,25 @@
-//! The rules that a device obeys for each volume, whoever asks: which generation it serves (rules 3 and 5), how long an
-//! older holder may still read by itself (rule 8), and when a new one may be told that the volume is its own.
+//! Fencing rules that a device enforces for each volume: which generation it serves (rules 3 and 5), how long an older
+//! holder may still read under its lease (rule 8), and when a new holder's seal may be acknowledged.
 //!
 //! A generation goes through three steps on a device:
 //!
-//! 1. **seen**: a seal with a valid capability has come. From here on every lower generation is refused.
-//! 2. **durable**: the device remembers that across a loss of power.
-//! 3. **open**: every read grant of lower generations has run out or was given back, and every write that was accepted
-//!    under one has ended. Only now the seal is answered, and requests of the generation are served.
+//! 1. **seen**: a seal with a valid capability has arrived. From here on every lower generation is rejected.
+//! 2. **durable**: the generation survives a power loss.
+//! 3. **open**: every read grant of lower generations has expired or was released, and every write accepted under one
+//!    has finished. Only now is the seal acknowledged, and requests of the generation are served.
 //!
-//! Why writes that were accepted must have ended before the seal is answered:
+//! Accepted writes must finish before the seal is acknowledged. Otherwise, with holders H1, H2, H3 and devices a, b:
 //!
-//! 1. H1 (generation 1) sends `v`; a and b accept it, and neither has made it durable.
-//! 2. H2 (generation 2) seals a and b. Both seals are durable and answered before `v` is.
-//! 3. H2 collects: neither a nor b says `v`, so the base is the old value, and H2 serves it to its guest.
-//! 4. `v` becomes durable on a and b. Both answer H1 (or are found holding `v` by H3): a value that H2 has read over is
-//!    back, and a write is acknowledged to an older holder after H2's first operation.
+//! 1. H1 (generation 1) sends write `v`; a and b accept it, but neither has made it durable.
+//! 2. H2 (generation 2) seals a and b. Both seals are durable and acknowledged before `v` is.
+//! 3. H2 lists the replicas: neither a nor b reports `v`, so H2 takes the old value as current and serves it to its
+//!    guest.
+//! 4. `v` becomes durable on a and b. Both respond to H1 (or H3 later finds `v` there): a write that H2's read did not
+//!    see has appeared, and an older holder's write is acknowledged after H2's first operation.
 //!
-//! With the wait, whatever a device answers to H1 as durable was durable before the answer to H2's seal, so H2's
-//! collect finds it, and the acknowledgement (even if it travels for long) is of a write that H2's history begins with.
+//! With the wait, every write that a device reports to H1 as durable was durable before the device acknowledged H2's
+//! seal. H2's listing therefore finds it, and even a long-delayed acknowledgement refers to a write that is part of
+//! H2's initial state.
 
 mod fence;
 mod grants;
@@ -33,22 +35,23 @@ use crate::message::Holder;
 use crate::planted::Planted;
 use crate::time::Time;
 
-/// What still keeps a seal from being answered.
+/// Result of checking whether a seal can be acknowledged, with the reason if it can't.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Opening {
-    /// Nothing: it is to be answered, and its requests are served from now on.
+    /// The seal can be acknowledged, and requests of its generation are served from now on.
     Open,
-    /// It is not durable yet.
+    /// The seal is not durable yet.
     NotDurable,
-    /// So many requests that were accepted under a lower generation have not ended.
+    /// This number of requests accepted under a lower generation are still in flight.
     InFlight(u32),
-    /// An older holder may read by itself until then.
+    /// An older holder's read grant is valid until the given time.
     Granted(Time),
-    /// A higher generation has been seen.
+    /// The device has seen the given higher generation.
     Fenced(Generation),
 }
 
-/// The rules of one device, for all volumes that it has ever heard of.
+/// Fencing state of one device: sealed generations, read grants and in-flight writes, for every volume it has ever
+/// seen.
 #[derive(Clone, Debug)]
 pub struct ReplicaRules {
     grants: ReadGrants,
@@ -59,14 +62,14 @@ pub struct ReplicaRules {
 #[derive(Clone, Debug, Default)]
 struct VolumeRules {
     fence: Fence,
-    /// Requests that were accepted and have not ended, all of them under the generation of the second part.
+    /// Number of accepted requests that are still in flight, and the generation that they all belong to.
     accepted: (u32, Generation),
 }
 
 impl ReplicaRules {
-    /// For a device that starts at `now`, with the seals that it remembers. It answers no seal of these volumes for the
-    /// time of a read grant: whom it had granted one before it stopped it can't know. A volume that it has never sealed
-    /// was never granted, so that one need not wait.
+    /// Creates the state for a device that starts at `now` with the seals in `recovered`. The device can't know which
+    /// read grants it gave before it stopped, so it acknowledges no seal for these volumes until the duration `grant`
+    /// has passed. A volume that it never sealed had no grant, and need not wait.
     pub fn new(
         now: Time,
         grant: Duration,
@@ -86,15 +89,15 @@ impl ReplicaRules {
         rules
     }
 
-    /// With a planted bug.
+    /// Enables a planted bug, for testing.
     pub fn plant(&mut self, planted: Planted) {
         self.planted = planted;
     }
 
-    /// Whether a request of this holder is served: only at exactly the generation that is open (rules 3 and 5).
+    /// Checks that a request from `holder` may be served: its generation must be exactly the open one (rules 3 and 5).
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The generation is fenced, or its seal has not been acknowledged.
     pub fn admit(&self, holder: Holder) -> Result<(), Refusal> {
         match self.volumes.get(&holder.volume) {
             Some(rules) => rules.fence.admit(holder.generation),
@@ -102,14 +105,14 @@ impl ReplicaRules {
         }
     }
 
-    /// The highest generation of the volume that was seen.
+    /// Returns the highest generation seen for `volume`, or `Generation::NONE`.
     pub fn seen(&self, volume: VolumeId) -> Generation {
         self.volumes
             .get(&volume)
             .map_or(Generation::NONE, |rules| rules.fence.seen())
     }
 
-    /// A seal with a valid capability has come.
+    /// Processes a seal whose capability the caller has verified, and returns the next step.
     pub fn seal(&mut self, holder: Holder) -> SealStep {
         self.volumes
             .entry(holder.volume)
@@ -118,17 +121,18 @@ impl ReplicaRules {
             .seal(holder.generation)
     }
 
-    /// The device will remember this seal.
+    /// Records that the seal of `holder` is now durable.
     pub fn made_durable(&mut self, holder: Holder) {
         let rules = self.volumes.get_mut(&holder.volume).expect("it was sealed before");
         rules.fence.made_durable(holder.generation);
     }
 
-    /// A request of this holder that changes something was admitted. Ends with [`ended`](Self::ended).
+    /// Records the start of an admitted request from `holder` that modifies data. Must be paired with a call to
+    /// [`ended`](Self::ended).
     pub fn accepted(&mut self, holder: Holder) {
         let rules = self.volumes.get_mut(&holder.volume).expect("it was admitted");
         let (count, generation) = &mut rules.accepted;
-        // A generation is open only when nothing of a lower one is under way, so there is never a second one to count.
+        // A generation opens only when no request of a lower one is in flight, so one counter is enough.
         assert!(
             *count == 0 || *generation == holder.generation || self.planted != Planted::Nothing,
             "{count} requests of generation {generation} are under way, one of {} was accepted",
@@ -138,13 +142,13 @@ impl ReplicaRules {
         *generation = holder.generation;
     }
 
-    /// It has ended, one way or the other: nothing of it will show later that does not show now.
+    /// Records that a request passed to `accepted` has finished, successfully or not, and can have no further effect.
     pub fn ended(&mut self, holder: Holder) {
         let rules = self.volumes.get_mut(&holder.volume).expect("it was accepted");
         rules.accepted.0 = rules.accepted.0.checked_sub(1).expect("it was accepted");
     }
 
-    /// Whether the seal of this holder can be answered now. If so, it is open from now on.
+    /// Checks whether the seal of `holder` can be acknowledged now. If so, starts serving its generation.
     pub fn open(&mut self, now: Time, holder: Holder) -> Opening {
         let opening = self.opening(now, holder);
         if opening == Opening::Open {
@@ -175,12 +179,13 @@ impl ReplicaRules {
         }
     }
 
-    /// An answer goes to this holder: may it carry a read grant? If so, it lasts from now on (rule 8).
+    /// Extends the read grant of `holder` from `now`, if it is entitled to one (rule 8). Returns true if the response
+    /// being sent may carry the grant flag.
     pub fn grant(&mut self, now: Time, holder: Holder) -> bool {
         self.admit(holder).is_ok() && self.grants.extend(now, holder)
     }
 
-    /// The holder will use no read grant of its generation any more, and gets none.
+    /// Ends the read grant of `holder`, which has promised not to use it, and stops giving it new ones.
     pub fn release(&mut self, holder: Holder) {
         self.grants.release(holder);
     }

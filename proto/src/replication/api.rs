@@ -1,4 +1,4 @@
-//! What a [`Coordinator`](super::Coordinator) is told and what it wants done.
+//! Interface of the [`Coordinator`](super::Coordinator): its input events, output actions, and status types.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,93 +19,85 @@ use crate::message::Message;
 use crate::tasks::{Task, TaskAnswer};
 use crate::units::{BlockRange, ByteSize};
 
-/// Pairs an answer with its request. Chosen by the coordinator, never reused by it.
+/// Id that matches a device's response to its request. Chosen by the coordinator and never reused by it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RequestId(pub u64);
 
-/// An operation of the volume layer. Chosen by it, unique among its operations in flight.
+/// Id of an operation submitted to the coordinator. Chosen by the volume layer; unique among its in-flight operations.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct OpToken(pub u64);
 
-/// Something to do in one chunk. The volume layer never submits two operations that overlap at the same time, unless
+/// An I/O operation on blocks within one chunk. The volume layer never has two overlapping operations in flight, unless
 /// both are reads (rule 15).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Operation {
     /// Read at most 256 blocks.
     Read {
-        /// Where.
         range: BlockRange,
     },
-    /// A read for which nobody waits yet. It is skipped where a read would wait, and nobody confirms it: its data may
-    /// be returned only after a [`Confirm`](Self::Confirm) (rule 67).
+    /// A speculative read that no guest is waiting for yet. It is skipped where a normal read would wait. Members do
+    /// not confirm it, so its data may be returned only after a later [`Confirm`](Self::Confirm) (rule 67).
     ReadAhead {
-        /// Where.
         range: BlockRange,
     },
     /// Write at most 256 blocks.
     Write {
-        /// Where.
         range: BlockRange,
-        /// As long as the range; never changed from now on.
+        /// Data for the entire range. Must not be modified after submission.
         bytes: Bytes,
-        /// One per block.
+        /// One checksum per block.
         checksums: Checksums,
     },
     /// Mark the blocks as zero.
     Zero {
-        /// Where.
         range: BlockRange,
     },
     /// Mark the blocks as absent.
     Discard {
-        /// Where.
         range: BlockRange,
     },
-    /// Tell whether the blocks read as zeroes already (rule 54).
+    /// Check whether the blocks already read as zeroes (rule 54).
     Blank {
-        /// Where.
         range: BlockRange,
     },
-    /// Tell which blocks hold data; at most 16,384 blocks.
+    /// Report which blocks hold data; at most 16,384 blocks.
     Status {
-        /// Where.
         range: BlockRange,
     },
-    /// Tell which blocks the head shows with a version above this one; at most 16,384 blocks. It may overlap writes, and
-    /// covers at least those that had ended when it was submitted.
+    /// List the blocks of the head whose version is greater than `above`; at most 16,384 blocks. May overlap writes,
+    /// and reflects at least those that had completed at submission.
     List {
-        /// Where.
         range: BlockRange,
-        /// Zero, or the cut of a snapshot from which the head descends.
+        /// Exclusive lower version bound: zero, or the cut of a snapshot from which the head descends.
         above: Version,
     },
-    /// A read without data: it ends when the members of the range's group confirm the holder (rule 17).
+    /// A read without data: completes when the members of the range's group confirm that this holder is still current
+    /// (rule 17).
     Confirm {
-        /// Where.
         range: BlockRange,
     },
 }
 
-/// What a list says of a block.
+/// State of a block in the result of `Operation::List`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Listed {
-    /// It has no version above the one that was named.
+    /// The block has not changed since the requested version.
     Nothing,
-    /// It was zeroed or discarded.
+    /// The block was zeroed or discarded.
     Hole,
-    /// It has data, or its state is not known.
+    /// The block has data, or its state is unknown.
     Data,
 }
 
 impl Listed {
-    /// Of a block that a device has listed.
+    /// Classifies a block that a device has listed, by its content kind.
     pub fn of(content: Content) -> Listed {
         if content.is_hole() { Listed::Hole } else { Listed::Data }
     }
 }
 
 impl Operation {
-    /// Where.
+    /// Returns the blocks that the operation covers.
     pub fn range(&self) -> BlockRange {
         match self {
             Operation::Read { range }
@@ -120,7 +112,7 @@ impl Operation {
         }
     }
 
-    /// Whether it changes nothing.
+    /// Returns true if the operation does not modify the volume.
     pub fn is_read(&self) -> bool {
         !matches!(
             self,
@@ -134,444 +126,421 @@ impl Operation {
 pub enum Outcome {
     /// A write is durable on a quorum.
     Written,
-    /// What was read.
+    /// Result of a read.
     Read(ReadOutcome),
-    /// Whether all blocks read as zeroes. False also if that is not known.
+    /// True if all blocks read as zeroes; false if they don't or that is unknown.
     Blank(bool),
-    /// Runs that cover the range in order: how many blocks, and whether they hold data. Blocks of unknown state count
-    /// as data.
+    /// Result of `Operation::Status`: consecutive runs covering the range, as (block count, holds data). Blocks of
+    /// unknown state count as data.
     Status(Vec<(u32, bool)>),
-    /// Runs that cover the range of a list in order.
+    /// Result of `Operation::List`: consecutive runs covering the range, as (block count, state).
     Listed(Vec<(u32, Listed)>),
-    /// No newer holder has completed an operation.
+    /// Result of `Operation::Confirm`: no newer holder has completed an operation.
     Confirmed,
-    /// Nothing was read ahead.
+    /// The read-ahead was skipped and returned no data.
     Skipped,
 }
 
-/// What was read. Every checksum has been verified.
+/// Result of a read. Every checksum has been verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadOutcome {
-    /// One per block of the range; never `Damaged`.
+    /// State of each block of the range; never `Damaged`.
     pub blocks: Vec<BlockState>,
-    /// The content of the blocks that are `Data`, in order.
+    /// Content of the blocks whose state is `Data`, in order.
     pub bytes: Vec<Bytes>,
 }
 
-/// Why an operation failed. Without a quorum it does not fail: it waits.
+/// Reason why an operation failed. A missing quorum is not an error: the operation waits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum OpError {
-    /// A newer attachment has taken over: every operation ends like this from now on.
+    /// A newer attachment has taken over the volume. Every later operation fails with this error too.
     Fenced,
-    /// The devices of the group are full. The blocks are as they were before (rule 40).
+    /// The group's devices are full. The blocks keep their previous content (rule 40).
     NoSpace,
     /// No member can read the newest version of a block (rule 37). The rest of the range may be readable.
     Damaged,
-    /// The attachment has no write number left, and no other attachment has followed it.
+    /// The attachment has exhausted its write numbers, and was not replaced by a new attachment in time.
     UsedUp,
 }
 
-/// What the coordinator is told.
+/// Input to the `Coordinator` state machine.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A device is connected, and its hello was checked.
+    /// A connection to a device is established, and its `Hello` has been validated.
     Connected {
-        /// Which device.
         device: DeviceId,
-        /// Its commit sequence, as it stood in its hello.
+        /// The device's current commit sequence, from its `Hello`.
         commit: CommitSeq,
-        /// The commit sequence that it recovered at its start, as it stood in its hello.
+        /// The commit sequence that the device recovered at startup, from its `Hello`.
         recovered: CommitSeq,
     },
-    /// Meta has granted another capability for the same generation. Connected devices get it before any later request.
+    /// Meta has issued a new capability for the same generation. It is sent to connected devices before any later
+    /// request.
     Capability(Capability),
-    /// The volume's descriptor, or a changed one. From now on only members that have it count (rule 63).
+    /// The volume's initial or updated descriptor. From now on only members that have stored it count towards quorums
+    /// (rule 63).
     Descriptor(Box<Descriptor>),
-    /// The configurations that meta has named with the last descriptor, in order. A growth may have added some.
+    /// The group configurations that meta returned with the latest descriptor, ordered by group index. A resize may
+    /// have added groups.
     Groups(Vec<GroupConfig>),
-    /// What this incarnation of meta has said while the attachment was the volume's last one.
+    /// The volume's snapshot and clone state, as reported by the given incarnation of meta while this attachment was
+    /// the volume's latest.
     Lineage(ClusterIncarnation, Lineage),
-    /// The leader wants something. The size is the volume's, as its descriptor has it.
+    /// A task from the meta leader, with the volume's size according to its descriptor.
     Task(Task, ByteSize),
-    /// The answer to [`Action::ReadOrigin`].
+    /// The result of [`Action::ReadOrigin`].
     Origin {
-        /// To which question.
+        /// Id of the origin read that has completed.
         read: OriginRead,
-        /// `None` if the origin can't be read now. The coordinator asks again later.
+        /// Blocks read from the clone's origin. `None` if the origin is currently unreadable; the coordinator retries
+        /// later.
         blocks: Option<OriginBlocks>,
     },
-    /// The card of a connected device, and whether the device can fetch (rules 41 to 44). Without this event copies
-    /// to and from the device go through the coordinator.
+    /// Supplies a connected device's card, and whether the device can fetch directly from peers (rules 41 to 44).
+    /// Without this event, copies to and from the device pass through the coordinator.
     Located {
-        /// Which device.
         device: DeviceId,
-        /// How other devices reach it, if meta has said that.
+        /// Signed address and keys by which other devices reach this one, if meta has provided them.
         card: Option<Arc<DeviceCard>>,
-        /// Whether its hello says that it can.
+        /// Whether the device's `Hello` advertises support for `Fetch`.
         can_fetch: bool,
     },
-    /// The connection is over. No answer to what was sent on it will come.
+    /// The connection to a device has closed. No further responses to requests sent on it will arrive.
     Disconnected {
-        /// Which device.
         device: DeviceId,
     },
-    /// An attempt to connect to a device failed at once: nothing answers there, or another device does.
+    /// An attempt to connect to a device failed immediately: nothing listens at its address, or a different device
+    /// does.
     Unreachable {
-        /// Which device.
         device: DeviceId,
     },
-    /// A device can't read blocks that it has. It may repeat itself, and name blocks that are good by now.
+    /// A device reports stored blocks that it can't read. Reports may be repeated, and may list blocks that have since
+    /// been repaired.
     Damaged {
-        /// Which device.
         device: DeviceId,
-        /// Of which group.
         group: GroupIndex,
-        /// Where; a bounded number of runs.
+        /// The damaged blocks, as a bounded number of runs.
         runs: Vec<(Layer, BlockRange)>,
     },
-    /// The pace of copies from now on. Until the first of these events it is [`Pace::Free`].
+    /// Sets the throttling of background copies. The initial value is [`Pace::Free`].
     Pace(Pace),
-    /// Meta has newer configurations: the coordinator is to ask for them.
+    /// Meta has newer group configurations, which the coordinator should query.
     Look,
-    /// The answer to [`Action::Meta`].
+    /// The result of [`Action::Meta`].
     Meta(MetaTold),
-    /// An answer to a request that was sent on the current connection.
+    /// A device's response to a request sent on the current connection.
     Answer {
-        /// From which device.
         device: DeviceId,
-        /// To which request.
         request: RequestId,
-        /// Whether it comes with a read grant.
+        /// Whether the response carries a read grant (a lease for reading).
         grant: bool,
-        /// What.
         message: Message,
     },
-    /// Do this. Answered with exactly one [`Action::Done`].
+    /// Starts an I/O operation. Completed by exactly one [`Action::Done`].
     Submit {
-        /// What the volume layer calls it.
+        /// Id chosen by the volume layer, returned on completion.
         op: OpToken,
-        /// What.
         operation: Operation,
     },
-    /// Finish what was submitted, then release the members. Nothing may be submitted from now on.
+    /// Finish all submitted operations, then send `Release` to the members. No operation may be submitted afterwards.
     Release,
 }
 
-/// What the coordinator wants done, in this order.
+/// Output of the `Coordinator` state machine. The owner must execute actions in the order given.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Send the same message to each of these devices, each of them connected.
+    /// Send one message to each of the listed devices, all of which are connected.
     Send {
-        /// To whom; never empty.
+        /// Recipients; never empty.
         to: Vec<DeviceId>,
-        /// Pairs the answers with it.
+        /// Id to pass back with each response.
         request: RequestId,
-        /// How it is scheduled.
+        /// Traffic class for I/O scheduling.
         class: Class,
-        /// What.
         message: Message,
     },
-    /// Ask meta. Answered with exactly one [`Event::Meta`]; the next question is asked only after that.
+    /// Send a request to meta. The owner must respond with exactly one [`Event::Meta`]; only one such request is in
+    /// flight at a time.
     Meta(MetaQuery),
-    /// Answer a task of the leader. The answer may be lost.
+    /// Send the response to a task to the meta leader. Delivery need not be reliable.
     Answer(TaskAnswer),
-    /// Read the origin of this clone. Answered with exactly one [`Event::Origin`].
+    /// Read from this clone's origin snapshot. The owner must respond with exactly one [`Event::Origin`].
     ReadOrigin {
-        /// Pairs the answer with it.
+        /// Id to pass back with the result.
         read: OriginRead,
-        /// Where; up to a whole chunk, within the origin's size.
+        /// Blocks to read; up to an entire chunk, within the origin's size.
         range: BlockRange,
     },
     /// Connections to more devices are needed: see [`devices`](super::Coordinator::devices).
     Devices,
-    /// Copies to members of served groups have begun: set their pace until
-    /// [`take_guest_load`](super::Coordinator::take_guest_load) says that there are none any more.
+    /// Background copies to members of served groups have started. The owner should keep adjusting their pace until
+    /// [`take_guest_load`](super::Coordinator::take_guest_load) reports that none remain.
     Copying,
-    /// An operation has ended.
+    /// A submitted operation has completed or failed.
     Done {
-        /// Which one.
         op: OpToken,
-        /// How.
         result: Result<Outcome, OpError>,
     },
-    /// Another attachment should follow this one. [`renewal`](super::Coordinator::renewal) says why, if that is still
-    /// so.
+    /// This attachment should be replaced by one with a new generation. [`renewal`](super::Coordinator::renewal)
+    /// returns the reason, if it still applies.
     Renew,
-    /// Write this to the log.
+    /// Write this notice to the log.
     Notice(Notice),
-    /// Every operation is done and the members that could be reached are released.
+    /// The release has finished: every operation is complete, and all reachable members have been released.
     Released,
 }
 
-/// Why another attachment should follow this one. The greatest reason counts.
+/// Reason to replace the attachment by one with a new generation, in order of increasing urgency. The most urgent
+/// reason wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Renewal {
-    /// A group has used half of its write numbers. This can wait until it costs guests nothing.
+    /// A group has used half of its write numbers. The renewal can wait for a moment when it does not delay guests.
     NumbersEnd,
-    /// A group is not served, and members that this attachment ignores are back: guests wait for the next one (rule
-    /// 47).
+    /// A group is not served, and members that this attachment ignores have returned. Guest I/O waits for the next
+    /// attachment (rule 47).
     MembersReturned,
-    /// Guests wait for the next attachment. A recovery has given a group other in-sync members or views (rule 66), or a
-    /// late replica could raise a group's base (rule 68).
+    /// Guest I/O waits for the next attachment. Either a metadata recovery changed a group's in-sync members or views
+    /// (rule 66), or a delayed repair copy could bring a newer version than the comparison found (rule 68).
     Required,
 }
 
-/// A question to meta.
+/// A request from the coordinator to meta.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MetaQuery {
-    /// What are the configurations, and which generation was granted last?
+    /// Query the group configurations and the most recently granted generation.
     Look,
-    /// Commit these changes. Asking again for the same is harmless.
+    /// Commit these configuration changes. Idempotent.
     Change(Vec<ConfigChange>),
-    /// Commit this. Done or refused, it is answered like a later [`Look`](Self::Look), behind an [`Event::Lineage`].
+    /// Commit this change to the volume's snapshot or clone state. Whether it is committed or rejected, the response is
+    /// an [`Event::Lineage`] followed by the result of a subsequent [`Look`](Self::Look).
     Amend(Amendment),
 }
 
-/// A change of the configuration of one group (rule 18).
+/// A proposed change to the configuration of one group (rule 18).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigChange {
-    /// Which group.
     pub group: GroupIndex,
-    /// The configuration that it replaces.
+    /// Epoch of the configuration that this change replaces.
     pub epoch: Epoch,
-    /// `I′`.
+    /// The proposed in-sync set, `I′`.
     pub in_sync: Vec<DeviceId>,
-    /// `J′`.
+    /// The proposed joining set, `J′`.
     pub joining: Vec<DeviceId>,
 }
 
-/// What meta said.
+/// Meta's response to a `MetaQuery`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MetaTold {
-    /// No answer: the outcome is unknown.
+    /// No response arrived, so the outcome is unknown.
     Unreachable,
     /// A newer generation was granted. This request changed nothing; an earlier one may have.
     Superseded(Generation),
-    /// The answer to [`MetaQuery::Look`].
+    /// The response to [`MetaQuery::Look`].
     Looked {
-        /// The last generation that was granted.
+        /// The most recently granted generation.
         generation: Generation,
         /// The configuration of each group, in order of the group index.
         groups: Vec<GroupConfig>,
     },
-    /// The answer to [`MetaQuery::Change`]: the outcome of each change, in their order.
+    /// The response to [`MetaQuery::Change`]: the outcome of each change, in request order.
     Changed(Vec<ChangeOutcome>),
 }
 
-/// The outcome of a change.
+/// Meta's decision on a proposed configuration change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ChangeOutcome {
-    /// It is committed, by this request or an earlier one.
+    /// The change was committed, by this request or an earlier attempt.
     Committed(GroupConfig),
-    /// It was not done, and no earlier request for it will take effect.
+    /// The change was rejected, and no earlier attempt can still take effect.
     Refused {
-        /// The committed configuration.
+        /// The group's current committed configuration.
         config: GroupConfig,
-        /// Why.
+        /// Human-readable reason for the rejection.
         words: String,
     },
 }
 
-/// How far a group is.
+/// Progress of a group from attach to normal service.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum GroupPhase {
     /// Too few members are sealed for the attachment to be complete (rule 6).
     Sealing,
-    /// The attachment is complete, but members are missing (rule 11). A write quorum serves guests early (rule 69).
+    /// Enough members are sealed, but some in-sync members are missing (rule 11). Guest I/O is already served if a
+    /// write quorum is available (rule 69).
     Waiting,
-    /// The members are compared and made equal (rules 9 to 11). A write quorum serves guests early (rule 69).
+    /// The replicas are being compared and made equal (rules 9 to 11). Guest I/O is already served if a write quorum is
+    /// available (rule 69).
     Reconciling,
-    /// The members were compared, and I/O is served.
+    /// The replica comparison has finished, and I/O is served normally.
     Serving,
     /// A newer attachment has taken over.
     Fenced,
 }
 
-/// A group as metrics and logs see it.
+/// Status of a group, for metrics and logs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupStatus {
-    /// Which group.
     pub group: GroupIndex,
-    /// How far it is.
     pub phase: GroupPhase,
-    /// Its members.
     pub members: Vec<MemberStatus>,
-    /// Writes without a quorum.
+    /// Number of writes that have not reached a quorum yet.
     pub writes: usize,
-    /// Reads without an answer.
+    /// Number of reads in flight.
     pub reads: usize,
-    /// Operations that wait for the group to be served.
+    /// Number of operations waiting for the group to be served.
     pub queued: usize,
-    /// While members are compared: the comparison has passed the volume's chunks below this one.
+    /// Progress of a running replica comparison: all chunks below this index have been compared. `None` if there is
+    /// none.
     pub compared_chunks: Option<u32>,
-    /// Blocks that early reads have written back since the attachment began (rule 70).
+    /// Number of blocks written back by reads during replica comparisons, since the attachment began (rule 70).
     pub written_back_blocks: u64,
-    /// The stable watermark: every in-sync member has everything up to this version (rule 30).
+    /// The stable watermark: every in-sync member has all writes up to this version (rule 30).
     pub stable: Version,
-    /// The number of its configuration.
+    /// Epoch of the group's current configuration.
     pub epoch: Epoch,
-    /// Whether another configuration is wanted, or asked of meta.
+    /// Whether a configuration change is planned or has been proposed to meta.
     pub changing: bool,
-    /// Whether a copy is moving to another device (rule 35), or there is one too many.
+    /// Whether a replica is moving to another device (rule 35), or the group has a surplus replica.
     pub moving: bool,
-    /// Blocks that were found damaged on a member since the attachment began.
+    /// Number of blocks found damaged on a member since the attachment began.
     pub damage_found: u64,
-    /// Damaged blocks that were repaired from another member.
+    /// Number of damaged blocks that were repaired from another member.
     pub damage_repaired: u64,
 }
 
 /// The role of a device in a group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum MemberRole {
-    /// It is in `I`: these members together hold everything acknowledged.
+    /// Member of the in-sync set `I`, whose members together hold every acknowledged write.
     InSync,
-    /// It is being filled.
+    /// The device is being filled, and does not count towards quorums yet.
     Joining,
-    /// It was ejected, and joins anew when it is well again.
+    /// The device was ejected, and rejoins once it is healthy again.
     Stale,
 }
 
-/// A member of a group as metrics and logs see it.
+/// Status of a group member, for metrics and logs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MemberStatus {
-    /// Which device.
     pub device: DeviceId,
-    /// Its role.
     pub role: MemberRole,
-    /// Whether there is a connection to it.
+    /// Whether the coordinator has a connection to the device.
     pub connected: bool,
-    /// Whether it is sealed and has joined the group.
+    /// Whether the device is sealed and has joined the group.
     pub joined: bool,
-    /// Whether it holds everything that the others hold, with the current configuration and descriptor.
+    /// Whether the member has everything that the others have, including the current configuration and descriptor.
     pub complete: bool,
-    /// How many blocks it lacks, at most.
+    /// Upper bound on the number of blocks that the member lacks.
     pub lacking_blocks: u64,
-    /// For a joining member: blocks that were copied to it since its comparison began.
+    /// For a joining member: the number of blocks copied to it since its comparison began.
     pub copied_blocks: u64,
-    /// Whether it is still being compared, which may show more blocks that it lacks.
+    /// Whether the member is still being compared, which may reveal more missing blocks.
     pub comparing: bool,
-    /// Whether the group is not served because this in-sync member keeps refusing to be compared.
+    /// Whether the group is not served because this in-sync member keeps rejecting the requests of the replica
+    /// comparison.
     pub refuses: bool,
-    /// Blocks that it is known to hold and can't read.
+    /// Number of blocks that the member is known to store but can't read.
     pub damaged_blocks: u64,
-    /// Writes without an answer from it.
+    /// Number of writes sent to the member that it has not responded to.
     pub outstanding: usize,
 }
 
-/// An entry for the log.
+/// A replication event for the owner to log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Notice {
-    /// The right to write was granted.
+    /// The right to write was granted under the given generation.
     Attached(Generation),
     /// A newer attachment has taken over.
     Fenced {
-        /// The generation that was seen.
+        /// The newer generation that was seen.
         seen: Generation,
     },
-    /// A group is in another phase.
+    /// A group has entered a new phase.
     Phase {
-        /// Which group.
         group: GroupIndex,
-        /// The phase.
         phase: GroupPhase,
-        /// The members that it waits for.
+        /// Members that the group is waiting for.
         waits_for: Vec<DeviceId>,
     },
-    /// A member has fallen behind: it was lost, or is too slow.
+    /// A member has fallen behind, because it is unreachable or too slow.
     Behind {
-        /// Which group.
         group: GroupIndex,
-        /// Which member.
         device: DeviceId,
     },
-    /// A member holds up the comparison at attach, and is skipped (rule 31). It will be ejected unless it answers in
-    /// time.
+    /// A member is delaying the replica comparison at attach, which continues without it (rule 31). It will be ejected
+    /// unless it responds in time.
     Skipped {
-        /// Which group.
         group: GroupIndex,
-        /// Which member.
         device: DeviceId,
     },
-    /// Early reads have begun to write blocks back (rule 70). These blocks count as changed.
+    /// Reads during the replica comparison have started writing blocks back (rule 70). These blocks will appear in
+    /// lists of changed blocks.
     WritesBack {
-        /// Which group.
         group: GroupIndex,
     },
-    /// A member holds everything again.
+    /// A member has caught up and lacks no blocks.
     CaughtUp {
-        /// Which group.
         group: GroupIndex,
-        /// Which member.
         device: DeviceId,
     },
-    /// A device came back with less than it had acknowledged; it is compared before it is used (rule 27).
+    /// A device reconnected with fewer commits than it had acknowledged. It is compared with the others before being
+    /// used again (rule 27).
     Forgot {
-        /// Which device.
         device: DeviceId,
-        /// What it had acknowledged.
+        /// Highest commit sequence that the device had acknowledged.
         expected: CommitSeq,
-        /// What it has.
+        /// Commit sequence that the device came back with.
         found: CommitSeq,
     },
-    /// A block was damaged on a member.
+    /// Blocks were found damaged on a member.
     Damage {
-        /// Which group.
         group: GroupIndex,
-        /// Which member.
         device: DeviceId,
-        /// Where.
         range: BlockRange,
     },
-    /// Blocks that were damaged on a member were written anew from another one.
+    /// Damaged blocks on a member were rewritten from another member.
     Repaired {
-        /// Which group.
         group: GroupIndex,
-        /// Which member.
         device: DeviceId,
-        /// How many.
+        /// Number of repaired blocks.
         blocks: u64,
     },
-    /// A member can't fetch from another one. For a while copies between them go through the coordinator.
+    /// A member can't fetch directly from another member. For a while, copies between the two pass through the
+    /// coordinator.
     NotFetched {
-        /// The member that should have fetched.
+        /// The member that was supposed to fetch.
         device: DeviceId,
         /// The member that has the blocks.
         from: DeviceId,
-        /// What it said.
+        /// Error message from the fetching member.
         words: String,
     },
-    /// A member refused something that it should not refuse.
+    /// A member unexpectedly rejected a request.
     Refused {
-        /// Which device.
         device: DeviceId,
-        /// What it said.
+        /// Error message from the device.
         words: String,
     },
-    /// A configuration is committed.
+    /// A new group configuration was committed.
     Configured {
-        /// Of which group.
         group: GroupIndex,
-        /// Its number.
         epoch: Epoch,
-        /// `I`.
+        /// The new in-sync set, `I`.
         in_sync: Vec<DeviceId>,
-        /// `J`.
+        /// The new joining set, `J`.
         joining: Vec<DeviceId>,
     },
-    /// Meta refused a change of the configuration.
+    /// Meta rejected a configuration change.
     ChangeRefused {
-        /// Of which group.
         group: GroupIndex,
-        /// What it said.
+        /// Error message from meta.
         words: String,
     },
-    /// Flattening waits, because the origin can't be read.
+    /// Flattening of a clone is stalled, because this range of its origin can't be read.
     OriginUnreadable(BlockRange),
-    /// A member is full.
+    /// A member is out of space.
     Full {
-        /// Which group.
         group: GroupIndex,
-        /// Which member.
         device: DeviceId,
     },
 }

@@ -1,4 +1,4 @@
-//! What meta says about a volume and its groups, as a coordinator needs it.
+//! Volume settings, group configurations and the attachment grant that a coordinator receives from meta.
 
 use crate::codec::{DecodeError, Put, Reader};
 use crate::ids::*;
@@ -10,49 +10,49 @@ use crate::signed::ConfigProof;
 /// The configuration of one group, as committed by meta.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct GroupConfig {
-    /// Counts the changes of the configuration.
+    /// Version number of the configuration, increased by each change.
     pub epoch: Epoch,
-    /// `I`: the members that hold everything acknowledged.
+    /// The in-sync set `I`: the members that together hold every acknowledged write.
     pub in_sync: Vec<DeviceId>,
-    /// `J`: the members that are being filled.
+    /// The joining set `J`: the members that are still being filled.
     pub joining: Vec<DeviceId>,
     /// Members that were ejected and keep their data until they are rebuilt or dropped.
     pub stale: Vec<DeviceId>,
-    /// The last `I` that had at least the write quorum of members; its data is kept (rule 20).
+    /// The last in-sync set that had at least a write quorum of members. Its devices keep their data (rule 20).
     pub rescue: Vec<DeviceId>,
-    /// The copy that is to move to another device (rule 35).
+    /// The replica move in progress, if any (rule 35).
     pub moving: Option<Move>,
-    /// Which metadata it comes from.
+    /// Cluster incarnation and recovery history of this configuration.
     pub origin: Origin,
-    /// The root's signature. Only those who may seal get it.
+    /// The root's signature of the configuration. Meta provides it only to clients that may seal.
     pub proof: Option<Box<ConfigProof>>,
 }
 
-/// Which metadata a configuration comes from (rule M5).
+/// Provenance of a group configuration with respect to metadata recoveries (rule M5).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Origin {
-    /// The incarnation of the cluster that committed it.
+    /// Cluster incarnation that committed the configuration.
     pub incarnation: ClusterIncarnation,
-    /// The epoch that the group's first recovery found; 0 if there was none.
+    /// Epoch found by the group's first metadata recovery; 0 if there was none.
     pub found: Epoch,
-    /// An operator has accepted that writes may be missing.
+    /// True if an operator has accepted that writes may have been lost in a recovery.
     pub loss_accepted: bool,
 }
 
 impl Origin {
-    /// Whether the group has been through a recovery.
+    /// Returns true if the group has been through a metadata recovery.
     pub fn is_recovered(&self) -> bool {
         self.found.0 != 0
     }
 
-    /// Appends its fields, little-endian.
+    /// Appends the wire encoding, little-endian.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.incarnation.0);
         out.put_u64(self.found.0);
         out.put_u8(self.loss_accepted.into());
     }
 
-    /// Reads what [`encode`](Self::encode) wrote.
+    /// Decodes the output of [`encode`](Self::encode).
     pub fn decode(reader: &mut Reader<'_>) -> Result<Origin, DecodeError> {
         let (incarnation, found) = (ClusterIncarnation(reader.u64()?), Epoch(reader.u64()?));
         Ok(Origin {
@@ -63,27 +63,28 @@ impl Origin {
     }
 }
 
-/// A member of `I` hands its copy over to another device (rule 35). The new device is filled first; then one change
-/// admits it and ejects the old one. So the group always has all its replicas, and never two in one failure domain.
+/// A move of a replica from an in-sync member to another device (rule 35). The new device is filled first; then a
+/// single change admits it and ejects the old one. The group thus always has all its replicas, and never two in one
+/// failure domain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Move {
-    /// The member of `I` that has the copy now.
+    /// The in-sync member that currently has the replica.
     pub from: DeviceId,
-    /// The device that gets the copy: joining, or stale until it joins.
+    /// The destination device. It is in the joining set, or in the stale set until it joins.
     pub to: DeviceId,
 }
 
 impl GroupConfig {
-    /// Bytes of the wire form at the most.
+    /// Maximum encoded size in bytes.
     pub const BYTES_MAX: usize = 8 + 17 + 5 * 4 + (3 * MEMBERS_MAX + STALE_MAX + 2) * 24 + 1 + ConfigProof::BYTES;
 
-    /// Of two configurations of one group, the one with the higher value is newer.
+    /// Returns the ordering key for configurations of the same group: a higher value is newer.
     pub fn age(&self) -> (ClusterIncarnation, Epoch) {
         (self.origin.incarnation, self.epoch)
     }
 
-    /// Appends its wire form, little-endian: epoch, origin, and five lists of devices, each after its count `u32`.
-    /// Then a `u8` says whether a proof follows.
+    /// Appends the wire encoding, little-endian: epoch, origin, and five device lists, each prefixed with its count
+    /// `u32`. A final `u8` says whether a proof follows.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.epoch.0);
         self.origin.encode(out);
@@ -101,7 +102,7 @@ impl GroupConfig {
         }
     }
 
-    /// Reads its wire form. The lists are bounded; [`problem`](Self::problem) judges their meaning.
+    /// Decodes a configuration. Checks only the list lengths; [`problem`](Self::problem) validates their content.
     pub fn decode(reader: &mut Reader<'_>) -> Result<GroupConfig, DecodeError> {
         let (epoch, origin) = (Epoch(reader.u64()?), Origin::decode(reader)?);
         let mut list = |limit| -> Result<Vec<DeviceId>, DecodeError> {
@@ -133,18 +134,18 @@ impl GroupConfig {
         })
     }
 
-    /// All devices that it names, except the rescue set; members first.
+    /// Iterates over the in-sync, joining and stale devices, in this order. Excludes the rescue set.
     pub fn named(&self) -> impl Iterator<Item = DeviceId> {
         let named = self.in_sync.iter().chain(&self.joining).chain(&self.stale);
         named.copied()
     }
 
-    /// Whether it names a device.
+    /// Returns true if `device` is in the in-sync, joining or stale set.
     pub fn names(&self, device: DeviceId) -> bool {
         self.named().any(|named| named == device)
     }
 
-    /// Why this can't be the configuration of a group that is served; `None` if it can.
+    /// Validates the configuration. Returns the reason why a group can't be served with it, or `None` if it is valid.
     pub fn problem(&self) -> Option<&'static str> {
         if self.in_sync.is_empty() {
             return Some("its in-sync set is empty");
@@ -152,7 +153,7 @@ impl GroupConfig {
         if self.in_sync.len() + self.joining.len() > MEMBERS_MAX {
             return Some("it has more members than the protocol allows");
         }
-        // A device that was formatted anew counts as another device, which may replace the old one.
+        // Compare full ids: a reformatted device counts as a different device, which may replace its former self.
         let mut members: Vec<_> = self.in_sync.iter().chain(&self.joining).collect();
         members.sort_unstable();
         members.dedup();
@@ -163,24 +164,23 @@ impl GroupConfig {
     }
 }
 
-/// What the coordinator must know of its volume.
+/// The settings of a volume that the coordinator needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VolumeSettings {
-    /// Which volume.
     pub id: VolumeId,
-    /// Which chunk is in which group.
+    /// Mapping from chunks to groups.
     pub layout: Layout,
-    /// `R`: copies that each group should have.
+    /// `R`: the target number of replicas per group.
     pub replicas: u8,
-    /// How many copies its groups need for what.
+    /// Quorum sizes for the volume's groups.
     pub quorums: Quorums,
 }
 
-/// The right to write a volume, as meta granted it.
+/// The right to write a volume, as granted by meta.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Grant {
-    /// The number of the attachment.
+    /// Generation (fencing token) of the attachment.
     pub generation: Generation,
-    /// Proves the grant to devices.
+    /// Signed token that proves the grant to devices.
     pub capability: crate::capability::Capability,
 }

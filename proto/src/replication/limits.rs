@@ -1,4 +1,4 @@
-//! Bounds of a coordinator, and the planted bugs that the checkers must find.
+//! Limits and timeouts of a coordinator, and the switches for its planted bugs, which the checkers must detect.
 
 use std::time::Duration;
 
@@ -6,89 +6,96 @@ use crate::ids::Seq;
 use crate::limits::{FRAME_BLOCKS_MAX, MEMBERS_MAX, READ_GRANT_MS, READ_GRANT_TRUSTED_MS};
 use crate::planted::Planted;
 
-/// Bounds of a coordinator. They can be set tiny for tests.
+/// Limits and timeouts of a coordinator. Tests can set them to tiny values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicationLimits {
-    /// Bytes of acknowledged writes that one member of a group may leave unanswered before it gets no more data.
+    /// Maximum bytes of acknowledged writes that may await one member's response in a group. Beyond this, the member is
+    /// sent no more writes.
     pub lag_bytes_max: u64,
-    /// The same, counted in writes.
+    /// Maximum number of acknowledged writes that may await one member's response in a group. Beyond this, the member
+    /// is sent no more writes.
     pub lag_ops_max: usize,
-    /// Runs of blocks that a member's dirty map notes, with some 30 bytes for each. Further blocks count as whole
-    /// chunks.
+    /// Maximum number of runs in a member's dirty map, at about 30 bytes each. Beyond this, entire chunks are marked
+    /// dirty.
     pub dirty_runs_max: usize,
-    /// Blocks of one replica.
+    /// Maximum number of data blocks in one copy between replicas.
     pub copy_blocks: u32,
-    /// Copies of that size to one member of a group at a time.
+    /// Maximum number of full-size copies in flight to one member of a group.
     pub copies_in_flight: usize,
-    /// How long a member that could not reach another one is not told to fetch from it.
+    /// Time for which a member is not asked to fetch from a source that it failed to reach.
     pub fetch_pause: Duration,
-    /// A member that leaves a list or a copy for another member unanswered for so long is asked for no more until it
-    /// answers.
+    /// Timeout for list and read requests needed to fill another member. After it, the source gets no more such
+    /// requests until it responds.
     pub source_timeout: Duration,
-    /// An unanswered read is sent to another member after at least this long.
+    /// Minimum delay before a read without a response is hedged to another member.
     pub hedge_min: Duration,
-    /// And after at most this long.
+    /// Maximum delay before a read without a response is hedged to another member.
     pub hedge_max: Duration,
-    /// The pause before a device is asked again for something that it refused.
+    /// Delay before retrying a request that a device rejected.
     pub retry_pause: Duration,
-    /// Operations that may wait for a group to be served.
+    /// Maximum number of operations that may be queued until a group is served.
     pub queued_max: usize,
-    /// How long a read grant is trusted, counted from the sending of the request.
+    /// Time for which a read grant (lease) is relied on, counted from when the request was sent.
     pub grant_trusted: Duration,
-    /// At attach, when enough members are there: how long to wait for one whose connection was refused.
+    /// Time to wait at attach for a member that refused the connection, once enough other members are available.
     pub refused_timeout: Duration,
-    /// The same for one that is silent: four times as long as the others took, but at least this, ...
+    /// Minimum time to wait at attach for an unresponsive member. The wait is four times as long as the other members
+    /// took.
     pub silent_timeout_min: Duration,
-    /// ... and at most this.
+    /// Maximum time that guests wait at attach for an unresponsive member.
     pub silent_timeout_max: Duration,
-    /// The same for one that is connected and has not answered the seal: it may wait for an older holder's read grants
-    /// (rule 8).
+    /// Time to wait at attach for a connected member that has not acknowledged the seal. It may be waiting for an older
+    /// holder's read grants to expire (rule 8).
     pub seal_timeout: Duration,
-    /// How long guests wait for a comparison before they are served early (rule 69). A short one spares write-backs.
+    /// Time that guests wait for the replica comparison before their I/O is served anyway (rule 69). Waiting out a
+    /// short comparison avoids write-backs.
     pub early_after: Duration,
-    /// How long a member may hold up an early read, or a comparison that somebody waits for (rule 31).
+    /// Maximum time for which a member may delay an early read, or a comparison that a caller is waiting for (rule 31).
     pub reconcile_timeout: Duration,
-    /// How often a comparison may begin anew because a member came late.
+    /// Maximum number of times a comparison restarts because a member arrived late.
     pub reconcile_restarts_max: u32,
-    /// How often the health of members is checked.
+    /// Interval between health checks of the members.
     pub health_interval: Duration,
-    /// A member is slow if its writes take this long, ...
+    /// Minimum write latency for a member to count as slow. It must also exceed the bound set by `slow_factor`.
     pub slow_min: Duration,
-    /// ... and so many times as long as those of a quorum.
+    /// Factor by which a member's write latency must exceed that of a quorum for it to count as slow.
     pub slow_factor: u32,
-    /// Replaces `slow_min` for a member whose ejection shrinks the quorum. It is longer, because such an ejection costs
-    /// durability.
+    /// Replaces `slow_min` for a member whose ejection would shrink the quorum. It is longer, because such an ejection
+    /// reduces durability.
     pub slow_needed_min: Duration,
-    /// After so long in trouble a member of a served group is to be ejected.
+    /// Time for which a member of a served group may be unhealthy before it is ejected.
     pub eject_after: Duration,
-    /// The same for a member whose dirty map is not exact any more.
+    /// Replaces `eject_after` for a member whose dirty map has overflowed and is no longer exact.
     pub eject_inexact_after: Duration,
-    /// A member must be well for so long to count as well again.
+    /// Time for which a member must be free of trouble to count as healthy again.
     pub well_after: Duration,
-    /// The first pause before an ejected member may join again; it doubles with each ejection, ...
+    /// Initial backoff before an ejected member may rejoin. It doubles with each ejection.
     pub rejoin_min: Duration,
-    /// ... up to this. A member that has stayed in sync for longer than this starts with the first pause again.
+    /// Maximum backoff before an ejected member may rejoin. Staying in sync for longer than this resets the backoff to
+    /// `rejoin_min`.
     pub rejoin_max: Duration,
-    /// Groups of a volume that one device may join at a time.
+    /// Maximum number of a volume's groups that one device may be joining at the same time.
     pub joining_groups_max: usize,
-    /// The first pause after a question that meta did not answer; it doubles.
+    /// Initial backoff after a request to meta got no response. It doubles with each failure.
     pub meta_retry_min: Duration,
-    /// The longest such pause.
+    /// Maximum backoff after a request to meta got no response.
     pub meta_retry_max: Duration,
-    /// How long meta counts as reachable after an answer. A change is wanted only while it does.
+    /// Time after a response for which meta counts as reachable. Configuration changes are planned only during this
+    /// time.
     pub meta_fresh: Duration,
-    /// After so many writes to one group another attachment is wanted, whose write numbers begin anew.
+    /// Number of writes to one group after which a new attachment is requested, to restart the write numbers.
     pub renew_after: u64,
-    /// The most writes that one group takes; further ones fail.
+    /// Maximum number of writes to one group per attachment. Further writes fail.
     pub writes_max: u64,
-    /// How long an attempt to take a snapshot waits: for the groups, for the writes below its cut, and for its commit.
+    /// Timeout for each stage of a snapshot attempt: waiting for the groups to be served, for the writes below the cut,
+    /// and for meta's commit.
     pub attempt_timeout: Duration,
-    /// A planted bug.
+    /// The planted bug to enable, for testing.
     pub planted: Planted,
 }
 
 impl ReplicationLimits {
-    /// What production uses.
+    /// The production values.
     pub const DEFAULT: ReplicationLimits = ReplicationLimits {
         lag_bytes_max: 16 << 20,
         lag_ops_max: 1024,
@@ -129,73 +136,77 @@ impl ReplicationLimits {
     };
 }
 
-/// Slots of a group: for its members, and for devices that were members or may become one.
+/// Maximum number of device slots in a group, for current, former and prospective members.
 pub(super) const SLOTS_MAX: usize = 32;
 
 const _: () = assert!(MEMBERS_MAX <= SLOTS_MAX);
 
-/// Further chunks of a group that one question covers while a client zeroes chunk after chunk (rule 54).
+/// Number of further chunks of a group that one blank check lists ahead while a client zeroes chunk after chunk (rule
+/// 54).
 pub(super) const BLANK_AHEAD_CHUNKS: u32 = 16;
 
-/// Runs of earlier zeroes that still count as blank. More are written over, which makes the device's index smaller.
+/// Maximum number of previously zeroed runs that a range may have and still count as blank. More are overwritten, which
+/// shrinks the device's index.
 pub(super) const BLANK_RUNS_MAX: usize = 32;
 
-/// So many copies of single blocks may be under way in the place of a whole one.
+/// Number of single-block copies that may be in flight in place of one full-size copy.
 pub(super) const SMALL_COPIES_PER_COPY: u32 = 8;
 
-/// Pairs of devices that an attachment remembers as unable to connect.
+/// Maximum number of device pairs that an attachment remembers as unable to connect to each other.
 pub(super) const CUT_PAIRS_MAX: usize = 256;
-/// With debug assertions, up to so many groups are all checked after each event.
+/// Maximum number of groups for which debug builds check all groups' invariants after every event.
 pub(crate) const CHECKED_GROUPS_MAX: usize = 8;
 
-/// Runs of lost blocks that are noted exactly. Further blocks count as whole chunks.
+/// Maximum number of runs of lost blocks that are tracked exactly. Beyond this, entire chunks count as lost.
 pub(super) const LOST_RUNS_MAX: usize = 1 << 18;
 
-/// Guests do not wait for a comparison in which a member lacks so many blocks.
+/// Number of missing blocks on a member at which guests stop waiting for the replica comparison.
 pub(super) const EARLY_REPAIRS_MIN: u64 = 256;
 
-/// While a member is missing, further early writes of data wait when so many blocks of a group are open.
+/// Number of unacknowledged blocks in a group at which further early data writes wait, while a member is missing.
 pub(super) const EARLY_WRITE_BLOCKS_MAX: u32 = 128;
 
-/// For how long of early I/O a list or a block status waits for the comparison. Then the list makes the group
-/// impatient, and the status says "data".
+/// Time after the start of early I/O for which a change list or block status waits for the comparison. After it, a list
+/// shortens the timeouts for missing members, and a status reports everything as data.
 pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A member that leaves one request unanswered for so long counts as silent, whatever else it answers.
+/// Time after which a single request without a response makes a member count as unresponsive, even if it serves other
+/// requests.
 pub(super) const HANG_MAX: Duration = Duration::from_secs(60);
 
-/// A timer that is handled so late shows that the holder did not run.
+/// Minimum lateness of a timer that is taken as a sign that the holder's process was paused.
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(50);
 
-/// Such pauses that are remembered.
+/// Maximum number of remembered pauses of the holder's process.
 pub(super) const PAUSES_MAX: usize = 256;
 
-/// For how long after its last refusal a member is expected to be full.
+/// Time for which a member is assumed to be full after it last rejected a write for lack of space.
 pub(super) const FULL_REMEMBERED: Duration = Duration::from_secs(300);
 
-/// Deleted views whose lost blocks are remembered with their cut.
+/// Maximum number of cuts, such as those of deleted views, under which presumably lost blocks are tracked.
 pub(super) const BURIED_MAX: usize = 256;
 
-/// The first pause before devices get their marks, or are asked whether pages are left. It doubles, ...
+/// Initial delay before devices are sent their "synced through" marks or polled for remaining pages of deleted views.
+/// It doubles each round.
 pub(super) const VIEWS_PAUSE_MIN: Duration = Duration::from_millis(2);
-/// ... up to this.
+/// Maximum delay between rounds of sending marks to devices and polling them for remaining pages of deleted views.
 pub(super) const VIEWS_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Tables that a device may leave unanswered before it counts as away.
+/// Maximum number of outstanding `Views` requests to a device before it counts as unavailable.
 pub(super) const VIEWS_OPEN_MAX: usize = 512;
 
-/// The longest time for which acknowledgements are held back, whatever the leader asks.
+/// Maximum time for which write acknowledgements are held back for a multi-volume snapshot, regardless of what the
+/// leader requests.
 pub(super) const HOLD_MAX: Duration = Duration::from_secs(2);
 
-/// Damaged blocks of one member of a group that are noted, so that each is counted once.
+/// Maximum number of damaged blocks recorded per group member in order to count each only once.
 pub(super) const DAMAGE_NOTED_MAX: usize = 4096;
 
 const _: () = assert!(ReplicationLimits::DEFAULT.copy_blocks <= FRAME_BLOCKS_MAX);
 
 const _: () = assert!(ReplicationLimits::DEFAULT.renew_after < ReplicationLimits::DEFAULT.writes_max);
 
-// The old content of writes that full members refuse is written again (rule 40). That takes at most one number per
-// block.
+// Undoing a write that full members rejected (rule 40) needs at most one further write number per block.
 const _: () = assert!(
     ReplicationLimits::DEFAULT.writes_max + ReplicationLimits::DEFAULT.queued_max as u64 * FRAME_BLOCKS_MAX as u64
         <= Seq::MAX.get()

@@ -1,4 +1,5 @@
-//! What a coordinator is told about snapshots and about the origin of a clone, and what it asks about them.
+//! Types for a coordinator's knowledge of the volume's snapshots and clone origin, the changes it proposes to them, and
+//! its reads from the origin.
 
 use super::api::ReadOutcome;
 use crate::ids::{Epoch, GroupIndex, Layer, TableRevision};
@@ -6,44 +7,48 @@ use crate::qos::Rates;
 use crate::tasks::VolumeViews;
 use crate::units::ByteSize;
 
-/// Where the blocks of a volume come from, as meta has committed it. The default is that of a new, plain volume.
+/// A volume's snapshot and clone state, plus settings for its holder, as committed by meta. The default describes a new
+/// volume that is not a clone.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Lineage {
-    /// Its views.
+    /// The volume's view table and related state.
     pub views: VolumeViews,
-    /// Of a clone: the size of its origin.
+    /// Size of the clone's origin; `None` if the volume has no origin.
     pub origin_size: Option<ByteSize>,
-    /// Whether the holder shall copy the origin's blocks, and then end the origin.
+    /// True if the holder should flatten the clone: copy the origin's blocks, then detach from the origin.
     pub flattens: bool,
-    /// Whether the holder repeats writes that found no space. The coordinator ends them all the same.
+    /// True if the holder should retry writes that fail for lack of space. The coordinator still fails them; the layer
+    /// above it retries.
     pub waits_when_full: bool,
-    /// The limits that the holder keeps, above the coordinator.
+    /// Rate limits that the holder enforces, in the layer above the coordinator.
     pub rates: Rates,
 }
 
-/// A change of the [`Lineage`] that the holder proposes. Proposing it twice is harmless.
+/// A change to the [`Lineage`] that the holder proposes to meta. Idempotent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Amendment {
-    /// Never commit the attempt with this number, unless it is committed already (rule V17).
+    /// Abort the snapshot attempt with this layer number, unless it is already committed (rule V17).
     EndAttempt(Layer),
-    /// No member has pages of the dead spans of this table (rule V15).
+    /// Reassign the dead spans (layers of deleted views) of this table revision to the head, because no member has
+    /// their pages any more (rule V15).
     CloseSpans(TableRevision),
-    /// Each member of these configurations has all blocks of the origin. One epoch for each group, in order.
+    /// Detach the clone from its origin, because every member has all the origin's blocks. Holds the epoch of each
+    /// group for which that is true, in group order.
     EndOrigin(Vec<Epoch>),
 }
 
-/// Pairs blocks of the origin with the question for them. Unique within one attachment.
+/// Id that matches a read from a clone's origin to its result. Unique within one attachment.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct OriginRead {
     pub(super) group: GroupIndex,
     pub(super) number: u64,
 }
 
-/// What the origin has at the start of a range: at least one block, at most the range.
+/// Result of a read from a clone's origin. Covers a non-empty prefix of the requested range.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum OriginBlocks {
-    /// So many blocks read as zeroes.
+    /// This number of blocks read as zeroes.
     Zeroes(u32),
-    /// At most 256 blocks, encrypted and with checksums for the clone. Their versions mean nothing.
+    /// At most 256 blocks, encrypted and checksummed for the clone. Their versions are meaningless.
     Read(ReadOutcome),
 }

@@ -1,7 +1,8 @@
-//! The holder's side of replication. `proto/RULES.md` has the rules and the failure that each prevents.
+//! The holder's side of replication: the client state machine that replicates a volume's writes and keeps its replicas
+//! in sync. `proto/RULES.md` has the rules and the failure that each prevents.
 //!
-//! Reading order: [`api`] and [`config`]; `attachment`, which takes events; `group`, which decides about I/O and
-//! members.
+//! Reading order: [`api`] and [`config`]; `attachment`, which receives events for the entire volume; `group`, which
+//! handles the I/O and membership of one group.
 
 pub mod api;
 mod attachment;

@@ -1,15 +1,15 @@
-//! Sizes from text. The arithmetic is exact: a size is never rounded.
+//! Parses byte sizes from text. The arithmetic is exact: a size is never rounded.
 
 use std::fmt;
 
 use super::ByteSize;
 use crate::limits::SECTOR_BYTES;
 
-/// The text is not a size.
+/// Error: the text is not a valid byte size.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ParseByteSizeError {
     text: String,
-    /// If it is a number with a fraction of a byte: its whole bytes.
+    /// Set if the text is a valid number but not a whole number of bytes: the value rounded down.
     whole_bytes: Option<u64>,
 }
 
@@ -32,7 +32,8 @@ impl fmt::Display for ParseByteSizeError {
 
 impl std::error::Error for ParseByteSizeError {}
 
-/// The multiples of 512 on both sides of a size that does not fit, as "512 or 1024". Zero is left out.
+/// Formats the multiples of 512 on either side of `bytes`, like "512 or 1024", as suggestions in an error message. Zero
+/// is omitted.
 pub fn nearest_sizes(bytes: u64) -> String {
     let sector = SECTOR_BYTES as u128;
     match u128::from(bytes) / sector * sector {
@@ -58,7 +59,7 @@ impl std::str::FromStr for ByteSize {
     }
 }
 
-/// The bytes that a text in lower case means, as numerator and denominator.
+/// Parses a lower-case size into an exact number of bytes, as numerator and denominator.
 fn fraction(text: &str) -> Option<(u128, u128)> {
     let text = text.strip_prefix('+').unwrap_or(text);
     let (number, suffix) = text.split_at(
@@ -81,7 +82,7 @@ fn fraction(text: &str) -> Option<(u128, u128)> {
     })
 }
 
-/// The bytes of a unit such as `g`, `gi`, `gb` or `gib`.
+/// Returns the number of bytes in a unit such as `g`, `gi`, `gb` or `gib`.
 fn unit(name: &str) -> Option<u128> {
     match name.strip_suffix('b').unwrap_or(name).as_bytes() {
         [] => Some(1),

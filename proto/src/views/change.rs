@@ -1,31 +1,32 @@
-//! The changes of a table. Those of meta raise the revision; those of a holder keep it.
+//! Operations that change a view table. Changes made by meta raise the revision; changes made by a holder keep it.
 
 use super::{Kept, Span, View, ViewTable, position};
 use crate::ids::{Layer, TableRevision, Version};
 use crate::limits::{DEAD_SPANS_MAX, SPANS_MAX, VIEWS_MAX};
 
-/// Why a table was not changed.
+/// Reason why a change to a view table was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TableError {
-    /// The layer is no snapshot of the table.
+    /// The layer is not a snapshot in this table.
     #[error("layer {0} is no snapshot of the volume")]
     NoSnapshot(Layer),
-    /// The number for the new head is not above that of the head, or it is [`Layer::HEAD`].
+    /// The layer number for the new head is not above the current head's, or it is [`Layer::HEAD`].
     #[error("layer {0} can't follow the volume's head")]
     StaleNumber(Layer),
     /// The cut is below an earlier one, or it is zero or [`Version::MAX`].
     #[error("the cut {0} can't follow the volume's last one")]
     BadCut(Version),
-    /// The table would have too many views or spans, or its revisions are used up.
+    /// The table would have too many views or spans, or its revision numbers are exhausted.
     #[error("the volume has too many snapshots or rollbacks: delete its snapshots, or copy it")]
     TooMany,
 }
 
 impl ViewTable {
-    /// A holder closes the head at `cut`, and opens the head `number`. The closed view is not kept yet.
+    /// Starts a holder's snapshot attempt: closes the head at `cut`, and opens a new head with layer `number`. The
+    /// closed view stays hidden until meta commits it.
     ///
     /// # Errors
-    /// The number or the cut does not follow those of the table, or the table is full.
+    /// `number` or `cut` is not above those in the table, or the table is full.
     pub fn close_head(&self, number: Layer, cut: Version) -> Result<ViewTable, TableError> {
         Ok(self
             .draft()
@@ -33,7 +34,8 @@ impl ViewTable {
             .finish(self.revision()))
     }
 
-    /// The table as it was before [`close_head`](Self::close_head). Without an uncommitted view nothing changes.
+    /// Reverts [`close_head`](Self::close_head) by removing the uncommitted view. Returns an unchanged copy if there is
+    /// none.
     pub fn give_up(&self) -> ViewTable {
         let Some(closed) = self.uncommitted() else {
             return self.clone();
@@ -46,18 +48,20 @@ impl ViewTable {
         draft.finish(self.revision())
     }
 
-    /// Meta commits the head as a snapshot at `cut`, and opens the head `number` (rule V11).
+    /// Commits the head as a snapshot at `cut`, and opens a new head with layer `number` (rule V11). Used by meta.
     ///
     /// # Errors
-    /// As [`close_head`](Self::close_head).
+    /// See [`close_head`](Self::close_head).
     pub fn snapshot(&self, number: Layer, cut: Version) -> Result<ViewTable, TableError> {
         self.revise(self.draft().open(number, cut, self.head(), Kept::Yes)?)
     }
 
-    /// Meta commits the head as a snapshot at `cut`, and opens the head `number` as a child of the snapshot `to`.
+    /// Rolls back to the snapshot `to`: commits the head as a snapshot at `cut`, and opens a new head with layer
+    /// `number` as a child of `to`. Used by meta.
     ///
     /// # Errors
-    /// As [`close_head`](Self::close_head); or `to` is no snapshot, or the table has too many dead spans.
+    /// Any error of [`close_head`](Self::close_head); also if `to` is not a snapshot, or the table has too many dead
+    /// spans.
     pub fn roll_back(&self, to: Layer, number: Layer, cut: Version) -> Result<ViewTable, TableError> {
         self.find_snapshot(to)?;
         if self.dead_spans() >= DEAD_SPANS_MAX {
@@ -66,10 +70,11 @@ impl ViewTable {
         self.revise(self.draft().open(number, cut, to, Kept::Yes)?)
     }
 
-    /// Meta deletes a snapshot. With several children it stays, hidden, until only one is left (rule V4).
+    /// Deletes a snapshot. One with several children remains as a hidden view until only one child is left (rule V4).
+    /// Used by meta.
     ///
     /// # Errors
-    /// The layer is no snapshot.
+    /// The layer is not a snapshot.
     pub fn delete(&self, snapshot: Layer) -> Result<ViewTable, TableError> {
         let mut draft = self.draft();
         draft.views[self.find_snapshot(snapshot)?].kept = Kept::No;
@@ -80,10 +85,10 @@ impl ViewTable {
         self.revise(draft)
     }
 
-    /// Meta notes whether a snapshot has clones. The revision stays if the table says so already.
+    /// Records whether a snapshot has clones. The revision is unchanged if the table already says so. Used by meta.
     ///
     /// # Errors
-    /// The layer is no snapshot.
+    /// The layer is not a snapshot.
     pub fn set_cloned(&self, snapshot: Layer, has_clones: bool) -> Result<ViewTable, TableError> {
         let mut draft = self.draft();
         draft.views[self.find_snapshot(snapshot)?].kept = if has_clones { Kept::WithClones } else { Kept::Yes };
@@ -94,21 +99,25 @@ impl ViewTable {
         }
     }
 
-    /// Whether [`close_spans`](Self::close_spans) closes any. It does only while the head is the only view.
+    /// Returns true if [`close_spans`](Self::close_spans) would reassign any dead spans, which it does only while the
+    /// head is the only view.
     ///
-    /// With other views, an ejected replica could not give way, because nobody compares inherited blocks:
+    /// With other views, an ejected replica's stale pages could not be corrected, because inherited blocks are never
+    /// compared:
     ///
-    /// 1. Device c is ejected, with a page of a line that is then deleted.
-    /// 2. The line's span goes to a view `v`, and c joins again.
-    /// 3. On c, `v` reads that page. It inherits from another line, and the children of `v` do not inherit from it.
+    /// 1. Device c is ejected while it has a page of a branch that is then deleted.
+    /// 2. The branch's span is given to a view `v`, and c rejoins.
+    /// 3. On c, `v` reads that page. But `v` inherits from another branch, and the children of `v` do not inherit from
+    ///    that page.
     pub fn can_close_spans(&self) -> bool {
         self.views().len() == 1 && self.dead_spans() > 0
     }
 
-    /// Meta gives the dead spans to the head, if it [can](Self::can_close_spans) (rule V15). Else nothing changes.
+    /// Reassigns the dead spans (layers of deleted views) to the head, if that is [allowed](Self::can_close_spans)
+    /// (rule V15). Otherwise returns an unchanged copy. Used by meta.
     ///
     /// # Errors
-    /// The revisions are used up.
+    /// The revision numbers are exhausted.
     pub fn close_spans(&self) -> Result<ViewTable, TableError> {
         if !self.can_close_spans() {
             return Ok(self.clone());
@@ -118,7 +127,7 @@ impl ViewTable {
         self.revise(draft)
     }
 
-    /// The same table under another revision, for a recovery of the metadata.
+    /// Returns a copy of this table with a different revision, for a metadata recovery.
     pub fn with_revision(&self, revision: TableRevision) -> ViewTable {
         self.draft().finish(revision)
     }
@@ -143,7 +152,7 @@ impl ViewTable {
     }
 }
 
-/// A table that is being changed.
+/// A mutable, unvalidated copy of a view table, used while applying a change.
 struct Draft {
     views: Vec<View>,
     spans: Vec<Span>,
@@ -173,7 +182,7 @@ impl Draft {
         Ok(self)
     }
 
-    /// Removes a view that is not kept and has at most one child. Returns its parent if it was removed.
+    /// Removes the view `layer` if it is hidden and has at most one child. Returns its parent if it was removed.
     fn remove_if_unused(&mut self, layer: Layer) -> Option<Layer> {
         let at = position(&self.views, layer)?;
         let View { parent, kept, .. } = self.views[at];

@@ -1,4 +1,4 @@
-//! The bytes of a table, and the checks that it is well formed.
+//! Binary encoding of view tables, and validation of their invariants.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use crate::ids::{Generation, Layer, TableNumber, TableRevision, Version};
 use crate::limits::{SPANS_MAX, VIEWS_MAX};
 
 impl ViewTable {
-    /// Bytes of an encoded table at the most.
+    /// Maximum encoded size of a view table.
     pub const BYTES_MAX: usize = encoded_bytes(VIEWS_MAX, SPANS_MAX);
 
-    /// A table from its parts.
+    /// Builds a view table from its parts, and validates it.
     ///
     /// # Errors
-    /// They break a bound, or a rule that [`ViewTable`] lists.
+    /// The parts exceed a limit, or violate an invariant listed on [`ViewTable`].
     pub fn new(revision: TableRevision, views: Vec<View>, spans: Vec<Span>) -> Result<ViewTable, DecodeError> {
         if !are_views_valid(&views) {
             return Err(DecodeError::Invalid("views"));
@@ -32,14 +32,14 @@ impl ViewTable {
         })))
     }
 
-    /// Bytes of the encoded table.
+    /// Returns the encoded size of this table in bytes.
     pub fn encoded_bytes(&self) -> usize {
         encoded_bytes(self.views().len(), self.spans().len())
     }
 
-    /// Appends the revision and the counts of views and spans, `u32` each. Then for each view: layer `u32`, parent
-    /// `u32`, cut `u64`, kept `u8`. Then for each span: last layer `u32`, view `u32`, last version `u64`. All ones
-    /// stand for no parent and no view.
+    /// Appends the wire encoding: the revision and the counts of views and spans, `u32` each. Then for each view: layer
+    /// `u32`, parent `u32`, cut `u64`, kept `u8`. Then for each span: last layer `u32`, view `u32`, last version `u64`.
+    /// `u32::MAX` stands for no parent or no view.
     pub fn encode(&self, out: &mut impl Put) {
         out.put_u32(self.revision().0);
         out.put_u32(self.views().len() as u32);
@@ -57,7 +57,7 @@ impl ViewTable {
         }
     }
 
-    /// Reads what [`encode`](Self::encode) wrote, and checks it.
+    /// Decodes and validates the output of [`encode`](Self::encode).
     pub fn decode(reader: &mut Reader<'_>) -> Result<ViewTable, DecodeError> {
         let revision = TableRevision(reader.u32()?);
         let (views, spans) = (reader.count("views", VIEWS_MAX)?, reader.count("spans", SPANS_MAX)?);
@@ -66,7 +66,7 @@ impl ViewTable {
         ViewTable::new(revision, views, spans)
     }
 
-    /// The table as a field of the control plane: empty for the first table.
+    /// Encodes the table for a protobuf field. The initial table of a new volume is encoded as empty.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         if !self.is_first() {
@@ -75,7 +75,7 @@ impl ViewTable {
         out
     }
 
-    /// Reads what [`to_bytes`](Self::to_bytes) returned, and checks it.
+    /// Decodes and validates the output of [`to_bytes`](Self::to_bytes).
     pub fn from_bytes(bytes: &[u8]) -> Result<ViewTable, DecodeError> {
         if bytes.is_empty() {
             return Ok(ViewTable::default());
@@ -87,7 +87,7 @@ impl ViewTable {
 }
 
 impl StampedTable {
-    /// Appends generation `u32`, number `u32`, the proof, and the table.
+    /// Appends the wire encoding: generation `u32`, table number `u32`, the proof, and the table.
     pub fn encode(&self, out: &mut impl Put) {
         out.put_u32(self.stamp.generation.get());
         out.put_u32(self.stamp.number.0);
@@ -95,7 +95,7 @@ impl StampedTable {
         self.table.encode(out);
     }
 
-    /// Reads what [`encode`](Self::encode) wrote, and checks it.
+    /// Decodes and validates the output of [`encode`](Self::encode).
     pub fn decode(reader: &mut Reader<'_>) -> Result<StampedTable, DecodeError> {
         let stamp = TableStamp {
             generation: Generation::new(reader.u32()?).ok_or(DecodeError::Invalid("generation"))?,
@@ -149,7 +149,7 @@ fn are_views_valid(views: &[View]) -> bool {
             .is_some_and(|head| head.layer != Layer::HEAD && head.kept == Kept::Yes)
 }
 
-/// The views must be valid.
+/// Returns true if `spans` satisfy the table's invariants. `views` must already have been validated.
 fn are_spans_valid(views: &[View], spans: &[Span]) -> bool {
     let follows = |one: &Span, next: &Span| {
         one.last_layer < next.last_layer
@@ -177,7 +177,8 @@ fn are_spans_valid(views: &[View], spans: &[Span]) -> bool {
 
 fn subtrees(views: &[View]) -> Vec<Range<usize>> {
     let parent = |at: usize| views[at].parent.and_then(|parent| position(views, parent));
-    // Children come behind their parents. First each range counts from the start of the parent's range.
+    // Children come after their parents. The first pass computes each range relative to the start of its parent's
+    // range.
     let mut ranges: Vec<Range<usize>> = views.iter().map(|_| 0..1).collect();
     for (child, parent) in (0..views.len()).rev().filter_map(|at| Some((at, parent(at)?))) {
         let start = ranges[parent].end;

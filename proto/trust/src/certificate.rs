@@ -1,7 +1,8 @@
-//! X.509 certificates (RFC 5280). The root signs each one directly, so there are no chains.
+//! Issues and verifies X.509 certificates (RFC 5280). The cluster's root key signs each certificate directly, so there
+//! are no chains.
 //!
-//! The claims are URI names: `cairn:cluster/ID`, `cairn:name/NAME`, `cairn:role/ROLE`, `cairn:tenant/T`,
-//! `cairn:volume/ID` and `cairn:expires/UNIX_SECONDS`.
+//! Claims are encoded as URI subject alternative names: `cairn:cluster/ID`, `cairn:name/NAME`, `cairn:role/ROLE`,
+//! `cairn:tenant/T`, `cairn:volume/ID` and `cairn:expires/UNIX_SECONDS`.
 
 use std::time::Duration;
 
@@ -15,30 +16,31 @@ use webpki::EndEntityCert;
 use crate::limits::CERTIFICATE_BYTES_MAX;
 use crate::{Credential, Distrust, Role, Roles, draw_key};
 
-/// The DNS name in every certificate, for clients that compare names.
+/// DNS name included in every certificate, for TLS clients that verify host names.
 pub(crate) const DNS_NAME: &str = "cairn";
-/// Ends the name in a certificate that an owner of the cluster key made for itself. No principal's name has an `@`.
+/// Name suffix of a certificate that an owner of the cluster key issued to itself. It cannot collide with a principal's
+/// name, which never contains `@`.
 const SELF_MADE: &str = "@cluster-key";
 /// The last second of 9999. In a certificate it means "no expiry" (RFC 5280, 4.1.2.5).
 const NEVER_UNIX_S: u64 = 253_402_300_799;
 
-/// What a certificate says about its owner. All text is ASCII.
+/// The identity and permissions that a certificate grants to its owner. All text is ASCII.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Claims {
-    /// The principal.
+    /// Name of the principal (host, person or tool) that owns the certificate.
     pub name: String,
-    /// Its roles.
+    /// Roles granted to the principal.
     pub roles: Roles,
-    /// Its tenants; empty for all.
+    /// Tenants that the principal may access. Empty means all tenants.
     pub tenants: Vec<String>,
-    /// The volumes of a guest.
+    /// Volumes that a principal with the `guest` role may open.
     pub volumes: Vec<VolumeId>,
-    /// When the certificate ends, in seconds since 1970.
+    /// Expiry time in Unix seconds, or `None` if the certificate never expires.
     pub expires_unix_s: Option<u64>,
 }
 
 impl Claims {
-    /// A principal of all tenants that never expires.
+    /// Creates claims that cover all tenants and never expire.
     pub fn new(name: &str, roles: &[Role]) -> Claims {
         Claims {
             name: name.to_string(),
@@ -47,12 +49,13 @@ impl Claims {
         }
     }
 
-    /// The claims that the owner of the cluster key gives itself for one run.
+    /// Creates the claims that an owner of the cluster key issues to itself for the lifetime of one process.
     pub(crate) fn self_made(name: &str, role: Role) -> Claims {
         Claims::new(&format!("{name}{SELF_MADE}"), &[role])
     }
 
-    /// Whether an owner of the cluster key made the certificate for itself. Meta has no principal for it.
+    /// Whether an owner of the cluster key issued the certificate to itself. The metadata has no principal for such a
+    /// certificate.
     pub fn is_self_made(&self) -> bool {
         self.name.ends_with(SELF_MADE)
     }
@@ -76,7 +79,7 @@ impl Claims {
                 ("tenant", tenant) => claims.tenants.push(tenant.to_string()),
                 ("volume", id) => claims.volumes.push(VolumeId(id.parse().ok()?)),
                 ("expires", end) => claims.expires_unix_s = Some(end.parse().ok()?),
-                // An unknown claim could be a restriction.
+                // Reject unknown claims: one could be a restriction that must not be ignored.
                 _ => return None,
             }
         }
@@ -84,20 +87,20 @@ impl Claims {
     }
 }
 
-/// The owner of a certificate that the root signed.
+/// Identity of a peer, taken from a certificate signed by the cluster's root key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
-    /// Its key.
+    /// Fingerprint of the peer's public key.
     pub fingerprint: Fingerprint,
-    /// What the root says about it.
+    /// Claims in the peer's certificate.
     pub claims: Claims,
-    /// The root that says it.
+    /// Root key that signed the peer's certificate.
     pub issuer: PublicKey,
 }
 
 impl Peer {
-    /// Reads a DER certificate, and checks that a root of this cluster signed it. Expiry and revocation are left to
-    /// [`Identity::check`](crate::Identity::check).
+    /// Parses a DER certificate and verifies that one of `roots` signed it for `cluster`. Expiry and revocation are
+    /// left to [`Identity::check`](crate::Identity::check).
     ///
     /// # Errors
     /// [`Distrust::ForeignCluster`] or [`Distrust::NotSigned`].
@@ -123,12 +126,12 @@ impl Peer {
     }
 }
 
-/// Only the root's key counts: the issuer's name and the clock do not.
+/// Whether `root` signed `certificate`. The issuer name and the current time are ignored.
 fn is_signed(certificate: &EndEntityCert<'_>, root: &PublicKey) -> bool {
     let spki = root.spki();
     let anchors = [TrustAnchor {
         subject: certificate.issuer().into(),
-        // An anchor has the content without tag and length.
+        // A trust anchor holds the DER content without its tag and length.
         subject_public_key_info: spki[2..].into(),
         name_constraints: None,
     }];
@@ -141,18 +144,18 @@ fn is_signed(certificate: &EndEntityCert<'_>, root: &PublicKey) -> bool {
         .is_ok()
 }
 
-/// A certificate in DER.
+/// A DER-encoded X.509 certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Certificate(pub Vec<u8>);
 
 impl Certificate {
-    /// The certificate as QEMU, libnbd and curl read it.
+    /// Returns the certificate in PEM format, for QEMU, libnbd and curl.
     pub fn pem(&self) -> String {
         pem("CERTIFICATE", &self.0)
     }
 }
 
-/// RFC 7468.
+/// Encodes `der` in PEM format (RFC 7468).
 pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     let mut text = String::with_capacity(2 * der.len() + 128);
     text += &format!("-----BEGIN {label}-----\n");
@@ -163,7 +166,8 @@ pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     text + &format!("-----END {label}-----\n")
 }
 
-/// The root of a cluster with its private key. Only an owner of the cluster key has it.
+/// The cluster's certificate authority, which holds the private root key. Only an owner of the cluster key can create
+/// one.
 #[derive(Clone, Debug)]
 pub struct Authority {
     cluster: ClusterId,
@@ -171,7 +175,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// The authority of the cluster with this id and key.
+    /// Derives the certificate authority of `cluster` from the cluster key.
     pub fn new(cluster: ClusterId, key: &ClusterKey) -> Authority {
         Authority {
             cluster,
@@ -179,26 +183,25 @@ impl Authority {
         }
     }
 
-    /// The cluster's id.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The key that signs.
+    /// Returns the private root key, which signs certificates.
     pub fn root(&self) -> &SecretKey {
         &self.root
     }
 
-    /// The root's own certificate, for clients that want a CA. It is the same at each call.
+    /// Returns the self-signed root certificate, for clients that need a CA certificate. The result is deterministic.
     pub fn root_certificate(&self) -> Certificate {
         let signed = self.root_params().self_signed(&Signer::new(&self.root));
         Certificate(signed.expect("the root's parameters are fixed").der().to_vec())
     }
 
-    /// Signs a certificate for a key. `hosts` are DNS names or IP addresses, for clients that compare names.
+    /// Signs a certificate for `key`. `hosts` are DNS names or IP addresses, for clients that verify host names.
     ///
     /// # Panics
-    /// A claim or a host is not ASCII. Meta checks that before it registers a principal.
+    /// A claim or a host is not ASCII. The metadata service checks this before it registers a principal.
     pub fn certify(&self, key: PublicKey, claims: &Claims, hosts: &[String]) -> Certificate {
         let mut params = params(&claims.name, key, claims.expires_unix_s);
         let ascii = |text: &str| text.try_into().expect("claims and hosts are ASCII");
@@ -212,11 +215,11 @@ impl Authority {
         names.extend(claims.uris(self.cluster).iter().map(|uri| SanType::URI(ascii(uri))));
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
-        // TLS 1.3 enciphers no keys, but QEMU refuses a certificate without that usage.
+        // TLS 1.3 does not use key encipherment, but QEMU rejects a certificate without this usage.
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        // QEMU and Prometheus know no roles, and every certificate has the name `cairn`. With this usage a guest could
-        // pose as an export to other guests.
+        // Only server roles get `ServerAuth`. QEMU and Prometheus do not check roles, and every certificate has the
+        // name `cairn`, so with this usage a guest could impersonate an export to other guests.
         let serves = |role| {
             matches!(
                 role,
@@ -231,7 +234,8 @@ impl Authority {
         Certificate(signed.expect("the parameters are complete").der().to_vec())
     }
 
-    /// Generates a key and certifies it. The credential names no metadata server, and meta does not know the key yet.
+    /// Generates a key and returns a credential with a certificate for it. The credential lists no metadata server, and
+    /// the key is not yet registered in the metadata.
     pub fn issue(&self, claims: &Claims, hosts: &[String]) -> Credential {
         let key = draw_key();
         Credential {
@@ -255,7 +259,7 @@ impl Authority {
     }
 }
 
-/// Valid from 1970, so that a wrong clock stops no cluster.
+/// Builds the common certificate parameters. Validity starts in 1970, so that a wrong clock cannot stop a cluster.
 fn params(name: &str, key: PublicKey, expires_unix_s: Option<u64>) -> CertificateParams {
     let fingerprint = key.fingerprint().0;
     let end_unix_s = expires_unix_s.map_or(NEVER_UNIX_S, |end| end.min(NEVER_UNIX_S));
@@ -268,7 +272,7 @@ fn params(name: &str, key: PublicKey, expires_unix_s: Option<u64>) -> Certificat
     params
 }
 
-/// The day of a time in UTC, such as `2027-01-02`.
+/// Formats a Unix time as a UTC date, such as `2027-01-02`.
 pub(crate) fn day(unix_s: u64) -> String {
     let time = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_s.min(NEVER_UNIX_S));
     time.date().to_string()

@@ -1,4 +1,4 @@
-//! The credential file: all that a host, a person or a tool needs to reach a cluster.
+//! The credential file, which holds everything that a host, person or tool needs to connect to a cluster.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -21,23 +21,24 @@ const PKCS8_PREFIX: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x
 /// The content of a credential file.
 #[derive(Clone, Debug)]
 pub struct Credential {
-    /// The cluster that it opens.
+    /// Cluster to which the credential grants access.
     pub cluster: ClusterId,
     /// `host:port` of the metadata servers.
     pub meta: Vec<String>,
-    /// The cluster's root.
+    /// Public root keys of the cluster: one, or two while the root is being replaced.
     pub roots: Roots,
-    /// The principal.
+    /// Name of the principal (host, person or tool) that owns the credential.
     pub name: String,
     /// The principal's private key.
     pub key: SecretKey,
-    /// The root's certificate for that key.
+    /// Certificate for the principal's key, signed by the cluster's root key.
     pub certificate: Certificate,
-    /// Only with role `meta`.
+    /// Secret from which the cluster's root key is derived. Present only with role `meta`.
     pub cluster_key: Option<ClusterKey>,
-    /// The key that `cluster_key` replaces, until that is finished.
+    /// The previous cluster key, kept until its replacement by `cluster_key` is complete.
     pub old_cluster_key: Option<ClusterKey>,
-    /// Only with role `meta`: the roots that were replaced. A recovery finds their signatures on devices.
+    /// Root keys that have been replaced; only with role `meta`. Metadata recovery needs them to verify old signatures
+    /// stored on devices.
     pub former_roots: Vec<PublicKey>,
 }
 
@@ -45,7 +46,7 @@ impl Credential {
     /// Reads a credential file.
     ///
     /// # Errors
-    /// The file can't be read, is open to others, or is no credential.
+    /// The file is unreadable, is accessible to other users, or is not a valid credential.
     pub fn load(path: impl AsRef<Path>) -> Result<Credential, SecretError> {
         let path = path.as_ref();
         Credential::parse(&secret_file::read(path)?).map_err(|why| SecretError::Refused {
@@ -54,10 +55,10 @@ impl Credential {
         })
     }
 
-    /// Reads the content of a credential file, and checks that its parts belong together.
+    /// Parses the content of a credential file and checks that its keys, name and certificate match.
     ///
     /// # Errors
-    /// What is wrong. The words never quote the file, because it has secrets.
+    /// A description of the problem. It never quotes the file, which contains secrets.
     pub fn parse(content: &[u8]) -> Result<Credential, String> {
         let text = std::str::from_utf8(content).map_err(|_| "it is not text")?;
         let table = DeTable::parse(text).map_err(|_| "it is not TOML")?.into_inner();
@@ -93,10 +94,10 @@ impl Credential {
         Ok(credential)
     }
 
-    /// What the certificate says.
+    /// Verifies the credential's certificate and returns the identity that it certifies.
     ///
     /// # Errors
-    /// The parts of the credential do not belong together.
+    /// The keys, name and certificate of the credential do not match.
     pub fn owner(&self) -> Result<Peer, String> {
         let owner = Peer::of(&self.certificate.0, self.cluster, &self.roots).map_err(|why| why.to_string())?;
         if owner.fingerprint != self.key.public().fingerprint() || owner.claims.name != self.name {
@@ -110,16 +111,18 @@ impl Credential {
         }
     }
 
-    /// How far it is with a replacement of the root.
+    /// Returns the step that this credential has reached in the replacement of the cluster's root key.
     pub fn step(&self) -> RootStep {
         self.owner()
             .map(|owner| RootStep::of(&self.roots, owner.issuer))
             .unwrap_or_default()
     }
 
-    /// The credential with the roots and the certificate that meta has told; `None` unless that is a step forward.
+    /// Returns a copy of the credential with the `roots` and `certificate` sent by the metadata service, or `None`
+    /// unless they advance the root replacement.
     ///
-    /// A file with the cluster key only ever loses the old one: a new key comes by hand.
+    /// For a credential with the cluster key, the only possible change is dropping the old key: a new cluster key is
+    /// installed by hand.
     pub fn refreshed(&self, roots: &Roots, certificate: Option<&Certificate>) -> Option<Credential> {
         let mut next = Credential {
             roots: roots.clone(),
@@ -139,11 +142,11 @@ impl Credential {
         (is_forward && !self.step().reaches(step)).then_some(next)
     }
 
-    /// The content of the file.
+    /// Serializes the credential as the TOML content of its file.
     pub fn text(&self) -> Zeroizing<String> {
         let root = |root: &PublicKey| format!("{KEY_PREFIX}{}", BASE64_STANDARD.encode(root.0));
         let roots: Vec<String> = self.roots.0.iter().map(root).collect();
-        // A string that grows would leave copies of the secrets behind.
+        // Preallocate, because reallocation would leave copies of the secrets in freed memory.
         let mut text = Zeroizing::new(String::with_capacity(SECRET_FILE_BYTES_MAX));
         text.push_str(&format!(
             "# A credential of Cairn. Keep it secret: mode 0600 or 0640.\n\
@@ -170,10 +173,10 @@ impl Credential {
         text
     }
 
-    /// Writes the file durably. A new file gets mode 0600; a replaced file keeps its readers.
+    /// Writes the file durably. A new file gets mode 0600; a replaced file keeps its owner and its group's read access.
     ///
     /// # Errors
-    /// The directory can't be written.
+    /// The directory is not writable.
     pub fn save(&self, path: &Path) -> std::io::Result<()> {
         match std::fs::symlink_metadata(path) {
             Ok(old) if old.is_file() && old.mode() & 0o037 == 0 => {
@@ -184,7 +187,7 @@ impl Credential {
         }
     }
 
-    /// The private key as QEMU and libnbd read it.
+    /// Returns the private key in PEM format, for QEMU and libnbd.
     pub fn key_pem(&self) -> Zeroizing<String> {
         Zeroizing::new(pem("PRIVATE KEY", &self.pkcs8()))
     }
@@ -193,12 +196,13 @@ impl Credential {
         Zeroizing::new([&PKCS8_PREFIX[..], self.key.seed()].concat())
     }
 
-    /// The cluster's root, if the credential has the cluster key.
+    /// Returns the cluster's certificate authority, or `None` if the credential lacks the cluster key.
     pub fn authority(&self) -> Option<Authority> {
         self.cluster_key.as_ref().map(|key| Authority::new(self.cluster, key))
     }
 
-    /// A new key with this role, for one run of a process. `None` without the cluster key.
+    /// Issues a credential with a fresh key and `role`, for the lifetime of one process. Returns `None` if this
+    /// credential lacks the cluster key.
     pub fn self_made(&self, role: Role) -> Option<Credential> {
         let made = self.authority()?.issue(&Claims::self_made(&self.name, role), &[]);
         Some(Credential {

@@ -1,4 +1,4 @@
-//! Who a running process is, and which keys it refuses.
+//! The identity of a running process (its key and certificate), and the checks that it applies to peers' certificates.
 
 use std::sync::{Arc, Weak};
 
@@ -23,34 +23,33 @@ pub struct Identity {
     revoked_known: watch::Sender<bool>,
 }
 
-/// A key of this process with its certificate. A connection keeps the key that it began with.
+/// One of this process's keys, with its certificate. A connection keeps using the key that it was opened with.
 #[derive(Debug)]
 pub struct OwnKey {
-    /// The name of the key.
+    /// Fingerprint of the public key.
     pub fingerprint: Fingerprint,
-    /// What the certificate says.
+    /// Claims in the key's certificate.
     pub claims: Claims,
-    /// The root that signed the certificate.
+    /// Root key that signed the certificate.
     pub issuer: PublicKey,
-    /// How far roots and certificate are with a replacement of the root.
+    /// Step of the root key replacement that the accepted roots and the certificate have reached.
     pub step: RootStep,
-    /// Without the cluster key.
+    /// Copy of the process's credential, with the cluster key removed.
     credential: Credential,
     pub(crate) certified: Arc<CertifiedKey>,
 }
 
 impl OwnKey {
-    /// The roots that the process accepted when it took this key or certificate.
+    /// Returns the root keys that the process trusted when it adopted this key or certificate.
     pub fn roots(&self) -> &Roots {
         &self.credential.roots
     }
 
-    /// The public part.
+    /// Returns the public key.
     pub fn public(&self) -> PublicKey {
         self.credential.key.public()
     }
 
-    /// The certificate.
     pub fn certificate(&self) -> &Certificate {
         &self.credential.certificate
     }
@@ -79,7 +78,7 @@ impl OwnKey {
 }
 
 impl Identity {
-    /// The owner of a credential. No key is known to be revoked yet.
+    /// Creates the identity of the owner of `credential`, with an empty list of revoked keys.
     ///
     /// # Panics
     /// [`Credential::owner`] fails. It does not fail for a credential that was loaded or issued.
@@ -93,17 +92,16 @@ impl Identity {
         }
     }
 
-    /// The cluster's id.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The roots that the process accepts now.
+    /// Returns the root keys that the process currently trusts.
     pub fn roots(&self) -> Roots {
         self.key.borrow().roots().clone()
     }
 
-    /// Takes the roots and the certificate that meta has told, if that is a step forward.
+    /// Adopts the `roots` and `certificate` sent by the metadata service, if they advance the root replacement.
     pub fn refresh(&self, roots: &Roots, certificate: Option<&Certificate>) {
         self.key.send_if_modified(|key| {
             let Some(next) = key.credential.refreshed(roots, certificate) else {
@@ -114,7 +112,7 @@ impl Identity {
         });
     }
 
-    /// Takes key and roots of a credential that a metadata server has made for itself.
+    /// Replaces the key and roots with those of `credential`, which a metadata server has issued to itself.
     ///
     /// # Panics
     /// As [`new`](Self::new).
@@ -122,12 +120,13 @@ impl Identity {
         self.key.send_replace(OwnKey::of(credential));
     }
 
-    /// Makes each step of a new root wait for a part of this process, until the result is dropped.
+    /// Registers a component of this process, such as a thread, that must complete each step of a root key replacement
+    /// before the process counts as having reached it. Dropping the result unregisters the component.
     pub fn progress(&self) -> RootProgress {
         self.add_part(RootProgress::new(false))
     }
 
-    /// As [`progress`](Self::progress), for the part that writes the credential file.
+    /// Like [`progress`](Self::progress), but registers the component that rewrites the credential file.
     pub fn file_progress(&self) -> RootProgress {
         self.add_part(RootProgress::new(true))
     }
@@ -140,7 +139,7 @@ impl Identity {
         progress
     }
 
-    /// The step that all parts of the process have reached.
+    /// Returns the step of the root key replacement that all registered components of the process have reached.
     pub fn step_reached(&self) -> RootStep {
         let (own, parts) = (self.key().step, self.parts.borrow());
         let is_reached = |step: &RootStep| {
@@ -152,7 +151,8 @@ impl Identity {
         [own, own.first()].into_iter().find(is_reached).unwrap_or_default()
     }
 
-    /// Whether [`step_reached`](Self::step_reached) also speaks for the credential file.
+    /// Whether a component that rewrites the credential file is registered, so that
+    /// [`step_reached`](Self::step_reached) covers the file too.
     pub fn keeps_file(&self) -> bool {
         self.parts
             .borrow()
@@ -166,15 +166,17 @@ impl Identity {
         self.key.borrow().clone()
     }
 
-    /// Tells of each [rotation](Self::rotate), and of each step to a new root.
+    /// Returns a receiver that is notified of each key [rotation](Self::rotate) and each step of a root key
+    /// replacement.
     pub fn watch_key(&self) -> watch::Receiver<Arc<OwnKey>> {
         self.key.subscribe()
     }
 
-    /// Goes on with the key of a new credential. Returns whether the key differs.
+    /// Switches to the key of `credential`. Returns whether the key changed.
     ///
     /// # Errors
-    /// The credential is of another cluster, root or principal, or is revoked or expired. Nothing changes.
+    /// The credential belongs to another cluster, root or principal, or is revoked or expired. The identity is then
+    /// unchanged.
     pub fn rotate(&self, credential: &Credential) -> Result<bool, String> {
         let (old, new) = (self.key(), OwnKey::of(credential));
         let differs = new.fingerprint != old.fingerprint;
@@ -186,9 +188,9 @@ impl Identity {
             ));
         }
         if differs {
-            // An old file that comes back must not take the disks from running guests.
+            // Restoring an outdated credential file must not cut running guests off from their disks.
             self.recheck(&credential.owner()?).map_err(|why| why.to_string())?;
-            // Only meta says which roots count.
+            // Keep the current roots: only the metadata service decides which roots are trusted.
             self.key.send_replace(OwnKey::of(&Credential {
                 roots: self.roots(),
                 ..credential.clone()
@@ -202,12 +204,12 @@ impl Identity {
         self.revoked.borrow().clone()
     }
 
-    /// Tells when more keys are revoked.
+    /// Returns a receiver that is notified when more keys are revoked.
     pub fn watch_revoked(&self) -> watch::Receiver<Arc<RevokedKeys>> {
         self.revoked.subscribe()
     }
 
-    /// Refuses these keys from now on. A key never leaves the list.
+    /// Adds `keys` to the list of revoked keys. Keys are never removed from the list.
     pub fn revoke(&self, keys: impl IntoIterator<Item = Fingerprint>) {
         self.revoked.send_if_modified(|revoked| {
             let before = revoked.len();
@@ -220,37 +222,40 @@ impl Identity {
         });
     }
 
-    /// Notes that meta has told this process the whole list of revoked keys.
+    /// Records that this process has received the complete list of revoked keys from the metadata service.
     pub fn set_revoked_known(&self) {
         self.revoked_known.send_replace(true);
     }
 
-    /// Whether meta has told the whole list at least once. Until then [`check`](Self::check) may accept a revoked key.
+    /// Whether the complete list of revoked keys has been received at least once. Until then [`check`](Self::check) may
+    /// accept a revoked key.
     pub fn is_revoked_known(&self) -> bool {
         *self.revoked_known.borrow()
     }
 
-    /// Waits until [`is_revoked_known`](Self::is_revoked_known).
+    /// Waits until the complete list of revoked keys has been received: see
+    /// [`is_revoked_known`](Self::is_revoked_known).
     pub async fn wait_revoked_known(&self) {
-        // The wait fails only without a sender, and `self` is one.
+        // The wait fails only if the sender is dropped, and `self` owns the sender.
         let _ = self.revoked_known.subscribe().wait_for(|known| *known).await;
     }
 
-    /// Judges a peer's DER certificate: the root signed it, it has not expired, and its key is not revoked. The caller
-    /// judges the roles. The certificate must come from a finished handshake, which proves that the peer has the key.
+    /// Verifies a peer's DER certificate: a trusted root signed it, it has not expired, and its key is not revoked. The
+    /// caller checks the roles. The certificate must come from a completed handshake, which proves that the peer has
+    /// the private key.
     ///
     /// # Errors
-    /// Why the peer is refused, in words that the peer may hear.
+    /// The reason for rejecting the peer. Its message is safe to send to the peer.
     pub fn check(&self, certificate: Option<&[u8]>) -> Result<Peer, Distrust> {
         let peer = Peer::of(certificate.ok_or(Distrust::NoCertificate)?, self.cluster, &self.roots())?;
         self.recheck(&peer)?;
         Ok(peer)
     }
 
-    /// Judges a peer again that [`check`](Self::check) accepted earlier.
+    /// Revalidates a peer that [`check`](Self::check) accepted earlier.
     ///
     /// # Errors
-    /// Its root was replaced, its key was revoked, or its certificate has expired.
+    /// The peer's root was replaced, its key was revoked, or its certificate has expired.
     pub fn recheck(&self, peer: &Peer) -> Result<(), Distrust> {
         if !self.key.borrow().roots().0.contains(&peer.issuer) {
             return Err(Distrust::NotSigned);
@@ -265,10 +270,10 @@ impl Identity {
     }
 }
 
-/// Why a peer is refused.
+/// Reason for rejecting a peer's certificate.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Distrust {
-    /// The peer showed no certificate.
+    /// The peer presented no certificate.
     #[error("no credential was given: say --credential FILE; an operator makes one with `cairn access create`")]
     NoCertificate,
     /// The root of this cluster did not sign the certificate.
@@ -282,13 +287,13 @@ pub enum Distrust {
         /// The cluster of the peer.
         theirs: ClusterId,
     },
-    /// The key of this principal is revoked, or was never registered.
+    /// The principal's key is revoked, or was never registered. Holds the principal's name and the key's fingerprint.
     #[error("this cluster knows no `{0}` ({1}): ask for a new credential")]
     UnknownKey(String, Fingerprint),
-    /// The certificate of this principal ended at this time, in seconds since 1970.
+    /// The certificate has expired. Holds the principal's name and the expiry time in Unix seconds.
     #[error("the credential `{0}` ended on {day}: `cairn access rotate {0}`", day = day(*.1))]
     Expired(String, u64),
-    /// This principal belongs to the cluster, but is not the server that was called.
+    /// The server has a valid certificate of this cluster, but is not the server that the client meant to reach.
     #[error("`{0}` ({1}) answered in the place of another server")]
     WrongServer(String, Fingerprint),
 }

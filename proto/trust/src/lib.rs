@@ -23,10 +23,10 @@ pub use rustls;
 pub use tokio_rustls;
 use zeroize::Zeroizing;
 
-/// Random bytes from the kernel, good for keys.
+/// Returns cryptographically secure random bytes from the kernel.
 ///
 /// # Panics
-/// The kernel has no random numbers. Every Linux that runs Cairn has them.
+/// The kernel provides no random numbers. This does not happen on any Linux that can run Cairn.
 #[expect(clippy::disallowed_methods, reason = "keys come from here")]
 pub fn random<const N: usize>() -> Zeroizing<[u8; N]> {
     let mut bytes = Zeroizing::new([0; N]);
@@ -34,7 +34,7 @@ pub fn random<const N: usize>() -> Zeroizing<[u8; N]> {
     bytes
 }
 
-/// Draws a new key pair.
+/// Generates a random key pair.
 pub fn draw_key() -> SecretKey {
     SecretKey::from_seed(&random())
 }

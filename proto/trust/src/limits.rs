@@ -1,25 +1,26 @@
-//! Bounds of credentials, and of peers that have not proved who they are.
+//! Limits on credentials and on unauthenticated peers.
 
 use std::time::Duration;
 
-/// Bytes of a file with a secret at the most.
+/// Maximum size of a file that contains a secret.
 pub const SECRET_FILE_BYTES_MAX: usize = 16 << 10;
-/// Bytes of a certificate at the most.
+/// Maximum size of a certificate.
 pub const CERTIFICATE_BYTES_MAX: usize = 5 << 10;
-/// Roots in a credential at the most: two while the root is replaced.
+/// Maximum number of root keys in a credential. There are two while the root is being replaced.
 pub const ROOTS_MAX: usize = 2;
-/// Replaced roots that a cluster remembers at the most. So often its root can be replaced.
+/// Maximum number of replaced root keys that a cluster remembers. This limits how often its root can be replaced.
 pub const FORMER_ROOTS_MAX: usize = 128;
-/// Revoked keys that a process remembers at the most. It keeps those of former roots until it ends.
+/// Maximum number of revoked keys that a process remembers. Keys revoked under former roots are kept until the process
+/// exits.
 pub const REVOKED_KNOWN_MAX: usize = cairn_proto::keys::REVOKED_KEYS_MAX * (FORMER_ROOTS_MAX + 1);
 
-/// Bytes that an unauthenticated peer may send.
+/// Maximum number of bytes that a peer may send before it is authenticated.
 pub const UNAUTHENTICATED_BYTES_MAX: usize = 8 << 10;
-/// How long an unauthenticated peer may stay.
+/// Timeout for a new connection to authenticate.
 pub const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(5);
-/// Unauthenticated peers at one port at the most.
+/// Maximum number of unauthenticated connections per listening port.
 pub const UNAUTHENTICATED_MAX: usize = 512;
-/// Unauthenticated peers from one address at one port at the most.
+/// Maximum number of unauthenticated connections from one IP address, per listening port.
 pub const UNAUTHENTICATED_PER_ADDRESS_MAX: usize = 128;
 
 // The rest of a handshake must fit beside the certificate.

@@ -1,15 +1,16 @@
-//! The places of one port for peers that have not proved who they are.
+//! Limits the number of unauthenticated connections at a listening port, and chooses which one to evict.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
 use crate::limits::{UNAUTHENTICATED_MAX, UNAUTHENTICATED_PER_ADDRESS_MAX};
 
-/// Unauthenticated peers by a key of the caller's choice. A newcomer always gets a place, so idle sockets keep nobody
-/// out.
+/// The unauthenticated connections of a port, identified by a key that the caller chooses. A new connection is always
+/// admitted, if necessary by evicting another, so idle sockets cannot lock clients out.
 #[derive(Debug)]
 pub struct PendingConnections<K> {
-    /// In the order of their arrival. Sending does not change it: a flood could keep itself young.
+    /// Connections in order of arrival. Activity does not change the order; otherwise an attacker could avoid eviction
+    /// by sending bytes.
     peers: VecDeque<Pending<K>>,
 }
 
@@ -27,7 +28,8 @@ impl<K> Default for PendingConnections<K> {
 }
 
 impl<K: PartialEq> PendingConnections<K> {
-    /// Gives a place to a new connection. Returns the unauthenticated peer that lost its place: close its connection.
+    /// Admits a new connection. Returns the key of the connection that was evicted for it, if any; the caller must
+    /// close that connection.
     #[must_use]
     pub fn enter(&mut self, key: K, from: IpAddr) -> Option<K> {
         let displaced = self.victim(from).and_then(|at| self.peers.remove(at));
@@ -36,8 +38,9 @@ impl<K: PartialEq> PendingConnections<K> {
         displaced.map(|peer| peer.key)
     }
 
-    /// The oldest peer that has sent nothing, or else the oldest. The newer half has a grace. *Why:* 1. A flood sends a
-    /// byte on each connection. 2. An honest newcomer is the only silent peer. 3. The next connection displaces it.
+    /// Chooses the connection to evict if a limit is reached: the oldest that has sent nothing, or else the oldest. The
+    /// newer half is exempt. *Why:* 1. An attacker sends a byte on each of its connections. 2. An honest new connection
+    /// is the only one that has sent nothing. 3. The next connection evicts it.
     fn victim(&self, from: IpAddr) -> Option<usize> {
         let all = 0..self.peers.len();
         let neighbours = Vec::from_iter(all.clone().filter(|at| self.peers[*at].from == from));
@@ -49,14 +52,14 @@ impl<K: PartialEq> PendingConnections<K> {
         silent.or(among.first()).copied()
     }
 
-    /// The unauthenticated peer has sent something.
+    /// Records that the connection `key` has sent data, which makes its eviction less likely.
     pub fn heard(&mut self, key: &K) {
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.key == *key) {
             peer.has_spoken = true;
         }
     }
 
-    /// The peer has proved who it is, or its connection has ended.
+    /// Removes the connection `key` after it has authenticated or closed.
     pub fn leave(&mut self, key: &K) {
         self.peers.retain(|peer| peer.key != *key);
     }

@@ -1,23 +1,24 @@
-//! Something of which there is only so much, and that no owner can use up.
+//! A limited resource, shared so that no single owner can exhaust it.
 //!
 //! An owner gets more only while it holds less than is free (the *dynamic threshold* of Choudhury and Hahne, 1998). So
-//! one greedy owner gets half, two get a third each, and a part stays free for whoever comes next.
+//! one greedy owner gets half, two get a third each, and some capacity always stays free for a new owner.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Bytes or places, shared by owners of type `K`.
+/// A limited amount of a resource, such as bytes or connection slots, shared by owners identified by `K`.
 #[derive(Debug)]
 pub struct Pool<K> {
     limit: usize,
     used: Arc<AtomicUsize>,
-    /// The shares, and how many were in use when the others were last forgotten.
+    /// Each owner's share, and the size of the map after unused shares were last pruned.
     shares: Mutex<(BTreeMap<K, Share>, usize)>,
 }
 
-/// One owner's part of a pool. Using it takes no lock, so threads that race may each pass the bound once.
+/// Handle through which one owner reserves from a pool. It takes no lock, so racing threads may each exceed the limit
+/// once.
 #[derive(Clone, Debug)]
 pub struct Share(Arc<Counts>);
 
@@ -28,12 +29,12 @@ struct Counts {
     held: AtomicUsize,
 }
 
-/// Counts in its share until it is dropped, on any thread.
+/// An amount reserved from a pool. Dropping the value, on any thread, releases the amount.
 #[derive(Debug)]
 pub struct Charge(Share, usize);
 
 impl<K: Ord> Pool<K> {
-    /// A pool of this size.
+    /// Creates a pool with a total capacity of `limit`.
     pub fn new(limit: usize) -> Pool<K> {
         Pool {
             limit,
@@ -42,12 +43,12 @@ impl<K: Ord> Pool<K> {
         }
     }
 
-    /// What all owners hold.
+    /// Returns the total amount reserved by all owners.
     pub fn used(&self) -> usize {
         self.used.load(Relaxed)
     }
 
-    /// The share of an owner.
+    /// Returns the share of `owner`, creating it if necessary.
     pub fn share(&self, owner: K) -> Share {
         let (shares, kept) = &mut *self.shares.lock().unwrap_or_else(PoisonError::into_inner);
         if shares.len() > 2 * *kept {
@@ -66,25 +67,25 @@ impl<K: Ord> Pool<K> {
 }
 
 impl Share {
-    /// What its owner holds.
+    /// Returns the amount that this share's owner has reserved.
     #[inline]
     pub fn held(&self) -> usize {
         self.0.held.load(Relaxed)
     }
 
-    /// Whether its owner may have so much more.
+    /// Whether this share's owner may reserve `amount` more.
     #[inline]
     pub fn has_room(&self, amount: usize) -> bool {
         (self.0.used.load(Relaxed) + self.held()).saturating_add(amount) <= self.0.limit
     }
 
-    /// Takes so much, if there is room.
+    /// Reserves `amount`, or returns `None` if that would exceed the owner's limit.
     #[inline]
     pub fn take(&self, amount: usize) -> Option<Charge> {
         self.has_room(amount).then(|| self.charge(amount))
     }
 
-    /// Takes so much, also without room.
+    /// Reserves `amount` even if that exceeds the owner's limit.
     #[inline]
     pub fn charge(&self, amount: usize) -> Charge {
         self.0.used.fetch_add(amount, Relaxed);
@@ -93,7 +94,7 @@ impl Share {
     }
 }
 
-/// Whether both are of the same owner and pool.
+/// Two shares are equal if they belong to the same owner in the same pool.
 impl PartialEq for Share {
     fn eq(&self, other: &Share) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -101,13 +102,13 @@ impl PartialEq for Share {
 }
 
 impl Charge {
-    /// How much it is.
+    /// Returns the reserved amount.
     #[inline]
     pub fn amount(&self) -> usize {
         self.1
     }
 
-    /// The same bytes. The charge counts for as long as they live.
+    /// Wraps `bytes` so that the reservation is released when they are dropped.
     pub fn attach<B: AsRef<[u8]>>(self, bytes: B) -> impl AsRef<[u8]> {
         struct Charged<B> {
             bytes: B,

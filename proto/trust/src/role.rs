@@ -1,15 +1,15 @@
-//! Roles. The table of what each role may call is in `meta/src/state/access.rs`.
+//! The roles of principals. `meta/src/state/access.rs` defines which calls each role may make.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// What the owner of a credential does. The numbers are bits in the metadata.
+/// A role that a credential grants to its owner. Each value is a bit in the role sets stored in the metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u16)]
 pub enum Role {
-    /// Runs the cluster.
+    /// Administers the cluster.
     Operator = 1,
-    /// Reads the state of the cluster, but no data.
+    /// May read the state of the cluster, but no volume data.
     Observer = 2,
     /// Reads and writes the volumes of its tenants.
     Hypervisor = 4,
@@ -17,18 +17,17 @@ pub enum Role {
     Provisioner = 8,
     /// Backs up the volumes of its tenants.
     Backup = 16,
-    /// Serves devices.
+    /// Runs a storage node, which serves devices.
     Node = 32,
     /// Has the cluster key, and may run a metadata server.
     Meta = 64,
-    /// Opens the volumes of its certificate over NBD.
+    /// May open, over NBD, the volumes listed in its certificate.
     Guest = 128,
-    /// Copies all volumes to stores, and restores backups into new volumes.
+    /// Copies any volume to backup stores, and restores backups into new volumes.
     Mover = 256,
 }
 
 impl Role {
-    /// Every role.
     pub const ALL: [Role; 9] = {
         use Role::*;
         [
@@ -44,7 +43,7 @@ impl Role {
         ]
     };
 
-    /// The name in commands and certificates.
+    /// Returns the role's name as used in CLI commands and certificates.
     pub fn as_str(self) -> &'static str {
         match self {
             Role::Operator => "operator",
@@ -75,12 +74,12 @@ impl FromStr for Role {
     }
 }
 
-/// A set of roles, as bits.
+/// A set of roles, stored as a bit mask.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Roles(pub u16);
 
 impl Roles {
-    /// The set of these roles.
+    /// Creates a set that contains `roles`.
     pub fn of(roles: &[Role]) -> Roles {
         roles.iter().copied().fold(Roles(0), Roles::with)
     }
@@ -90,17 +89,17 @@ impl Roles {
         self.0 & role as u16 != 0
     }
 
-    /// The set with one more role.
+    /// Returns the set with `role` added.
     pub fn with(self, role: Role) -> Roles {
         Roles(self.0 | role as u16)
     }
 
-    /// The set without a role.
+    /// Returns the set with `role` removed.
     pub fn without(self, role: Role) -> Roles {
         Roles(self.0 & !(role as u16))
     }
 
-    /// The roles, in the order of [`Role::ALL`].
+    /// Iterates over the roles in the set, in the order of [`Role::ALL`].
     pub fn iter(self) -> impl Iterator<Item = Role> {
         Role::ALL.into_iter().filter(move |role| self.has(*role))
     }

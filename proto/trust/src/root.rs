@@ -1,38 +1,42 @@
-//! How far a process or a file is with the replacement of the root. `DESIGN.md`, "A new root", has the steps.
+//! Tracks the progress of a process or credential file in replacing the cluster's root key. In step 1 both roots are
+//! trusted, in step 2 the new root signs, and in step 3 the old root is dropped. See "A new root" in `DESIGN.md`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use cairn_proto::keys::{PublicKey, Roots};
 
-/// A step on the way to one root: 62 bits of that root, and the step's number. The default is before all steps.
+/// Progress in replacing the cluster's root key: 62 bits that identify the new root, and the step number (1 to 3) in
+/// the low two bits. The default value precedes all steps.
 ///
-/// It follows from roots and certificate alone, so nobody stores it, and it outlasts a recovery of the metadata.
+/// The step is derived from the roots and the certificate alone, so it is not stored and survives a recovery of the
+/// metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RootStep(pub u64);
 
 impl RootStep {
     const NUMBER: u64 = 3;
 
-    /// The step of somebody who accepts these roots, and whose certificate is from `issuer`.
+    /// Computes the replacement step of a process or file that trusts `roots` and has a certificate signed by `issuer`.
     pub fn of(roots: &Roots, issuer: PublicKey) -> RootStep {
         let newest = roots.newest();
         let number = 1 + u64::from(issuer == newest) + u64::from(roots.0.len() == 1);
         RootStep(u64::from_le_bytes(std::array::from_fn(|at| newest.0[at])) & !Self::NUMBER | number)
     }
 
-    /// Whether this is that step, or a later one on the way to the same root.
+    /// Whether `self` is `wanted` or a later step towards the same new root key.
     pub fn reaches(self, wanted: RootStep) -> bool {
         self.first() == wanted.first() && self.0 >= wanted.0
     }
 
-    /// Step 1 on the way to the same root.
+    /// Returns step 1 of the replacement that `self` belongs to.
     pub fn first(self) -> RootStep {
         RootStep(self.0 & !Self::NUMBER | 1)
     }
 }
 
-/// How far one part of a process is, such as a thread. The process is as far as its slowest part.
+/// Handle through which one component of a process, such as a thread, reports its progress in a root key replacement.
+/// The process is only as far as its slowest component.
 #[derive(Debug)]
 pub struct RootProgress(pub(crate) Arc<Part>);
 
@@ -56,7 +60,7 @@ impl RootProgress {
         }))
     }
 
-    /// The part has done all that this step asks for.
+    /// Reports that the component has completed `step`.
     pub fn set(&self, step: RootStep) {
         self.0.step.store(step.0, Ordering::Release);
     }

@@ -1,4 +1,4 @@
-//! Files with secrets.
+//! Reads files that contain secrets, after checking their owner and permissions.
 
 use std::fs::OpenOptions;
 use std::io::{self, Read as _};
@@ -12,29 +12,30 @@ use zeroize::Zeroizing;
 
 use crate::limits::SECRET_FILE_BYTES_MAX;
 
-/// Bits of a mode that let others read the file, or anybody but the owner change it.
+/// Forbidden mode bits: any access by other users, and write or execute access by the group.
 const OPEN_TO_OTHERS: u32 = 0o037;
 
-/// Why a file with a secret is not used.
+/// Error from reading a file that contains a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     /// The file can't be read.
     #[error("can't read {path}: {1}", path = .0.display())]
     Unreadable(PathBuf, io::Error),
-    /// The file is not safe, or its content is wrong.
+    /// The file's type, owner or permissions are unsafe, or its content is invalid.
     #[error("{what}: {hint}")]
     Refused {
-        /// What is wrong.
+        /// Description of the problem.
         what: String,
-        /// What to do.
+        /// Advice to the user on how to fix the problem.
         hint: String,
     },
 }
 
-/// Reads a file with a secret, of at most 16 KiB.
+/// Reads a file of at most 16 KiB that contains a secret.
 ///
 /// # Errors
-/// The file is not a regular file of this user or root, or others can read or change it. Its group may read it.
+/// The file is not a regular file owned by this user or root, or other users can read or change it. Group read access
+/// is allowed.
 pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
     let name = path.display();
     let unreadable = |error| SecretError::Unreadable(path.to_path_buf(), error);
@@ -44,7 +45,7 @@ pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
             hint: hint.to_string(),
         })
     };
-    // A link could lead to any file, and a pipe would wait for ever.
+    // A symlink could point to any file, and opening a pipe would block forever.
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
         Err(error) if Errno::from_io_error(&error) == Some(Errno::LOOP) => {
@@ -74,7 +75,7 @@ pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
             &format!("chmod 600 {}", quote_path(path)),
         );
     }
-    // A buffer that grows would leave copies of the secret behind.
+    // Preallocate, because reallocation would leave copies of the secret in freed memory.
     let mut content = Zeroizing::new(Vec::with_capacity(2 * SECRET_FILE_BYTES_MAX));
     let mut file = file.take(SECRET_FILE_BYTES_MAX as u64 + 1);
     file.read_to_end(&mut content).map_err(unreadable)?;

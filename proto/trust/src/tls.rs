@@ -1,7 +1,8 @@
-//! TLS for all ports: version 1.3, `AES_256_GCM`, no session tickets, no 0-RTT.
+//! TLS configuration for all ports: version 1.3, `AES_256_GCM`, no session tickets, no 0-RTT.
 //!
-//! A client judges the server during the handshake, so an impostor does not even see the client's certificate. A server
-//! lets any certificate pass, and judges it afterwards with [`Identity::check`]. So it can refuse in words.
+//! A client verifies the server during the handshake, so an impostor never sees the client's certificate. A server
+//! accepts any certificate in the handshake and verifies it afterwards with [`Identity::check`], so that it can send
+//! the client a readable error message.
 
 use std::sync::{Arc, LazyLock};
 
@@ -27,8 +28,9 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     })
 });
 
-/// Clients offer only X25519. Given a choice, a server takes P-384, which costs more than the rest of the handshake.
-/// When thousands of nodes connect at once, their calls then time out, and each timeout causes another handshake.
+/// Crypto provider for clients, which offer only X25519. Given a choice, a server picks P-384, which costs more than
+/// the rest of the handshake. When thousands of nodes connect at once, their calls then time out, and each timeout
+/// causes another handshake.
 static CLIENT_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(CryptoProvider {
         kx_groups: vec![ring::kx_group::X25519],
@@ -36,16 +38,16 @@ static CLIENT_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     })
 });
 
-/// The server that a client wants to reach.
+/// The server identity that a TLS client accepts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Expect {
     /// Any metadata server of the cluster.
     Meta,
-    /// A server with one of these keys.
+    /// A server whose key has one of the listed fingerprints.
     Keys(Vec<Fingerprint>),
 }
 
-/// The settings of a server that shows this key. They are cheap enough to make for each connection.
+/// Builds the TLS configuration of a server that presents `key`. Cheap enough to call for each connection.
 pub fn server_config(key: &OwnKey) -> ServerConfig {
     let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -57,7 +59,7 @@ pub fn server_config(key: &OwnKey) -> ServerConfig {
     config
 }
 
-/// The settings of a client that shows this key, and accepts only the expected server.
+/// Builds the TLS configuration of a client that presents `key` and accepts only the server described by `expect`.
 pub fn client_config(identity: &Identity, key: &OwnKey, expect: Expect) -> ClientConfig {
     let mut config = ClientConfig::builder_with_provider(CLIENT_PROVIDER.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -70,12 +72,13 @@ pub fn client_config(identity: &Identity, key: &OwnKey, expect: Expect) -> Clien
     config
 }
 
-/// The name that rustls wants for a connection. It is neither sent nor compared.
+/// Returns the placeholder server name that rustls requires. The name is neither sent nor verified.
 pub fn server_name() -> ServerName<'static> {
     ServerName::try_from(DNS_NAME).expect("it is a DNS name")
 }
 
-/// The peer's certificate. `None` if it showed none, or has not yet proved that it has the key.
+/// Returns the peer's certificate, or `None` if the peer presented none or the handshake has not yet proved that it has
+/// the private key.
 pub fn peer_certificate(connection: &rustls::CommonState) -> Option<&[u8]> {
     let chain = connection
         .peer_certificates()
@@ -83,7 +86,7 @@ pub fn peer_certificate(connection: &rustls::CommonState) -> Option<&[u8]> {
     chain.first().map(|certificate| certificate.as_ref())
 }
 
-/// Why a client refused the server, if that ended the handshake.
+/// Returns the reason why the client rejected the server's certificate, if that is what caused `error`.
 pub fn distrust_in(error: &Error) -> Option<&Distrust> {
     match error {
         Error::InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref(),
@@ -91,7 +94,7 @@ pub fn distrust_in(error: &Error) -> Option<&Distrust> {
     }
 }
 
-/// Both verifiers check that the peer has the key of its certificate.
+/// Methods shared by the client and server verifiers. They check that the peer has the private key of its certificate.
 macro_rules! proof_of_key {
     () => {
         fn verify_tls12_signature(

@@ -1,14 +1,14 @@
-//! How long a thread that serves I/O looks for work before it sleeps.
+//! Adaptive busy polling: decides how long an I/O thread polls for work before it sleeps.
 //!
-//! Going to sleep and being woken costs a few microseconds and what the CPU's caches held, on each of the four
-//! hops of a read. So a thread whose waits have been short goes on looking for a while, and lets others run between two
-//! looks; one that waited for long sleeps at once, so that an idle volume costs nothing. The window follows what the
-//! last waits would have needed, as the halt polling of KVM does (`Documentation/virt/kvm/halt-polling.rst` of Linux).
+//! Sleeping and waking costs a few microseconds and the contents of the CPU caches, on each of the four hops of a read.
+//! So a thread whose recent waits were short keeps polling for a while, yielding the CPU between polls. After a long
+//! wait it sleeps at once, so that an idle volume costs nothing. The polling window adapts to the recent waits, like
+//! halt polling in KVM (`Documentation/virt/kvm/halt-polling.rst` in Linux).
 //!
-//! Where a write takes the device longer than a thread would look, looking gains nothing, and takes the CPU from
-//! the threads of the other devices that have it too. Devices without a volatile cache are quicker than that: there it
-//! goes on. Nor does a thread look while it has many requests in hand: it is woken for several of them at once then,
-//! and others have a use for the CPU.
+//! If a write takes the device longer than the thread would poll, polling gains nothing and takes CPU from the threads
+//! of the other devices that handle the same write. Devices without a volatile cache are faster than that, so polling
+//! continues with them. A thread also does not poll while it has many requests in flight: each wakeup then handles
+//! several of them, and other threads need the CPU.
 
 use std::io;
 use std::time::Duration;
@@ -17,24 +17,24 @@ use cairn_proto::time::Time;
 
 use crate::clock;
 
-/// Looks for at most so long, unless told otherwise: what a read takes on a quick device, there and back.
+/// Default limit on the polling window: the round-trip time of a read on a fast device.
 pub const BUSY_POLL_DEFAULT: Duration = Duration::from_micros(200);
 
-/// With more requests in hand than this nothing is looked for.
+/// Polling is disabled while more requests than this are in flight.
 const REQUESTS_MAX: usize = 8;
-/// Where a window that was closed begins.
+/// Initial polling window when it grows from zero.
 const WINDOW_MIN: Duration = Duration::from_micros(10);
-/// When letting others run takes longer than this, somebody else needs the CPU.
+/// A yield that takes longer than this indicates that another thread needs the CPU.
 const YIELD_MAX: Duration = Duration::from_micros(500);
-/// For how long nothing is looked for then: a thread that sleeps is preferred by the scheduler when it is woken, one
-/// that gave way is not. Twice as long each time that it happens again soon.
+/// Initial time for which polling is suspended after a slow yield. It doubles if slow yields recur soon. Sleeping is
+/// better under contention, because the scheduler favours a woken thread over one that yielded.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// For how long nothing is looked for after such a write: longer than one takes, so a thread that goes on writing does
-/// not look.
+/// Time for which polling is suspended after a write that was too slow to poll for. It is longer than such a write
+/// takes, so a thread that keeps writing never polls.
 const SLOW_WRITE_PAUSE: Duration = Duration::from_millis(1);
 
-/// The window of one thread: how long it looks before it sleeps.
+/// Busy-polling state of one thread, which decides how long the thread polls before it sleeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BusyPoll {
     most: Duration,
@@ -45,7 +45,7 @@ pub struct BusyPoll {
 }
 
 impl BusyPoll {
-    /// Never looks for longer than `most`; never at all if that is zero.
+    /// Creates a state that polls for at most `most` at a time. Zero disables polling.
     pub fn up_to(most: Duration) -> BusyPoll {
         BusyPoll {
             most,
@@ -56,7 +56,7 @@ impl BusyPoll {
         }
     }
 
-    /// How long to look now, with so many requests that somebody waits for; zero to sleep at once.
+    /// Returns how long to poll, given that `requests` requests are in flight. Zero means sleep at once.
     pub fn window(&self, now: Time, requests: usize) -> Duration {
         if requests > REQUESTS_MAX || now < self.paused_until.max(self.slow_until) {
             Duration::ZERO
@@ -65,11 +65,11 @@ impl BusyPoll {
         }
     }
 
-    /// Looks for news, from `began` on and for at most as long as the [`window`](BusyPoll::window) says, and lets
-    /// others run between two looks. Gives the time at which it has stopped.
+    /// Polls `has_news`, yielding the CPU between calls, until it returns true or the [`window`](BusyPoll::window) that
+    /// started at `began` ends. Returns the time at which polling stopped.
     ///
     /// # Errors
-    /// Those of a look.
+    /// Any error from `has_news`.
     pub fn look(
         &mut self,
         began: Time,
@@ -88,7 +88,7 @@ impl BusyPoll {
         Ok(now)
     }
 
-    /// Between two looks others were let run, which took so long. Gives whether to go on looking.
+    /// Records that a yield between two polls took `time`. Returns whether to continue polling.
     fn yielded(&mut self, now: Time, time: Duration) -> bool {
         if time <= YIELD_MAX {
             return true;
@@ -99,14 +99,14 @@ impl BusyPoll {
         false
     }
 
-    /// A write was answered that took its device so long.
+    /// Records that a completed write took `time` on its device. A slow write suspends polling briefly.
     pub fn wrote(&mut self, now: Time, time: Duration) {
         if time > self.most {
             self.slow_until = now + SLOW_WRITE_PAUSE;
         }
     }
 
-    /// A wait has ended after so long, awake and asleep together.
+    /// Adapts the polling window to a wait that lasted `time`, counting both polling and sleeping.
     pub fn waited(&mut self, time: Duration) {
         if time > self.most {
             self.window = Duration::ZERO;

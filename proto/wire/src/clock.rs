@@ -1,17 +1,18 @@
-//! The clock of a device: it goes on while the machine is suspended, so that a read grant runs out then too.
+//! System clocks. The monotonic clock keeps running while the machine is suspended, so that read grants expire during a
+//! suspend too.
 
 use std::time::Duration;
 
 use cairn_proto::time::Time;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Now, since the machine was started.
+/// Returns the time since boot (`CLOCK_BOOTTIME`).
 pub fn now() -> Time {
     let time = clock_gettime(ClockId::Boottime);
     Time::from_nanos(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
 }
 
-/// What the wall clock says, since 1970; `None` if it was never set.
+/// Returns the wall-clock time since the Unix epoch, or `None` if the clock was never set.
 pub fn since_1970() -> Option<Duration> {
     const YEAR: u64 = 365 * 24 * 3600;
     let seconds = u64::try_from(clock_gettime(ClockId::Realtime).tv_sec).ok()?;

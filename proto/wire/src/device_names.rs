@@ -1,4 +1,5 @@
-//! What logs call a device: its node and its path. Only the edge of a process knows these; the rest has a UUID.
+//! Replaces device UUIDs in log lines with readable names (node and path). Only the outer layer of a process knows
+//! these names; the rest of the code uses UUIDs.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -9,7 +10,7 @@ use crate::limits::{DEVICE_NAME_CHARS_MAX, DEVICE_NAMES_MAX};
 
 static NAMES: Mutex<BTreeMap<DeviceUuid, String>> = Mutex::new(BTreeMap::new());
 
-/// `NODE:PATH`.
+/// Formats a device name as `NODE:PATH`, truncated to the length limit.
 pub fn name(node: &str, path: &str) -> String {
     let whole = format!("{node}:{path}");
     whole
@@ -19,7 +20,7 @@ pub fn name(node: &str, path: &str) -> String {
         .collect()
 }
 
-/// Notes the [`name`] of a device.
+/// Remembers the [`name`] of `device` for use in log lines.
 pub fn learn(device: DeviceUuid, name: &str) {
     let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
     if !name.is_empty() && names.get(&device).is_none_or(|known| known != name) {
@@ -30,8 +31,8 @@ pub fn learn(device: DeviceUuid, name: &str) {
     }
 }
 
-/// The line with `NAME[SHORT UUID]` for each known `UUID#INCARNATION` and `device=UUID`. Any other UUID stays, for it
-/// may be a part of a command.
+/// Returns `line` with the UUID in each `UUID#INCARNATION` and `device=UUID` replaced by `NAME[SHORT UUID]`, if the
+/// device's name is known. Other UUIDs are kept, because they may be part of a command.
 pub fn apply(line: &str) -> String {
     let is_border = |c: char| !c.is_ascii_alphanumeric() && !"-#".contains(c);
     let mut out = String::new();

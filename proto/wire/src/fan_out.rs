@@ -1,8 +1,8 @@
-//! One call of the kernel that sends on several sockets.
+//! Sends on several sockets with a single system call, using io_uring.
 //!
-//! A write goes to three devices. Sent one after the other, each send wakes a thread, which often gets the CPU of
-//! whoever sends: where the devices are on this machine, the second copy is begun when the first is on its way to the
-//! disk, and a write is acknowledged with the second. Within one call nobody is preempted, and two calls are saved.
+//! A write goes to three devices. With separate calls, each send wakes a thread that often preempts the sender. If the
+//! devices are on this machine, the second copy is then sent only when the first is already on its way to the disk, and
+//! the acknowledgement needs the second copy. A single call avoids this preemption and saves two system calls.
 #![allow(unsafe_code)]
 
 use std::io::{self, IoSlice};
@@ -10,37 +10,37 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use io_uring::{IoUring, opcode, types};
 
-/// Sockets that are sent on with one call.
+/// Maximum number of sockets in one call.
 pub const FAN_OUT_MAX: usize = 8;
-/// Pieces of memory that are sent on each.
+/// Maximum number of buffers sent on each socket in one call.
 pub const FAN_OUT_PIECES_MAX: usize = 16;
 
-/// `RWF_NOWAIT`: an error instead of waiting, whether the socket blocks or not.
+/// `RWF_NOWAIT`: fail instead of blocking, even on a blocking socket.
 const RWF_NOWAIT: i32 = 8;
 
-/// What is to be sent on a socket.
+/// A socket and the buffers to send on it.
 pub type Send<'a> = (BorrowedFd<'a>, &'a [IoSlice<'a>]);
 
-/// A ring that is empty between two calls.
+/// An io_uring instance for sending on several sockets at once. Nothing is in flight between calls.
 pub struct FanOut {
     ring: IoUring,
 }
 
 impl FanOut {
-    /// Makes the ring.
+    /// Creates the io_uring instance.
     ///
     /// # Errors
-    /// The kernel has none, or not for this user.
+    /// The kernel lacks io_uring, or does not allow this user to use it.
     pub fn new() -> io::Result<FanOut> {
         let ring = IoUring::new(FAN_OUT_MAX as u32)?;
         Ok(FanOut { ring })
     }
 
-    /// Sends what each socket takes without waiting. Gives how many bytes that was on each; none where it failed, for
-    /// what is wrong is told by the next send.
+    /// Sends as much as each socket accepts without blocking. Returns `self` and the number of bytes sent on each
+    /// socket. A failed send counts as 0 bytes, because the next send on that socket will report the error.
     ///
     /// # Errors
-    /// The kernel does not take the call. Then this ring can't be used any more.
+    /// The kernel rejects the call. The ring is then unusable and is dropped.
     ///
     /// # Panics
     /// There are more than [`FAN_OUT_MAX`] sockets.
@@ -56,9 +56,10 @@ impl FanOut {
             .rw_flags(RWF_NOWAIT)
             .build()
             .user_data(index as u64);
-            // SAFETY: `IoSlice` has the layout of the system's `iovec`. Sockets, slices and what they point to are
-            // borrowed until this function returns. By then the kernel has completed every entry that it took, for none
-            // may wait; and if it did not take all of them, the ring is closed and never read from again.
+            // SAFETY: `IoSlice` has the layout of the system's `iovec`. The sockets, the slices and the memory they
+            // point to are borrowed until this function returns. By then the kernel has completed every entry that it
+            // consumed, because no entry may block. If it did not consume all entries, the ring is closed and never
+            // read again.
             unsafe { self.ring.submission().push(&entry) }.expect("the ring is empty between two calls");
         }
         let mut sent = [0; FAN_OUT_MAX];

@@ -1,7 +1,7 @@
-//! The lock that keeps a device or an image file to one writer, among the processes of Cairn and of QEMU.
+//! File lock that allows only one writer of a device or image file, across both Cairn and QEMU processes.
 //!
-//! Cairn's processes use `flock`. QEMU locks single bytes of the file: 100 + N while it uses permission N, and 200 + N
-//! while nobody else may. `block/file-posix.c` of QEMU is the source.
+//! Cairn processes use `flock`. QEMU locks single bytes of the file: byte 100 + N while it uses permission N, and byte
+//! 200 + N while it denies that permission to others. Source: `block/file-posix.c` in QEMU.
 
 use std::fs::File;
 use std::io;
@@ -11,38 +11,38 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use rustix::fs::{FlockOperation, flock};
 
-/// QEMU's permissions to read, to write and to resize.
+/// QEMU's permission numbers for reading, writing and resizing.
 const READ: i64 = 0;
 const WRITE: i64 = 1;
 const RESIZE: i64 = 3;
-/// The bytes of permission 0.
+/// Base offsets of QEMU's lock bytes. Adding a permission number gives the byte for that permission.
 const USED: i64 = 100;
 const FORBIDDEN: i64 = 200;
 
-/// What a process does with a file.
+/// The kind of access for which a file is locked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Usage {
-    /// Others may read too, and nobody may write.
+    /// Shared access: other processes may read the file, but none may write it.
     Read,
-    /// Nobody else may use it.
+    /// Exclusive access: no other process may use the file.
     Write,
 }
 
-/// Dropping it unlocks the device at once.
+/// Lock on a device or image file. Dropping it unlocks the file explicitly and at once.
 ///
-/// Closing the file is not enough, since the lock lasts until the last reference to the open file is gone:
-/// 1. A worker of the kernel does a write of the ring, and reports its end. It lets go of the file later.
-/// 2. The process closes ring and file, and opens the device again: it is "in use".
+/// Closing the file is not enough, because the lock lasts until the last reference to the open file is gone:
+/// 1. A kernel worker performs an io_uring write and reports its completion, but releases the file only later.
+/// 2. The process closes the ring and the file, reopens the device, and finds it "in use".
 ///
-/// A child process has such a reference too, between its fork and its exec.
+/// A child process also holds such a reference between fork and exec.
 #[derive(Debug)]
 pub struct DeviceLock(Option<File>);
 
 impl DeviceLock {
-    /// Locks a file that is open for reading. It does not wait.
+    /// Locks `file`, which must be open for reading. Does not block.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] if the usage conflicts with that of another process.
+    /// [`io::ErrorKind::WouldBlock`] if `usage` conflicts with that of another process.
     pub fn take(file: &File, usage: Usage) -> io::Result<DeviceLock> {
         let (how, used, forbidden): (_, &[i64], &[i64]) = match usage {
             Usage::Read => (FlockOperation::NonBlockingLockShared, &[READ], &[WRITE, RESIZE]),
@@ -57,7 +57,7 @@ impl DeviceLock {
         let own = used.iter().map(|it| (USED + it, FORBIDDEN + it));
         let own = own.chain(forbidden.iter().map(|it| (FORBIDDEN + it, USED + it)));
         for (at, conflict) in own {
-            // A file system without these locks has no other owner of them either.
+            // Ignore other errors: if the file system does not support these locks, no other process can hold them.
             let taken = fcntl(file, FcntlArg::F_OFD_SETLK(&bytes(libc::F_RDLCK, at, 1)));
             let mut other = bytes(libc::F_WRLCK, conflict, 1);
             let is_known = fcntl(file, FcntlArg::F_OFD_GETLK(&mut other)).is_ok();
@@ -69,7 +69,8 @@ impl DeviceLock {
         Ok(lock)
     }
 
-    /// The device stays locked until the kernel has ended all operations on it.
+    /// Drops the guard without unlocking, so that the device stays locked until the kernel has finished all operations
+    /// on it.
     pub fn leave_to_kernel(mut self) {
         self.0 = None;
     }
@@ -78,14 +79,14 @@ impl DeviceLock {
 impl Drop for DeviceLock {
     fn drop(&mut self) {
         if let Some(file) = &self.0 {
-            // If it fails, the lock ends with the file.
+            // If unlocking fails, the lock is still released when the file is closed.
             let _ = flock(file, FlockOperation::Unlock);
             let _ = fcntl(file, FcntlArg::F_OFD_SETLK(&bytes(libc::F_UNLCK, 0, 0)));
         }
     }
 }
 
-/// A lock of a range; a length of 0 reaches to the end.
+/// Builds the `fcntl` description of a byte-range lock. A `length` of 0 extends to the end of the file.
 fn bytes(kind: i32, start: i64, length: i64) -> libc::flock {
     libc::flock {
         l_type: kind as i16,

@@ -1,5 +1,5 @@
-//! Takes frames out of a stream of bytes: header and control part from what was read ahead, data into block-aligned
-//! memory of its own.
+//! Parses frames from a byte stream. The header and control part of a frame are parsed from a staging buffer; its data
+//! part goes into a separate block-aligned buffer.
 
 use std::ops::DerefMut;
 
@@ -8,24 +8,25 @@ use cairn_proto::frame::{ChannelId, FrameError, FrameHeader};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::Envelope;
 
-/// A data part of so many bytes is long: more than a stage holds, so it needs a second receive in any case.
+/// Data size from which a frame counts as long. Such a frame exceeds the staging buffer, so it needs a second receive
+/// in any case.
 const LONG_BYTES_MIN: usize = 128 << 10;
-/// What the stage takes at a time after a long frame: enough for the head of another one. Data that lands in the stage
-/// must be copied once more.
+/// Maximum number of bytes received into the staging buffer at a time after a long frame: enough for the next frame's
+/// header and control part. Data that lands in the staging buffer costs an extra copy.
 const AFTER_LONG_BYTES_MAX: usize = 5 << 10;
 
-/// What comes next out of what was received.
+/// Result of trying to parse the next frame from the received bytes.
 #[derive(Debug)]
 pub enum Next {
-    /// A whole frame.
+    /// A complete frame.
     Frame(Envelope),
-    /// More must be received.
+    /// The next frame is incomplete: more bytes must be received.
     More,
-    /// There is no memory for the data part of the next frame: ask again later.
+    /// No buffer is available for the data part of the next frame. Retry later.
     NoMemory,
 }
 
-/// A frame whose data part has begun.
+/// A frame whose data part is only partly received.
 #[derive(Debug)]
 struct Begun<B> {
     header: FrameHeader,
@@ -34,22 +35,24 @@ struct Begun<B> {
     filled: usize,
 }
 
-/// The receiving side of a connection. It owns the memory that is received into: who has the kernel write there while
-/// doing something else gives the reader away meanwhile.
+/// Parses frames from the bytes received on a connection. It owns the receive buffers, so a caller that receives
+/// asynchronously must hand the reader over to that operation until it completes.
 #[derive(Debug)]
 pub struct FrameReader<B> {
-    /// Everything but the data part of the frame that has begun. `stage[parsed..filled]` waits to be parsed.
+    /// Staging buffer for all received bytes except the data part of the partly received frame. `stage[parsed..filled]`
+    /// is not yet parsed.
     stage: Box<[u8]>,
     parsed: usize,
     filled: usize,
     begun: Option<Begun<B>>,
-    /// Whether the last frame was long. The next one probably is too.
+    /// Whether the last frame had at least `LONG_BYTES_MIN` bytes of data. If so, the next one probably has too.
     was_long: bool,
     last: (ChannelId, usize),
 }
 
 impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
-    /// With a stage of so many bytes. A frame comes out only if its header and control part fit into it.
+    /// Creates a reader with a staging buffer of `stage_bytes`. The header and control part of each frame must fit in
+    /// that buffer.
     pub fn new(stage_bytes: usize) -> FrameReader<B> {
         FrameReader {
             stage: vec![0; stage_bytes].into(),
@@ -61,7 +64,7 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
         }
     }
 
-    /// Gives the stage as many bytes, if it has fewer.
+    /// Enlarges the staging buffer to `stage_bytes`, if it is smaller.
     pub fn grow(&mut self, stage_bytes: usize) {
         if self.stage.len() < stage_bytes {
             let mut stage = vec![0; stage_bytes].into_boxed_slice();
@@ -70,8 +73,9 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
         }
     }
 
-    /// Where to receive to: first the rest of a frame's data, possibly nothing, then the stage. Together they are not
-    /// empty once [`next_frame`](FrameReader::next_frame) has given all there is.
+    /// Returns the two buffers to receive into: first the rest of the current frame's data (possibly empty), then the
+    /// free part of the staging buffer. At least one is non-empty once [`next_frame`](FrameReader::next_frame) has
+    /// returned all complete frames.
     pub fn room(&mut self) -> [&mut [u8]; 2] {
         self.stage.copy_within(self.parsed..self.filled, 0);
         self.filled -= self.parsed;
@@ -89,7 +93,8 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
         [data, &mut stage[..bytes]]
     }
 
-    /// So many bytes were received into the [`room`](FrameReader::room), in its order.
+    /// Records that `count` bytes were received into the buffers returned by [`room`](FrameReader::room), filling them
+    /// in order.
     pub fn received(&mut self, mut count: usize) {
         if let Some(begun) = &mut self.begun {
             let for_data = count.min(begun.data.len() - begun.filled);
@@ -100,26 +105,26 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
         assert!(self.filled <= self.stage.len(), "more was received than there was room");
     }
 
-    /// Whether nothing of the next frame is there.
+    /// Whether no byte of the next frame has been received yet.
     pub fn is_empty(&self) -> bool {
         self.parsed == self.filled && self.begun.is_none()
     }
 
-    /// Whether a frame's data part has begun, for which memory was taken.
+    /// Whether a frame is partly received and already holds a buffer for its data.
     pub fn has_begun(&self) -> bool {
         self.begun.is_some()
     }
 
-    /// The channel and the length of the frame that has just come out.
+    /// Returns the channel and the total length in bytes of the frame that `next_frame` has just returned.
     pub fn last_frame(&self) -> (ChannelId, usize) {
         self.last
     }
 
-    /// The next frame. `admit` may refuse it by its header, before memory is taken; `buffer` gives so many bytes for
-    /// its data part.
+    /// Parses the next frame. `admit` can reject the frame by its header, before any memory is allocated. `buffer`
+    /// allocates the given number of bytes for the data part, or returns `None` if no memory is available.
     ///
     /// # Errors
-    /// What was received is no frame, or it was refused. The connection is of no use any more.
+    /// The received bytes are not a valid frame, or `admit` rejected it. The connection is then unusable.
     pub fn next_frame(
         &mut self,
         admit: impl FnOnce(&FrameHeader) -> Result<(), FrameError>,

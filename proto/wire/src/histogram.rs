@@ -1,25 +1,25 @@
-//! A histogram of durations. It belongs to one thread, which counts in plain integers and publishes them now and then,
-//! so that a million of them each second cost next to nothing.
+//! A per-thread histogram of durations. The thread counts in plain integers and publishes them periodically, so a
+//! million samples per second cost almost nothing.
 
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Label, counter, gauge};
 
-/// Upper bounds of the buckets of [`Seconds`].
+/// Upper bounds, in seconds, of the buckets of [`Seconds`].
 const SECONDS_BUCKETS: [f64; 16] = [
     0.000_01, 0.000_025, 0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0,
     5.0,
 ];
 
-/// Those of [`Seconds::coarse`].
+/// Upper bounds, in seconds, of the buckets of [`Seconds::coarse`].
 const COARSE_BUCKETS: [f64; 8] = [0.000_1, 0.000_25, 0.001, 0.002_5, 0.01, 0.025, 0.1, 1.0];
 
-/// Durations by size, published as the series of a Prometheus histogram: `NAME_bucket` by `le`, `NAME_sum` in seconds
-/// and `NAME_count`. Several of one name and with the same labels, of several threads or one after the other, are added
-/// up.
+/// A histogram of durations, published as the Prometheus series `NAME_bucket` (by `le`), `NAME_sum` (in seconds) and
+/// `NAME_count`. Instances with the same name and labels add up, whether they belong to different threads or succeed
+/// each other.
 pub struct Seconds {
     bounds: &'static [f64],
-    /// Not published yet: those of each bucket alone; the last one is without a bound.
+    /// Unpublished sample count of each bucket, not cumulative. The last bucket has no upper bound.
     counts: [u64; SECONDS_BUCKETS.len() + 1],
     sum: Duration,
     buckets: Vec<Counter>,
@@ -28,12 +28,12 @@ pub struct Seconds {
 }
 
 impl Seconds {
-    /// An empty one, under this name, which should end in `_seconds`.
+    /// Creates an empty histogram. `name` should end in `_seconds`.
     pub fn new(name: &'static str, labels: Vec<Label>) -> Seconds {
         Seconds::with_bounds(name, labels, &SECONDS_BUCKETS)
     }
 
-    /// The same with half of the buckets, for a label that has many values.
+    /// Creates a histogram with half the usual number of buckets, for use with a label that has many values.
     pub fn coarse(name: &'static str, labels: Vec<Label>) -> Seconds {
         Seconds::with_bounds(name, labels, &COARSE_BUCKETS)
     }
@@ -55,7 +55,7 @@ impl Seconds {
         }
     }
 
-    /// Counts one.
+    /// Records one sample.
     pub fn record(&mut self, took: Duration) {
         let seconds = took.as_secs_f64();
         let bucket = self.bounds.partition_point(|bound| *bound < seconds);
@@ -63,7 +63,7 @@ impl Seconds {
         self.sum = self.sum.saturating_add(took);
     }
 
-    /// Makes what was counted visible to whoever asks for metrics.
+    /// Adds the samples recorded since the last call to the process's exported metrics.
     pub fn publish(&mut self) {
         let mut so_far = 0;
         for (count, published) in self.counts.iter_mut().zip(&self.buckets) {

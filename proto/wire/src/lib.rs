@@ -1,14 +1,14 @@
-//! What the drivers of clients and storage nodes have in common. The protocol itself does no I/O. Who speaks it over
-//! sockets needs:
+//! I/O building blocks shared by the drivers of clients and storage nodes. The protocol itself does no I/O; this crate
+//! has what is needed to run it over sockets:
 //!
-//! - [`frames`]: frames out of a stream of bytes; [`outbox`]: frames into one
-//! - [`tcp`], [`local`]: the sockets; [`fan_out`]: sends to several at once
+//! - [`frames`]: parses frames from a byte stream; [`outbox`]: queues frames for sending
+//! - [`tcp`], [`local`]: the sockets; [`fan_out`]: sends on several sockets with one system call
 //! - [`tls`]: encryption between a TCP socket and its frames
-//! - [`clock`]; [`busy_poll`]: how long to look for work before sleeping
+//! - [`clock`]; [`busy_poll`]: how long to poll for work before sleeping
 //! - [`histogram`]: durations for the metrics; [`file_lock`]: one writer for each device or image
-//! - [`pulse`]: for the watchdog; [`device_names`]: for logs
+//! - [`pulse`]: thread liveness for the watchdog; [`device_names`]: readable device names for logs
 //!
-//! The loops are not here: a client waits for readiness (epoll), a storage node for completions.
+//! The event loops are not shared: a client waits for readiness (epoll), while a storage node waits for completions.
 
 pub mod busy_poll;
 pub mod clock;

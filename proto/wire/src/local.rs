@@ -1,10 +1,9 @@
-//! The way to a device for clients on the same machine: a Unix socket. It carries a request and its answer in two
-//! thirds of the time that TCP takes through the loopback interface, and for large ones with half of the CPU
-//! time.
+//! The Unix socket through which clients reach a device on the same machine. A round trip takes two thirds of the time
+//! of loopback TCP, and large requests need half the CPU time.
 //!
-//! It has an abstract name that follows from the TCP address on which the device listens, so nobody has to be told of
-//! it: who wants to connect to an address of this machine tries that name first. Abstract names are as private to a
-//! network namespace as addresses are.
+//! The socket has an abstract name derived from the device's TCP listening address, so it needs no advertising: a
+//! client that connects to a local address tries that name first. Like addresses, abstract names are private to a
+//! network namespace.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -17,25 +16,27 @@ use nix::sys::socket::sockopt::PeerCredentials;
 use rustix::net::sockopt::set_socket_send_buffer_size;
 use rustix::process::{Uid, geteuid};
 
-/// With this environment variable set to 1, clients use TCP and TLS for devices on their own machine too.
+/// Name of the environment variable that, if set to 1, makes clients use TCP and TLS even for devices on the same
+/// machine.
 pub const LOCAL_TLS_VARIABLE: &str = "CAIRN_LOCAL_TLS";
 
-/// Bytes that one side may have on their way. The machine's `net.core.wmem_max` may allow less.
+/// Send buffer size requested for each end of the Unix socket. The machine's `net.core.wmem_max` may lower it.
 const SEND_BUFFER_BYTES: usize = 2 << 20;
 
 fn name_of(address: SocketAddr) -> io::Result<net::SocketAddr> {
     net::SocketAddr::from_abstract_name(format!("cairn-device-{address}"))
 }
 
-/// Listens beside a TCP listener at this address.
+/// Binds the Unix socket that accompanies the TCP listener at `address`.
 ///
 /// # Errors
-/// Somebody else has the name.
+/// Another socket already has the abstract name.
 pub fn listen_beside(address: SocketAddr) -> io::Result<net::UnixListener> {
     net::UnixListener::bind_addr(&name_of(address)?)
 }
 
-/// The names under which a device may be found that has told this address; none if it is another machine's.
+/// Returns the abstract socket names to try for a device that advertises `address`. The list is empty if the address
+/// belongs to another machine.
 pub fn names_at(address: SocketAddr) -> Vec<net::SocketAddr> {
     let is_here = address.ip().is_loopback() || UdpSocket::bind((address.ip(), 0)).is_ok();
     let any = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
@@ -46,27 +47,27 @@ pub fn names_at(address: SocketAddr) -> Vec<net::SocketAddr> {
         .collect()
 }
 
-/// Sets up a connected socket, on either side.
+/// Sets the send buffer size of a connected Unix socket. Used by both client and server.
 ///
 /// # Errors
-/// The socket is none.
+/// `socket` is not a socket.
 pub fn prepare_local(socket: impl AsFd) -> io::Result<()> {
     Ok(set_socket_send_buffer_size(socket, SEND_BUFFER_BYTES)?)
 }
 
-/// Whether a device may serve the other side without TLS.
+/// Server-side check that the peer of a Unix socket may be served without TLS.
 ///
 /// # Errors
-/// It is a process of another user, who is not root either.
+/// The peer runs neither as this process's user nor as root.
 pub fn check_owner(socket: impl AsFd) -> io::Result<()> {
     check_peer(socket, |peer| peer.is_root() || peer == geteuid())
 }
 
-/// Whether a client may use this socket to a device. Otherwise it uses TCP.
+/// Client-side check that a Unix socket to a device is safe to use. If it is not, the client uses TCP.
 ///
 /// # Errors
-/// It is a process of another user: anybody may take an abstract name. Root is no exception, because root's device
-/// would refuse this client.
+/// The peer runs as another user; any process can bind an abstract name. Root is no exception, because a node that runs
+/// as root would reject this client.
 pub fn check_same_user(socket: impl AsFd) -> io::Result<()> {
     check_peer(socket, |peer| peer == geteuid())
 }
@@ -80,16 +81,16 @@ fn check_peer(socket: impl AsFd, is_allowed: impl FnOnce(Uid) -> bool) -> io::Re
     Ok(())
 }
 
-/// The id of the user at the other end of a Unix socket.
+/// Returns the user id of the peer of a Unix socket.
 ///
 /// # Errors
-/// It is no socket.
+/// `socket` is not a socket.
 pub fn peer_user(socket: impl AsFd) -> io::Result<u32> {
-    // A peer outside this container has process id 0, and the type of rustix can't hold that.
+    // Not rustix: a peer outside this container has process id 0, which the rustix type cannot represent.
     Ok(getsockopt(&socket, PeerCredentials)?.uid())
 }
 
-/// The process that connected the other end of a Unix socket; `None` if it is outside this pid namespace.
+/// Returns the process id of the peer of a Unix socket, or `None` if the peer is outside this pid namespace.
 pub fn peer_process(socket: impl AsFd) -> Option<u32> {
     let process = getsockopt(&socket, PeerCredentials).ok()?.pid();
     u32::try_from(process).ok().filter(|process| *process != 0)

@@ -1,5 +1,5 @@
-//! What waits to be written to a socket: an ordered queue of pieces, written with vectored writes that may stop
-//! anywhere. It never blocks and sets no bound itself; its owner stops taking work while too much is queued.
+//! The send queue of a socket: an ordered list of buffers for vectored writes, which may be partial. The queue never
+//! blocks and has no size limit; its owner applies backpressure when too much is queued.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -7,7 +7,7 @@ use std::io::IoSlice;
 use bytes::{Buf, Bytes};
 use cairn_proto::frame::EncodedFrame;
 
-/// The largest piece that is kept in the queue itself, without memory of its own: a frame's header.
+/// Maximum size of a buffer stored inline in the queue, without an allocation. Enough for a frame header.
 pub const INLINE_BYTES_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -25,17 +25,18 @@ impl Piece {
     }
 }
 
-/// An ordered queue of bytes on their way out.
+/// An ordered queue of bytes waiting to be written to a socket.
 #[derive(Default, Debug)]
 pub struct Outbox {
     pieces: VecDeque<Piece>,
-    /// Bytes of the first piece that are written already.
+    /// Number of bytes of the first piece that have already been written.
     sent: usize,
     bytes: u64,
 }
 
 impl Outbox {
-    /// Queues a copy of a few bytes: headers. Neighbours share a piece where they fit.
+    /// Enqueues a copy of a short slice, such as a header. Consecutive short slices share one inline buffer if they
+    /// fit.
     pub fn push_small(&mut self, small: &[u8]) {
         if small.is_empty() || small.len() > INLINE_BYTES_MAX {
             return self.push(Bytes::copy_from_slice(small));
@@ -57,7 +58,7 @@ impl Outbox {
         });
     }
 
-    /// Queues bytes without a copy.
+    /// Enqueues `bytes` without copying.
     pub fn push(&mut self, bytes: Bytes) {
         if !bytes.is_empty() {
             self.bytes += bytes.len() as u64;
@@ -65,29 +66,28 @@ impl Outbox {
         }
     }
 
-    /// Queues a frame without a copy.
+    /// Enqueues a frame without copying.
     #[inline]
     pub fn push_frame(&mut self, frame: EncodedFrame) {
         self.push(frame.head);
         frame.data.into_iter().for_each(|piece| self.push(piece));
     }
 
-    /// Nothing is left to write.
     pub fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
-    /// How many bytes are left to write.
+    /// Returns the number of bytes left to write.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// How many pieces are left to write.
+    /// Returns the number of queued buffers.
     pub fn pieces(&self) -> usize {
         self.pieces.len()
     }
 
-    /// Points `slices` at what is to be written next, and returns how many of them it used.
+    /// Fills `slices` with the buffers to write next, and returns the number of slices filled.
     pub fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let mut used = 0;
         for (slot, piece) in slices.iter_mut().zip(&self.pieces) {
@@ -98,7 +98,8 @@ impl Outbox {
         used
     }
 
-    /// What is to be written next, in at most so many pieces: for who writes it while more is queued.
+    /// Returns up to `pieces_max` buffers from the front as owned handles, so that an asynchronous write can use them
+    /// while more is enqueued.
     pub fn front(&self, pieces_max: usize) -> Vec<Bytes> {
         let share = |piece: &Piece| match piece {
             Piece::Inline { .. } => Bytes::copy_from_slice(piece.as_slice()),
@@ -111,7 +112,7 @@ impl Outbox {
         front
     }
 
-    /// Takes `count` bytes, which were written, from the front.
+    /// Removes `count` bytes from the front of the queue after they have been written.
     pub fn advance(&mut self, count: usize) {
         assert!(
             count as u64 <= self.bytes,
@@ -130,7 +131,7 @@ impl Outbox {
         }
     }
 
-    /// Forgets everything: the connection is gone.
+    /// Discards all queued bytes, for use when the connection has closed.
     pub fn clear(&mut self) {
         *self = Outbox::default();
     }

@@ -1,13 +1,13 @@
-//! Shows that the threads which do I/O still turn. The process feeds the watchdog of systemd only while they do.
+//! Liveness tracking for I/O threads. The process pings the systemd watchdog only while their event loops keep running.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 static THREADS: Mutex<Vec<Weak<Pulse>>> = Mutex::new(Vec::new());
 
-/// The pulse of one thread. It counts until it is dropped.
+/// Liveness flag of one I/O thread. The thread is monitored until the value is dropped.
 #[derive(Debug)]
-// A cache line of its own: busy threads write it at each turn.
+// Aligned to its own cache line, because a busy thread writes it in every loop iteration.
 #[repr(align(64))]
 pub struct Pulse {
     has_turned: AtomicBool,
@@ -15,12 +15,13 @@ pub struct Pulse {
 }
 
 impl Pulse {
-    /// For a thread that the process can't do without.
+    /// Registers an essential thread: the process counts as alive only while this thread makes progress.
     pub fn vital() -> Arc<Pulse> {
         Pulse::register(true)
     }
 
-    /// For the thread of a device. One of them is enough: a disk that hangs must not stop the others.
+    /// Registers a device thread. The process counts as alive while any one device thread makes progress, so that a
+    /// hung disk does not get the other devices restarted.
     pub fn of_device() -> Arc<Pulse> {
         Pulse::register(false)
     }
@@ -34,7 +35,7 @@ impl Pulse {
         pulse
     }
 
-    /// The thread has made a turn.
+    /// Records that the thread has completed an iteration of its event loop.
     #[inline]
     pub fn beat(&self) {
         self.has_turned.store(true, Ordering::Relaxed);
@@ -46,12 +47,13 @@ fn threads() -> Vec<Arc<Pulse>> {
     threads.iter().filter_map(Weak::upgrade).collect()
 }
 
-/// Whether such a thread runs.
+/// Whether any I/O thread is currently registered for liveness monitoring.
 pub fn has_begun() -> bool {
     !threads().is_empty()
 }
 
-/// Whether the threads have turned since this last returned `true`.
+/// Whether all essential threads, and at least one device thread if there are any, have made progress since this
+/// function last returned `true`.
 pub fn take() -> bool {
     let all = threads();
     let (vital, devices): (Vec<_>, Vec<_>) = all.iter().partition(|pulse| pulse.is_vital);

@@ -1,33 +1,32 @@
-//! How a TCP socket is set up that carries requests and their answers, on either side.
+//! Options for the TCP sockets that carry requests and responses, on both the client and the server side.
 
 use std::io;
 use std::os::fd::AsFd;
 
 use rustix::net::sockopt::{set_tcp_congestion, set_tcp_nodelay, tcp_congestion};
 
-/// Lets as many connections wait at a listening socket as the machine allows. With the usual 128, the kernel drops the
-/// others when all peers come back at once, and each of those loses a second.
+/// Raises the listen backlog to the system maximum. With the usual 128, the kernel drops connection attempts when all
+/// peers reconnect at once, and each dropped attempt costs a second.
 ///
 /// # Errors
-/// The socket can't listen.
+/// The socket cannot listen.
 pub fn raise_backlog(listener: impl AsFd) -> io::Result<()> {
     Ok(rustix::net::listen(listener, i32::MAX)?)
 }
 
-/// What is sent leaves at once: nothing is held back to be sent with more, nor paced.
+/// Makes the socket send immediately, by disabling Nagle's algorithm and BBR pacing.
 ///
-/// A machine whose connections go to the internet may have BBR for all of them. It spreads what is sent over time, with
-/// a timer for each burst, and measures the way there while answers wait: that costs a tenth of a small write's latency
-/// where the way is a few microseconds long.
+/// An internet-facing machine may use BBR for all connections. BBR paces sends with a timer for each burst, and probes
+/// the path while responses wait. On a path of a few microseconds, that costs a tenth of a small write's latency.
 ///
 /// # Errors
-/// The socket is none of TCP.
+/// The socket is not a TCP socket.
 pub fn send_at_once(socket: impl AsFd) -> io::Result<()> {
     let socket = socket.as_fd();
     set_tcp_nodelay(socket, true)?;
     if tcp_congestion(socket)? == "bbr" {
-        // Which others there are, and which an ordinary user may choose, is the machine's to say. With none of them it
-        // stays as it is.
+        // The system decides which algorithms exist and which an unprivileged user may choose. If neither is available,
+        // keep BBR.
         let _ = set_tcp_congestion(socket, "cubic").or_else(|_| set_tcp_congestion(socket, "reno"));
     }
     Ok(())

@@ -1,9 +1,10 @@
-//! TLS between a socket and the plaintext of a connection. Nothing here does I/O, so it serves every kind of driver.
+//! The TLS layer between a socket and the plaintext of a connection. It does no I/O, so every kind of driver can use
+//! it.
 //!
-//! - Receive into [`Records::room`]. Then call [`Tls::read`] until it returns 0. Decrypted bytes can wait here while
-//!   the socket has nothing more, so read before you wait for the socket.
-//! - Queue plaintext in an [`Outbox`]. Call [`Wire::seal`], and send [`Wire::ready`]. Do that after each step of a
-//!   handshake too, because the handshake has its own messages.
+//! - To receive, read from the socket into [`Records::room`], then call [`Tls::read`] until it returns 0. Decrypted
+//!   bytes can be buffered here while the socket is empty, so read before you wait for the socket.
+//! - To send, queue plaintext in an [`Outbox`], call [`Wire::seal`], and send [`Wire::ready`]. Do this after each
+//!   handshake step too, because the handshake produces its own messages.
 
 use std::io::{self, IoSlice, Read as _, Write as _};
 use std::sync::Arc;
@@ -16,10 +17,10 @@ use cairn_trust::tls::{distrust_in, peer_certificate, server_name};
 use crate::limits::{RECORD_BYTES_MAX, SEAL_BYTES_MAX, SEAL_PIECES_MAX, SEALED_BYTES_MAX};
 use crate::outbox::Outbox;
 
-/// What lies between a socket and its plaintext.
+/// The encryption layer of a connection, if it has one.
 #[derive(Debug, Default)]
 pub enum Wire {
-    /// Nothing: the socket carries the plaintext.
+    /// No encryption: the socket carries the plaintext.
     #[default]
     Plain,
     /// A TLS session.
@@ -27,8 +28,9 @@ pub enum Wire {
 }
 
 impl Wire {
-    /// Encrypts the front of `plain`, at most [`SEALED_BYTES_MAX`] ahead of the socket. The rest stays in `plain`, where
-    /// connections share it. So does everything during the handshake.
+    /// Encrypts bytes from the front of `plain`, until at most [`SEALED_BYTES_MAX`] encrypted bytes are waiting for the
+    /// socket. The rest stays in `plain`, whose buffers can be shared between connections. Nothing is encrypted during
+    /// the handshake.
     #[inline]
     pub fn seal(&mut self, plain: &mut Outbox) {
         if let Wire::Tls(tls) = self {
@@ -36,7 +38,7 @@ impl Wire {
         }
     }
 
-    /// The bytes that the socket may take now.
+    /// Returns the queue to write to the socket: the encrypted records with TLS, otherwise `plain` itself.
     #[inline]
     pub fn ready<'a>(&'a self, plain: &'a Outbox) -> &'a Outbox {
         match self {
@@ -45,7 +47,7 @@ impl Wire {
         }
     }
 
-    /// The same bytes, to remove those that the socket took.
+    /// Mutable version of `ready`, for removing the bytes that the socket has accepted.
     #[inline]
     pub fn ready_mut<'a>(&'a mut self, plain: &'a mut Outbox) -> &'a mut Outbox {
         match self {
@@ -54,7 +56,7 @@ impl Wire {
         }
     }
 
-    /// All bytes that wait for the socket, encrypted or not.
+    /// Returns the total number of unsent bytes, both encrypted and plaintext.
     #[inline]
     pub fn unsent_bytes(&self, plain: &Outbox) -> u64 {
         match self {
@@ -64,30 +66,31 @@ impl Wire {
     }
 }
 
-/// Received bytes that are not decrypted yet. They are apart from [`Tls`], so that a driver can lend them to the kernel
-/// and still send.
+/// Buffer of received bytes that are not yet decrypted. It is separate from [`Tls`], so that a driver can lend it to
+/// the kernel for a receive and still send.
 #[derive(Debug, Default)]
 pub struct Records {
-    /// `bytes[taken..filled]` waits.
+    /// The receive buffer. `bytes[taken..filled]` is waiting to be decrypted.
     bytes: Vec<u8>,
     taken: usize,
     filled: usize,
 }
 
 impl Records {
-    /// A buffer of so many bytes. Any size above zero works; a larger one needs fewer system calls.
+    /// Creates a buffer of size `bytes`. Any size above zero works; a larger one needs fewer system calls.
     pub fn new(bytes: usize) -> Records {
         let mut records = Records::default();
         records.grow(bytes);
         records
     }
 
-    /// Gives the buffer so many bytes, if it has fewer.
+    /// Enlarges the buffer to size `bytes`, if it is smaller.
     pub fn grow(&mut self, bytes: usize) {
         self.bytes.resize(bytes.max(self.bytes.len()), 0);
     }
 
-    /// Where to receive. It is the whole buffer after [`Tls::read`] has returned 0.
+    /// Returns the free part of the buffer, to receive into. This is the whole buffer after [`Tls::read`] has
+    /// returned 0.
     pub fn room(&mut self) -> &mut [u8] {
         if self.is_empty() {
             (self.taken, self.filled) = (0, 0);
@@ -95,13 +98,13 @@ impl Records {
         &mut self.bytes[self.filled..]
     }
 
-    /// So many bytes were received into the [`room`](Self::room).
+    /// Records that `count` bytes were received into the slice returned by [`room`](Self::room).
     pub fn received(&mut self, count: usize) {
         self.filled += count;
         assert!(self.filled <= self.bytes.len(), "more was received than there was room");
     }
 
-    /// Whether no bytes wait.
+    /// Whether no received bytes are waiting to be decrypted.
     pub fn is_empty(&self) -> bool {
         self.taken == self.filled
     }
@@ -111,30 +114,30 @@ impl Records {
 #[derive(Debug)]
 pub struct Tls {
     connection: Connection,
-    /// Records that wait for the socket.
+    /// Encrypted records waiting to be written to the socket.
     sealed: Outbox,
-    /// Bytes that the peer may still send before the handshake must be over.
+    /// Number of bytes that the peer may still send before the handshake must be complete.
     allowance: usize,
-    /// Records that were sealed since this end last asked for new traffic keys.
+    /// Number of records encrypted since this end last requested new traffic keys.
     records: usize,
     records_per_key: usize,
 }
 
 impl Tls {
-    /// The end that connects. Its first message is ready to be sent.
+    /// Starts the client side of a session. The first handshake message is queued for sending.
     pub fn client(config: ClientConfig) -> Tls {
         let connection = ClientConnection::new(Arc::new(config), server_name());
         Tls::new(connection.expect("the settings of TLS are valid").into())
     }
 
-    /// The end that accepts.
+    /// Starts the server side of a session.
     pub fn server(config: ServerConfig) -> Tls {
         let connection = ServerConnection::new(Arc::new(config));
         Tls::new(connection.expect("the settings of TLS are valid").into())
     }
 
     fn new(mut connection: Connection) -> Tls {
-        // `seal` has its own bound.
+        // `seal` enforces its own limit.
         connection.set_buffer_limit(None);
         let mut tls = Tls {
             connection,
@@ -147,8 +150,8 @@ impl Tls {
         tls
     }
 
-    /// Renews the traffic keys after so many records. Otherwise rustls renews them after 2²⁴. Use it only between
-    /// Cairn's processes: GnuTLS ends a session that renews its keys several times a second.
+    /// Makes the session renew its traffic keys every `records_per_key` records, instead of rustls's default of 2²⁴.
+    /// Use this only between Cairn processes: GnuTLS closes a session that renews its keys several times a second.
     #[must_use]
     pub fn renewing_keys_after(self, records_per_key: usize) -> Tls {
         Tls {
@@ -157,20 +160,21 @@ impl Tls {
         }
     }
 
-    /// Whether the handshake is still under way.
+    /// Whether the handshake is still in progress.
     pub fn is_handshaking(&self) -> bool {
         self.connection.is_handshaking()
     }
 
-    /// The peer's DER certificate, after the handshake. A server must judge it before it uses any plaintext.
+    /// Returns the peer's DER certificate once the handshake is complete. A server must verify it before using any
+    /// plaintext.
     pub fn peer_certificate(&self) -> Option<&[u8]> {
         peer_certificate(&self.connection)
     }
 
-    /// Continues the handshake with what was received. Returns whether the handshake is over.
+    /// Advances the handshake with the bytes in `records`. Returns whether the handshake is complete.
     ///
     /// # Errors
-    /// The session is of no use any more.
+    /// The session has failed and is unusable.
     pub fn shake(&mut self, records: &mut Records) -> Result<bool, TlsError> {
         while self.is_handshaking() && !records.is_empty() {
             self.allowance -= self.take(records, self.allowance)?;
@@ -182,11 +186,11 @@ impl Tls {
         Ok(!self.is_handshaking())
     }
 
-    /// Decrypts into the two buffers in turn, and returns the number of bytes. Continues the handshake first. If the
-    /// buffers are not full afterwards, more must be received.
+    /// Decrypts `records` into the two `buffers`, filling them in order, and returns the number of plaintext bytes.
+    /// Advances the handshake first. If the buffers are not full afterwards, more bytes must be received.
     ///
     /// # Errors
-    /// The session is of no use any more. Ignore what this call wrote to the buffers.
+    /// The session has ended or failed and is unusable. Ignore what this call wrote to the buffers.
     pub fn read(&mut self, records: &mut Records, buffers: [&mut [u8]; 2]) -> Result<usize, TlsError> {
         if !self.shake(records)? {
             return Ok(0);
@@ -198,7 +202,8 @@ impl Tls {
                     Ok(0) if total == 0 => return Err(TlsError::Closed),
                     Ok(0) => return Ok(total),
                     Ok(count) => (buffer, total) = (&mut buffer[count..], total + count),
-                    // The only error is that no plaintext waits: rustls is never told of the socket's end.
+                    // The only possible error is that no plaintext is available, because rustls is never notified of
+                    // EOF on the socket.
                     Err(_) if records.is_empty() => return Ok(total),
                     Err(_) => _ = self.take(records, usize::MAX)?,
                 }
@@ -207,13 +212,13 @@ impl Tls {
         Ok(total)
     }
 
-    /// Queues the message that ends the session. Seal all plaintext first.
+    /// Queues the TLS `close_notify` alert. Encrypt all remaining plaintext with `seal` first.
     pub fn close(&mut self) {
         self.connection.send_close_notify();
         self.collect(0);
     }
 
-    /// Gives rustls some of the waiting bytes, and returns how many.
+    /// Feeds up to `bytes_max` received bytes to rustls, and returns how many it consumed.
     fn take(&mut self, records: &mut Records, bytes_max: usize) -> Result<usize, TlsError> {
         let waiting = &records.bytes[records.taken..records.filled];
         let count = match self.connection.read_tls(&mut &waiting[..waiting.len().min(bytes_max)]) {
@@ -255,7 +260,7 @@ impl Tls {
         }
     }
 
-    /// Moves the records that rustls has made to the socket's queue.
+    /// Moves the records that rustls has produced to the socket's send queue.
     fn collect(&mut self, expected_bytes: usize) {
         let mut bytes = Vec::with_capacity(expected_bytes + 256);
         while self.connection.wants_write() {
@@ -265,10 +270,10 @@ impl Tls {
     }
 }
 
-/// Why a TLS session is over.
+/// Reason why a TLS session ended.
 #[derive(Clone, PartialEq, Debug, thiserror::Error)]
 pub enum TlsError {
-    /// The peer ended the session in good order.
+    /// The peer closed the session cleanly.
     #[error("the peer ended the TLS session")]
     Closed,
     /// The peer sent more than [`UNAUTHENTICATED_BYTES_MAX`] during the handshake.
@@ -277,7 +282,7 @@ pub enum TlsError {
     /// This end refused the peer's certificate.
     #[error("{0}")]
     Distrust(Distrust),
-    /// The bytes are not TLS, or somebody changed them, or the peer sent an alert.
+    /// The received bytes are not TLS or were tampered with, or the peer sent an alert.
     #[error("TLS failed: {0}")]
     Broken(rustls::Error),
 }

@@ -1,6 +1,6 @@
-//! Who gets in: TLS handshakes, the bounds for unauthenticated peers, and revoked keys.
+//! Authentication of connections: TLS handshakes, limits for unauthenticated peers, and revoked keys.
 //!
-//! The host hears of a TCP connection only after the peer has proved its key.
+//! The `DeviceHost` is notified of a TCP connection only after the peer has authenticated.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -24,27 +24,28 @@ use super::limits::HANDSHAKE_STEPS_MAX;
 use super::network::Network;
 use crate::host::{ConnId, HostEvent, PeerId, Remote};
 
-/// What the other end of a connection has proved.
+/// Authentication state of the peer of a connection.
 #[derive(Debug)]
 pub(super) enum Standing {
-    /// It runs on this machine, as the node's user or as root.
+    /// The peer is connected over the Unix socket, and runs as the node's user or as root.
     Local,
-    /// Nothing yet. It connected from this address at this time.
+    /// An incoming connection that has not authenticated yet, with its source address and the time it was accepted.
     Unauthenticated(IpAddr, Time),
-    /// Nothing yet. This device has called it, and the host bounds the wait.
+    /// An outgoing connection to another device that has not authenticated yet. The `DeviceHost` enforces the timeout.
     Called(PeerId),
-    /// It has the key of this certificate.
+    /// The peer has authenticated with a valid certificate.
     Known(Box<Peer>),
 }
 
-/// The node's identity, and the handshakes of one thread.
+/// Authentication state of one thread: the node's identity and the TLS handshakes in progress.
 pub(super) struct Auth {
     identity: Identity,
     progress: RootProgress,
-    /// The list that the host has.
+    /// The list of revoked keys that was last passed to the `DeviceHost`.
     revoked: Arc<RevokedKeys>,
     pub(super) pending_connections: PendingConnections<ConnId>,
-    /// Connections that have received a part of a handshake. They receive no more until their turn.
+    /// Connections with received handshake bytes that are waiting to be processed. They receive nothing more until
+    /// then.
     pub(super) waiting: VecDeque<ConnId>,
 }
 
@@ -59,7 +60,8 @@ impl Auth {
         }
     }
 
-    /// Tells the roots to the host. Only then may meta hear that this device knows them.
+    /// Passes the trusted root keys to the `DeviceHost` through `tell`. Only afterwards does this thread report the
+    /// root replacement step as complete.
     pub(super) fn tell_roots(&self, tell: impl FnOnce(Roots)) {
         let key = self.identity.key();
         tell(key.roots().clone());
@@ -72,7 +74,7 @@ impl Auth {
         (!Arc::ptr_eq(&before, &self.revoked)).then(|| self.revoked.clone())
     }
 
-    /// A session with the device of this card.
+    /// Starts a TLS client session that accepts only the keys in the device card `card`.
     pub(super) fn call(&self, card: &DeviceCard) -> Tls {
         let expect = Expect::Keys(card.keys().to_vec());
         Tls::client(client_config(&self.identity, &self.identity.key(), expect))
@@ -80,7 +82,7 @@ impl Auth {
 }
 
 impl Network {
-    /// Takes a connection from the Unix socket, unless another user made it.
+    /// Accepts a connection from the Unix socket, unless the peer runs as a user other than the node's or root.
     pub(super) fn admit_local(&mut self, conn: ConnId, socket: OwnedFd) {
         if let Err(error) = check_owner(&socket) {
             tracing::debug!(device = %self.device, %conn, %error, "refused on the Unix socket");
@@ -90,7 +92,8 @@ impl Network {
         self.events.push_back(HostEvent::Connected { conn, remote: None });
     }
 
-    /// Gives a TCP connection a place among the unauthenticated peers.
+    /// Registers a new TCP connection as unauthenticated, evicting another unauthenticated connection if a limit is
+    /// reached.
     pub(super) fn admit_unauthenticated_peer(&mut self, conn: ConnId, socket: OwnedFd, from: SocketAddr) {
         let tls = Tls::server(server_config(&self.auth.identity.key()));
         let standing = Standing::Unauthenticated(from.ip(), self.now);
@@ -104,7 +107,8 @@ impl Network {
         }
     }
 
-    /// Takes a few steps of handshakes. The others wait for the next turn, so that a flood delays no guest for long.
+    /// Processes up to `HANDSHAKE_STEPS_MAX` TLS handshake steps. The rest wait for the next loop iteration, so that a
+    /// connection flood cannot stall guest I/O.
     pub(super) fn shake_hands(&mut self) {
         for _ in 0..HANDSHAKE_STEPS_MAX {
             let Some(conn) = self.auth.waiting.pop_front() else {
@@ -148,13 +152,14 @@ impl Network {
         self.readable.push_back(conn);
     }
 
-    /// Tells a peer why its certificate is refused, and closes the connection.
+    /// Sends the peer the reason why its certificate was rejected, and closes the connection.
     fn refuse(&mut self, conn: ConnId, words: String) {
         let connection = self.connections.get_mut(&conn).expect("the caller has looked");
         if connection.peer.is_some() {
             return self.broken(conn);
         }
-        // An unauthenticated peer must not fill the log. The metric counts refusals, and the peer hears the words.
+        // Debug level, so that unauthenticated peers cannot flood the log. A metric counts the rejections, and the peer
+        // receives the reason.
         tracing::debug!(device = %self.device, %conn, address = connection.address, "refused: {words}");
         self.count_closed("unauthenticated");
         let failed = Failed::new(FailureKind::Unauthorized, words);
@@ -162,7 +167,7 @@ impl Network {
         self.close(conn);
     }
 
-    /// Ends a connection whose TLS session is over.
+    /// Closes a connection whose TLS session has ended or failed.
     pub(super) fn tls_failed(&mut self, conn: ConnId, error: &TlsError) {
         let Connection { address, standing, .. } = &self.connections[&conn];
         match (error, standing) {
@@ -171,7 +176,7 @@ impl Network {
                 tracing::warn!(device = %self.device, "an unknown peer answers for the device at {address}: {why}");
                 self.count_closed("wrong-key");
             }
-            // Anybody can cause this, so it must not fill the log.
+            // Debug level: any peer can trigger this, and must not be able to flood the log.
             (_, Standing::Unauthenticated(..)) => {
                 tracing::debug!(device = %self.device, %conn, address, "closing the connection: {error}");
                 self.count_closed("bad-handshake");
@@ -184,7 +189,7 @@ impl Network {
         self.broken(conn);
     }
 
-    /// Closes the connections of slow unauthenticated peers, and of peers whose credential is revoked or has expired.
+    /// Closes connections that did not authenticate in time, and those whose credential is revoked or has expired.
     pub(super) fn sweep_auth(&mut self) {
         let open = self.connections.iter().filter(|(_, it)| it.closing.is_none());
         let over = open.filter_map(|(conn, connection)| match &connection.standing {

@@ -1,5 +1,5 @@
-//! A device and its engine without network or host: for benches and tools that drive a store, or the device itself, the
-//! way the device's thread does.
+//! A device and its I/O engine, without networking or a `DeviceHost`. Benchmarks and tools use it to drive a store, or
+//! the raw device, in the way that a device thread does.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use super::open;
 use super::thread::DriverError;
 use crate::store::{FormatParams, Identity, OpenExpectation, Store, StoreLimits};
 
-/// An open device with an engine of its own, used by one thread. What is in flight when it is dropped is given up.
+/// An open device with its own I/O engine, used by one thread. Operations still in flight when it is dropped are
+/// abandoned.
 pub struct BareDevice {
     engine: Engine,
     file: Arc<OwnedFd>,
@@ -23,7 +24,7 @@ pub struct BareDevice {
 }
 
 impl BareDevice {
-    /// Makes an engine for the device.
+    /// Creates an I/O engine for `device`.
     ///
     /// # Errors
     /// The engine is not available.
@@ -34,24 +35,24 @@ impl BareDevice {
         Ok(BareDevice { engine, file, geometry })
     }
 
-    /// What a store must know of the device.
+    /// Returns the device's size and whether it has a volatile write cache.
     pub fn geometry(&self) -> DiskGeometry {
         self.geometry
     }
 
-    /// Writes a fresh store. Nothing may be in flight.
+    /// Formats the device with an empty store. No operation may be in flight.
     ///
     /// # Errors
-    /// The device is too short, or fails.
+    /// The device is too small, or an I/O operation fails.
     pub fn format(&mut self, params: FormatParams) -> Result<Identity, DriverError> {
         open::format(&mut self.engine, &self.file, params, self.geometry)
     }
 
-    /// Opens the store on the device; returns when it is recovered. Nothing may be in flight. What the store wants done
-    /// from then on is to be submitted here.
+    /// Opens the store on the device, and returns when recovery is complete. No operation may be in flight. The caller
+    /// then passes the store's disk operations to `submit`.
     ///
     /// # Errors
-    /// There is no store, it is damaged, or the device fails.
+    /// The device has no store, the store is damaged, or an I/O operation fails.
     pub fn open(&mut self, limits: StoreLimits) -> Result<Store, DriverError> {
         let control = ControlQueue::new(1).map_err(|error| DriverError::Io {
             doing: "making an eventfd",
@@ -61,34 +62,34 @@ impl BareDevice {
         open::open(&mut self.engine, &self.file, expect, self.geometry, limits, &control)
     }
 
-    /// Gives an operation to the engine; the kernel takes it at the next [`wait`](Self::wait).
+    /// Queues a disk operation. It is submitted to the kernel by the next [`wait`](Self::wait).
     pub fn submit(&mut self, op: DiskOp) {
-        // Nobody asks how long the device takes.
+        // The start time is unused, because nothing here monitors disk latency.
         self.engine.disk(Time::ZERO, &self.file, op);
     }
 
-    /// The device's descriptor, to flush it past the engine.
+    /// Returns a duplicate of the device's file descriptor, for flushing it without the engine.
     ///
     /// # Errors
-    /// The process has no descriptor left.
+    /// The process is out of file descriptors.
     pub fn descriptor(&self) -> std::io::Result<OwnedFd> {
         self.file.try_clone()
     }
 
-    /// Operations that have not ended.
+    /// Returns the number of operations in flight.
     pub fn in_flight(&self) -> usize {
         self.engine.in_flight()
     }
 
-    /// Hands over what is submitted, and waits until something has ended or so much time has passed.
+    /// Submits the queued operations, and waits until one completes or `timeout` expires.
     ///
     /// # Errors
-    /// The engine is broken.
+    /// The engine has failed.
     pub fn wait(&mut self, timeout: Duration) -> Result<(), DriverError> {
         self.engine.submit_and_wait(timeout).map_err(open::engine_error)
     }
 
-    /// What has ended next.
+    /// Returns the next completed disk operation, if any.
     pub fn completion(&mut self) -> Option<DiskDone> {
         self.engine.completion().map(|completion| match completion {
             Completion::Disk(done) => done,

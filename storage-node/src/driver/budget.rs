@@ -1,5 +1,6 @@
-//! Memory for received data: block-aligned buffers that count against a budget until the last user of them is gone.
-//! Each key has a share. Keys take turns, and the connections of one key wait in the order in which they came.
+//! The memory budget for received data. Buffers are block-aligned and count against the budget until their last user
+//! drops them. Each peer key has a share. When memory is short, keys are served round-robin, and the connections of one
+//! key in FIFO order.
 
 use std::collections::VecDeque;
 
@@ -11,19 +12,20 @@ use cairn_trust::pool::{Charge, Pool, Share};
 
 use crate::host::ConnId;
 
-/// Who has a share: a key, or `None` for the Unix socket.
+/// Owner of a share of the receive budget: the fingerprint of a peer's key, or `None` for all Unix socket clients.
 pub(super) type Owner = Option<Fingerprint>;
 
-/// Bytes that may be held at the same time.
+/// Limits the memory held by received data, and queues the connections that wait for memory.
 #[derive(Debug)]
 pub(super) struct Budget {
     pool: Pool<Owner>,
     counts_complete_frames: bool,
-    /// For each share, in the order of their turns: who waits for how many bytes. No queue is empty.
+    /// Connections waiting for memory, with the bytes each needs. There is one non-empty queue per share, in
+    /// round-robin order.
     waiting: VecDeque<(Share, VecDeque<(ConnId, usize)>)>,
 }
 
-/// A buffer that counts against its budget.
+/// A receive buffer that counts against the memory budget.
 #[derive(Debug)]
 pub(super) struct BudgetBuf {
     buf: BlockBufDebug,
@@ -48,7 +50,8 @@ impl Budget {
         }
     }
 
-    /// For a relay. A complete frame counts for its device instead, so a device that hangs holds nothing here.
+    /// Creates a relay's budget, which counts only incomplete frames. A complete frame counts against its device
+    /// instead, so a hung device holds none of the relay's memory.
     pub(super) fn for_incomplete_frames(limit: usize) -> Budget {
         Budget {
             counts_complete_frames: false,
@@ -56,7 +59,7 @@ impl Budget {
         }
     }
 
-    /// Bytes held now.
+    /// Returns the number of bytes currently reserved.
     pub(super) fn used(&self) -> usize {
         self.pool.used()
     }
@@ -66,28 +69,30 @@ impl Budget {
     }
 
     fn has_room(&self, share: &Share, bytes: usize) -> bool {
-        // Only the driver's thread adds, others only take away: what is read here is an upper bound.
+        // Only the driver thread reserves memory and other threads only release it, so the usage read here is an upper
+        // bound.
         share.has_room(bytes) || self.used() == 0
     }
 
-    /// The queue whose turn it is. Nobody passes a key that holds nothing: small frames would starve a large one.
+    /// Returns the index in `waiting` of the queue to serve next, if memory is available for it. A key that holds no
+    /// memory is never skipped, because small frames could otherwise starve a large one.
     fn turn(&self) -> Option<usize> {
         let has_room = |(share, queue): &(Share, VecDeque<(ConnId, usize)>)| self.has_room(share, queue[0].1);
         let at = self.waiting.iter().position(|it| has_room(it) || it.0.held() == 0)?;
         has_room(&self.waiting[at]).then_some(at)
     }
 
-    /// Whose turn it is, if there is room for it now.
+    /// Returns the waiting connection to serve next, if enough memory is now available for it.
     pub(super) fn first_with_room(&self) -> Option<ConnId> {
         self.turn().map(|at| self.waiting[at].1[0].0)
     }
 
-    /// How many wait for a buffer.
+    /// Returns the number of connections waiting for memory.
     pub(super) fn waiting(&self) -> usize {
         self.waiting.iter().map(|(_, queue)| queue.len()).sum()
     }
 
-    /// It does not wait any more.
+    /// Removes the connection `who` from the queues of connections waiting for memory.
     pub(super) fn leave(&mut self, who: ConnId) {
         self.waiting.retain_mut(|(_, queue)| {
             queue.retain(|(other, _)| *other != who);
@@ -95,8 +100,9 @@ impl Budget {
         });
     }
 
-    /// Room for so many bytes; `None` while too much is held, or it is another one's turn. Whoever gets none waits from
-    /// then on, and asks again when it is the first. There is always room when nothing is held.
+    /// Reserves `bytes` for the connection `who`. Returns `None` if too much memory is in use or another connection is
+    /// ahead. `who` is then queued, and must retry when `first_with_room` returns it. Any size fits when nothing is
+    /// reserved.
     pub(super) fn reserve(&mut self, who: ConnId, share: &Share, bytes: usize) -> Option<Charge> {
         if self.waiting.is_empty() && self.has_room(share, bytes) {
             return Some(share.charge(bytes));
@@ -113,7 +119,7 @@ impl Budget {
         Some(share.charge(bytes))
     }
 
-    /// The same, with a buffer of whole blocks to be filled.
+    /// Like `reserve`, but also allocates the buffer. `bytes` must be a multiple of the block size.
     pub(super) fn take(&mut self, who: ConnId, share: &Share, bytes: usize) -> Option<BudgetBuf> {
         assert!(bytes.is_multiple_of(BLOCK_BYTES), "{bytes} bytes are not whole blocks");
         Some(BudgetBuf {
@@ -124,7 +130,7 @@ impl Budget {
     }
 }
 
-/// For sharing, without a copy.
+/// Converts the buffer into shareable `Bytes` without copying.
 impl From<BudgetBuf> for Bytes {
     fn from(buf: BudgetBuf) -> Bytes {
         match buf.counts_when_complete {

@@ -1,4 +1,5 @@
-//! The channels that relays lead to a device. The host takes each for a connection.
+//! The device thread's end of channels. A channel is a client session that a relay thread forwards to the device. The
+//! `DeviceHost` treats each channel as a connection.
 
 use std::collections::VecDeque;
 
@@ -12,20 +13,22 @@ use super::mailbox::{ReturnPath, ToDevice, ToRelay};
 use super::serve::Serving;
 use crate::host::{ConnId, HostEvent};
 
-/// One session with a client.
+/// The device thread's state for one client session that is forwarded by a relay thread.
 pub(super) struct Channel {
     back: ReturnPath,
-    /// Who it is, for logs.
+    /// Description of the peer, for logs.
     pub(super) address: String,
-    /// Its key's share of the budget.
+    /// Share of the receive budget that belongs to the peer's key.
     share: Share,
-    /// Frames that wait for the budget, or for the client to take its answers. The window bounds them.
+    /// Received frames that wait for memory, or for the client to read its responses. The channel's flow-control window
+    /// limits their size.
     waiting: VecDeque<(Box<Envelope>, Charge)>,
-    /// The cost of the frames that the host has got since the last credit.
+    /// Flow-control cost of the frames passed to the `DeviceHost` since credit was last returned to the client.
     taken: usize,
-    /// Bytes of answers that the connection has not taken.
+    /// Bytes of responses that the relay has not yet reported as taken by the connection.
     unsent: usize,
-    /// While the host holds back its requests for that: when the connection last made progress.
+    /// Set while the channel's requests are paused because too many responses are unsent. Holds the time at which
+    /// sending last made progress.
     congested: Option<Time>,
 }
 
@@ -74,7 +77,8 @@ impl Serving {
         }
     }
 
-    /// Gives the host the frames that the budget has room for, and the client credit for them.
+    /// Passes waiting frames to the `DeviceHost` as far as the memory budget allows, and returns flow-control credit to
+    /// the client.
     pub(super) fn take_frames(&mut self, conn: ConnId) {
         while let Some(channel) = self.channels.get_mut(&conn)
             && let Some((envelope, _)) = channel.waiting.front_mut()
@@ -100,7 +104,8 @@ impl Serving {
         }
     }
 
-    /// Queues an answer. Returns whether the channel has become congested; `None` if `conn` is no channel.
+    /// Enqueues a response. Returns whether the channel has just become congested, or `None` if `conn` is not a
+    /// channel.
     pub(super) fn send_on_channel(&mut self, conn: ConnId, envelope: &Envelope) -> Option<bool> {
         let channel = self.channels.get_mut(&conn)?;
         if matches!(envelope.message, Message::Sealed(_)) {
@@ -115,7 +120,8 @@ impl Serving {
         Some(congests)
     }
 
-    /// The requests of a congested channel wait, with their data. It must not keep that memory from others for long.
+    /// Closes congested channels that have made no progress for `stall_timeout` while others wait for memory. Their
+    /// paused requests would otherwise hold that memory indefinitely.
     pub(super) fn sweep_channels(&mut self) {
         let others_wait = self.network.budget.waiting() > 0;
         let is_slow = |since| others_wait && since + self.limits.stall_timeout <= self.now;
@@ -128,14 +134,14 @@ impl Serving {
         }
     }
 
-    /// Ends a channel that the host has not closed.
+    /// Closes a channel on the driver's initiative, and notifies the `DeviceHost` of the disconnect.
     pub(super) fn break_channel(&mut self, conn: ConnId) {
         if self.close_channel(conn) {
             self.host.handle(self.now, HostEvent::Disconnected { conn });
         }
     }
 
-    /// Returns whether it was open. The relay still sends what was queued.
+    /// Closes a channel and returns whether it was open. The relay still sends the responses already queued.
     pub(super) fn close_channel(&mut self, conn: ConnId) -> bool {
         let Some(channel) = self.channels.remove(&conn) else {
             return false;
@@ -146,7 +152,7 @@ impl Serving {
     }
 }
 
-/// The data that a request brings.
+/// Returns the block data carried by a `Write` or `Copy` request, if any.
 pub(super) fn data_of(message: &mut Message) -> Option<&mut Bytes> {
     match message {
         Message::Write(Write {

@@ -1,4 +1,4 @@
-//! The bytes of one connection: frames out of what comes in, and pieces of memory to be sent.
+//! Buffers and state of one connection: parses received bytes into frames, and queues outgoing bytes.
 
 use std::io::IoSlice;
 use std::os::fd::OwnedFd;
@@ -22,44 +22,44 @@ use super::budget::{Budget, BudgetBuf};
 use super::limits::{DriverLimits, PROGRESS_BYTES_MIN, SEND_PIECES_MAX, STAGE_BYTES_PEER, STAGE_BYTES_UNAUTHENTICATED};
 use crate::host::{ConnId, PeerId};
 
-/// Type number of a hello, the only frame that an unauthenticated peer may send.
+/// Frame type of the hello message, the only frame that an unauthenticated peer may send.
 const HELLO_KIND: u8 = 0x01;
 
-/// What comes next out of what came in.
+/// Result of trying to parse the next frame from a connection.
 #[derive(Debug)]
 pub(super) enum Parsed {
-    /// A whole frame.
+    /// A complete frame.
     Frame(Envelope),
-    /// Bytes that are no frame. Nothing more is to be parsed.
+    /// The received bytes are not a valid frame. Parsing must stop.
     Bad(FrameError),
-    /// More must come in.
+    /// The next frame is incomplete: more bytes must be received.
     More,
-    /// There is no memory for the data part of the next frame: try again later.
+    /// No memory is available for the data part of the next frame. Retry later.
     NoMemory,
 }
 
-/// What a peer may send.
+/// The kinds of frames that a peer is allowed to send.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Trust {
-    /// A hello, and nothing else.
+    /// The peer may send only a hello.
     Unauthenticated,
-    /// Frames without data, for which no memory is taken.
+    /// The peer's hello was accepted. It may send frames without a data part, which need no allocation.
     Greeted,
-    /// Everything.
+    /// The peer has sealed a volume on this connection, and may send any frame.
     Holder,
 }
 
-/// Memory that the kernel receives into. It lies on the heap, so it stays in place when this value moves.
+/// The buffers that the kernel receives into. They are on the heap, so they stay in place when this value moves.
 #[derive(Debug)]
 pub(super) enum Target {
-    /// Of a Unix socket.
+    /// Plaintext buffers, used for a Unix socket.
     Frames(FrameReader<BudgetBuf>),
-    /// Of a TCP socket.
+    /// Buffer of encrypted TLS records, used for a TCP socket.
     Records(Records),
 }
 
 impl Target {
-    /// Where to receive, in this order.
+    /// Returns the two buffers to receive into, to be filled in order.
     pub(super) fn room(&mut self) -> [&mut [u8]; 2] {
         match self {
             Target::Frames(reader) => reader.room(),
@@ -71,21 +71,23 @@ impl Target {
 /// The receiving side of a connection.
 #[derive(Debug)]
 pub(super) struct Inbox {
-    /// `None` while the kernel writes to its memory.
+    /// The frame parser. `None` while its buffers are lent to the kernel for a receive.
     reader: Option<FrameReader<BudgetBuf>>,
-    /// `None` without TLS, and while the kernel writes to its memory.
+    /// Received TLS records. `None` without TLS, and while the buffer is lent to the kernel for a receive.
     pub(super) records: Option<Records>,
     is_receiving: bool,
-    /// Whether memory was taken for a frame that is not complete yet.
+    /// Whether a data buffer has been allocated for a frame that is still incomplete.
     has_begun: bool,
     trust: Trust,
-    /// When the first byte of the frame that is not complete yet came.
+    /// Arrival time of the first byte of the current incomplete frame.
     since: Option<Time>,
-    /// When enough had come last, or memory was taken for what is to come.
+    /// Time of the last progress, for stall detection: `PROGRESS_BYTES_MIN` bytes had arrived, or a data buffer was
+    /// allocated.
     progress: Time,
-    /// Bytes that have come since enough had.
+    /// Bytes received since the last time that `PROGRESS_BYTES_MIN` was reached.
     trickled: usize,
-    /// Its key's share of the budget. Without a key it gets that of the Unix socket.
+    /// Share of the receive budget that belongs to the peer's key. A peer without a key uses the share of the Unix
+    /// socket.
     pub(super) share: Option<Share>,
 }
 
@@ -104,27 +106,27 @@ impl Inbox {
         }
     }
 
-    /// The peer has shown that it may send more, and gets room for it.
+    /// Raises the peer's trust level to `trust`, which allows more kinds of frames and larger buffers.
     pub(super) fn trust(&mut self, trust: Trust) {
         self.trust = self.trust.max(trust);
     }
 
-    /// Nothing was received for a while, for other reasons than that nothing came.
+    /// Restarts the stall timer after a pause in receiving that was not the peer's fault.
     pub(super) fn wait_is_over(&mut self, now: Time) {
         self.progress = now;
     }
 
-    /// Whether nothing is being received.
+    /// Whether no receive is in flight.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_receiving
     }
 
-    /// Whether received bytes wait to be decrypted. Nothing more is received meanwhile.
+    /// Whether received bytes are waiting to be decrypted. No new receive starts until they are.
     pub(super) fn has_records(&self) -> bool {
         self.records.as_ref().is_some_and(|records| !records.is_empty())
     }
 
-    /// Takes the memory back, into which so many bytes were received.
+    /// Takes back the buffers lent by `take_target`, after `count` bytes were received into them.
     pub(super) fn received(&mut self, now: Time, target: Target, count: usize) {
         (self.is_receiving, self.trickled) = (false, self.trickled + count);
         if self.trickled >= PROGRESS_BYTES_MIN {
@@ -139,7 +141,7 @@ impl Inbox {
         }
     }
 
-    /// Lends out the memory to receive into.
+    /// Lends out the buffers for one receive operation.
     pub(super) fn take_target(&mut self) -> Target {
         assert!(
             !std::mem::replace(&mut self.is_receiving, true),
@@ -152,7 +154,7 @@ impl Inbox {
         }
     }
 
-    /// Gives a peer that was greeted its larger buffers.
+    /// Enlarges the receive buffers if the peer's hello has been accepted.
     fn grow(&mut self) {
         if self.trust > Trust::Unauthenticated {
             self.reader.iter_mut().for_each(|reader| reader.grow(STAGE_BYTES_PEER));
@@ -162,7 +164,7 @@ impl Inbox {
         }
     }
 
-    /// Decrypts as much as the next frames have room for. Returns whether there is more to parse.
+    /// Decrypts as many bytes as fit in the frame parser's buffers. Returns whether there is new plaintext to parse.
     pub(super) fn decrypt(&mut self, now: Time, wire: &mut Wire) -> Result<bool, TlsError> {
         let Wire::Tls(tls) = wire else { return Ok(false) };
         self.grow();
@@ -175,7 +177,7 @@ impl Inbox {
         Ok(count > 0)
     }
 
-    /// What comes next on this connection. To be called until it needs more.
+    /// Parses the next frame. Call repeatedly until it returns `Parsed::More`.
     pub(super) fn parse(&mut self, now: Time, conn: ConnId, budget: &mut Budget) -> Parsed {
         let Some(reader) = &mut self.reader else {
             return Parsed::More;
@@ -198,7 +200,7 @@ impl Inbox {
                 Parsed::More
             }
             Ok(Next::NoMemory) => {
-                // The wait is not the peer's fault.
+                // Waiting for memory is not the peer's fault, so stop the frame timeout.
                 self.since = None;
                 Parsed::NoMemory
             }
@@ -211,12 +213,12 @@ impl Inbox {
         self.reader.as_ref().expect("it has just parsed").last_frame()
     }
 
-    /// Whether too little comes of a frame for which memory was taken.
+    /// Whether a frame that holds a data buffer has made no progress for `stall_timeout`.
     pub(super) fn is_stalled(&self, now: Time, limits: &DriverLimits) -> bool {
         self.has_begun && now.saturating_since(self.progress) >= limits.stall_timeout
     }
 
-    /// Whether a frame has begun and takes too long.
+    /// Whether an incomplete frame has exceeded its timeout.
     pub(super) fn is_late(&self, now: Time, limits: &DriverLimits) -> bool {
         let timeout = if self.has_begun {
             limits.frame_timeout
@@ -227,7 +229,7 @@ impl Inbox {
     }
 }
 
-/// Whether the peer may send such a frame.
+/// Checks that a peer at level `trust` may send a frame with this header.
 fn admit(header: &FrameHeader, trust: Trust) -> Result<(), FrameError> {
     let refuse = |why| Err(FrameError::Header(DecodeError::Invalid(why)));
     // Unauthenticated peers get no memory: a hello is short and has no data.
@@ -245,17 +247,17 @@ fn admit(header: &FrameHeader, trust: Trust) -> Result<(), FrameError> {
 /// The sending side of a connection.
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
-    /// Plaintext. The device's total counts only these bytes: the wire bounds its own.
+    /// Unsent plaintext. Only these bytes count towards the device's total, because `wire` limits its encrypted bytes
+    /// itself.
     queue: Outbox,
     pub(super) wire: Wire,
     in_flight: bool,
     discarded: bool,
-    /// When something was sent last, or the first piece came.
+    /// Time of the last completed send, or at which the queue became non-empty. Used for the send timeout.
     progress: Time,
 }
 
 impl Outgoing {
-    /// Queues a frame.
     pub(super) fn push(&mut self, now: Time, frame: EncodedFrame) {
         if self.bytes() == 0 {
             self.progress = now;
@@ -263,19 +265,20 @@ impl Outgoing {
         self.queue.push_frame(frame);
     }
 
-    /// Bytes that are not sent yet.
+    /// Returns the number of unsent bytes, both plaintext and encrypted.
     pub(super) fn bytes(&self) -> usize {
         self.wire.unsent_bytes(&self.queue) as usize
     }
 
-    /// Encrypts what is sent next. Returns how many bytes have left the queue of plaintext.
+    /// Encrypts the next bytes to send. Returns the number of bytes removed from the plaintext queue.
     pub(super) fn seal(&mut self) -> usize {
         let before = self.queue.bytes();
         self.wire.seal(&mut self.queue);
         (before - self.queue.bytes()) as usize
     }
 
-    /// What to send next, if something is to be sent and nothing is being sent.
+    /// Returns the buffers for the next asynchronous send and marks it as in flight. Returns `None` if nothing is ready
+    /// or a send is already in flight.
     pub(super) fn next(&mut self) -> Option<Vec<Bytes>> {
         let ready = self.wire.ready(&self.queue);
         if self.in_flight || ready.is_empty() {
@@ -285,8 +288,8 @@ impl Outgoing {
         Some(ready.front(SEND_PIECES_MAX))
     }
 
-    /// The same, to be sent at once or not at all: as many pieces as there is room for in `slices`. Returns how many
-    /// those are.
+    /// Fills `slices` with the next buffers for an immediate non-blocking send. Returns the number of slices filled,
+    /// which is 0 while an asynchronous send is in flight.
     pub(super) fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         if self.in_flight {
             0
@@ -295,7 +298,8 @@ impl Outgoing {
         }
     }
 
-    /// So many bytes of it are sent. Returns how many bytes have left the queue of plaintext.
+    /// Records that a send of `count` bytes has completed. Returns the number of bytes removed from the plaintext
+    /// queue.
     pub(super) fn sent(&mut self, now: Time, count: usize) -> usize {
         self.in_flight = false;
         self.progress = now;
@@ -307,17 +311,18 @@ impl Outgoing {
         (before - self.queue.bytes()) as usize
     }
 
-    /// Whether nothing is being sent.
+    /// Whether no send is in flight.
     pub(super) fn is_idle(&self) -> bool {
         !self.in_flight
     }
 
-    /// Whether the peer takes nothing of it any more.
+    /// Whether bytes are queued and the peer has accepted none for `timeout`.
     pub(super) fn is_stuck(&self, now: Time, timeout: Duration) -> bool {
         self.bytes() > 0 && now.saturating_since(self.progress) >= timeout
     }
 
-    /// The connection is over: forgets what is not sent, also what is being sent, and says how many bytes that was.
+    /// Discards all unsent bytes of a closed connection, including those of a send in flight. Returns the number of
+    /// plaintext bytes discarded.
     pub(super) fn discard(&mut self) -> usize {
         self.discarded = true;
         let plain = std::mem::take(&mut self.queue);
@@ -326,29 +331,30 @@ impl Outgoing {
     }
 }
 
-/// One connection of the driver.
+/// State of one socket connection.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) socket: Rc<OwnedFd>,
-    /// Who it is, for logs.
+    /// Description of the peer, for logs.
     pub(super) address: String,
-    /// What the host calls it, if it was made to another device.
+    /// Id by which the `DeviceHost` knows this connection, if it is an outgoing connection to another device.
     pub(super) peer: Option<PeerId>,
     pub(super) standing: Standing,
     pub(super) inbox: Inbox,
     pub(super) outgoing: Outgoing,
-    /// The host holds back its requests, because its answers do not get out.
+    /// Whether the connection's requests are paused because too many of its responses are unsent.
     pub(super) congested: bool,
-    /// What came in waits for memory.
+    /// Whether parsing is blocked until memory is available for a frame's data.
     pub(super) starved: bool,
-    /// The host has closed it (or it is broken): what is to be sent is sent until then, then it is closed.
+    /// Set once the `DeviceHost` has closed the connection or it has failed. Holds the deadline for sending the
+    /// remaining bytes before the socket is closed.
     pub(super) closing: Option<Time>,
-    /// Its socket was shut down: it goes when nothing is in flight.
+    /// Whether the socket has been shut down. The connection is removed once no operation is in flight.
     pub(super) shut: bool,
 }
 
 impl Connection {
-    /// A connection over TCP, whose handshake begins.
+    /// Creates a TCP connection at the start of its TLS handshake.
     pub(super) fn remote(now: Time, socket: OwnedFd, address: String, tls: Tls, standing: Standing) -> Connection {
         let mut connection = Connection {
             address,

@@ -1,4 +1,5 @@
-//! How the control thread speaks to a device's thread: a bounded queue and an eventfd that wakes the ring.
+//! Messages from the node's control thread to a device thread: a bounded queue, and an eventfd that wakes the device's
+//! I/O engine.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,51 +19,52 @@ use tokio::sync::oneshot;
 use crate::host::{BackgroundConfig, HeldReplica, HostStatus, PeerId, Usage};
 use crate::store::MemoryShare;
 
-/// What a device's thread is told.
+/// A command or query from the control thread to a device thread.
 pub(super) enum Control {
-    /// Forget these groups: the metadata servers of this incarnation don't need them.
+    /// Drops the listed replicas, which the metadata servers of the given cluster incarnation no longer need.
     Drop(ClusterIncarnation, Vec<HeldReplica>),
-    /// Follow this incarnation.
+    /// Switches to the cluster incarnation on the given card.
     Incarnation(IncarnationCard),
-    /// Say what a recovery with this incarnation needs.
+    /// Queries the volumes stored on the device, for a metadata recovery with the given cluster incarnation.
     Found(ClusterIncarnation, oneshot::Sender<Option<Vec<FoundVolume>>>),
-    /// Keep these signed pages of revoked keys.
+    /// Stores signed pages of the list of revoked keys on the device.
     KeepRevoked(cairn_proto::revoked::RevokedPages),
-    /// Say which such pages it keeps.
+    /// Queries the signed pages of revoked keys that the device stores.
     Revoked(oneshot::Sender<Vec<bytes::Bytes>>),
-    /// A connection to another device stands, or can't be made.
+    /// Delivers the result of a TCP connection attempt to another device.
     Reached(PeerId, io::Result<TcpStream>),
-    /// Verify all that the device holds.
+    /// Starts a scrub of all data on the device.
     Scrub,
-    /// Go on with these rates.
+    /// Changes the settings for background work, such as the scrub and compaction rates.
     Background(BackgroundConfig),
-    /// Go on with this much memory.
+    /// Changes the device's share of the node's memory.
     Memory(MemoryShare),
-    /// The cluster is at this feature level.
+    /// Sets the cluster's feature level.
     Level(Level),
-    /// Who serves the device.
+    /// Sets the description of the node that serves the device.
     Server(String),
-    /// Go on with this policy.
+    /// Updates the tenant policy of the device's `DeviceHost`.
     Policy(crate::host::Policy),
-    /// Say how the device is.
+    /// Queries the device's status.
     Status(oneshot::Sender<HostStatus>),
-    /// Say which groups it holds.
+    /// Queries the replicas that the device holds.
     Inventory(oneshot::Sender<Vec<HeldReplica>>),
-    /// Say how much data they have.
+    /// Queries how much data the device's replicas hold.
     Usage(oneshot::Sender<Usage>),
-    /// Say how busy the device was since the last such question.
+    /// Queries the device's load since the previous `Load` query.
     Load(oneshot::Sender<cairn_api::internal::DeviceSample>),
-    /// Answer these questions of the leader.
+    /// Passes the metadata leader's queries about frozen views and replica digests (`Mark`) to the device, which sends
+    /// back its responses.
     Marks(Vec<Mark>, oneshot::Sender<Vec<Mark>>),
-    /// End by a bug.
+    /// Makes the thread panic, to simulate a bug.
     #[cfg(test)]
     Panic,
-    /// Do nothing until the sender is dropped.
+    /// Blocks the thread until the sender is dropped, to simulate a hang.
     #[cfg(test)]
     Hang(std::sync::mpsc::Receiver<()>),
 }
 
-/// The queue, shared by both threads.
+/// Queue of `Control` messages, shared by the control thread and one device thread.
 pub(super) struct ControlQueue {
     messages: Mutex<VecDeque<Control>>,
     limit: usize,
@@ -80,12 +82,12 @@ impl ControlQueue {
         }))
     }
 
-    /// The eventfd, for the ring.
+    /// Returns a duplicate of the eventfd, for the I/O engine to wait on.
     pub(super) fn event(&self) -> io::Result<OwnedFd> {
         self.event.try_clone()
     }
 
-    /// Queues a message. False when too many wait: the device's thread is stuck.
+    /// Enqueues a message. Returns `false` if the queue is full, which means that the device thread is stuck.
     pub(super) fn push(&self, message: Control) -> bool {
         let mut messages = self.messages.lock().unwrap_or_else(PoisonError::into_inner);
         if messages.len() >= self.limit {
@@ -97,7 +99,7 @@ impl ControlQueue {
         true
     }
 
-    /// Queues a message of which there can't be many, and which must come.
+    /// Enqueues a message even if the queue is full. Only for messages that must not be lost and are limited in number.
     pub(super) fn push_always(&self, message: Control) {
         let mut messages = self.messages.lock().unwrap_or_else(PoisonError::into_inner);
         messages.push_back(message);
@@ -105,24 +107,23 @@ impl ControlQueue {
         self.wake();
     }
 
-    /// The next message.
     pub(super) fn pop(&self) -> Option<Control> {
         self.messages.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
     }
 
-    /// Asks the thread to end.
+    /// Asks the device thread to exit.
     pub(super) fn stop(&self) {
         self.stop.store(true, Ordering::Release);
         self.wake();
     }
 
-    /// Whether the thread is asked to end.
+    /// Whether the device thread has been asked to exit.
     pub(super) fn is_stopping(&self) -> bool {
         self.stop.load(Ordering::Acquire)
     }
 
     fn wake(&self) {
-        // It fails only when the counter is full, and then the thread has been woken already.
+        // The write fails only if the eventfd counter is full, in which case the thread has already been woken.
         let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
     }
 }

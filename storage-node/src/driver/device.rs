@@ -1,4 +1,4 @@
-//! Opening a device: a raw block device or a file, for direct I/O, by nobody else.
+//! Opens a device (a raw block device or a file) exclusively and for direct I/O.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::os::fd::OwnedFd;
@@ -21,25 +21,26 @@ use super::limits::{CLAIM_PAUSE, CLAIM_TRIES};
 use crate::store::limits::DEVICE_BLOCKS_MIN;
 use crate::store::superblock::{EDGE_BLOCKS, Probe, probe_edges, probe_places, probe_read};
 
-/// Where a device is and how it is to be treated.
+/// Path of a device and the options for opening it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DevicePath {
-    /// A block device or a file.
+    /// Path of a block device or a regular file.
     pub path: PathBuf,
-    /// A file that does not exist yet is made with this size.
+    /// Size with which to create the file if it does not exist.
     pub create_size: Option<ByteSize>,
-    /// Whether completed writes are lost when power fails before a flush; `None` to find out.
+    /// Whether the device has a volatile write cache, which loses unflushed writes on power failure. `None` means
+    /// detect it.
     pub volatile_cache: Option<bool>,
 }
 
-/// What is known of a device's write cache.
+/// The detected and the effective setting of a device's write cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WriteCache {
-    /// Whether completed writes are lost when power fails before a flush, as the store takes it.
+    /// Whether the store treats the cache as volatile, meaning that unflushed writes are lost on power failure.
     pub volatile: bool,
-    /// Whether the operator said so; else it was found out.
+    /// Whether `volatile` was configured by the operator rather than detected.
     pub by_operator: bool,
-    /// What was found out.
+    /// Whether detection found a volatile cache, regardless of the operator's setting.
     pub detected_volatile: bool,
 }
 
@@ -66,42 +67,41 @@ pub struct DeviceFile {
     write_cache: WriteCache,
 }
 
-/// Why a device can't be opened.
+/// Error from opening a device.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
-    /// There is nothing at the path, and no size to make a file with.
+    /// The path does not exist, and no size was given for creating a file.
     #[error("it does not exist: check the path. A node creates a file only if it is given a size")]
     Missing,
-    /// There is no disk of this name, and a file in its place would be kept in memory.
+    /// The path is below `/dev` but is not a block device. A regular file there would live only in memory.
     #[error(
         "there is no disk of this name, and a file in its place would be kept in memory: check whether the machine has lost \
                  the disk, and remove the file if there is one"
     )]
     NoDisk,
-    /// It is neither a file nor a block device.
+    /// The path is neither a regular file nor a block device.
     #[error("it is {0}: a device is a block device or a file")]
     Kind(&'static str),
-    /// The operating system refused.
+    /// A system call failed.
     #[error("{doing} failed: {error}")]
     Io {
-        /// What was being done.
+        /// Description of the operation that failed.
         doing: &'static str,
-        /// What it said.
         #[source]
         error: io::Error,
     },
-    /// Another process has it.
+    /// Another process is using the device.
     #[error(
         "another process uses it (another node, a VM, or a mounted file system): end that, or choose another device"
     )]
     InUse,
-    /// It is too short to hold anything.
+    /// The device is smaller than the minimum size of a store.
     #[error("it has {}, at least {} are needed", ByteSize(*bytes), ByteSize(DEVICE_BLOCKS_MIN * BLOCK_BYTES as u64))]
     TooSmall {
-        /// Its bytes.
+        /// Size of the device in bytes.
         bytes: u64,
     },
-    /// Its sectors are larger than a block.
+    /// The device's sectors are larger than a 4 KiB block.
     #[error("it can't be read in blocks of {BLOCK_BYTES} bytes ({0}): devices with larger sectors are not supported")]
     Sectors(#[source] io::Error),
 }
@@ -118,15 +118,15 @@ pub(super) fn lock_error(error: std::io::Error) -> DeviceError {
 }
 
 impl DeviceFile {
-    /// Opens and locks the device. It uses direct I/O unless its file system has none.
+    /// Opens and locks the device. Uses direct I/O if the file system supports it.
     ///
     /// # Errors
-    /// In words that say what to do.
+    /// The device is missing, in use or unusable. The error message tells the operator what to do.
     pub fn open(device: &DevicePath) -> Result<DeviceFile, DeviceError> {
         let file = match open_existing(&device.path) {
             Err(DeviceError::Missing) if is_name_of_disk(&device.path) => return Err(DeviceError::NoDisk),
             Err(DeviceError::Missing) => match device.create_size {
-                // Nothing is made that can't be used: it would be in the way of a better size.
+                // Do not create an unusable file: it would block a retry with a larger size.
                 Some(size) if size.0 / (BLOCK_BYTES as u64) < DEVICE_BLOCKS_MIN => {
                     return Err(DeviceError::TooSmall { bytes: size.0 });
                 }
@@ -150,8 +150,8 @@ impl DeviceFile {
         if blocks < DEVICE_BLOCKS_MIN {
             return Err(DeviceError::TooSmall { bytes });
         }
-        // The file system keeps places and sizes in a cache of its own: a write to a file that has completed is not
-        // durable before a flush, whatever the disk below does.
+        // A file always counts as volatile. The file system caches extents and sizes, so a completed write is not
+        // durable before a flush, whatever the underlying disk does.
         let detected = !is_block_device || has_volatile_cache(metadata.rdev());
         let has_direct_io = fcntl_getfl(&file).is_ok_and(|flags| flags.contains(OFlags::DIRECT));
         if !has_direct_io {
@@ -179,35 +179,33 @@ impl DeviceFile {
         })
     }
 
-    /// What a store must know of it.
+    /// Returns the device's size and whether it has a volatile write cache.
     pub fn geometry(&self) -> DiskGeometry {
         self.geometry
     }
 
-    /// Its write cache.
     pub fn write_cache(&self) -> WriteCache {
         self.write_cache
     }
 
-    /// Whether it is a raw block device, not a file.
+    /// Whether the device is a raw block device rather than a file.
     pub fn is_block_device(&self) -> bool {
         self.is_block_device
     }
 
-    /// Whether its I/O bypasses the page cache.
+    /// Whether the device's I/O bypasses the page cache.
     pub fn has_direct_io(&self) -> bool {
         self.has_direct_io
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What is on it.
+    /// Inspects the device's content, to find out whether it is blank, holds a Cairn store, or holds something else.
     ///
     /// # Errors
-    /// It can't be read, and what can be has no superblock.
+    /// A read failed, and the readable blocks contain no superblock.
     pub fn probe(&self) -> Result<Probe, DeviceError> {
         probe_by(|at, blocks| read_blocks(&self.file, at, blocks), self.geometry)
     }
@@ -216,7 +214,7 @@ impl DeviceFile {
         &self.file
     }
 
-    /// For this engine, which keeps the device locked.
+    /// Returns the file descriptor for use with `engine`, which takes over the device lock.
     pub(super) fn into_fd(self, engine: &mut Engine) -> Arc<OwnedFd> {
         engine.keep_lock(self.lock);
         if !self.has_direct_io {
@@ -226,7 +224,8 @@ impl DeviceFile {
     }
 }
 
-/// Looks before opening: some things block, or act, when they are opened.
+/// Checks that `path` is a file or a block device, and returns its metadata. Called before opening, because opening
+/// other file types can block or have side effects.
 pub(super) fn metadata_of(path: &Path) -> Result<Metadata, DeviceError> {
     let metadata = match std::fs::metadata(path) {
         Ok(metadata) => metadata,
@@ -243,10 +242,11 @@ pub(super) fn metadata_of(path: &Path) -> Result<Metadata, DeviceError> {
     Ok(metadata)
 }
 
-/// Whether only a disk can be meant by this path. What is acknowledged on a file there is gone with the next restart of the machine.
+/// Whether `path` is below `/dev` (except `/dev/shm`), so that it can only mean a disk. A regular file there would lose
+/// acknowledged writes at the next reboot.
 fn is_name_of_disk(path: &Path) -> bool {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-    // Of a path that does not exist, the part that does says where it is.
+    // If the path does not exist, resolve its longest existing prefix.
     let place = path.ancestors().find_map(|part| part.canonicalize().ok());
     place.is_some_and(|place| place.starts_with("/dev") && !place.starts_with("/dev/shm"))
 }
@@ -254,7 +254,7 @@ fn is_name_of_disk(path: &Path) -> bool {
 #[allow(clippy::disallowed_methods, reason = "the kernel takes real time to let go")]
 fn open_existing(path: &Path) -> Result<File, DeviceError> {
     let kind = metadata_of(path)?.file_type();
-    // On a block device O_EXCL keeps off file systems that are mounted from it.
+    // On a block device, `O_EXCL` conflicts with a file system mounted from it.
     let exclusive = if kind.is_block_device() {
         OFlags::EXCL
     } else {
@@ -267,7 +267,8 @@ fn open_existing(path: &Path) -> Result<File, DeviceError> {
             _ => io_error("opening it for reading and writing")(error),
         })
     };
-    // Unlike a lock, that claim can't be given up: it lasts until the kernel has let go of the last user's file.
+    // Retry: unlike a lock, an `O_EXCL` claim cannot be released explicitly. It lasts until the kernel drops its last
+    // reference to the previous user's file.
     for _ in 1..CLAIM_TRIES {
         match open() {
             Err(DeviceError::InUse) => std::thread::sleep(CLAIM_PAUSE),
@@ -286,20 +287,21 @@ pub(super) fn open_direct(options: &mut OpenOptions, path: &Path, flags: OFlags)
     }
 }
 
-/// Makes reads through the page cache return what the disk has. *Why:* 1. Writeback fails, and Linux marks the pages
-/// clean. 2. The device is reopened, and recovery reads those pages from the cache. 3. The store builds on data that
-/// the next power cut removes.
+/// Flushes and drops the file's cached pages, so that reads return what is on the disk. *Why:* 1. Writeback fails, and
+/// Linux marks the pages clean. 2. The device is reopened, and recovery reads those pages from the cache. 3. The store
+/// builds on data that the next power cut removes.
 fn drop_cached_pages(file: &File) -> Result<(), DeviceError> {
     file.sync_data().map_err(io_error("flushing it"))?;
     fadvise(file, 0, None, Advice::DontNeed).map_err(|errno| io_error("dropping its cached pages")(errno.into()))
 }
 
-/// Looks at a device through `read`, which reads so many blocks from one on.
+/// Inspects a device's content through `read`, which takes a start block and a block count.
 fn probe_by(
     read: impl Fn(DeviceBlock, u64) -> io::Result<Bytes>,
     geometry: DiskGeometry,
 ) -> Result<Probe, DeviceError> {
-    // Each alone: a sector that can't be read must take no good superblock with it. Opening writes it anew.
+    // Read each block separately, so that an unreadable sector does not hide a good superblock. Opening the store
+    // rewrites the bad copy.
     let blocks = probe_places(geometry).map(|place| read(place, 1));
     match probe_read(&blocks, geometry) {
         Some(Probe::Blank) => {
@@ -332,7 +334,7 @@ fn create(path: &Path, size: ByteSize) -> Result<File, DeviceError> {
     let blank = OpenOptions::new().write(true).create_new(true).open(path);
     let blank = blank.map_err(io_error("making it"))?;
     fill_up(&blank, 0, Some(size))?;
-    // The name must be there after a loss of power too, or a device that was acknowledged on would be missing.
+    // Sync the directory too. Otherwise a power failure could remove a device file that holds acknowledged writes.
     blank.sync_all().map_err(io_error("making it"))?;
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(parent.unwrap_or(Path::new(".")))
@@ -341,7 +343,8 @@ fn create(path: &Path, size: ByteSize) -> Result<File, DeviceError> {
     open_existing(path)
 }
 
-/// A file that was just made, or that was made and never got its size, gets it. Returns its bytes.
+/// Extends an empty file to `size`, whether it is new or its creation was interrupted. Returns the file's length in
+/// bytes.
 fn fill_up(file: &File, length: u64, size: Option<ByteSize>) -> Result<u64, DeviceError> {
     match size {
         Some(size) if length == 0 => {
@@ -353,7 +356,8 @@ fn fill_up(file: &File, length: u64, size: Option<ByteSize>) -> Result<u64, Devi
     }
 }
 
-/// As the kernel says of the disk (or of the disk that a partition is on). What it does not say is taken for volatile.
+/// Whether sysfs reports a volatile write cache for the block device `rdev`, or for its parent disk if it is a
+/// partition. Unknown counts as volatile.
 pub(super) fn has_volatile_cache(rdev: u64) -> bool {
     let (major, minor) = (rustix::fs::major(rdev), rustix::fs::minor(rdev));
     let device = format!("/sys/dev/block/{major}:{minor}");

@@ -1,4 +1,4 @@
-//! Formatting or clearing a device that no node serves, on the caller's thread.
+//! Formats or clears a device that no node is serving, on the caller's thread.
 
 use std::os::unix::fs::FileExt;
 
@@ -12,10 +12,12 @@ use super::{DeviceError, open};
 use crate::store::superblock::EDGE_BLOCKS;
 use crate::store::{FormatParams, Identity};
 
-/// Writes a fresh device. Everything on it is lost: the caller has looked at it before.
+/// Formats the device with an empty store. All existing data is lost, so the caller must check the device's content
+/// first.
 ///
 /// # Errors
-/// The device or the system refuses; then it may be half written, and is no device of Cairn until it is formatted again.
+/// An I/O operation or system call fails. The device may then be partly written, and is not a valid Cairn device until
+/// it is formatted again.
 pub fn format(device: DeviceFile, params: FormatParams) -> Result<Identity, DriverError> {
     let mut engine = Engine::new(IoEngineSetting::Auto)?;
     let geometry = device.geometry();
@@ -24,12 +26,13 @@ pub fn format(device: DeviceFile, params: FormatParams) -> Result<Identity, Driv
 }
 
 impl DeviceFile {
-    /// Makes it blank: both its ends are zeroed. Everything on it is lost: the caller has looked at it before.
+    /// Makes the device blank by zeroing both of its ends. All existing data is lost, so the caller must check the
+    /// device's content first.
     ///
-    /// The last block goes last, so that a device of Cairn that was cleared by half still says which one it is.
+    /// The last block is zeroed last, so that a partly cleared Cairn device can still be identified.
     ///
     /// # Errors
-    /// It can't be written.
+    /// A write fails.
     pub fn clear(&self) -> Result<(), DeviceError> {
         let (file, blocks) = (self.file(), self.geometry().blocks);
         let edge = EDGE_BLOCKS.min(blocks);

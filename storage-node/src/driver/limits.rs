@@ -1,4 +1,4 @@
-//! Bounds of a device's driver.
+//! Limits and timeouts of a device's driver.
 
 use std::time::Duration;
 
@@ -7,121 +7,126 @@ use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 
 use super::engine::IoEngineSetting;
 
-/// How long a device is measured when it is formatted. A small one is for trials, and takes its part of that.
+/// Duration of the write benchmark that runs when a device is formatted. Small devices are assumed to be for testing,
+/// and get a proportionally shorter run.
 pub(super) const MEASURE_TIME: Duration = Duration::from_secs(3);
-/// From this size on (256 GiB) it takes the whole time.
+/// Device size (256 GiB) from which the benchmark at format time runs for the full `MEASURE_TIME`.
 pub(super) const MEASURE_FULL_BLOCKS: u64 = 64 << 20;
-/// Writes that share a flush meanwhile.
+/// Number of writes per flush in the benchmark at format time.
 pub(super) const MEASURE_DEPTH: u64 = 32;
-/// Blocks that they go to. A thin device allocates space for each.
+/// Number of distinct blocks that the benchmark at format time writes. A thin-provisioned device allocates space for
+/// each.
 pub(super) const MEASURE_PLACES: u64 = 1024;
-/// Above this, the device's thread is the bound rather than the disk.
+/// Cap on the measured IOPS of a device. Above it, the bottleneck is the device's thread rather than the disk.
 pub(super) const MEASURED_IOPS_MAX: u32 = 100_000;
 
-/// Entries of the submission queue; more wait in memory until the kernel has taken those.
+/// Size of the io_uring submission queue. Further entries wait in memory until the kernel has consumed the queue.
 pub(super) const RING_ENTRIES: u32 = 256;
-/// Entries of the completion queue.
+/// Size of the io_uring completion queue.
 pub(super) const RING_COMPLETIONS: u32 = 4096;
 
-/// Threads that read from one device with the engine `threads`. This is the queue depth of reads that the disk sees.
+/// Maximum number of read workers per device in the `threads` engine. This is the read queue depth that the disk sees.
 pub(super) const READ_WORKERS_MAX: usize = 16;
-/// Threads that write to and flush one device with the engine `threads`. A commit has few writes, but large ones.
+/// Maximum number of write and flush workers per device in the `threads` engine. A commit has few writes, but large
+/// ones.
 pub(super) const WRITE_WORKERS_MAX: usize = 8;
-/// Events that one `epoll_wait` returns. The rest stay ready for the next call.
+/// Maximum number of events per `epoll_wait` call. The rest stay ready for the next call.
 pub(super) const EPOLL_EVENTS_MAX: usize = 256;
 
-/// Reads of a device that is only looked at, at the same time.
+/// Number of concurrent reads on a device that is opened read-only for inspection.
 pub(super) const READ_THREADS: usize = 16;
 
-/// Bytes that a connection receives into before it has said hello.
+/// Size of a connection's receive buffer until its hello is accepted.
 pub(super) const STAGE_BYTES_UNAUTHENTICATED: usize = 4 << 10;
-/// Bytes that a connection receives into afterwards: a whole header with the longest control part, and then some, so
-/// that many small requests come with one completion.
+/// Size of a connection's receive buffer after its hello is accepted. It fits a header with the longest control part
+/// and some more, so that one receive can deliver many small requests.
 pub(super) const STAGE_BYTES_PEER: usize = 68 << 10;
-/// Pieces of memory that are offered to a socket before the engine gets what it does not take.
+/// Maximum number of buffers in an immediate non-blocking send. The I/O engine sends what the socket does not accept.
 pub(super) const SEND_PIECES_NOW: usize = 64;
-/// Pieces of memory in one send.
+/// Maximum number of buffers in one asynchronous send.
 pub(super) const SEND_PIECES_MAX: usize = 256;
 
-/// Steps of TLS handshakes in one turn of the thread. A step takes a few tenths of a millisecond.
+/// Maximum number of TLS handshake steps per event loop iteration. A step takes a few tenths of a millisecond.
 pub(super) const HANDSHAKE_STEPS_MAX: usize = 4;
 
-/// Bytes of a frame that count as progress. With the stall timeout that is the lowest rate while others wait.
+/// Number of bytes of a frame that must arrive to count as progress. Together with `stall_timeout`, this sets the
+/// minimum receive rate while other connections wait for memory.
 pub(super) const PROGRESS_BYTES_MIN: usize = 256 << 10;
-/// Relays of a node. There are also no more than devices, or than half the cores.
+/// Maximum number of relay threads per node. The number is also capped by the device count and by half the cores.
 pub(super) const RELAYS_MAX: usize = 16;
-/// Channels that wait for a device's thread to hear of them.
+/// Maximum number of new channels waiting to be picked up by a device thread.
 pub(super) const NEW_CHANNELS_MAX: usize = 1024;
-/// A device gives credit when it has taken so much of a channel's window.
+/// A device returns flow-control credit to the client after consuming this many bytes of a channel's window.
 pub(super) const CREDIT_BYTES_MIN: usize = CHANNEL_WINDOW_BYTES / 4;
-/// Threads that connect to other devices at the same time.
+/// Maximum number of threads that are opening connections to other devices at the same time.
 pub(super) const REACH_THREADS_MAX: usize = 64;
-/// How long one of them tries one address.
+/// Timeout for connecting to one address of another device.
 pub(super) const REACH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Addresses that a name may stand for, as far as they are tried.
+/// Maximum number of resolved addresses tried when connecting to another device by host name.
 pub(super) const REACH_ADDRESSES_MAX: usize = 4;
 
-/// How long a connection that is being closed may take to send what was to be sent before.
+/// Time that a closing connection is given to send its remaining queued bytes.
 pub(super) const LINGER: Duration = Duration::from_secs(1);
-/// How long a connection is silent before its peer is asked whether it is there.
+/// Idle time before the first TCP keepalive probe.
 pub(super) const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
-/// How long an answer to that is waited for.
+/// Interval between TCP keepalive probes.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// How often it is asked.
+/// Number of unanswered TCP keepalive probes after which the connection is dropped.
 pub(super) const KEEPALIVE_PROBES: u32 = 3;
-/// How long to wait before accepting again when the process has no file descriptor left.
+/// Delay before accepting connections again after an error, such as running out of file descriptors.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
-/// How often connections are looked through for slow ones, and for revoked keys.
+/// Interval between scans of the connections for timeouts and revoked keys.
 pub(super) const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
-/// How long requests in flight may take to end when the process is asked to end.
+/// Time that requests in flight are given to complete at shutdown.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a block device that is claimed is tried before it counts as in use…
+/// Number of attempts to open a block device exclusively before it is reported as in use.
 pub(super) const CLAIM_TRIES: u32 = 20;
-/// … with so long a pause between.
+/// Delay between attempts to open a block device exclusively.
 pub(super) const CLAIM_PAUSE: Duration = Duration::from_millis(25);
 
-/// Bounds of one device's driver that depend on the machine.
+/// Configurable limits and timeouts of one device's driver.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DriverLimits {
-    /// Bytes of received data that are held at the same time, for all connections; more is not received. One key
-    /// gets half at the most.
+    /// Maximum bytes of received data held in memory for all connections together. Receiving pauses at the limit. One
+    /// peer key gets at most half.
     pub receive_bytes: usize,
-    /// Bytes of frames that wait for that memory, in the windows of all channels. A channel that passes its key's share
-    /// is closed.
+    /// Maximum bytes of frames, over all channels of the device, that wait for memory from `receive_bytes`. A channel
+    /// that exceeds its key's share is closed.
     pub backlog_bytes: usize,
-    /// Bytes that wait to be sent on one connection, above which its requests wait and nothing more is received from
-    /// it.
+    /// High watermark for the unsent bytes of one connection. Above it, the connection's requests are paused and its
+    /// socket is not read.
     pub send_bytes_high: usize,
-    /// Bytes that wait to be sent, below which it goes on.
+    /// Low watermark for the unsent bytes of one connection. Below it, a paused connection resumes.
     pub send_bytes_low: usize,
-    /// Bytes that wait to be sent on all connections, above which every connection waits that is not below
-    /// `send_bytes_low`.
+    /// Limit on the unsent bytes of all connections together. Above it, every connection with more than
+    /// `send_bytes_low` unsent is paused.
     pub send_bytes_total: usize,
-    /// Messages of the control thread that wait.
+    /// Capacity of the queue of messages from the control thread.
     pub control_messages: usize,
-    /// How long a header with its control part may take once its first byte has come.
+    /// Timeout for receiving a frame's header and control part, counted from its first byte.
     pub head_timeout: Duration,
-    /// How long a whole frame may take.
+    /// Timeout for receiving a complete frame.
     pub frame_timeout: Duration,
-    /// How long a frame that has begun, or a peer that is behind with its answers, may make no progress while others
-    /// wait for the memory that it holds.
+    /// Time without progress after which a connection is closed if others are waiting for the memory that it holds.
+    /// Applies to a partly received frame, and to a peer that is not reading its responses.
     pub stall_timeout: Duration,
-    /// How long a peer may take nothing of what is to be sent to it.
+    /// Time after which a connection is closed if the peer accepts none of the queued bytes.
     pub send_timeout: Duration,
-    /// How long the device may owe an answer before it counts as failed, until it gives it.
+    /// Time after which an outstanding disk operation makes the device count as failed, until that operation completes.
     pub disk_timeout: Duration,
-    /// How long the disk is left alone after a write has failed, before it is tried whether it takes writes again.
+    /// Delay after a failed write before testing whether the disk accepts writes again.
     pub trial_pause: Duration,
-    /// How long a device stays open at the least, though a write has failed and the disk takes writes again.
+    /// Minimum time for which a device stays open before it is reopened after a failed write, even if the disk accepts
+    /// writes again sooner.
     pub open_min: Duration,
-    /// How long the thread looks for work before it sleeps, at the most; zero to sleep at once.
+    /// Maximum time for which the thread busy-polls before it sleeps. Zero disables busy polling.
     pub busy_poll: Duration,
     /// The I/O engine of the devices and the relays.
     pub io_engine: IoEngineSetting,
 }
 
 impl DriverLimits {
-    /// Whether a peer's requests must wait while so many bytes are unsent: of its own, and of all peers.
+    /// Whether a peer's requests must be paused, given its `own` unsent bytes and the unsent bytes of `all` peers.
     pub(super) fn is_congested(&self, own: usize, all: usize) -> bool {
         own > self.send_bytes_high || (all > self.send_bytes_total && own > self.send_bytes_low)
     }
@@ -151,15 +156,17 @@ impl Default for DriverLimits {
 
 /// Bytes that a device file leaves free in its file system, for metadata servers and logs.
 pub(super) const FILE_SYSTEM_RESERVE_BYTES: u64 = 256 << 20;
-/// Blocks in which a device file looks for its former room, if only that reserve is free.
+/// Granularity, in blocks, at which a device file is searched for space it has already allocated, once its file system
+/// has only the reserve left.
 pub(super) const ROOM_STEP_BLOCKS: u64 = 64;
 
 const _: () = assert!(STAGE_BYTES_PEER >= FRAME_HEADER_BYTES + FRAME_CONTROL_BYTES_MAX);
 const _: () = assert!(FRAME_DATA_BYTES_MAX <= 4 << 20);
 
-/// For this time a device counts the lines of its log about each credential.
+/// Length of the interval over which a device's log lines are rate-limited per credential.
 pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// How many of them may tell of refused requests.
+/// Maximum number of log lines about rejected requests, per credential and `LOG_INTERVAL`.
 pub(super) const LOGGED_REFUSALS_MAX: u32 = 10;
-/// How many may tell of hellos, seals and traced requests. A hypervisor may start all its VMs at once.
+/// Maximum number of log lines about hellos, seals and traced requests, per credential and `LOG_INTERVAL`. It is high
+/// because a hypervisor may start all its VMs at once.
 pub(super) const LOGGED_ANSWERS_MAX: u32 = 1000;

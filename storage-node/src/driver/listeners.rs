@@ -1,4 +1,4 @@
-//! Where a node accepts connections: over TCP, and from this machine over a Unix socket as well.
+//! The node's listening sockets: TCP, and a Unix socket for clients on the same machine.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -13,12 +13,12 @@ use rustix::net::sockopt;
 
 use super::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, SWEEP_INTERVAL};
 
-/// A new connection on its way to the thread that serves it.
+/// A newly accepted connection, being handed to the thread that will serve it.
 pub(super) struct Accepted {
     pub(super) socket: OwnedFd,
-    /// `None` for the Unix socket.
+    /// Address of the TCP peer, or `None` for the Unix socket.
     pub(super) origin: Option<SocketAddr>,
-    /// The port accepts the next one when this is dropped. So a flood waits in the kernel.
+    /// Guard whose drop lets the port accept the next connection. A connection flood therefore queues in the kernel.
     pub(super) _turn: mpsc::Sender<()>,
 }
 
@@ -45,8 +45,8 @@ impl Listeners {
         Ok(listeners)
     }
 
-    /// Takes the name on this machine unless it has it. A process that has just ended may keep it for a moment longer
-    /// than its port.
+    /// Binds the Unix socket unless it is already bound. Called repeatedly, because a process that has just exited may
+    /// hold the name slightly longer than its TCP port.
     fn listen_locally(&mut self) -> io::Result<()> {
         if self.local.is_none() {
             let local = listen_beside(self.address)?;
@@ -56,17 +56,18 @@ impl Listeners {
         Ok(())
     }
 
-    /// Waits a moment for a connection, or for the eventfd.
+    /// Waits for an incoming connection or the eventfd `event`, for at most `SWEEP_INTERVAL`.
     pub(super) fn wait(&mut self, event: &OwnedFd) {
-        // It was said at the start if somebody else has the name.
+        // A failure was already logged at startup.
         let _ = self.listen_locally();
         let mut files = vec![PollFd::new(event, PollFlags::IN), PollFd::new(&self.tcp, PollFlags::IN)];
         files.extend(self.local.iter().map(|local| PollFd::new(local, PollFlags::IN)));
-        // An accept tells what is wrong.
+        // Any real problem is reported by the following `accept`.
         let _ = poll(&mut files, Timespec::try_from(SWEEP_INTERVAL).ok().as_ref());
     }
 
-    /// Tries each listener once. Gives the sockets, and where they come from.
+    /// Tries a non-blocking accept on each listener. Yields each new socket with its peer address (`None` for the Unix
+    /// socket).
     pub(super) fn accept(&self) -> impl Iterator<Item = io::Result<(OwnedFd, Option<SocketAddr>)>> {
         let note = |prepared: io::Result<()>| {
             if let Err(error) = prepared {
@@ -90,7 +91,8 @@ impl Listeners {
     }
 }
 
-/// Answers are small and waited for. A peer whose machine is gone is found out although it owes nothing.
+/// Configures a TCP socket: no send delay, because responses are small and latency-sensitive, and keepalive, to detect
+/// a dead peer on an idle connection.
 pub(super) fn prepare(socket: &TcpStream) -> io::Result<()> {
     send_at_once(socket)?;
     sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE)?;

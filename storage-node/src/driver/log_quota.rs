@@ -1,4 +1,5 @@
-//! A peer must not fill the log, or crowd out the lines about another one.
+//! Rate limits log lines per credential, so that one peer can neither flood the log nor crowd out lines about other
+//! peers.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use cairn_proto::time::Time;
 
 use super::limits::LOG_INTERVAL;
 
-/// Counts one kind of lines for each credential.
+/// Counts the log lines of one kind for each credential in the current interval.
 #[derive(Default)]
 pub(super) struct LogQuota {
     lines: BTreeMap<String, u32>,
@@ -14,7 +15,8 @@ pub(super) struct LogQuota {
 }
 
 impl LogQuota {
-    /// Whether the log takes another line about a peer. Its address begins with the name of its credential.
+    /// Counts a log line about a peer, and returns whether it is within `lines_max`. `address` begins with the name of
+    /// the peer's credential.
     pub(super) fn allows(&mut self, now: Time, address: &str, lines_max: u32) -> bool {
         if self.until <= now {
             self.lines.clear();

@@ -1,5 +1,5 @@
-//! How the port, the relays and the devices' threads speak to each other. Nobody waits for the receiver. Windows and
-//! [`Charge`]s bound what is sent.
+//! Message queues between the port thread, the relay threads and the device threads. Sending never blocks. Flow-control
+//! windows and [`Charge`]s limit how much is queued.
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,32 +12,35 @@ use cairn_trust::pool::Charge;
 use super::listeners::Accepted;
 use crate::host::{ConnId, Remote};
 
-/// What a device's thread gets. It knows a channel by a [`ConnId`] of its own.
+/// A message to a device thread. Each channel is identified by its own [`ConnId`].
 pub(super) enum ToDevice {
-    /// A whole connection: the node has no other device.
+    /// A new connection for the device thread to serve directly, because the node has no other device.
     Accepted(Accepted),
-    /// A new channel, and who has opened it. It counts among the device's new ones until the charge is dropped.
+    /// A new channel, with its authenticated peer and the peer's description for logs. It counts against the device's
+    /// limit on new channels until the charge is dropped.
     Opened(ReturnPath, Option<Remote>, String, Charge),
-    /// A frame, and its cost in the device's backlog.
+    /// A frame received on a channel, with its charge against the device's backlog.
     Frame(ConnId, Box<Envelope>, Charge),
-    /// The connection has taken so many bytes of answers. 0 says that it is behind, and its peer still reads.
+    /// Reports the number of response bytes that the channel's connection has accepted. 0 means that the connection is
+    /// congested but its peer is still reading.
     Taken(ConnId, usize),
     Closed(ConnId),
 }
 
-/// What a relay gets.
+/// A message to a relay thread.
 pub(super) enum ToRelay {
     Accepted(Accepted),
     Frame(ConnId, EncodedFrame),
-    /// The client has sealed a volume, so it may send data.
+    /// The client has sealed a volume on the channel, so it may now send frames with data.
     Sealed(ConnId),
-    /// The device has taken frames of this cost.
+    /// The device has consumed frames with the given flow-control cost, which can be credited back to the client.
     Taken(ConnId, usize),
     Closed(ConnId),
     Stop,
 }
 
-/// The device's end of a channel. Dropping it closes the channel, however the device's thread ends.
+/// A device's handle for sending to the relay of a channel. Dropping it closes the channel, even if the device thread
+/// panics.
 pub(super) struct ReturnPath {
     pub(super) id: ConnId,
     pub(super) channel: ChannelId,
@@ -50,9 +53,9 @@ impl Drop for ReturnPath {
     }
 }
 
-/// A queue for one thread, with the eventfd that wakes its engine.
+/// Message queue of one receiving thread, with the eventfd that wakes that thread's I/O engine.
 pub(super) struct Mailbox<T> {
-    /// `None` when the thread has ended.
+    /// The queued messages, or `None` after the receiving thread has exited.
     mail: Mutex<Option<Vec<T>>>,
     is_woken: AtomicBool,
     event: OwnedFd,
@@ -76,24 +79,24 @@ impl<T> Mailbox<T> {
         if let Some(mail) = &mut *mail {
             return mail.push(message);
         }
-        // Dropping a message may send another one.
+        // Unlock before the message is dropped, because dropping it may send another message.
         drop(mail);
     }
 
     fn wake(&self) {
         if !self.is_woken.swap(true, Ordering::SeqCst) {
-            // It fails only when the counter is full, and then the thread has been woken already.
+            // The write fails only if the eventfd counter is full, in which case the thread has already been woken.
             let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
         }
     }
 
-    /// Queues a message, and wakes the thread.
+    /// Enqueues a message and wakes the receiving thread.
     pub(super) fn send(&self, message: T) {
         self.push(message);
         self.wake();
     }
 
-    /// All that waits. It takes no lock unless somebody has woken the thread.
+    /// Removes and returns all queued messages. Takes no lock unless a sender has woken the thread.
     pub(super) fn take(&self) -> Vec<T> {
         if !self.is_woken.load(Ordering::SeqCst) {
             return Vec::new();
@@ -107,7 +110,7 @@ impl<T> Mailbox<T> {
     }
 }
 
-/// The receiver's end of a mailbox. Dropping it drops what waits, and all that is sent later.
+/// The receiving end of a mailbox. Dropping it discards the queued messages and all messages sent later.
 pub(super) struct Receiver<T>(pub(super) Arc<Mailbox<T>>);
 
 impl<T> Drop for Receiver<T> {
@@ -117,7 +120,8 @@ impl<T> Drop for Receiver<T> {
     }
 }
 
-/// Wakes each receiver once for the messages of a turn, so that they share a commit or a send.
+/// Defers wakeups, so that each receiver is woken once per event loop iteration and its messages share one commit or
+/// one send.
 pub(super) struct Batch<T>(Vec<Arc<Mailbox<T>>>);
 
 impl<T> Default for Batch<T> {

@@ -1,4 +1,5 @@
-//! How many small writes a second a device takes. Meta admits floors by that figure, and nothing else uses it.
+//! Measures a device's small-write IOPS. The metadata service uses the result only for admission control of IOPS floors
+//! (guaranteed minimum rates).
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -16,9 +17,10 @@ use super::open::engine_error;
 use super::thread::DriverError;
 use crate::store::superblock::SPACE_START;
 
-/// Measures a device that is being formatted, and overwrites blocks all over it. Returns 0 if it can't tell.
+/// Measures the write IOPS of a device that is being formatted, overwriting blocks across the whole device. Returns 0
+/// if the IOPS cannot be measured.
 ///
-/// A file is not measured: it shares its disk with others, and the writes would fill its holes.
+/// Files are not measured: they share their disk with other files, and the writes would allocate their holes.
 pub(super) fn iops(engine: &mut Engine, file: &Arc<OwnedFd>, geometry: DiskGeometry) -> Result<u32, DriverError> {
     match fstat(file).map(|stat| FileType::from_raw_mode(stat.st_mode)) {
         Ok(FileType::BlockDevice) => write_at_random(engine, file, geometry),
@@ -26,10 +28,10 @@ pub(super) fn iops(engine: &mut Engine, file: &Arc<OwnedFd>, geometry: DiskGeome
     }
 }
 
-/// Writes as the store commits: a batch, and then a flush.
+/// Measures IOPS with the write pattern of the store's commits: a batch of writes, then a flush.
 fn write_at_random(engine: &mut Engine, file: &Arc<OwnedFd>, geometry: DiskGeometry) -> Result<u32, DriverError> {
     let time = MEASURE_TIME.mul_f64((geometry.blocks as f64 / MEASURE_FULL_BLOCKS as f64).min(1.0));
-    // Some devices do not store zeroes.
+    // Use non-zero data, because some devices optimize away writes of zeroes.
     let block = BlockBuf::copied_from(&[0xa5; BLOCK_BYTES]).freeze();
     let write = |number: u64| {
         let place = number.wrapping_mul(0x9e37_79b9) % MEASURE_PLACES;
@@ -51,7 +53,7 @@ fn write_at_random(engine: &mut Engine, file: &Arc<OwnedFd>, geometry: DiskGeome
     Ok(((written as f64 / (clock::now() - began).as_secs_f64()) as u32).clamp(1, MEASURED_IOPS_MAX))
 }
 
-/// Returns whether all operations have succeeded.
+/// Submits `ops` and waits for them to complete. Returns whether all succeeded.
 fn run(engine: &mut Engine, file: &Arc<OwnedFd>, ops: impl IntoIterator<Item = DiskOp>) -> Result<bool, DriverError> {
     let (mut open, mut is_good) = (0, true);
     for op in ops {

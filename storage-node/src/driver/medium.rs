@@ -1,22 +1,23 @@
-//! Tells hard disks from flash.
+//! Detects whether a device is a hard disk or flash.
 
 use std::os::fd::AsFd;
 
 use crate::host::limits::Medium;
 
-/// A block device is a hard disk if it reports its revolutions per minute. All else counts as flash, files too.
-/// `queue/rotational` is of no use here: most virtual disks set it, whatever is behind them.
+/// Classifies a block device as a hard disk if it reports a rotation rate. Everything else, including files, counts as
+/// flash. `queue/rotational` is not used, because most virtual disks set it regardless of their backing storage.
 pub(super) fn medium_of(file: impl AsFd) -> Medium {
     let page = rustix::fs::fstat(file).ok().and_then(|stat| {
         let (major, minor) = (rustix::fs::major(stat.st_rdev), rustix::fs::minor(stat.st_rdev));
         let read = |disk: &str| std::fs::read(format!("/sys/dev/block/{major}:{minor}/{disk}/device/vpd_pgb1")).ok();
-        // The directory of a partition is inside that of its disk.
+        // For a partition, the disk's sysfs directory is the parent directory.
         read(".").or_else(|| read(".."))
     });
     parse(&page.unwrap_or_default())
 }
 
-/// Reads MEDIUM ROTATION RATE of the SCSI page "Block Device Characteristics" (SBC-3). 0 is unknown, and 1 is flash.
+/// Parses the MEDIUM ROTATION RATE field of the SCSI VPD page "Block Device Characteristics" (SBC-3). 0 means unknown,
+/// and 1 means flash.
 fn parse(page: &[u8]) -> Medium {
     match page {
         [_, 0xb1, _, _, high, low, ..] if (0x401..0xffff).contains(&u16::from_be_bytes([*high, *low])) => {

@@ -1,4 +1,4 @@
-//! What a device's thread measures.
+//! Prometheus metrics of a device thread.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::engine::SystemCalls;
 use crate::host::HostStatus;
 use crate::store::Counters;
 
-/// The metrics of one device, looked up once.
+/// Handles of one device's metrics, cached to avoid a registry lookup for each update.
 pub(super) struct Meters {
     device: String,
     stages: Stages,
@@ -22,7 +22,7 @@ pub(super) struct Meters {
     bytes_written: [Counter; 3],
     fetched: Counter,
     copied: Counter,
-    /// By class, and last what opening has read.
+    /// Bytes read from the disk for guest, repair and scrub traffic, and, in the last element, while opening the store.
     device_bytes_read: [Total; 4],
     index_loads: Total,
     index_memory: Gauge,
@@ -48,7 +48,7 @@ pub(super) struct Meters {
     scrub: ScrubMeters,
 }
 
-/// Where the time of requests goes.
+/// Latency histograms for the stages of reads and writes.
 struct Stages {
     write_queue: Seconds,
     write: Seconds,
@@ -57,7 +57,7 @@ struct Stages {
     read: Seconds,
 }
 
-/// Of the device's background work.
+/// Metrics of the device's background work: scrub, repair of damage, and compaction.
 struct ScrubMeters {
     overdue: Gauge,
     pass: Gauge,
@@ -70,7 +70,8 @@ struct ScrubMeters {
     moved: Total,
 }
 
-/// Tells a counter of what is counted elsewhere, from zero on whenever the device is opened.
+/// Mirrors a running total into a Prometheus counter. The total is kept elsewhere, and restarts from zero whenever the
+/// device is opened.
 struct Total {
     counter: Counter,
     told: u64,
@@ -157,13 +158,13 @@ impl Meters {
         }
     }
 
-    /// Data came from another device.
+    /// Counts `bytes` of data fetched from another device.
     pub(super) fn fetched(&self, bytes: u64) {
         self.fetched.increment(bytes);
         self.copied.increment(bytes);
     }
 
-    /// A frame came in.
+    /// Counts the data bytes of a received `Write` or `Copy` request.
     pub(super) fn received(&self, envelope: &Envelope) {
         let bytes = match &envelope.message {
             Message::Write(write) => match &write.data {
@@ -179,7 +180,7 @@ impl Meters {
         self.bytes_written[class(envelope.class)].increment(bytes as u64);
     }
 
-    /// An answer goes out.
+    /// Records the latencies, bytes or error of an outgoing response.
     pub(super) fn sent(&mut self, envelope: &Envelope) {
         let micros = |micros: u32| Duration::from_micros(micros.into());
         match &envelope.message {
@@ -202,7 +203,7 @@ impl Meters {
         }
     }
 
-    /// How often the device's thread has called the kernel; told now and then, so that it costs an I/O nothing.
+    /// Publishes the thread's system call counts. Called periodically, so that counting adds no cost to each I/O.
     pub(super) fn system_calls(&mut self, engine: SystemCalls, direct_sends: u64) {
         let [io_uring_enter, epoll_wait, epoll_ctl, recvmsg, sendmsg] = &mut self.calls;
         io_uring_enter.set(engine.io_uring_enter);
@@ -212,7 +213,7 @@ impl Meters {
         sendmsg.set(engine.sendmsg + direct_sends);
     }
 
-    /// What the store has done, now and then.
+    /// Publishes the store's counters. Called periodically.
     pub(super) fn store(&mut self, counters: &Counters) {
         let [guest, repair, scrub] = counters.device_blocks_read_for;
         let opening = counters.device_blocks_read - guest - repair - scrub;
@@ -229,7 +230,7 @@ impl Meters {
             .set((counters.long_run_blocks * BLOCK_BYTES as u64) as f64);
     }
 
-    /// How the device is, now and then.
+    /// Publishes the device's status and latency histograms. Called periodically.
     pub(super) fn status(&mut self, status: &HostStatus, budget: &Budget) {
         let Stages {
             write_queue,
@@ -257,7 +258,7 @@ impl Meters {
         let (meters, scrub) = (&mut self.scrub, &status.scrub);
         meters.overdue.set(f64::from(u8::from(scrub.is_overdue)));
         meters.pass.set(scrub.state.pass as f64);
-        // Between passes all is done.
+        // Between scrub passes, report the progress as complete.
         meters
             .progress
             .set(scrub.percent().map_or(1.0, |percent| f64::from(percent) / 100.0));
@@ -271,7 +272,7 @@ impl Meters {
 }
 
 impl Drop for Meters {
-    /// Nobody is connected to a device that is not served.
+    /// Resets the connection and request gauges to zero, since the device is no longer served.
     fn drop(&mut self) {
         let now = [
             &self.connections,

@@ -1,6 +1,6 @@
-//! The driver of one device: a thread with an I/O engine that serves the device file and its sockets. It takes
-//! completions, tells the [`DeviceHost`](crate::host::DeviceHost), does what that wants, and submits once. DESIGN.md,
-//! "Driver". Clients reach it through the node's [`Port`].
+//! The driver of one device: a thread whose I/O engine serves the device file and its sockets. Each loop iteration
+//! collects completions, passes them to the [`DeviceHost`](crate::host::DeviceHost), executes the host's actions, and
+//! submits all new I/O at once. Clients reach it through the node's [`Port`]. See "Driver" in DESIGN.md.
 
 mod auth;
 mod bare;

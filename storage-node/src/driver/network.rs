@@ -1,4 +1,5 @@
-//! The connections of one thread, a device's or a relay's: completions of the engine in, frames and events out.
+//! The socket connections of one device thread or relay thread. Turns I/O engine completions into frames and connection
+//! events, and sends queued frames.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, IoSlice};
@@ -20,47 +21,50 @@ use super::limits::{DriverLimits, LINGER, SEND_PIECES_NOW};
 use super::listeners::Accepted;
 use crate::host::{ConnId, HostEvent, PeerId};
 
-/// What the owner of the connections must act on.
+/// An event from `Network::poll` that the owning thread must handle.
 pub(super) enum Heard {
-    /// A frame of a client, with its cost in the channel's window.
+    /// A frame received from a client, with its cost against the channel's flow-control window.
     Frame {
         conn: ConnId,
         channel: ChannelId,
         cost: usize,
         envelope: Envelope,
     },
-    /// After a `BadFrame` the owner closes the connection before it polls again.
+    /// A connection event for the `DeviceHost`. After a `BadFrame`, the caller must close the connection before polling
+    /// again.
     Event(HostEvent),
-    /// The connection is not congested any more.
+    /// The connection is no longer congested: its unsent bytes have fallen below the low watermark.
     Eased(ConnId),
-    /// The budget has room for a channel that waits. The owner takes the room, or has the channel leave.
+    /// Memory is now available for a waiting channel. The caller must either reserve it or remove the channel from the
+    /// wait queue with `Budget::leave`.
     Room(ConnId),
 }
 
-/// An id for a connection or a channel. A device has both, from several threads.
+/// Allocates a process-wide unique id for a connection or channel. A device serves both kinds, and several threads
+/// create them.
 pub(super) fn new_conn() -> ConnId {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     ConnId(NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
 pub(super) struct Network {
-    /// Whom it serves, for logs and metrics.
+    /// Label for logs and metrics: the device's UUID, or `all` for a relay.
     pub(super) device: String,
     pub(super) auth: Auth,
     pub(super) limits: DriverLimits,
     pub(super) budget: Budget,
     pub(super) connections: BTreeMap<ConnId, Connection>,
-    /// Those that were made to other devices.
+    /// Outgoing connections to other devices.
     pub(super) peers: BTreeMap<PeerId, ConnId>,
-    /// Connections of which something may be sent, received or closed.
+    /// Connections that may need a send, a receive or a close.
     pub(super) dirty: BTreeSet<ConnId>,
-    /// Connections that may have a whole frame.
+    /// Connections that may have a complete frame to parse.
     pub(super) readable: VecDeque<ConnId>,
     pub(super) events: VecDeque<HostEvent>,
     eased: Vec<ConnId>,
-    /// Bytes that wait to be sent, on all connections.
+    /// Total unsent plaintext bytes of all connections.
     sending: usize,
-    /// Calls of `sendmsg`.
+    /// Number of direct `sendmsg` calls so far.
     pub(super) sends: u64,
     accepted: Counter,
     pub(super) now: Time,
@@ -97,7 +101,7 @@ impl Network {
         }
     }
 
-    /// What comes next. To be called until there is nothing, before [`serve_dirty`](Self::serve_dirty).
+    /// Returns the next frame or event. Call until it returns `None`, then call [`serve_dirty`](Self::serve_dirty).
     #[inline]
     pub(super) fn poll(&mut self) -> Option<Heard> {
         loop {
@@ -125,7 +129,7 @@ impl Network {
         }
     }
 
-    /// The connection's next frame, if it is complete.
+    /// Parses the connection's next frame, if it has been received completely.
     #[inline]
     fn parse(&mut self, conn: ConnId) -> Option<Heard> {
         let connection = self.connections.get_mut(&conn).filter(|it| it.closing.is_none())?;
@@ -163,12 +167,12 @@ impl Network {
         }
     }
 
-    /// Whether the next turn must come at once.
+    /// Whether work is pending, so that the event loop must not sleep.
     pub(super) fn has_work(&self) -> bool {
         !self.dirty.is_empty() || !self.auth.waiting.is_empty() || self.budget.first_with_room().is_some()
     }
 
-    /// The connections that are not being closed.
+    /// Returns the connections that are not being closed.
     pub(super) fn open(&self) -> Vec<ConnId> {
         let open = self.connections.iter().filter(|(_, it)| it.closing.is_none());
         open.map(|(conn, _)| *conn).collect()
@@ -182,7 +186,7 @@ impl Network {
         self.connections.get(&conn).is_some_and(|it| it.congested)
     }
 
-    /// Whether the peer has taken none of its answers for the stall timeout.
+    /// Whether the peer has read none of its queued responses for `stall_timeout`, or the connection is gone.
     pub(super) fn is_stalled(&self, conn: ConnId) -> bool {
         let connection = self.connections.get(&conn);
         connection.is_none_or(|it| it.outgoing.is_stuck(self.now, self.limits.stall_timeout))
@@ -194,7 +198,7 @@ impl Network {
         }
     }
 
-    /// Queues a frame. Returns whether the connection has become congested.
+    /// Enqueues a frame for sending. Returns whether the connection has just become congested.
     pub(super) fn enqueue(&mut self, conn: ConnId, frame: EncodedFrame) -> bool {
         let Some(connection) = self.connections.get_mut(&conn).filter(|it| it.closing.is_none()) else {
             return false;
@@ -207,7 +211,7 @@ impl Network {
         congests
     }
 
-    /// Sends what is queued, then closes the connection. No event follows.
+    /// Closes the connection gracefully, after sending what is queued. No disconnect event is emitted.
     pub(super) fn close(&mut self, conn: ConnId) {
         if let Some(connection) = self.connections.get_mut(&conn) {
             connection.closing.get_or_insert(self.now + LINGER);
@@ -215,7 +219,7 @@ impl Network {
         }
     }
 
-    /// A connection was closed because of what its peer did.
+    /// Counts, in the metrics, a connection that was closed because of its peer's behaviour. `why` is the label value.
     pub(super) fn count_closed(&self, why: &'static str) {
         counter!("cairn_node_connections_closed_total", "device" => self.device.clone(), "why" => why).increment(1);
     }
@@ -266,7 +270,7 @@ impl Network {
         self.eased(conn);
     }
 
-    /// The connection does not stand any more.
+    /// Closes a connection immediately, discards its unsent bytes, and emits a disconnect event.
     pub(super) fn broken(&mut self, conn: ConnId) {
         self.auth.pending_connections.leave(&conn);
         self.auth.waiting.retain(|waiting| *waiting != conn);
@@ -284,7 +288,7 @@ impl Network {
         self.events.push_back(event);
     }
 
-    /// Closes the connections of slow and of revoked peers.
+    /// Closes connections that have timed out or whose peer's key is revoked.
     pub(super) fn sweep(&mut self) {
         self.sweep_auth();
         let others_wait = self.budget.waiting() > 0;
@@ -294,7 +298,7 @@ impl Network {
             .filter(|(_, connection)| connection.closing.is_none())
             .filter_map(|(conn, connection)| {
                 let (now, limits) = (self.now, &self.limits);
-                // The requests of a congested one wait, with their data.
+                // A congested connection's paused requests hold memory, so use the shorter timeout when others need it.
                 let timeout = match others_wait && connection.congested {
                     true => limits.stall_timeout,
                     false => limits.send_timeout,
@@ -315,12 +319,12 @@ impl Network {
             self.count_closed("slow");
             self.broken(conn);
         }
-        // Those that linger are looked at again.
+        // Revisit closing connections, whose linger deadline may have passed.
         let closing = self.connections.iter().filter(|(_, c)| c.closing.is_some());
         self.dirty.extend(closing.map(|(conn, _)| *conn));
     }
 
-    /// Sends, receives and closes what can be.
+    /// Starts the possible sends and receives of each connection in `dirty`, and finishes closing those that are done.
     pub(super) fn serve_dirty(&mut self, engine: &mut Engine, stopping: bool) {
         for conn in std::mem::take(&mut self.dirty) {
             self.send_now(conn);
@@ -336,7 +340,7 @@ impl Network {
             let done = connection.outgoing.bytes() == 0 && connection.outgoing.is_idle();
             match connection.closing {
                 Some(until) if !connection.shut && (done || until <= self.now) => {
-                    // Ends what is in flight.
+                    // Forces the operations in flight on the socket to complete.
                     let _ = shutdown(&connection.socket, Shutdown::Both);
                     connection.shut = true;
                 }
@@ -357,8 +361,8 @@ impl Network {
         }
     }
 
-    /// Sends what the socket takes without waiting; the engine does the rest, and learns of errors. A send that ends in
-    /// the engine at once would wake the thread for nothing but its completion.
+    /// Sends as much as the socket accepts without blocking. The I/O engine sends the rest and reports any error. This
+    /// saves the wakeup for the completion of an asynchronous send that finishes at once.
     fn send_now(&mut self, conn: ConnId) {
         let Some(connection) = self.connections.get_mut(&conn) else {
             return;
@@ -381,14 +385,14 @@ impl Network {
         }
     }
 
-    /// Less waits to be sent than before.
+    /// Clears the congested state of a connection if its unsent bytes have fallen below the low watermark.
     fn eased(&mut self, conn: ConnId) {
         let connection = self.connections.get_mut(&conn).expect("the caller has looked");
         if connection.congested && connection.outgoing.bytes() < self.limits.send_bytes_low {
             connection.congested = false;
             connection.inbox.wait_is_over(self.now);
             self.eased.push(conn);
-            // What it may do now is done in a turn to come, not after the next wait.
+            // Resume the connection in the next loop iteration, without sleeping first.
             self.dirty.insert(conn);
         }
     }

@@ -1,4 +1,4 @@
-//! Formatting and opening a store on a device: nothing else happens on the engine meanwhile.
+//! Blocking loops that format a device and open its store. The I/O engine is used for nothing else meanwhile.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,13 +15,13 @@ use super::thread::DriverError;
 use crate::store::limits::DEVICE_BLOCKS_MAX;
 use crate::store::{FormatParams, Formatter, Identity, OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 
-/// How long the engine is waited for before the control thread is looked at again.
+/// Maximum time to wait for the I/O engine before checking again for a stop request.
 const TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How often a device that takes long to open says how far it is.
+/// Interval between progress log messages while a device is being opened.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Writes a fresh device.
+/// Formats the device with an empty store, measuring its IOPS along the way.
 pub(super) fn format(
     engine: &mut Engine,
     file: &Arc<OwnedFd>,
@@ -54,7 +54,7 @@ pub(super) fn format(
     }
 }
 
-/// Opens the store. Recovery may take a while; the control thread can end it.
+/// Opens the store and runs its recovery, which may take a while. A stop request on `control` aborts it.
 pub(super) fn open(
     engine: &mut Engine,
     file: &Arc<OwnedFd>,
@@ -112,7 +112,7 @@ pub(super) fn open(
     }
 }
 
-/// What was found damaged, and did no harm because there are copies of it, is told all the same.
+/// Logs the damage found while opening the store, including damage that was harmless because a good copy existed.
 fn tell_damage(store: &Store) {
     let counters = store.counters();
     let (copies, checkpoints) = (counters.superblocks_damaged, counters.checkpoints_damaged);

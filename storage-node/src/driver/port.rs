@@ -1,4 +1,5 @@
-//! The one port of a node. A thread accepts connections. It gives them to the node's only device, or else to a relay.
+//! The single listening port of a node. A thread accepts connections and hands each to the device thread if the node
+//! has only one device, or otherwise to a relay thread.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,21 +22,21 @@ use super::listeners::{Accepted, Listeners};
 use super::mailbox::{Mailbox, ToDevice, ToRelay};
 use super::relay::RelayThread;
 
-/// The way to a device's thread.
+/// Handle through which the port and the relays send to one device thread.
 pub(super) struct Entrance {
     pub(super) mailbox: Arc<Mailbox<ToDevice>>,
     control: Arc<ControlQueue>,
-    /// The cost of the frames that it has not taken yet.
+    /// Limits the total cost of the frames that were sent to the device thread but not yet consumed.
     pub(super) backlog: Pool<Owner>,
-    /// Channels that it has not heard of yet.
+    /// Limits the number of new channels that the device thread has not yet picked up.
     pub(super) new_channels: Pool<Owner>,
 }
 
-/// The devices that a port leads to.
+/// Registry of the devices reachable through a port.
 #[derive(Default)]
 pub(super) struct Devices {
     entrances: Mutex<BTreeMap<DeviceUuid, Arc<Entrance>>>,
-    /// How many the configuration has, served or not.
+    /// Number of devices in the node's configuration, including those not currently served.
     configured: AtomicUsize,
     is_closed: AtomicBool,
 }
@@ -51,29 +52,29 @@ impl Devices {
         self.served().get(&device).cloned()
     }
 
-    /// The device, if the node has just one and serves it.
+    /// Returns the node's device if exactly one is configured and it is being served.
     pub(super) fn only(&self) -> Option<Arc<Entrance>> {
         let is_alone = self.configured.load(Ordering::Relaxed) == 1;
         self.served().values().next().filter(|_| is_alone).cloned()
     }
 }
 
-/// Where clients reach all devices of a node. Dropping it ends the relays, and waits for them.
+/// The listening port through which clients reach all devices of a node. Dropping it stops and joins the relay threads.
 pub struct Port {
     address: SocketAddr,
     backlog_bytes: usize,
     devices: Arc<Devices>,
     event: Arc<OwnedFd>,
-    /// The thread begins to accept when this is dropped.
+    /// Dropping this sender lets the port thread start accepting connections.
     start: Option<mpsc::Sender<()>>,
     thread: Option<JoinHandle<Vec<RelayThread>>>,
 }
 
 impl Port {
-    /// Binds it. Connections wait until [`serve`](Self::serve).
+    /// Binds the port. Connections wait in the kernel's backlog until [`serve`](Self::serve) is called.
     ///
     /// # Errors
-    /// The address is taken, or no thread is to be had.
+    /// The address is in use, or the thread cannot be spawned.
     pub fn bind(address: SocketAddr, identity: &Identity, limits: DriverLimits) -> io::Result<Port> {
         let listeners = Listeners::bind(address)?;
         let (devices, event) = (Arc::<Devices>::default(), Arc::new(eventfd(0, EventfdFlags::CLOEXEC)?));
@@ -103,25 +104,25 @@ impl Port {
         })
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Accepts connections for a node that is configured with so many devices.
+    /// Starts accepting connections. `devices` is the number of devices in the node's configuration.
     pub fn serve(&mut self, devices: usize) {
         self.devices.configured.store(devices, Ordering::Relaxed);
         self.start = None;
     }
 
-    /// Refuses new connections. Those that stand go on.
+    /// Stops accepting connections. Established connections are not affected.
     pub fn close(&mut self) {
         self.devices.is_closed.store(true, Ordering::SeqCst);
         self.start = None;
         let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
     }
 
-    /// Leads to a device until its thread stops. Its clients wait while it is opened.
+    /// Routes clients to `device` until its thread stops. Clients wait while the device is being opened.
     pub(super) fn add(&self, device: DeviceUuid, mailbox: Arc<Mailbox<ToDevice>>, control: Arc<ControlQueue>) {
         let entrance = Entrance {
             mailbox,
@@ -152,12 +153,12 @@ impl std::fmt::Debug for Port {
     }
 }
 
-/// The port's thread.
+/// State of the thread that accepts connections.
 struct Acceptor {
     devices: Arc<Devices>,
     identity: Identity,
     limits: DriverLimits,
-    /// The last one has got the last connection.
+    /// Relay threads in round-robin order. The last one received the most recent connection.
     relays: Vec<RelayThread>,
     relays_max: usize,
 }
@@ -188,13 +189,14 @@ impl Acceptor {
             Some(device) => device.mailbox.send(ToDevice::Accepted(accepted)),
             None => self.next_relay()?.mailbox.send(ToRelay::Accepted(accepted)),
         }
-        // A device that hangs holds up the port only while it is the only one.
+        // Stop waiting if the receiver changes, so that a hung device blocks the port only while it is the only device.
         let is_same = || self.devices.only().as_ref().map(Arc::as_ptr) == only.as_ref().map(Arc::as_ptr);
         while taken.recv_timeout(ACCEPT_PAUSE) == Err(RecvTimeoutError::Timeout) && is_same() && !self.is_closed() {}
         Ok(())
     }
 
-    /// The relays take turns. They start when they are needed, also in the place of one that a bug has ended.
+    /// Picks the relay for the next connection, round-robin. Relays are started on demand, which also replaces one that
+    /// has panicked.
     fn next_relay(&mut self) -> io::Result<&RelayThread> {
         self.relays.retain(|relay| !relay.mailbox.is_closed());
         if self.relays.len()

@@ -1,5 +1,5 @@
-//! Connections to other devices: looked up and made by a short-lived thread each, then served by the engine as others
-//! are.
+//! Outgoing connections to other devices. A short-lived thread resolves the address and connects; the I/O engine then
+//! serves the socket like any other.
 
 use std::io;
 use std::net::{TcpStream, ToSocketAddrs};
@@ -19,7 +19,7 @@ use super::serve::Serving;
 use crate::host::{HostEvent, PeerId};
 
 impl Serving {
-    /// Connects to another device.
+    /// Starts connecting to the device described by `card`, on a helper thread.
     pub(super) fn reach(&mut self, peer: PeerId, card: Arc<DeviceCard>) {
         let address = card.address().to_string();
         let queue = self.control.clone();
@@ -41,7 +41,7 @@ impl Serving {
         }
     }
 
-    /// A thread has connected, or could not.
+    /// Handles the result of a connection attempt, and starts the TLS handshake if it succeeded.
     pub(super) fn reached(&mut self, peer: PeerId, result: io::Result<TcpStream>) {
         self.reach_threads -= 1;
         let Some(card) = self.reaching.remove(&peer).filter(|_| self.end_by.is_none()) else {
@@ -57,7 +57,7 @@ impl Serving {
                 let (tls, standing) = (self.network.auth.call(&card), Standing::Called(peer));
                 let mut connection = Connection::remote(self.now, socket.into(), address, tls, standing);
                 connection.peer = Some(peer);
-                // Once it has proved its key, it may send whatever a device answers with.
+                // Once authenticated, the other device may send any response, including data.
                 connection.inbox.trust(Trust::Holder);
                 self.network.connections.insert(conn, connection);
                 self.network.peers.insert(peer, conn);
@@ -76,7 +76,7 @@ impl Serving {
         }
     }
 
-    /// The host has no use for a connection any more.
+    /// Closes the connection to another device, or cancels the attempt, when the `DeviceHost` no longer needs it.
     pub(super) fn close_peer(&mut self, peer: PeerId) {
         self.reaching.remove(&peer);
         if let Some(conn) = self.network.peers.remove(&peer) {
@@ -86,7 +86,7 @@ impl Serving {
         }
     }
 
-    /// A frame came in from another device.
+    /// Passes a frame received from another device to the `DeviceHost`.
     pub(super) fn peer_frame(&mut self, peer: PeerId, envelope: Envelope) {
         if let Message::ReadAnswer(answer) = &envelope.message {
             self.meters

@@ -1,4 +1,4 @@
-//! A device that is only looked at: opened for reading, locked against those who would write.
+//! Read-only access to a device for offline inspection, with a lock that excludes writers.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -20,7 +20,8 @@ use crate::store::inspect::BlockReader;
 
 const EIO: i32 = 5;
 
-/// A device, or a copy of one, opened for reading. While it is open no node can serve it, and none is when it opens.
+/// A device or device image opened read-only. It cannot be opened while a node serves it, and no node can serve it
+/// while it is open.
 #[derive(Debug)]
 pub struct DeviceReader {
     file: File,
@@ -31,10 +32,10 @@ pub struct DeviceReader {
 }
 
 impl DeviceReader {
-    /// Opens it and takes the shared lock.
+    /// Opens the device at `path` read-only and takes a shared lock.
     ///
     /// # Errors
-    /// In words that say what to do; [`DeviceError::InUse`] while a node serves it.
+    /// [`DeviceError::InUse`] while a node serves the device. Error messages tell the operator what to do.
     pub fn open(path: &Path) -> Result<DeviceReader, DeviceError> {
         let metadata = metadata_of(path)?;
         let opened = open_direct(OpenOptions::new().read(true), path, OFlags::empty());
@@ -51,17 +52,17 @@ impl DeviceReader {
         })
     }
 
-    /// Its length in bytes.
+    /// Returns the size of the device in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Whether it is a raw block device, not a file.
+    /// Whether the device is a raw block device rather than a file.
     pub fn is_block_device(&self) -> bool {
         self.is_block_device
     }
 
-    /// The first bytes, for a person who wonders what it is; fewer when there are no more.
+    /// Returns up to the first 16 bytes of the device, to help an operator identify unknown content.
     pub fn first_bytes(&self) -> Vec<u8> {
         let mut block = BlockBuf::zeroed(1);
         let count = self.file.read_at(&mut block, 0).unwrap_or(0);

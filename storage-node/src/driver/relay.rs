@@ -1,5 +1,6 @@
-//! A relay serves connections of a node with several devices. It passes each channel's frames to the device's thread,
-//! without a copy. It never touches a disk, and never waits for a device. DESIGN.md, "Port".
+//! Relay threads, which serve the connections of a node with several devices. A connection multiplexes channels, one
+//! for each session with a device. The relay forwards each channel's frames to and from the device's thread without
+//! copying. It never touches a disk and never waits for a device. See "Port" in DESIGN.md.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,7 +34,7 @@ use super::network::{Heard, Network, new_conn};
 use super::port::{Devices, Entrance};
 use crate::host::{ConnId, HostEvent, Remote};
 
-/// A running relay.
+/// Handle of a running relay thread.
 pub(super) struct RelayThread {
     pub(super) mailbox: Arc<Mailbox<ToRelay>>,
     pub(super) thread: JoinHandle<()>,
@@ -70,25 +71,26 @@ impl RelayThread {
 /// A connection whose peer is authenticated.
 struct Client {
     remote: Option<Remote>,
-    /// Whether its first hello has asked for channels. Otherwise it ends with its only session.
+    /// Whether the client's first hello requested multiplexed channels. If not, the connection closes when its only
+    /// session ends.
     is_shared: bool,
     channels: BTreeMap<ChannelId, ConnId>,
-    /// When it was made, or has lost its last channel.
+    /// Time at which the connection was authenticated or its last channel closed.
     unused_since: Time,
 }
 
-/// The relay's end of a channel. Dropping it tells the device.
+/// The relay's state for one channel. Dropping it notifies the device that the channel is closed.
 struct Route {
     id: ConnId,
     conn: ConnId,
     channel: ChannelId,
     device: Arc<Entrance>,
-    /// Its key's share of the device's backlog.
+    /// Share of the device's backlog that belongs to the client's key.
     backlog: Share,
     is_sealed: bool,
-    /// The cost of the frames for which the client has no credit yet.
+    /// Used part of the flow-control window: the cost of the frames not yet credited back to the client.
     window_used: usize,
-    /// Bytes of answers that the device still counts as unsent.
+    /// Bytes of responses that the device still counts as unsent.
     answered: usize,
 }
 
@@ -104,7 +106,7 @@ struct Relay {
     mail: Receiver<ToRelay>,
     batch: Batch<ToDevice>,
     clients: BTreeMap<ConnId, Client>,
-    /// Bounds the clients without a channel. The devices bound the others.
+    /// Limits the number of connections without a channel. The devices limit the others.
     unused: PendingConnections<ConnId>,
     routes: BTreeMap<ConnId, Route>,
     is_stopping: bool,
@@ -150,7 +152,8 @@ impl Relay {
 
     fn sweep(&mut self) {
         self.network.sweep();
-        // The rests of idle channels would add up at the device. And a busy connection must not seem stalled there.
+        // Report the remaining response bytes, which would otherwise add up at the device across idle channels. A
+        // congested connection that still progresses reports 0, so that the device does not consider it stalled.
         for route in self.routes.values_mut().filter(|route| route.answered > 0) {
             let bytes = match self.network.is_congested(route.conn) {
                 false => std::mem::take(&mut route.answered),
@@ -210,7 +213,7 @@ impl Relay {
             (None, Message::Hello(hello)) => self.open(conn, channel, envelope.correlation, hello),
             (id, _) => id,
         };
-        // Without a route, the client has sent it before it heard of the channel's end.
+        // No route means that the client sent the frame before it learned that the channel was closed.
         let Some(route) = id.and_then(|id| self.routes.get_mut(&id)) else {
             return;
         };
@@ -233,7 +236,7 @@ impl Relay {
         );
     }
 
-    /// Opens a channel to the device that the hello names. That device judges the hello.
+    /// Opens a channel to the device named in `hello`. That device validates the hello.
     fn open(&mut self, conn: ConnId, channel: ChannelId, correlation: Correlation, hello: &Hello) -> Option<ConnId> {
         let client = self.clients.get_mut(&conn)?;
         client.is_shared |= hello.features & features::CHANNELS != 0;
@@ -255,7 +258,7 @@ impl Relay {
             return None;
         };
         if client.channels.is_empty() && self.devices.only().is_some() {
-            // The only device has just come back. The client's next connection needs no relay.
+            // The node's only device is being served again. Make the client reconnect, so that it bypasses the relay.
             self.close(conn);
             return None;
         }
@@ -322,7 +325,8 @@ impl Relay {
         }
     }
 
-    /// Lets the device answer more, unless the client is behind with reading.
+    /// Reports the accumulated response bytes to the device as taken, so that it can send more, unless the client's
+    /// connection is congested.
     fn take_answers(&mut self, id: ConnId) {
         let route = self.routes.get_mut(&id).expect("the caller has looked");
         if route.answered >= self.network.limits.send_bytes_low / 2 && !self.network.is_congested(route.conn) {
@@ -345,7 +349,7 @@ impl Relay {
         self.end_channel(route.conn, route.channel);
     }
 
-    /// Tells the client that a channel is over.
+    /// Notifies the client that a channel is closed. A connection without multiplexing is closed instead.
     fn end_channel(&mut self, conn: ConnId, channel: ChannelId) {
         match self.clients.get(&conn).is_some_and(|client| client.is_shared) {
             true => tell(&mut self.network, conn, channel, Message::Close(Empty)),

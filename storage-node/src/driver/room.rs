@@ -1,8 +1,8 @@
-//! Room for a device that is a file: its file system promises it before the store gives it out. A call takes some 100
-//! µs.
+//! Preallocates space for a file-backed device with `fallocate`, before the store uses it. A call takes about 100 µs.
 //!
 //! A device leaves [`FILE_SYSTEM_RESERVE_BYTES`] free. *Why:* 1. A guest overwrites a small volume again and again, and
-//! the file grows. 2. The file takes the last block. 3. A metadata server on that file system ends. 4. No guest starts.
+//! the file grows. 2. The file takes the last free block. 3. A metadata server on that file system exits. 4. No guest
+//! can start.
 
 use std::ops::Range;
 use std::os::fd::OwnedFd;
@@ -15,7 +15,7 @@ use super::limits::{FILE_SYSTEM_RESERVE_BYTES, ROOM_STEP_BLOCKS};
 use super::serve::Serving;
 
 impl Serving {
-    /// Has more room promised if the store wants some. Returns whether it did.
+    /// Preallocates more of the device file if the store requests space. Returns whether there was such a request.
     pub(super) fn take_room(&mut self) -> bool {
         let Some(wanted) = self.host.room_wanted(self.now) else {
             return false;
@@ -30,10 +30,10 @@ impl Serving {
     }
 }
 
-/// Has the file system promise room for these blocks of a file, outside its reserve. Returns the first block without
-/// room.
+/// Preallocates the block range `wanted` of a file, without using the file system's reserve. Returns the first block
+/// that could not be allocated, or the end of the range.
 fn promise(file: &OwnedFd, wanted: Range<u64>) -> u64 {
-    // Some file systems don't tell their size.
+    // Some file systems do not report their size.
     let known = fstatvfs(file).ok().filter(|found| found.f_blocks > 0);
     let free = known.map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize));
     match free.saturating_sub(FILE_SYSTEM_RESERVE_BYTES) / BLOCK_BYTES as u64 {
@@ -42,7 +42,8 @@ fn promise(file: &OwnedFd, wanted: Range<u64>) -> u64 {
     }
 }
 
-/// Like [`promise`], but also finds the room that an earlier run was promised. That costs one step of the reserve.
+/// Like [`promise`], but also rediscovers space that was preallocated before the restart. This may use up to
+/// `ROOM_STEP_BLOCKS` of the reserve.
 pub(super) fn promise_at_opening(file: &OwnedFd, wanted: Range<u64>) -> u64 {
     let taken = || fstat(file).map(|found| found.st_blocks);
     let mut end = promise(file, wanted.clone());
@@ -57,7 +58,8 @@ pub(super) fn promise_at_opening(file: &OwnedFd, wanted: Range<u64>) -> u64 {
     end
 }
 
-/// Returns the first block without room. A file system that can't promise anything counts as having room.
+/// Calls `fallocate` for the block range `wanted`. Returns the first block that could not be allocated, or the end of
+/// the range. A file system without `fallocate` counts as having space.
 fn allocate(file: &OwnedFd, wanted: Range<u64>) -> u64 {
     promise_by(wanted, |blocks| {
         let bytes = |blocks: u64| blocks * BLOCK_BYTES as u64;
@@ -81,7 +83,8 @@ fn promise_by(wanted: Range<u64>, take: impl Fn(Range<u64>) -> Result<(), Errno>
     if has_room(wanted.clone()) {
         return wanted.end;
     }
-    // To the block: what was promised before has to be found again, and a full device may have nothing to spare.
+    // Binary search for the exact block: space preallocated earlier must be found again, and a full device may have
+    // none to spare.
     let (mut end, mut refused) = (wanted.start, wanted.end);
     while end + 1 < refused {
         let middle = end + (refused - end) / 2;

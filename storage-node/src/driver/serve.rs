@@ -1,4 +1,5 @@
-//! The loop of a device's thread: completions in, the host, actions out, one submit.
+//! The event loop of a device thread. Each iteration feeds I/O completions to the `DeviceHost`, executes its actions,
+//! and submits all new I/O at once.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -32,19 +33,41 @@ use super::thread::DriverError;
 use super::trial::{TRIAL, Trial};
 use crate::host::{CloseReason, ConnId, DeviceHost, HostAction, HostEvent, HostStatus, PeerId, ReplicaStore};
 
-/// How long to wait when nothing is to be waited for.
+/// Maximum time for which the event loop sleeps, used when no timer is pending.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// A device that is open and served.
+/// The event loop of one open device. It connects the `DeviceHost`, which does no I/O itself, to the disk and the
+/// network.
+///
+/// The loop owns the I/O engine, the device file and the host. It also owns the connections that it serves directly
+/// (`network`), and the channels that relay threads forward to it (`channels`).
+///
+/// Inputs are I/O completions, `Control` messages from the node's control thread, `ToDevice` messages from the port and
+/// the relays, and timers. Outputs are disk operations, frames to clients and other devices, and `ToRelay` messages.
+///
+/// Each iteration of `run` does the following:
+/// 1. Drains the engine's completions, and passes disk results and parsed frames to the host.
+/// 2. Handles control messages and messages from relays.
+/// 3. Runs expired timers, and a few TLS handshake steps.
+/// 4. Preallocates file space if the store needs it.
+/// 5. Executes the host's actions (`act`), and starts socket sends and receives.
+/// 6. Submits the queued operations, and waits for a completion or the next timer.
+///
+/// For example, a write arrives as a receive completion, is parsed into a frame, and goes to the host. The host emits
+/// disk operations, which are shared by all writes of that iteration. In a later iteration their completions reach the
+/// host, which emits the `Durable` response for the loop to send.
+///
+/// On a stop request the loop stops reading new requests, gives those in flight up to `DRAIN_TIMEOUT` to complete,
+/// closes the connections, and lets the store write a checkpoint.
 pub(super) struct Serving {
     pub(super) engine: Engine,
     pub(super) file: Arc<OwnedFd>,
     pub(super) host: DeviceHost,
     pub(super) device: DeviceId,
-    /// The connections that it has to itself.
+    /// Connections that this thread serves directly, without a relay.
     pub(super) network: Network,
     pub(super) channels: BTreeMap<ConnId, Channel>,
-    /// Bytes of answers that their connections have not taken.
+    /// Total bytes of responses on all channels that the relays have not yet reported as taken.
     pub(super) unsent: usize,
     pub(super) mail: Receiver<ToDevice>,
     pub(super) batch: Batch<ToRelay>,
@@ -56,15 +79,15 @@ pub(super) struct Serving {
     run_queue: RunQueue,
     logged_refusals: LogQuota,
     logged_answers: LogQuota,
-    /// Connections to other devices that are being made, and whom they are to reach.
+    /// Connection attempts to other devices that are in progress, each with the card of its target device.
     pub(super) reaching: BTreeMap<PeerId, Arc<DeviceCard>>,
-    /// Threads that are at it, also for what nobody wants any more.
+    /// Number of running helper threads that connect to other devices, including those whose attempt was cancelled.
     pub(super) reach_threads: usize,
     next_sweep: Time,
     pub(super) opened: Time,
-    /// Whether the disk of a device that has failed takes writes again.
+    /// State of the periodic test of whether a failed device's disk accepts writes again.
     pub(super) trial: Trial,
-    /// When to end at the latest.
+    /// Deadline for exiting, set once the thread has been asked to stop.
     pub(super) end_by: Option<Time>,
     has_told_stopping: bool,
     pub(super) now: Time,
@@ -119,7 +142,8 @@ impl Serving {
         })
     }
 
-    /// Serves until it is asked to end, or has failed and can be opened anew.
+    /// Runs the event loop until the thread is asked to stop, or until the device has failed and is ready to be
+    /// reopened.
     pub(super) fn run(mut self) -> Result<(), DriverError> {
         let pulse = cairn_wire::pulse::Pulse::of_device();
         self.engine.wait_for(&self.event);
@@ -138,11 +162,11 @@ impl Serving {
             self.hear_network();
             self.take_room();
             self.act();
-            // What waits for room has nobody else to wake it.
+            // Loop here, because no other event would resume the work that is waiting for file space.
             while self.take_room() {
                 self.act();
             }
-            // The answers may have freed memory that frames wait for.
+            // Sending responses may have freed memory that received frames are waiting for.
             self.hear_network();
             self.act();
             self.serve_dirty();
@@ -163,7 +187,8 @@ impl Serving {
             .map_or(Ok(()), |error| Err(DriverError::Failed(error)))
     }
 
-    /// Lets what the device is still doing for itself (a checkpoint, zeroes ahead) end. Nothing depends on it.
+    /// Waits briefly for the remaining background disk operations (a checkpoint, zeroing ahead) to complete.
+    /// Correctness does not depend on them.
     fn settle(&mut self) {
         self.control.stop();
         let end = self.now + LINGER;
@@ -185,7 +210,7 @@ impl Serving {
         }
     }
 
-    /// Gives the host all that its own connections have brought.
+    /// Passes all pending frames and events of the directly served connections to the `DeviceHost`.
     fn hear_network(&mut self) {
         while let Some(heard) = self.network.poll() {
             match heard {
@@ -213,18 +238,18 @@ impl Serving {
         self.meters.received(&envelope);
         self.host.handle(self.now, HostEvent::Frame { conn, envelope });
         if is_hello {
-            // What may come after it depends on whether it was accepted.
+            // Act at once: which frames may follow depends on whether the hello is accepted.
             self.act();
         }
     }
 
     fn bad_frame(&mut self, conn: ConnId, error: FrameError) {
         self.host.handle(self.now, HostEvent::BadFrame { conn, error });
-        // Before the next frame is looked for: nothing after it can be trusted.
+        // Close the connection before parsing continues: nothing after a bad frame can be trusted.
         self.act();
     }
 
-    /// Who is at the other end of a connection or channel, for logs.
+    /// Returns a description of the peer of a connection or channel, for logs.
     pub(super) fn address(&self, conn: ConnId) -> &str {
         self.channels
             .get(&conn)
@@ -241,7 +266,8 @@ impl Serving {
             match message {
                 Control::Incarnation(card) => self.host.handle(self.now, HostEvent::Incarnation(card)),
                 Control::Found(incarnation, reply) => drop(reply.send(self.host.found(incarnation))),
-                // A client has told of a recovery meanwhile, which may need these replicas (rule 60).
+                // Ignore the drop: a client has meanwhile reported a metadata recovery, which may need these replicas
+                // (rule 60).
                 Control::Drop(incarnation, _) if incarnation != self.host.incarnation() => {}
                 Control::Drop(_, replicas) => self.host.handle(self.now, HostEvent::Drop { replicas }),
                 Control::Reached(peer, result) => self.reached(peer, result),
@@ -257,7 +283,7 @@ impl Serving {
                     self.meters.revoked_keys.set(keys as f64);
                 }
                 Control::Scrub => self.host.handle(self.now, HostEvent::Scrub),
-                // Whoever asked may have given up meanwhile.
+                // Send errors are ignored, because the requester may have stopped waiting.
                 Control::Status(reply) => drop(reply.send(self.status())),
                 Control::Inventory(reply) => drop(reply.send(self.host.inventory())),
                 Control::Revoked(reply) => drop(reply.send(self.host.revoked_pages())),
@@ -280,7 +306,8 @@ impl Serving {
         }
     }
 
-    /// How the device is. A disk that does not answer has no error to show, and is of no more use than one that has.
+    /// Returns the device's status. The device also counts as failed if a disk operation has been outstanding for
+    /// `disk_timeout`, since a hung disk reports no error.
     fn status(&self) -> HostStatus {
         let mut status = self.host.status();
         let timeout = self.limits.disk_timeout;
@@ -314,7 +341,7 @@ impl Serving {
         self.meters.system_calls(self.engine.system_calls(), self.network.sends);
     }
 
-    /// Does what the host wants done.
+    /// Executes all pending actions of the `DeviceHost`.
     fn act(&mut self) {
         while let Some(action) = self.host.poll_action() {
             match action {
@@ -387,8 +414,8 @@ impl Serving {
         self.close_channel(conn);
     }
 
-    /// Whether it was asked to end and has: first requests in flight and their answers, then the connections and a
-    /// checkpoint.
+    /// Advances a requested shutdown, and returns whether the thread may exit. First the requests in flight complete
+    /// and their responses are sent; then the connections are closed and a checkpoint is written.
     fn is_over(&mut self) -> bool {
         let Some(end_by) = self.end_by else {
             return false;
@@ -398,7 +425,7 @@ impl Serving {
             return true;
         }
         let is_idle = self.host.status().requests == 0;
-        // A device that has failed also ends here, to be opened anew.
+        // A failed device also stops through this path, but sends no shutdown notice, because it will be reopened.
         if is_idle && self.host.store().failed().is_none() && !std::mem::replace(&mut self.has_told_stopping, true) {
             self.host.tell_stopping();
             self.act();

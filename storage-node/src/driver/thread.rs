@@ -1,4 +1,4 @@
-//! The thread of a device, as the rest of the process sees it.
+//! Starts a device thread, and provides the handle through which the rest of the process controls it.
 
 use std::io;
 use std::sync::Arc;
@@ -24,38 +24,36 @@ use crate::host::limits::HostLimits;
 use crate::host::{BackgroundConfig, DeviceHost, HeldReplica, HostConfig, HostStatus, Usage};
 use crate::store::{FormatParams, Identity, MemoryShare, OpenError, OpenExpectation, StoreLimits};
 
-/// What a device's thread needs.
+/// Configuration for starting a device thread.
 pub struct ThreadConfig {
-    /// The device. Nobody else has it.
+    /// The open, exclusively locked device.
     pub device: DeviceFile,
-    /// Write it afresh first; everything on it is lost.
+    /// If set, the device is first formatted with these parameters, which destroys all data on it.
     pub format: Option<FormatParams>,
-    /// Which device it must be; `None` when it is formatted.
+    /// UUID that the device must have. `None` when the device is to be formatted.
     pub expect: Option<DeviceUuid>,
     /// The node's key, the cluster's root, and the revoked keys.
     pub node: cairn_trust::Identity,
-    /// Bounds of the host.
+    /// Limits of the `DeviceHost`.
     pub host: HostLimits,
-    /// What it does when nobody asks; the wall clock is the machine's.
+    /// Settings for background work (scrub and compaction). The wall-clock time in them is replaced with the machine's.
     pub background: BackgroundConfig,
-    /// Bounds of the store.
     pub store: StoreLimits,
-    /// Bounds of the driver.
     pub driver: DriverLimits,
 }
 
-/// A device that is being served.
+/// Information reported by a device thread once its device is open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Opened {
-    /// Who it is.
+    /// Identity of the device, as recorded when it was formatted.
     pub identity: Identity,
-    /// Its commit sequence as recovered.
+    /// The store's commit sequence number after recovery.
     pub recovered: CommitSeq,
-    /// The engine that performs its I/O.
+    /// The I/O engine that the device uses.
     pub io_engine: IoEngine,
 }
 
-/// Why a device's thread has ended.
+/// Error with which a device thread exits.
 #[derive(Debug, thiserror::Error)]
 pub enum DriverError {
     /// The store can't be formatted or opened.
@@ -64,40 +62,40 @@ pub enum DriverError {
     /// No I/O engine could be created.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The operating system refused.
+    /// A system call failed.
     #[error("{doing} failed: {error}")]
     Io {
-        /// What was being done.
+        /// Description of the operation that failed.
         doing: &'static str,
-        /// What it said.
         #[source]
         error: io::Error,
     },
-    /// A write or a flush has failed: the device acknowledges nothing until it is opened anew.
+    /// A write or flush failed. The device acknowledges nothing until it is reopened.
     #[error("it could not be written to ({0}), and is to be opened anew")]
     Failed(#[source] DiskError),
-    /// Its disk is gone, and another one stands at its path.
+    /// The device's disk is gone, and a different disk is now at its path.
     #[error("its disk is gone, and another one stands at its path")]
     Replaced,
-    /// It was asked to end while it was opening the device.
+    /// The thread was asked to stop while it was still opening the device.
     #[error("it was stopped while it was opened")]
     Stopped,
-    /// It ended without a word: a bug, see the log.
+    /// The thread exited without a result because it panicked. The log has details.
     #[error("its thread ended by a bug: see the log, and report it")]
     Panicked,
 }
 
-/// A running thread. Dropping it asks the thread to end and does not wait.
+/// Handle of a running device thread. Dropping it asks the thread to stop, but does not wait for it.
 pub struct DeviceThread {
     control: Arc<ControlQueue>,
     ended: Option<oneshot::Receiver<Result<(), DriverError>>>,
 }
 
 impl DeviceThread {
-    /// Starts it: the device is formatted if asked for, opened and served. The second part tells when it is served.
+    /// Spawns the thread, which formats the device if requested, opens it and serves it. The returned receiver resolves
+    /// once the device is open.
     ///
     /// # Errors
-    /// No thread or eventfd is to be had.
+    /// The thread or its eventfd cannot be created.
     pub fn start(config: ThreadConfig, port: &Port) -> io::Result<(DeviceThread, oneshot::Receiver<Opened>)> {
         let control = ControlQueue::new(config.driver.control_messages)?;
         let (opened, when_opened) = oneshot::channel();
@@ -110,76 +108,79 @@ impl DeviceThread {
         std::thread::Builder::new()
             .name("cairn-device".to_string())
             .spawn(move || {
-                // The receiver is gone when nobody cares any more.
+                // Sending fails if the handle was dropped, in which case the result is not needed.
                 let _ = ended.send(run(config, &queue, mail, opened));
             })?;
         let ended = Some(when_ended);
         Ok((DeviceThread { control, ended }, when_opened))
     }
 
-    /// Asks how the device is; `None` when its thread is stuck.
+    /// Requests the device's status. Returns `None` if the device thread is stuck.
     pub fn status(&self) -> Option<oneshot::Receiver<HostStatus>> {
         let (reply, answer) = oneshot::channel();
         self.control.push(Control::Status(reply)).then_some(answer)
     }
 
-    /// The replicas that it holds; `None` when its thread has ended or is stuck.
+    /// Returns the replicas that the device holds, or `None` if its thread has exited or is stuck.
     pub async fn inventory(&self) -> Option<Vec<HeldReplica>> {
         let (reply, answer) = oneshot::channel();
         self.control.push(Control::Inventory(reply)).then_some(())?;
         answer.await.ok()
     }
 
-    /// Asks for its load since the last call. `None` when its thread has ended or is stuck.
+    /// Requests the device's load since the previous call. Returns `None` if its thread has exited or is stuck.
     pub fn load(&self) -> Option<oneshot::Receiver<cairn_api::internal::DeviceSample>> {
         let (reply, answer) = oneshot::channel();
         self.control.push(Control::Load(reply)).then_some(answer)
     }
 
-    /// How much data its replicas have; `None` when its thread has ended or is stuck.
+    /// Returns how much data the device's replicas hold, or `None` if its thread has exited or is stuck.
     pub async fn usage(&self) -> Option<Usage> {
         let (reply, answer) = oneshot::channel();
         self.control.push(Control::Usage(reply)).then_some(())?;
         answer.await.ok()
     }
 
-    /// See [`DeviceHost::marks`]. `None` when its thread has ended or is stuck.
+    /// Calls [`DeviceHost::marks`] on the device thread. Returns `None` if the thread has exited or is stuck.
     pub async fn marks(&self, questions: Vec<Mark>) -> Option<Vec<Mark>> {
         let (reply, answer) = oneshot::channel();
         self.control.push(Control::Marks(questions, reply)).then_some(())?;
         answer.await.ok()
     }
 
-    /// Has it make an incarnation durable. False when the thread is stuck.
+    /// Asks the device to adopt and persist the cluster incarnation on `card`. Returns `false` if the thread is stuck.
     pub fn follow(&self, card: IncarnationCard) -> bool {
         self.control.push(Control::Incarnation(card))
     }
 
-    /// Keep these signed pages of revoked keys. False when the thread is stuck.
+    /// Asks the device to store the signed pages of revoked keys in `list`. Returns `false` if the thread is stuck.
     pub fn keep_revoked(&self, list: cairn_proto::revoked::RevokedPages) -> bool {
         self.control.push(Control::KeepRevoked(list))
     }
 
-    /// See [`DeviceHost::revoked_pages`]. `None` when its thread has ended or is stuck.
+    /// Returns the signed pages of revoked keys that the device stores (see [`DeviceHost::revoked_pages`]), or `None`
+    /// if its thread has exited or is stuck.
     pub async fn revoked_pages(&self) -> Option<Vec<bytes::Bytes>> {
         let (reply, answer) = oneshot::channel();
         self.control.push(Control::Revoked(reply)).then_some(())?;
         answer.await.ok()
     }
 
-    /// See [`DeviceHost::found`]. Also `None` when its thread has ended or is stuck.
+    /// Returns the device's volumes for a metadata recovery (see [`DeviceHost::found`]). Also returns `None` if the
+    /// thread has exited or is stuck.
     pub async fn found(&self, incarnation: ClusterIncarnation) -> Option<Vec<FoundVolume>> {
         let (reply, answer) = oneshot::channel();
         self.control.push(Control::Found(incarnation, reply)).then_some(())?;
         answer.await.ok()?
     }
 
-    /// This incarnation does not need these replicas, as they were reported. False when the thread is stuck.
+    /// Asks the device to drop `replicas`, given as the device reported them, which the metadata of `incarnation` no
+    /// longer needs. Returns `false` if the thread is stuck.
     pub fn drop_replicas(&self, incarnation: ClusterIncarnation, replicas: Vec<HeldReplica>) -> bool {
         self.control.push(Control::Drop(incarnation, replicas))
     }
 
-    /// Begin to verify all that it holds, unless that is under way. False when the thread is stuck.
+    /// Starts a scrub of all data on the device, unless one is in progress. Returns `false` if the thread is stuck.
     pub fn scrub(&self) -> bool {
         self.control.push(Control::Scrub)
     }
@@ -189,33 +190,33 @@ impl DeviceThread {
         self.control.push_always(Control::Background(config));
     }
 
-    /// Tells it the cluster's feature level. False when the thread is stuck.
+    /// Notifies the device of the cluster's feature level. Returns `false` if the thread is stuck.
     pub fn raise_level(&self, level: Level) -> bool {
         self.control.push(Control::Level(level))
     }
 
-    /// Tells it who serves the device. False when the thread is stuck.
+    /// Passes the device a description of the node that serves it. Returns `false` if the thread is stuck.
     pub fn note_server(&self, words: String) -> bool {
         self.control.push(Control::Server(words))
     }
 
-    /// Tells it what it must know of tenants. False when the thread is stuck.
+    /// Updates the device's tenant policy. Returns `false` if the thread is stuck.
     pub fn set_policy(&self, policy: crate::host::Policy) -> bool {
         self.control.push(Control::Policy(policy))
     }
 
-    /// Changes how much memory its store may take. False when the thread is stuck.
+    /// Changes the memory limit of the device's store. Returns `false` if the thread is stuck.
     pub fn set_memory(&self, share: MemoryShare) -> bool {
         self.control.push(Control::Memory(share))
     }
 
-    /// Has it end by a bug.
+    /// Makes the thread panic, to simulate a bug.
     #[cfg(test)]
     pub(crate) fn panic(&self) {
         assert!(self.control.push(Control::Panic));
     }
 
-    /// Blocks it, as a call of the kernel may, until the result is dropped.
+    /// Blocks the thread until the result is dropped, to simulate a hung system call.
     #[cfg(test)]
     pub(crate) fn hang(&self) -> std::sync::mpsc::SyncSender<()> {
         let (hold, until) = std::sync::mpsc::sync_channel(0);
@@ -223,12 +224,12 @@ impl DeviceThread {
         hold
     }
 
-    /// Asks it to end: nothing new is accepted, what is in flight ends.
+    /// Asks the thread to stop. It accepts no new requests, and completes those in flight.
     pub fn stop(&self) {
         self.control.stop();
     }
 
-    /// How it has ended, if it has. Told once.
+    /// Returns the thread's result if it has exited, without waiting. The result is returned only once.
     pub fn try_ended(&mut self) -> Option<Result<(), DriverError>> {
         let outcome = match self.ended.as_mut()?.try_recv() {
             Ok(outcome) => outcome,
@@ -239,7 +240,8 @@ impl DeviceThread {
         Some(outcome)
     }
 
-    /// Waits until it has ended. May be asked once for the outcome, and again after a wait that was given up.
+    /// Waits until the thread has exited. The result is returned only once; later calls return `Ok`. Safe to call again
+    /// after a cancelled wait.
     pub async fn ended(&mut self) -> Result<(), DriverError> {
         let Some(ended) = &mut self.ended else {
             return Ok(());
@@ -274,7 +276,7 @@ fn run(
         tracing::info!(device = %identity.device, cluster = %identity.cluster, "formatted");
         expect.device = Some(identity.device.uuid);
     }
-    // Before the store reads: a read grant that was given just before a restart runs from here at the latest.
+    // Read the clock before opening the store: any read grant issued before the restart began no later than this.
     let started = clock::now();
     let planted = config.store.planted;
     let limits = match expect.device {
@@ -295,7 +297,7 @@ fn run(
         ..config.background
     };
     let host = DeviceHost::new(started, host_config, store);
-    // The metadata servers may be away.
+    // Load the revoked keys stored on the device, because the metadata servers may be unreachable.
     for page in host.revoked_pages() {
         config.node.revoke(cairn_proto::revoked::keys_on(
             &page,

@@ -1,6 +1,8 @@
-//! A device whose store has failed acknowledges nothing until it is opened anew. Until then it is read from: what it
-//! holds may be the last copy. So it is not given up before its disk takes writes again. That is tried now and then
-//! with the first block, a copy of the superblock, which is written as it stands there.
+//! Tests whether the disk of a failed device accepts writes again.
+//!
+//! A device whose store has failed acknowledges nothing until it is reopened. It still serves reads, because it may
+//! hold the last copy of some data, so it is not closed until its disk is writable again. The periodic test reads the
+//! first block, a copy of the superblock, and writes it back unchanged.
 
 use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskOp, DiskToken};
 use cairn_proto::time::Time;
@@ -8,27 +10,28 @@ use cairn_proto::time::Time;
 use super::serve::Serving;
 use crate::host::ReplicaStore;
 
-/// Of no operation of a store: those are numbered from one on.
+/// Disk token of the test read and write. It cannot collide with the store's tokens, which count up from 1.
 pub(super) const TRIAL: DiskToken = DiskToken(u64::MAX);
 
-/// What does not pass by itself: `ENOSPC`, there is no room for the file, and `EUCLEAN`, the index contradicts itself.
-/// With them it could not be opened, and nothing could be read from it any more.
+/// Errors that do not clear by themselves: `ENOSPC` (no space for the file) and `EUCLEAN` (the index is inconsistent).
+/// Reopening would fail and make the data unreadable, so it is not attempted.
 const STAYS: [i32; 2] = [28, 117];
 
-/// When a disk is tried.
+/// State of the periodic test of whether a failed device's disk accepts writes again.
 #[derive(Default)]
 pub(super) enum Trial {
-    /// Nothing has failed.
+    /// The store has not failed, so no test is scheduled.
     #[default]
     Unneeded,
-    /// At this time.
+    /// The next test is due at the given time.
     Due(Time),
-    /// It owes an answer: nothing more is asked of it.
+    /// A test operation is in flight. No other is started until it completes.
     UnderWay,
 }
 
 impl Trial {
-    /// Whether the disk is to be tried now. `first` says when it is if it has failed just now.
+    /// Advances the state, and returns whether a disk test should start now. `first` is the time for the first test,
+    /// used if the failure is new.
     fn begins(&mut self, now: Time, failed: Option<DiskError>, first: Time) -> bool {
         if failed.is_none_or(|error| STAYS.contains(&error.errno)) {
             return false;
@@ -46,7 +49,7 @@ impl Trial {
 }
 
 impl Serving {
-    /// Tries the disk if its store has failed, and it is time.
+    /// Starts a test of the disk if the store has failed and a test is due.
     pub(super) fn try_disk(&mut self) {
         let failed = self.host.store().failed();
         let first = (self.now + self.limits.trial_pause).max(self.opened + self.limits.open_min);
@@ -57,7 +60,8 @@ impl Serving {
         }
     }
 
-    /// The first block was read, or written.
+    /// Handles a completion of the disk test. After the read, writes the block back; after a successful write, stops
+    /// the thread so that the device is reopened.
     pub(super) fn tried(&mut self, result: DiskDone) {
         match result.result {
             Ok(block) if !block.is_empty() => {

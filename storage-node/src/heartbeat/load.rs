@@ -1,4 +1,4 @@
-//! Tells meta's leader how busy and how fast the devices are.
+//! Reports the load and latency of the node's devices to the metadata leader.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use tokio::time::{Instant, timeout_at};
 use super::INTERVAL;
 use crate::process::device::{Device, Phase};
 
-/// Reports in a task of its own, so that no heartbeat waits for it.
+/// Sends load reports from a separate task, so that they never delay a heartbeat.
 pub(super) struct LoadReporter {
     last: Instant,
-    /// As the leader wants it.
+    /// Interval between load reports, as requested by the metadata leader.
     interval: Duration,
     running: JoinSet<Option<Duration>>,
 }
@@ -29,7 +29,7 @@ impl LoadReporter {
         }
     }
 
-    /// Begins a report if one is due.
+    /// Starts a load report if one is due and none is in flight.
     pub(super) fn tick(&mut self, meta: &MetaClient, devices: &[Device]) {
         if let Some(Ok(Some(interval))) = self.running.try_join_next() {
             self.interval = interval;

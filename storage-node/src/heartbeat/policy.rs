@@ -1,4 +1,5 @@
-//! Fetches what the devices must know of tenants (rules N1 and N2).
+//! Fetches the tenant policy (volumes over quota, public snapshots) from the metadata service and passes it to the
+//! devices (rules N1 and N2).
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use crate::host::Policy;
 use crate::process::device::{Device, Phase};
 
 impl Reporter {
-    /// `digest` is that of the leader's policy for this node, if the leader has one yet.
+    /// Fetches the tenant policy if it has changed, and passes it to all devices. `digest` identifies the leader's
+    /// policy for this node, and is `None` if the leader has none yet.
     pub(super) async fn follow_policy(
         &mut self,
         node_id: u64,
@@ -30,7 +32,7 @@ impl Reporter {
             };
             self.policy = (answer.digest, policy);
         }
-        // Each time, because a thread may have been stuck, or have started anew.
+        // Send it every time, because a thread may have been stuck or restarted.
         for device in devices {
             if let Phase::Running(thread) = &device.phase {
                 thread.set_policy(self.policy.1.clone());

@@ -1,5 +1,6 @@
-//! A node believes its devices (rules 60 and 65): it follows the highest incarnation, tells recovering servers what the
-//! devices hold, and outlasts servers of another cluster.
+//! The node's part in a recovery of the metadata (rules 60 and 65). The node trusts what its devices have stored: it
+//! follows the highest cluster incarnation, reports the devices' contents to recovering servers, and keeps serving if
+//! it reaches servers of another cluster.
 
 use std::time::Duration;
 
@@ -16,13 +17,14 @@ use tokio::time::timeout;
 use super::{INTERVAL, Reporter};
 use crate::process::device::{Device, Phase};
 
-/// How often servers of another cluster are asked again.
+/// Delay before retrying after reaching the metadata servers of a different cluster.
 const WRONG_CLUSTER_PAUSE: Duration = Duration::from_secs(5);
-/// Bytes of the volumes on one page. Meta takes requests of 256 KiB.
+/// Maximum encoded size of the volumes on one page of a recovery report. The metadata service accepts requests of up to
+/// 256 KiB.
 const FOUND_PAGE_BYTES_MAX: usize = 240 << 10;
 
 impl Reporter {
-    /// Brings the highest incarnation to the client of meta and to all devices.
+    /// Propagates the highest known cluster incarnation to the metadata client and to all devices.
     pub(super) fn spread_incarnation(&self, devices: &[Device]) {
         for card in devices.iter().filter_map(durable_card) {
             self.meta.hear_of(card.clone());
@@ -34,13 +36,14 @@ impl Reporter {
             .filter(|device| card.replaces(durable_card(device), &roots, cluster))
         {
             if let Phase::Running(thread) = &device.phase {
-                // A thread that is stuck is told again with the next heartbeat.
+                // If the thread is stuck, the next heartbeat retries.
                 thread.follow(card.clone());
             }
         }
     }
 
-    /// Brings the signed list of revoked keys to the devices. A device first tells a recovery the list that it has.
+    /// Fetches the signed list of revoked keys and passes it to the devices. During a metadata recovery, a device must
+    /// first report the list that it already has.
     pub(super) async fn spread_revoked(
         &mut self,
         answer: &internal::HeartbeatResponse,
@@ -71,7 +74,7 @@ impl Reporter {
             if let Phase::Running(thread) = &device.phase
                 && has_told
             {
-                // A thread that is stuck is told again with the next heartbeat.
+                // If the thread is stuck, the next heartbeat retries.
                 thread.keep_revoked(RevokedPages {
                     incarnation,
                     revision: Revision(known.revision),
@@ -82,7 +85,8 @@ impl Reporter {
         Ok(())
     }
 
-    /// Takes the card of an answer. Fails if a recovery has replaced the servers: their answer must not be obeyed.
+    /// Adopts the incarnation card from a metadata response, and returns its incarnation. Fails if a recovery has
+    /// replaced the responding servers, in which case the response must be ignored.
     pub(super) fn check_answer(&self, card: &[u8], devices: &[Device]) -> Result<ClusterIncarnation, ClientError> {
         let card = IncarnationCard::from_bytes(card);
         let theirs = card.as_ref().map(IncarnationCard::incarnation);
@@ -98,7 +102,8 @@ impl Reporter {
         })
     }
 
-    /// Tells what a device holds. If the device is not ready for that, meta asks again with the next heartbeat.
+    /// Reports a device's volumes and revoked keys to recovering metadata servers. If the device is not ready, the
+    /// servers ask again in the next heartbeat response.
     pub(super) async fn report_found(
         &self,
         node_id: u64,
@@ -138,7 +143,8 @@ impl Reporter {
         Ok(())
     }
 
-    /// Notes whether servers of another cluster, or with another root, have answered the last call.
+    /// Records whether the last call reached servers of another cluster or with another root key. If so, logs it once
+    /// and backs off.
     pub(super) fn note_cluster(&mut self, error: Option<&ClientError>, devices: &mut [Device]) {
         let wrong = error.filter(|error| matches!(error.code, Code::ForeignCluster | Code::Impostor));
         let was_wrong = std::mem::replace(&mut self.is_wrong_cluster, wrong.is_some());
@@ -163,12 +169,12 @@ fn durable_card(device: &Device) -> Option<&IncarnationCard> {
     device.last_status.as_ref()?.incarnation.as_ref()
 }
 
-/// Whether this incarnation is durable on a device.
+/// Whether `device` has durably stored the card of the cluster incarnation `incarnation`.
 pub(super) fn follows(device: &Device, incarnation: ClusterIncarnation) -> bool {
     durable_card(device).is_some_and(|card| card.incarnation() == incarnation)
 }
 
-/// Cuts a list into pages that meta takes. An empty list has one page.
+/// Splits `found` into pages that fit in one metadata request each. An empty list yields one empty page.
 fn pages(found: &[FoundVolume]) -> Vec<Vec<internal::FoundVolume>> {
     let (mut pages, mut page, mut bytes) = (Vec::new(), Vec::new(), 0);
     for volume in found.iter().map(internal::FoundVolume::from) {

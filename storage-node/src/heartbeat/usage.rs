@@ -1,4 +1,4 @@
-//! Tells meta's leader how much data the views of each replica have.
+//! Reports to the metadata leader how much data each view (head or snapshot) of each replica holds.
 
 use std::time::Duration;
 
@@ -11,21 +11,22 @@ use crate::host::Usage;
 use crate::process::device::{Device, Phase};
 use crate::store::api::ViewUsage;
 
-/// How often a device that commits is asked for its usage.
+/// Minimum interval between space usage reports for a device that is being written.
 const USAGE_INTERVAL: Duration = Duration::from_secs(5);
-/// Replicas and views on one page, together.
+/// Maximum number of entries, counting both replicas and views, per page of a usage report.
 const USAGE_PAGE: usize = 4096;
 
-/// What meta was told of a device.
+/// The space usage last reported for a device.
 pub(super) struct Reported {
     at: Instant,
-    /// The usage is no older than this commit.
+    /// Commit sequence of the device that `usage` is at least as recent as.
     commit: CommitSeq,
     usage: Usage,
 }
 
 impl Reporter {
-    /// Reports the replicas that have changed. It reports all if meta asks for that, or if the last report failed.
+    /// Reports the space usage of the device's replicas that have changed. Reports all replicas if the device is listed
+    /// in `wanted`, or if the last report failed.
     pub(super) async fn report_usage(
         &mut self,
         node_id: u64,
@@ -40,7 +41,7 @@ impl Reporter {
             self.usage.remove(&id);
         }
         let is_current = |last: &Reported| last.commit == status.commit || last.at.elapsed() < USAGE_INTERVAL;
-        // A silent device would delay the heartbeats of the whole node.
+        // Skip an unresponsive device, which would delay the heartbeats of the whole node.
         if device.silent_since.is_some() || self.usage.get(&id).is_some_and(is_current) {
             return Ok(());
         }
@@ -63,7 +64,8 @@ impl Reporter {
     }
 }
 
-/// What differs from the last report. Only a report of all replicas can say that one is gone.
+/// Builds the report pages for the replicas whose usage differs from `last`. If a replica is gone, builds a full
+/// report, since only a full report can express a removal.
 fn pages(usage: &Usage, last: Option<&Usage>) -> Vec<internal::ReportUsageRequest> {
     let last = last.filter(|last| last.keys().all(|group| usage.contains_key(group)));
     let mut page = internal::ReportUsageRequest {

@@ -1,4 +1,4 @@
-//! Who may use a capability (rules 48 to 52).
+//! Authorization: verifies capabilities, and decides what a connection may do with one (rules 48 to 52).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,28 +13,30 @@ use cairn_proto::planted::Planted;
 use super::limits::VERIFIED_MAX;
 use super::{CloseReason, ConnId, DeviceHost, ReplicaStore};
 
-/// What a connection may do with a volume. Each level includes those before it.
+/// Access level of a connection to a volume. Each level includes the preceding ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Access {
-    /// `Read`. A node gets this for the capability of another key.
+    /// Allows only `Read`. Given to a storage node that presents a capability issued to another key.
     Read,
-    /// Also `Seal` and `Confirm`.
+    /// Allows `Read`, `Seal` and `Confirm`.
     Probe,
-    /// Everything.
+    /// Allows all requests.
     Write,
 }
 
-/// What the host knows of keys and signatures.
+/// The revoked keys, and caches of capabilities and device cards whose signatures were verified.
 #[derive(Default)]
 pub(super) struct Keys {
     pub(super) revoked: Arc<RevokedKeys>,
-    /// The last ones with a valid signature. Every fetch shows both again, and a signature takes long to verify.
+    /// Recently verified capabilities. They are cached, like `cards`, because every fetch presents both again and
+    /// verifying a signature is slow.
     capabilities: VecDeque<Capability>,
     cards: VecDeque<DeviceCard>,
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// What a capability allows on this connection. Fails if that is less than `needed`.
+    /// Verifies the capability `shown`, and returns the access level that it gives the connection `conn`. Fails if that
+    /// is less than `needed`.
     pub(super) fn judge(&mut self, conn: ConnId, shown: &Capability, needed: Access) -> Result<Access, Failed> {
         let config = &self.config;
         let remote = self.connections[&conn].remote;
@@ -53,7 +55,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.check_capability(shown).map(|()| access)
     }
 
-    /// Checks that a capability lets this connection read the snapshot of a layer.
+    /// Checks that the capability `shown` allows the connection `conn` to read the snapshot `layer`.
     pub(super) fn judge_reader(&mut self, conn: ConnId, shown: &Capability, layer: Layer) -> Result<(), Failed> {
         let connection = &self.connections[&conn];
         if shown.rights != Rights::Snapshot(layer) || connection.remote.is_some_and(|remote| remote.key != shown.key) {
@@ -82,7 +84,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Ok(())
     }
 
-    /// Checks that the root signed the capability, and that its key is not revoked.
+    /// Checks that the cluster's root key signed the capability, and that the key it was issued to is not revoked.
     pub(super) fn check_capability(&mut self, shown: &Capability) -> Result<(), Failed> {
         if self.keys.revoked.contains(&shown.key) {
             return Err(unauthorized(format!(
@@ -102,7 +104,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Ok(())
     }
 
-    /// Checks that the root signed the card.
+    /// Checks that the cluster's root key signed the device card.
     pub(super) fn check_card(&mut self, card: &DeviceCard) -> Result<(), Failed> {
         let verify = || card.is_valid(&self.config.roots, self.config.cluster);
         if !verify_once(&mut self.keys.cards, card, verify) {
@@ -113,7 +115,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Ok(())
     }
 
-    /// Takes other roots. If one has gone, all connections end: each may rely on something that it has signed.
+    /// Replaces the trusted root keys. If a root was removed, all connections are closed, because any of them may rely
+    /// on one of its signatures.
     pub(super) fn take_roots(&mut self, roots: Roots) {
         let before = std::mem::replace(&mut self.config.roots, roots);
         if before.0.iter().all(|root| self.config.roots.0.contains(root)) {
@@ -128,7 +131,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Takes the list of revoked keys, and closes the connections that rely on one of them.
+    /// Replaces the list of revoked keys, and closes the connections that rely on a revoked key.
     pub(super) fn revoke(&mut self, revoked: Arc<RevokedKeys>) {
         let connections = self.connections.iter();
         let hit = connections.filter_map(|(conn, it)| Some((*conn, it.keys().find(|key| revoked.contains(key))?)));

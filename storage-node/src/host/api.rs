@@ -1,5 +1,5 @@
-//! What a [`DeviceHost`](super::DeviceHost) is told and what it wants done: the seam to the driver and to the
-//! simulator.
+//! The events, actions, configuration and status of a [`DeviceHost`](super::DeviceHost): its interface to the driver
+//! and to the simulator.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use cairn_proto::planted::Planted;
 use super::background::{BackgroundConfig, ScrubStatus};
 use super::limits::HostLimits;
 
-/// A connection of a peer to the device. Chosen by the driver, never reused.
+/// Id of an incoming connection to the device. Assigned by the driver and never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ConnId(pub u64);
 
@@ -28,40 +28,39 @@ impl fmt::Display for ConnId {
     }
 }
 
-/// A connection that the device makes to another one. Chosen by the host, never reused.
+/// Id of an outgoing connection to another device. Assigned by the `DeviceHost` and never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PeerId(pub u64);
 
-/// A peer that has proved its key in a TLS handshake.
+/// A peer that has authenticated in a TLS handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Remote {
-    /// The address that it comes from.
+    /// Source IP address of the peer.
     pub address: IpAddr,
-    /// Its key.
+    /// Fingerprint of the peer's public key.
     pub key: Fingerprint,
-    /// Whether its certificate has the role `node`.
+    /// Whether the peer's certificate has the role `node`.
     pub is_node: bool,
 }
 
-/// Who the device is, and whom it believes.
+/// Configuration of a `DeviceHost`: the device's identity, its trusted root keys and its limits.
 #[derive(Clone, Debug)]
 pub struct HostConfig {
-    /// Its cluster, as its superblock says.
+    /// Cluster that the device belongs to, according to its superblock.
     pub cluster: ClusterId,
     /// The public keys that sign capabilities and device cards.
     pub roots: Roots,
-    /// The device, as its superblock says.
+    /// Id of the device, according to its superblock.
     pub device: DeviceId,
-    /// Bounds and times.
     pub limits: HostLimits,
-    /// What it does when nobody asks.
+    /// Settings for background work (scrub and compaction).
     pub background: BackgroundConfig,
-    /// A planted bug.
+    /// Deliberate bug to enable, for testing that the checkers detect it.
     pub planted: Planted,
 }
 
 impl HostConfig {
-    /// With the default limits, and without background work.
+    /// Creates a configuration with the default limits and background work disabled.
     pub fn new(cluster: ClusterId, roots: Roots, device: DeviceId) -> HostConfig {
         HostConfig {
             cluster,
@@ -74,87 +73,80 @@ impl HostConfig {
     }
 }
 
-/// What the host is told.
+/// An input event for the `DeviceHost`.
 #[derive(Clone, Debug)]
 pub enum HostEvent {
-    /// A peer has connected. It says hello first.
+    /// A peer has connected. Its first message must be a hello.
     Connected {
-        /// What the connection is called from now on.
+        /// Id of the new connection.
         conn: ConnId,
-        /// Who it is. `None` on the Unix socket, where it runs as the device's user or as root.
+        /// The authenticated peer. `None` on the Unix socket, where the peer runs as the node's user or as root.
         remote: Option<Remote>,
     },
-    /// The whole list of revoked keys, after it has changed.
+    /// The list of revoked keys has changed. Holds the complete new list.
     Revoked(Arc<RevokedKeys>),
-    /// The signed pages of that list. The device keeps them.
+    /// Signed pages of the list of revoked keys, for the device to store.
     KeepRevoked(cairn_proto::revoked::RevokedPages),
-    /// The roots that count from now on.
+    /// Replaces the set of trusted root keys.
     Roots(Roots),
-    /// A frame came in. Frames of one connection come in the order in which they were sent. Ignored after
-    /// [`HostAction::Close`] or [`HostEvent::Disconnected`] of the connection.
+    /// A frame was received. The frames of one connection are delivered in the order in which they were sent. Ignored
+    /// after [`HostAction::Close`] or [`HostEvent::Disconnected`] for the connection.
     Frame {
-        /// On which connection.
         conn: ConnId,
-        /// What.
         envelope: Envelope,
     },
-    /// Bytes came in that are no frame: the stream can't be trusted any more. Answered with [`HostAction::Close`].
+    /// The connection received bytes that are not a valid frame, so its stream can no longer be trusted. The host
+    /// responds with [`HostAction::Close`].
     BadFrame {
-        /// On which connection.
         conn: ConnId,
-        /// What is wrong with them.
         error: FrameError,
     },
-    /// The connection is over. Not needed, and ignored, after [`HostAction::Close`].
+    /// The connection was closed. After [`HostAction::Close`] this event is unnecessary and is ignored.
     Disconnected {
-        /// Which one.
         conn: ConnId,
     },
-    /// A connection that [`HostAction::Reach`] asked for stands.
+    /// The connection to another device that was requested by [`HostAction::Reach`] is established.
     PeerConnected {
-        /// Which one.
         peer: PeerId,
     },
-    /// A frame came in from another device.
+    /// A frame was received from another device.
     PeerFrame {
-        /// On which connection.
         peer: PeerId,
-        /// What.
         envelope: Envelope,
     },
-    /// A connection to another device is over, or can't be made. Not needed, and ignored, after
-    /// [`HostAction::ClosePeer`].
+    /// A connection to another device was closed, or could not be established. After [`HostAction::ClosePeer`] this
+    /// event is unnecessary and is ignored.
     PeerEnded {
-        /// Which one.
         peer: PeerId,
     },
-    /// The device has finished an operation.
+    /// A disk operation has completed.
     Disk(DiskDone),
-    /// Meta says that these replicas are not needed: their space is given back. One that is not here, or that a later
-    /// configuration has named meanwhile, is left alone.
+    /// The metadata service no longer needs the listed replicas, so their space is freed. A replica is skipped if it
+    /// does not exist, or if a later configuration has included it in the meantime.
     Drop {
-        /// Which, as they were reported.
+        /// Replicas to drop, with the epochs that the device reported in its inventory.
         replicas: Vec<HeldReplica>,
     },
-    /// The highest incarnation that the node knows. The node repeats it until [`HostStatus::incarnation`] shows it.
+    /// The highest cluster incarnation that the node knows. The node repeats this event until
+    /// [`HostStatus::incarnation`] shows that it is durable.
     Incarnation(IncarnationCard),
-    /// An operator wants all that the device holds to be verified: a pass of the scrub begins, unless one is under way.
+    /// An operator has requested a scrub of the whole device. A pass starts unless one is in progress.
     Scrub,
-    /// The operator has changed the background work. The host keeps its wall clock.
+    /// The operator has changed the settings for background work. The wall-clock time in the new settings is ignored.
     Background(super::BackgroundConfig),
 }
 
-/// A replica that is here.
+/// A replica stored on this device, as listed in its inventory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct HeldReplica {
-    /// Of which group.
     pub group: GroupId,
-    /// The configuration that named it last.
+    /// Epoch of the latest group configuration that included this replica.
     pub epoch: Epoch,
 }
 
 impl HeldReplica {
-    /// Stands for the seal of a volume of which no replica is here: a volume has fewer groups than this index says.
+    /// Returns the placeholder inventory entry for a volume that has a seal but no replica on the device. Its group
+    /// index, 255, is never used by a real group.
     pub fn seal_of(volume: VolumeId) -> HeldReplica {
         let index = GroupIndex(u8::MAX);
         HeldReplica {
@@ -164,68 +156,65 @@ impl HeldReplica {
     }
 }
 
-/// What the host wants done, in this order.
+/// An output of the `DeviceHost`. The driver must execute the actions in order.
 #[derive(Clone, Debug)]
 pub enum HostAction {
-    /// Send a frame.
+    /// Sends a frame to a client.
     Send {
-        /// On which connection.
         conn: ConnId,
-        /// What.
         envelope: Envelope,
     },
-    /// Close a connection, after what was sent on it before. Nothing of it may be delivered from now on.
+    /// Closes a connection after sending the frames already queued on it. The driver must deliver no further events for
+    /// it.
     Close {
-        /// Which one.
         conn: ConnId,
-        /// Why, for the log.
+        /// Reason for closing the connection, for the log.
         reason: CloseReason,
     },
-    /// Connect to another device. Ends in [`HostEvent::PeerConnected`] or [`HostEvent::PeerEnded`].
+    /// Connects to another device. The driver reports the result with [`HostEvent::PeerConnected`] or
+    /// [`HostEvent::PeerEnded`].
     Reach {
-        /// What the connection is called.
+        /// Id assigned to the new connection.
         peer: PeerId,
-        /// Its address and its keys. The signature is verified.
+        /// Address and keys of the target device. The card's signature has already been verified.
         card: Arc<DeviceCard>,
     },
-    /// Send a frame to another device.
+    /// Sends a frame to another device.
     SendPeer {
-        /// On which connection.
         peer: PeerId,
-        /// What.
         envelope: Envelope,
     },
-    /// Close a connection to another device, or give up the attempt. Nothing of it may be delivered from now on.
+    /// Closes a connection to another device, or cancels the attempt to connect. The driver must deliver no further
+    /// events for it.
     ClosePeer {
-        /// Which one.
         peer: PeerId,
     },
-    /// Give this to the device.
+    /// Submits an operation to the disk.
     Disk(DiskOp),
 }
 
-/// Why the host closes a connection.
+/// Reason why the `DeviceHost` closes a connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CloseReason {
-    /// Its bytes are no frames.
+    /// The peer sent bytes that are not a valid frame.
     BadFrame(FrameError),
-    /// Its hello was refused; the peer has been told why.
+    /// The peer's hello was rejected, and the peer has been sent the reason.
     Refused(String),
-    /// It did not say hello in time.
+    /// The peer sent no hello within the given timeout.
     NoHello(Duration),
-    /// Nothing came from it for so long.
+    /// The peer sent nothing for the given idle timeout.
     Idle(Duration),
-    /// It sent something that a client never sends.
+    /// The peer sent a message that a client must not send at this point.
     Unexpected(&'static str),
-    /// It has far more in flight than it was told.
+    /// The peer kept exceeding the in-flight limits announced in the device's hello.
     Flood,
-    /// There are too many connections.
+    /// A connection limit was reached. Holds the number of open connections counted against it.
     TooMany(usize),
-    /// It had shown no capability, and was silent for longest when another one needed its place.
+    /// The connection was evicted for a new one, being the longest idle of those that had presented no capability.
     Displaced,
-    /// Its key, or the key of a capability that it has shown, is revoked.
+    /// The peer's key, or the key of a capability that it presented, is revoked.
     Revoked(Fingerprint),
-    /// It was made while a root counted that counts no more.
+    /// A root key that was trusted when the connection was opened is no longer trusted.
     RootReplaced,
 }
 
@@ -248,60 +237,62 @@ impl fmt::Display for CloseReason {
     }
 }
 
-/// How the device is, for heartbeats, metrics and logs.
+/// Status of a device, for heartbeats, metrics and logs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HostStatus {
-    /// Blocks that volumes can use.
+    /// Number of blocks available for volumes in total.
     pub capacity_blocks: u64,
-    /// Blocks of those that are taken.
+    /// Number of blocks in use, out of `capacity_blocks`.
     pub used_blocks: u64,
-    /// Its commit sequence.
+    /// Current commit sequence number of the store.
     pub commit: CommitSeq,
-    /// Why it acknowledges nothing any more; `None` while it does.
+    /// Error that stops the device from acknowledging writes, or `None` if it is healthy.
     pub failed: Option<String>,
-    /// Any function of the set of groups that it holds: it changes with the set.
+    /// Hash of the set of replicas on the device, used to detect changes to the set.
     pub inventory_digest: u64,
-    /// The incarnation of the cluster that is durable here.
+    /// Card of the cluster incarnation that the device has durably stored.
     pub incarnation: Option<IncarnationCard>,
-    /// The volume with the highest id that it has a replica of, with only one signed configuration.
+    /// The volume with the highest id that has a replica on the device, with just one of its signed group
+    /// configurations.
     pub last_volume: Option<cairn_proto::found::FoundVolume>,
-    /// Connections that have said hello.
+    /// Number of connections whose hello has been accepted.
     pub peers: usize,
-    /// Connections that have not.
+    /// Number of connections without an accepted hello.
     pub unauthenticated_peers: usize,
-    /// Requests without an answer.
+    /// Number of requests awaiting a response.
     pub requests: usize,
-    /// Of these, how many wait to be given to the store.
+    /// Number of requests waiting in the scheduler's queues, not yet submitted to the store.
     pub queued: usize,
-    /// Fetches that wait for other devices.
+    /// Number of fetches waiting for data from other devices.
     pub fetching: usize,
-    /// Bytes asked of other devices that are not here yet.
+    /// Bytes requested from other devices and not yet received.
     pub fetching_bytes: u64,
-    /// Connections to other devices.
+    /// Number of outgoing connections to other devices.
     pub fetch_peers: usize,
-    /// Bytes that came from other devices since the start.
+    /// Total bytes fetched from other devices since the device was opened.
     pub fetched_bytes: u64,
-    /// Attachments whose holders are connected now and have not released; at most 4096, in order.
+    /// Sorted list of the attachments whose holder is connected and has not released the volume. Limited to `HELD_MAX`
+    /// entries.
     pub held: Vec<Holder>,
-    /// Volumes with blocks that are known to be damaged here; at most 64, in order.
+    /// Sorted list of at most 64 volumes that have known damaged blocks on this device.
     pub damaged_volumes: Vec<VolumeId>,
-    /// How the scrub and compaction are.
+    /// Progress of the scrub and of compaction.
     pub scrub: ScrubStatus,
-    /// How it uses its memory.
+    /// Memory use and cache statistics of the store's index.
     pub memory: MemoryStatus,
 }
 
-/// How a store uses its memory. Counts are since it was opened.
+/// Memory use and cache statistics of a store's index. The counters start when the store is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct MemoryStatus {
-    /// Bytes of index in memory.
+    /// Bytes of the index cached in memory.
     pub used_bytes: u64,
-    /// How many there may be.
+    /// Maximum bytes of the index that may be cached in memory.
     pub limit_bytes: u64,
     /// Reads that found their part of the index in memory.
     pub hits: u64,
-    /// Reads that had to wait for it.
+    /// Reads that had to wait for their part of the index to be loaded from disk.
     pub misses: u64,
-    /// Requests that changed something.
+    /// Number of requests that modified the store.
     pub writes: u64,
 }

@@ -1,10 +1,11 @@
-//! What a device does when nobody asks: it verifies all it holds (the scrub), and moves fragmented data together
-//! (compaction). Both at a bounded rate, in queues of class scrub; compaction only while guests ask for little, or for
-//! what is scattered (see `compact_read.rs`). When long writes lack long free runs, it clears regions at their pace.
+//! Background work of a device: the scrub, which verifies all stored data, and compaction, which defragments it. Both
+//! are rate-limited and use the queues of the scrub class. Compaction runs only while guest load is low, or for data
+//! that reads find fragmented (see `compact_read.rs`). When large writes lack long free runs, regions are cleared at
+//! the pace of those writes.
 //!
-//! The pass of the scrub is kept by the device, so it goes on after a restart. When the next one begins is counted from
-//! the begin of the last one by the wall clock that was passed in at the start; without it, from the start. A pass
-//! paces itself to end within that interval.
+//! The scrub's position is stored on the device, so a pass resumes after a restart. The next pass is scheduled from the
+//! start of the previous one, using the wall-clock time passed in at startup; without one, it is scheduled from
+//! startup. A pass paces itself to finish within the scrub interval.
 
 use std::time::Duration;
 
@@ -20,21 +21,21 @@ use super::limits::{
 use crate::store::api::{DamagedBlock, DamagedMetadata, ScrubCursor, ScrubState, StoreError, StoreReply, StoreRequest};
 use crate::store::limits::COMPACT_READS_MAX;
 
-/// How much a device does when nobody asks.
+/// Rates and schedule of a device's background work: scrub and compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BackgroundConfig {
-    /// Bytes a second that the scrub verifies at the most; zero for no scrub.
+    /// Maximum scrub rate in bytes per second. Zero disables the scrub.
     pub scrub_rate: u64,
-    /// From the begin of a pass to the begin of the next.
+    /// Time from the start of one scrub pass to the start of the next.
     pub scrub_interval: Duration,
-    /// Bytes a second that are moved at the most while guests ask for little; zero for nothing at any time.
+    /// Maximum compaction rate in bytes per second while guest load is low. Zero disables all compaction.
     pub compaction_rate: u64,
-    /// What the wall clock says at the start, since 1970. `None` if it is not to be trusted.
+    /// Wall-clock time at startup, since the Unix epoch. `None` if the clock cannot be trusted.
     pub wall_clock: Option<Duration>,
 }
 
 impl Default for BackgroundConfig {
-    /// The usual rates, without a wall clock.
+    /// Returns the default rates, without a wall-clock time.
     fn default() -> BackgroundConfig {
         BackgroundConfig {
             scrub_rate: SCRUB_RATE_DEFAULT,
@@ -46,7 +47,7 @@ impl Default for BackgroundConfig {
 }
 
 impl BackgroundConfig {
-    /// Nothing is done.
+    /// Disables all background work.
     pub const OFF: BackgroundConfig = BackgroundConfig {
         scrub_rate: 0,
         scrub_interval: Duration::MAX,
@@ -55,27 +56,28 @@ impl BackgroundConfig {
     };
 }
 
-/// How the scrub is.
+/// Progress and findings of a device's scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ScrubStatus {
-    /// The pass: its number and counts, and those of the last one that was finished.
+    /// Number and counters of the current scrub pass and of the last completed one.
     pub state: ScrubState,
-    /// Blocks of data that the device holds: a pass is over when so many were checked.
+    /// Number of data blocks on the device, which is how many a scrub pass must check.
     pub blocks: u64,
-    /// Blocks known to be damaged now, found by the scrub or by reads. Mended ones do not count.
+    /// Number of blocks currently known to be damaged, found by the scrub or by reads. Repaired blocks are not counted.
     pub damaged_blocks: u64,
-    /// Damaged blocks that were written anew from another replica, or by a guest, since the start.
+    /// Number of damaged blocks rewritten since startup, from another replica or by a guest.
     pub mended_blocks: u64,
-    /// Parts of the device's own metadata that the pass has found damaged and that are not mended.
+    /// Number of unrepaired damaged parts of the device's own metadata that the scrub pass has found.
     pub damaged_metadata: u64,
-    /// Blocks moved together since the start.
+    /// Number of blocks moved by compaction since startup.
     pub moved_blocks: u64,
-    /// The pass has not ended within the interval.
+    /// Whether the current pass has run for longer than the scrub interval.
     pub is_overdue: bool,
 }
 
 impl ScrubStatus {
-    /// How much of the pass is done, in percent; `None` between passes. An estimate: data is written meanwhile.
+    /// Returns the progress of the scrub pass in percent, or `None` between passes. This is an estimate, because data
+    /// is written during the pass.
     pub fn percent(&self) -> Option<u8> {
         self.state.cursor?;
         let done = self.state.checked.saturating_mul(100) / self.blocks.max(1);
@@ -83,7 +85,7 @@ impl ScrubStatus {
     }
 }
 
-/// What the store is asked for on behalf of nobody.
+/// A kind of background store request, which no client is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Chore {
     Scrub,
@@ -93,7 +95,7 @@ pub(super) enum Chore {
     ClearRegions,
 }
 
-/// The queue of a chore: of no volume.
+/// Returns the reserved pseudo volume id of the scheduler queue that `chore` uses.
 pub(super) fn queue_of(chore: Chore) -> VolumeId {
     match chore {
         Chore::Scrub | Chore::SaveScrub => VolumeId(u64::MAX),
@@ -101,14 +103,14 @@ pub(super) fn queue_of(chore: Chore) -> VolumeId {
     }
 }
 
-/// A loop that does one step after the other.
+/// Rate limiter for a background job that runs one step at a time.
 #[derive(Debug)]
 struct Pace {
-    /// Bytes a second; zero for never.
+    /// Rate in bytes per second. Zero disables the job.
     rate: u64,
-    /// When the step under way was asked for; `None` if none is.
+    /// Start time of the step in flight, or `None` if there is none.
     since: Option<Time>,
-    /// When the next one may be.
+    /// Earliest time at which the next step may start.
     next: Time,
 }
 
@@ -129,7 +131,8 @@ impl Pace {
         (self.rate > 0 && self.since.is_none()).then_some(self.next)
     }
 
-    /// The step under way has ended and has done so many blocks: the next may be when the rate allows for it.
+    /// Records that the current step has finished after processing `blocks` blocks, and schedules the next step
+    /// according to the rate.
     fn ended(&mut self, now: Time, blocks: u64) {
         self.ended_at_rate(now, blocks, self.rate);
     }
@@ -143,52 +146,54 @@ impl Pace {
     }
 }
 
-/// All that a device does when nobody asks.
+/// Schedules a device's background work: scrub, compaction and clearing of regions.
 #[derive(Debug)]
 pub(super) struct Background {
     config: BackgroundConfig,
     started: Time,
     scrub: Pace,
     state: ScrubState,
-    /// Blocks that had been checked when the state was kept last.
+    /// Number of blocks that had been checked when the scrub state was last saved.
     saved_checked: u64,
-    /// Whether it is to be kept before the pass goes on.
+    /// Whether the scrub state must be saved before the pass continues.
     save: bool,
-    /// A pass was asked for.
+    /// Whether an operator has requested a scrub pass that has not started yet.
     wanted: bool,
-    /// An operator waits for the pass under way: it goes at the highest rate.
+    /// Whether an operator is waiting for the current pass, which then runs at the maximum rate.
     is_hurried: bool,
-    /// When the last pass began, or the start if that was later.
+    /// Start time of the last scrub pass, or the time of startup if that is later.
     pass_began: Time,
     damage: Vec<DamagedBlock>,
     metadata: Vec<DamagedMetadata>,
     compaction: Pace,
-    /// Clearing regions, for long writes. Not beside compaction, and before it.
+    /// Rate limiter for clearing regions, which creates free runs for large writes. Clearing has priority over
+    /// compaction and never runs at the same time.
     clearing: Pace,
-    /// Blocks that the store has written, while it wants regions cleared.
+    /// Total number of blocks that the store has written. `Some` only while the store needs regions cleared.
     written: Option<u64>,
-    /// Beside busy guests the next step waits until so many were written.
+    /// Value that `written` must reach before the next clearing step may run while guests are busy.
     clears_from: u64,
     cursor: ScrubCursor,
-    /// Whether the next step begins a round. A round may come back to the start, when room was made for what is to be
-    /// moved.
+    /// Whether the next compaction step starts a new round. A round may return to the start of the device after space
+    /// was freed for the data to be moved.
     begins_round: bool,
-    /// Whether this round has moved anything.
+    /// Whether the current compaction round has moved any block.
     round_moved: bool,
-    /// Writes since the round began.
+    /// Number of writes since the current compaction round began.
     round_writes: u64,
     moved_blocks: u64,
-    /// How much of what reads have found scattered is being moved together. Not beside compaction.
+    /// Number of read-triggered compactions in flight. None starts while a regular compaction step is in flight, and
+    /// vice versa.
     compacting_reads: usize,
-    /// When more of it may be.
+    /// Earliest time at which another read-triggered compaction may start.
     compact_reads_next: Time,
-    /// Requests of guests in this second and in the one before.
+    /// Number of guest requests in the current second and in the previous one.
     guest: (u64, u64),
     guest_until: Time,
 }
 
 impl Background {
-    /// Goes on where the device says that the scrub was.
+    /// Creates the scheduler, resuming the scrub from the `state` saved on the device.
     pub(super) fn new(now: Time, config: BackgroundConfig, state: ScrubState) -> Background {
         let mut background = Background {
             config,
@@ -220,27 +225,28 @@ impl Background {
         background
     }
 
-    /// Takes other rates. A pass that is under way goes on where it is, or rests there at a rate of zero.
+    /// Applies new rates. A scrub pass in progress continues from its position, or pauses there if the rate is zero.
     pub(super) fn reconfigure(&mut self, now: Time, config: BackgroundConfig) {
         let wall_clock = self.config.wall_clock;
         let old = std::mem::replace(&mut self.config, BackgroundConfig { wall_clock, ..config });
         self.compaction.rate = config.compaction_rate;
         self.clearing.rate = config.compaction_rate;
-        // A pass that the operator has asked for may have a rate that the configuration lacks.
+        // Change the rate only if the settings changed: a pass requested by the operator may be running although the
+        // configured rate is zero.
         if (old.scrub_rate, old.scrub_interval) != (config.scrub_rate, config.scrub_interval) {
             self.scrub.rate = config.scrub_rate;
             self.plan_pass(now);
         }
     }
 
-    /// Seconds since 1970; zero if that is not known.
+    /// Returns the wall-clock time at `now` in Unix seconds, or zero if it is unknown.
     fn wall(&self, now: Time) -> u64 {
         let since = now.saturating_since(self.started);
         let wall = |start: Duration| start.saturating_add(since).as_secs();
         self.config.wall_clock.map_or(0, wall)
     }
 
-    /// Decides when the scrub goes on.
+    /// Schedules the next scrub step.
     fn plan_pass(&mut self, now: Time) {
         let interval = self.config.scrub_interval;
         self.scrub.next = if self.state.cursor.is_some() || self.wanted {
@@ -252,7 +258,8 @@ impl Background {
         };
     }
 
-    /// How long ago the last pass began. A clock that went back makes nobody wait longer than the interval.
+    /// Returns the time since the last scrub pass began. It is zero if the clock has gone back past that point, so the
+    /// next pass is never more than one interval away.
     fn pass_age(&self, now: Time) -> Duration {
         match (self.wall(now), self.state.begun_s) {
             (0, _) | (_, 0) => now.saturating_since(self.pass_began),
@@ -260,7 +267,8 @@ impl Background {
         }
     }
 
-    /// Bytes a second at which the pass ends as planned, within the bounds.
+    /// Returns the rate, in bytes per second, at which the scrub pass finishes on schedule, clamped to the minimum and
+    /// maximum rates.
     fn scrub_rate(&self, now: Time, data_blocks: u64) -> u64 {
         let planned = self.config.scrub_interval / 100 * SCRUB_PLANNED_PERCENT;
         let left = data_blocks.saturating_sub(self.state.checked) * BLOCK_BYTES as u64;
@@ -269,10 +277,11 @@ impl Background {
         needed.max(SCRUB_RATE_LOW).min(self.scrub.rate)
     }
 
-    /// A pass begins now, unless one is under way.
+    /// Handles an operator's scrub request: starts a pass now unless one is in progress, and runs it at the maximum
+    /// rate.
     pub(super) fn want_scrub(&mut self, now: Time) {
         self.is_hurried = true;
-        // Without a rate of its own it goes at a low one. So does one that a restart has cut off.
+        // If the scrub is disabled, use the low rate. This also resumes a pass that a restart interrupted.
         if self.scrub.rate == 0 {
             self.scrub.rate = SCRUB_RATE_LOW;
         }
@@ -282,7 +291,7 @@ impl Background {
         }
     }
 
-    /// A request of a guest, or a write of anybody, was given to the store.
+    /// Records a request submitted to the store, for tracking guest load and writes.
     pub(super) fn note_request(&mut self, now: Time, is_guest: bool, is_write: bool) {
         self.turn_guest(now);
         self.guest.0 += u64::from(is_guest);
@@ -298,7 +307,8 @@ impl Background {
         }
     }
 
-    /// What is to be asked of the store now. To be called until there is nothing. `is_quiet`: no request waits.
+    /// Returns the next background request that is due. Call until it returns `None`. `is_quiet` means that no request
+    /// is waiting in the scheduler's queues.
     pub(super) fn poll(&mut self, now: Time, is_quiet: bool) -> Option<(Chore, StoreRequest)> {
         if self.scrub.since.is_none() && self.save {
             self.save = false;
@@ -336,19 +346,20 @@ impl Background {
         None
     }
 
-    /// Whether guests ask for little.
+    /// Whether guest load is low enough for compaction.
     fn is_idle(&mut self, now: Time, is_quiet: bool) -> bool {
         self.turn_guest(now);
         is_quiet && self.guest.0 + self.guest.1 <= COMPACT_GUEST_REQUESTS_MAX
     }
 
-    /// Takes the answer of [`Store::wants_regions_cleared`](crate::store::Store::wants_regions_cleared).
+    /// Records the result of [`Store::wants_regions_cleared`](crate::store::Store::wants_regions_cleared).
     pub(super) fn note_clearing_wanted(&mut self, written: Option<u64>) {
         self.written = written;
     }
 
-    /// Whether a step of clearing regions begins now. It does not wait for idle guests, who may never be. Beside busy
-    /// ones it moves a block for each that is written, so that it keeps up with them and costs nothing else.
+    /// Starts a step of clearing regions if one is allowed now, and returns whether it did. Clearing does not wait for
+    /// guests to become idle, which may never happen. While they are busy it moves one block per block written, which
+    /// is just enough to keep up.
     fn begin_clearing(&mut self, now: Time, is_quiet: bool) -> bool {
         let Some(written) = self.written.filter(|_| self.clearing.is_due(now)) else {
             return false;
@@ -363,7 +374,7 @@ impl Background {
         true
     }
 
-    /// Whether something that a read has found scattered may be moved now: begins with it.
+    /// Starts a compaction of data that a read found fragmented, if one is allowed now. Returns whether it did.
     pub(super) fn begin_compact_read(&mut self, now: Time) -> bool {
         let is_free = self.compaction.since.is_none() && self.written.is_none();
         let is_allowed = self.compaction.rate > 0 && is_free && self.compact_reads_next <= now;
@@ -388,7 +399,7 @@ impl Background {
         ScrubCursor::START
     }
 
-    /// When [`poll`](Self::poll) wants to be called.
+    /// Returns the time at which [`poll`](Self::poll) should next be called.
     pub(super) fn wake(&self) -> Option<Time> {
         let save = (self.save && self.scrub.since.is_none()).then_some(self.started);
         [
@@ -402,7 +413,7 @@ impl Background {
         .min()
     }
 
-    /// The store has answered. It holds so many blocks of data.
+    /// Handles the store's reply to a background request. `data_blocks` is the number of data blocks in the store.
     pub(super) fn replied(&mut self, now: Time, chore: Chore, reply: StoreReply, data_blocks: u64) {
         match (chore, reply) {
             (
@@ -428,7 +439,8 @@ impl Background {
                 }
             }
             (Chore::SaveScrub, _) => {
-                // Not kept is kept later: a pass does a part anew after a restart, no more.
+                // A failed save is harmless: a later one replaces it, and at worst part of the pass is repeated after a
+                // restart.
                 self.scrub.since = None;
             }
             (
@@ -465,7 +477,7 @@ impl Background {
             (Chore::Compact, reply) => {
                 self.compaction.ended(now, 0);
                 self.compaction.next = now + RETRY_PAUSE;
-                // A device that has failed moves nothing any more.
+                // Stop compaction on a failed device.
                 if matches!(reply, StoreReply::Failed(StoreError::Poisoned(_))) {
                     self.compaction.rate = 0;
                 }
@@ -508,11 +520,11 @@ impl Background {
         self.save = true;
         self.is_hurried = false;
         self.scrub.next = now + self.config.scrub_interval.saturating_sub(self.pass_age(now));
-        // A pass that was asked for on a device without scrub is the only one.
+        // Restore the configured rate, so that a requested pass does not enable a disabled scrub permanently.
         self.scrub.rate = self.config.scrub_rate;
     }
 
-    /// The first ones are kept; the others are found again by the next pass.
+    /// Records damaged blocks, up to `DAMAGE_MAX`. The next scrub pass finds the rest again.
     fn note_damage(&mut self, damaged: Vec<DamagedBlock>) {
         for found in damaged {
             let same = |known: &DamagedBlock| {
@@ -527,12 +539,12 @@ impl Background {
         }
     }
 
-    /// Forgets what is not damaged any more.
+    /// Removes the blocks that are no longer damaged from the list of damage.
     pub(super) fn forget_mended(&mut self, is_damaged: impl Fn(&DamagedBlock) -> bool) {
         self.damage.retain(is_damaged);
     }
 
-    /// Steps under way: what the device does for nobody.
+    /// Returns the number of background steps in flight.
     pub(super) fn chores(&self) -> usize {
         let steps = [&self.scrub, &self.compaction, &self.clearing];
         steps.iter().filter(|pace| pace.since.is_some()).count() + self.compacting_reads
@@ -546,9 +558,10 @@ impl Background {
         &self.metadata
     }
 
-    /// What it knows; the caller fills in the counts of the device.
+    /// Returns the scrub status. The caller fills in the block counts that come from the store.
     pub(super) fn status(&self, now: Time) -> ScrubStatus {
-        // A pass that was interrupted on a device without scrub waits for an operator: it does not count as under way.
+        // An interrupted pass on a device with the scrub disabled waits for an operator, so it does not count as in
+        // progress.
         let cursor = self.state.cursor.filter(|_| self.scrub.rate > 0);
         let has_interval = self.config.scrub_rate > 0 && !self.config.scrub_interval.is_zero();
         ScrubStatus {

@@ -1,5 +1,5 @@
-//! What large reads of guests have found scattered twice is moved together at once, so that the next one finds it in
-//! order. DESIGN.md, "Background work".
+//! Read-triggered compaction. When large guest reads find the same range fragmented twice, it is compacted at once, so
+//! that the next read is sequential. See "Background work" in DESIGN.md.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -14,8 +14,8 @@ use super::{DeviceHost, Queued, ReplicaStore, Request, Task, Working};
 use crate::store::api::{BlockState, StoreRequest};
 use crate::store::limits::REQUEST_BLOCKS_MAX;
 
-/// Where large reads have found scattered data once, as far as it is remembered: a tag for each place, whose slot the
-/// next one that falls on it takes.
+/// Lossy set of the ranges that a large read has found fragmented once. It is a direct-mapped table of hash tags, in
+/// which a collision overwrites the older entry.
 #[derive(Debug)]
 pub(super) struct FoundOnce {
     tags: Vec<u32>,
@@ -34,23 +34,24 @@ impl FoundOnce {
         let mut hasher = DefaultHasher::new();
         (group, layer, range.chunk(), range.start() / REQUEST_BLOCKS_MAX).hash(&mut hasher);
         let hash = hasher.finish();
-        // Zero is an empty slot.
+        // Make the tag non-zero, because zero marks an empty slot.
         let tag = (hash >> 32) as u32 | 1;
         (&mut self.tags[hash as usize % FOUND_ONCE_SLOTS], tag)
     }
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// A read has found this.
+    /// Inspects the result of a read, and considers compacting the range if the read was large and fragmented.
     pub(super) fn found_by_read(&mut self, read: &Working, blocks: &[BlockState], bytes: &[Bytes]) {
-        // The store answers with a buffer for each piece that the device had to read.
+        // The store returns one buffer for each extent that it read from the disk.
         let is_scattered = bytes.len() * COMPACT_READ_PIECE_BLOCKS as usize > blocks.len();
         if blocks.len() >= COMPACT_READ_BLOCKS_MIN as usize && is_scattered {
             self.compact_read(read, blocks, bytes);
         }
     }
 
-    /// Has it moved together, unless somebody waits for anything but large reads.
+    /// Enqueues compaction of a range that a guest's read has found fragmented for the second time, unless a client is
+    /// waiting for anything other than large reads.
     fn compact_read(&mut self, read: &Working, blocks: &[BlockState], bytes: &[Bytes]) {
         let Task::Read { group, layer, range } = read.task else {
             return;

@@ -1,4 +1,4 @@
-//! Hello, ping, and who holds a volume: what is answered without waiting behind data.
+//! Handles the control requests that bypass the data queues: hello, seal, join, confirm and release.
 
 use cairn_proto::ids::{ClientId, Correlation, GroupId, Version, VolumeId};
 use cairn_proto::message::{
@@ -17,7 +17,8 @@ use super::{CloseReason, ConnId, DeviceHost, HostAction, Membership, ReplicaStor
 use crate::store::api::{StoreError, StoreRequest};
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// The first message of a connection: answered with the device's own hello, or refused and closed.
+    /// Handles the first message of a connection. Responds with the device's own hello, or rejects the peer and closes
+    /// the connection.
     pub(super) fn hello(&mut self, conn: ConnId, envelope: Envelope) {
         let Message::Hello(hello) = &envelope.message else {
             unreachable!("the caller looked");
@@ -37,7 +38,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Tells the holders that understand it that the device stops in order. So their logs tell that from a crash.
+    /// Sends a shutdown notice to the holders whose protocol version supports it, so that their logs can distinguish a
+    /// clean stop from a crash.
     pub fn tell_stopping(&mut self) {
         let message = Message::Stopping(Empty);
         for (&conn, connection) in &self.connections {
@@ -51,7 +53,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Checks a hello, and notes what it proves.
+    /// Validates the peer's hello, and records the protocol version and any capability that it presents.
     fn admit(&mut self, conn: ConnId, theirs: &Hello, mine: &Hello) -> Result<(), Failed> {
         let version = self.check_hello(theirs, mine)?;
         let shown = theirs.capability.as_deref();
@@ -134,7 +136,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         let holder = request.holder;
         let step = self.rules.seal(holder);
-        // The seal of a probe does not say that the holder has begun anew.
+        // A probe's seal does not mean that the holder has reconnected, so it cancels nothing.
         if access == Access::Write && !matches!(step, SealStep::Fenced(_)) {
             self.give_up_fetches(volume, request.conn);
             self.give_up_waiting(request);
@@ -147,7 +149,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 self.refuse_waiting(holder);
                 if self.seals.begin_storing(holder) {
                     let work = StoreRequest::Seal { volume, generation };
-                    // On behalf of nobody: it is made durable even if the connection is gone by then.
+                    // Submit without a client request, so that the seal becomes durable even if the connection closes.
                     self.submit(None, Task::Seal(holder), None, work);
                 }
             }
@@ -166,8 +168,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.queues.set_share(self.now, volume, share);
     }
 
-    /// What waits for the store under a lower generation than this holder's is refused: it was not accepted yet, so
-    /// nothing of it may show from now on.
+    /// Rejects with `Fenced` the volume's queued requests from generations lower than `holder`'s. They have not been
+    /// accepted yet, so none of their effects may become visible.
     fn refuse_waiting(&mut self, holder: Holder) {
         if self.config.planted.is(Planted::GenerationIgnored) {
             return;
@@ -186,13 +188,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// A holder that seals on a newer connection has given the older one up, and asks again on the new one. Left in its
-    /// queue, what came on the older one would hold back all that comes on the new one while the older one is
-    /// congested.
+    /// Rejects the queued requests that the holder sent on connections older than that of `seal`. The holder has
+    /// abandoned those connections and resends on the new one. If the old requests stayed queued, a congested old
+    /// connection would block the new one.
     fn give_up_waiting(&mut self, seal: &Request) {
         let connections = &self.connections;
         let is_given_up = |request: Request| {
-            // Another device that reads for the holder has not heard of it.
+            // Keep the requests of other devices that read on the holder's behalf: they do not know that it
+            // reconnected.
             let is_guest = connections.get(&request.conn).is_some_and(Connection::is_guest);
             request.holder == seal.holder && request.conn < seal.conn && is_guest
         };
@@ -228,14 +231,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if let Err(failed) = self.check_join(join) {
             return self.answer(request, Message::Failed(failed));
         }
-        // Who was ejected and can't be compared any more begins anew: nothing that it holds is relied on, and a later
-        // configuration says so.
+        // An ejected member that has lost part of its index cannot be compared, so it restarts empty. This is safe
+        // because a later configuration lists it as joining, so nothing relies on its data.
         let spoilt = held.filter(|_| join.role == ReplicaRole::Joining && order.is_gt());
         let spoilt = spoilt.filter(|_| !underway && self.store.is_index_lost(group));
         if let Some(Membership { epoch, .. }) = spoilt {
             self.submit(None, Task::Drop, None, StoreRequest::DropReplica { group, epoch });
         }
-        // Also of one that is being made, for another connection: its asker may never hear of it.
+        // Also true if another connection's join is still creating the replica, since that response may never arrive.
         let created = held.is_none() || spoilt.is_some();
         let (epoch, config) = (join.config.epoch, config_note(&join.config));
         let create = StoreRequest::CreateReplica {
@@ -266,8 +269,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.answer(request, Message::Joined(joined));
     }
 
-    /// Keeps the stable watermark of a replica, unless a higher one is known. A watermark of a later generation
-    /// would keep later holders from comparing the members.
+    /// Records the stable watermark of a replica, unless a higher one is known. A watermark from a generation later
+    /// than any seen here is ignored, because it would stop later holders from comparing the members.
     pub(super) fn note_stable(&mut self, group: GroupId, stable: Version) {
         if self.stables.get(&group).is_none_or(|known| stable > *known)
             && stable.generation() <= self.rules.seen(group.volume)
@@ -286,9 +289,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.answer(request, message);
     }
 
-    /// Also a holder that a newer one has fenced may release: that one need not wait any longer then. Whoever may only read
-    /// may not: 1. A reader releases. 2. The device forgets the holder's read grant. 3. Another host takes the volume over
-    /// and writes. 4. The holder still reads what was there before.
+    /// Handles `Release`, by which a holder gives up its read grant. A fenced holder may release too, which ends the
+    /// newer holder's wait. A read-only client may not, because: 1. A reader releases. 2. The device forgets the
+    /// holder's read grant. 3. Another host takes over the volume and writes. 4. The holder still reads the old data.
     pub(super) fn release(&mut self, request: &Request, release: &Release) {
         let holder = release.holder;
         let connection = self
@@ -299,7 +302,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return self.answer(request, Message::Failed(failed));
         }
         connection.release(holder);
-        // A later holder may have made the replicas anew since.
+        // Ignore the watermarks of a fenced holder: a later holder may have recreated the replicas.
         if self.rules.admit(holder).is_ok() {
             for (index, stable) in &release.stable {
                 self.note_stable(holder.group(*index), *stable);
@@ -310,8 +313,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.try_open(holder.volume);
     }
 
-    /// Whether a request of a holder may be done: its generation is the one that is served, and its connection has
-    /// shown the capability for it.
+    /// Checks that a holder's request may be executed: its generation is the one currently served, and its connection
+    /// has presented a capability with at least `needed` access.
     pub(super) fn authorize(&self, request: &Request, needed: Access) -> Result<&Proof, Failed> {
         let holder = request.holder;
         match self.rules.admit(holder) {
@@ -324,7 +327,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 }
 
-/// Whether what a connection has shown for an attachment is enough.
+/// Checks that a connection has presented a capability for `holder` with at least `needed` access.
 fn allows(shown: Option<&Proof>, needed: Access, holder: Holder) -> Result<&Proof, Failed> {
     match shown {
         None => Err(not_sealed(holder)),

@@ -1,4 +1,4 @@
-//! Who holds volumes here, and telling them what the device can't read any more.
+//! Tracks which holders are connected, and notifies them of damaged blocks on this device.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +11,8 @@ use super::limits::{DAMAGE_INTERVAL, DAMAGED_VOLUMES_MAX, HELD_MAX};
 use super::{ConnId, DeviceHost, HostAction, ReplicaStore};
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// The attachments that are served now: their holder is connected, has shown the capability for the highest
-    /// generation that was seen, and has not released it. A bounded number.
+    /// Returns up to `HELD_MAX` live attachments: those whose holder is connected, has presented the capability for the
+    /// highest generation seen, and has not released the volume.
     pub(super) fn held(&self) -> Vec<Holder> {
         let mut held: BTreeSet<Holder> = BTreeSet::new();
         for connection in self.guests() {
@@ -25,7 +25,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         held.into_iter().take(HELD_MAX).collect()
     }
 
-    /// Volumes with blocks that are known to be damaged here: a bounded number.
+    /// Returns up to `DAMAGED_VOLUMES_MAX` volumes that have known damaged blocks on this device.
     pub(super) fn damaged_volumes(&self) -> Vec<VolumeId> {
         let volumes: BTreeSet<VolumeId> = self.store.damage().map(|(group, ..)| group.volume).collect();
         volumes.into_iter().take(DAMAGED_VOLUMES_MAX).collect()
@@ -35,19 +35,20 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.connections.iter().filter(|(_, c)| c.is_guest())
     }
 
-    /// When damage is to be told again, if there is any and somebody who might want to know.
+    /// Returns the time of the next damage notification, or `None` if there is no damage or no connection.
     pub(super) fn damage_wake(&self) -> Option<cairn_proto::time::Time> {
         (self.store.damaged_blocks() > 0 && !self.connections.is_empty()).then_some(self.next_damage)
     }
 
-    /// Tells every holder of a volume which of its blocks are damaged here. What is known is bounded by the store, so
-    /// all of it is told each time.
+    /// Notifies each connected holder of its volume's damaged blocks on this device. The store bounds the list of
+    /// damage, so the full list is sent every time.
     pub(super) fn tell_damage(&mut self) {
         self.next_damage = self.now + DAMAGE_INTERVAL;
         let mut holders: BTreeMap<VolumeId, (ConnId, Holder)> = BTreeMap::new();
         for (conn, connection) in self.guests().filter(|(_, c)| !c.congested) {
             for holder in connection.holds().filter(|holder| self.rules.admit(*holder).is_ok()) {
-                // A client that has connected twice listens to the newer connection.
+                // Later entries overwrite earlier ones, because a client that has connected twice listens on the newer
+                // connection.
                 holders.insert(holder.volume, (*conn, holder));
             }
         }

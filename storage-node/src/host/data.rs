@@ -1,4 +1,4 @@
-//! Writes, copies, reads and collects: what waits for its turn at the store.
+//! Validates and enqueues the data requests: writes, copies, reads, and collects (listings of block versions).
 
 use bytes::Bytes;
 use cairn_proto::block::Cursor;
@@ -16,7 +16,7 @@ use super::{DeviceHost, Queued, ReplicaStore, Request, Task};
 use crate::store::api::{Content, StoreRequest, WriteContent};
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
 
-/// What a collect costs in the queues, in blocks: about the index pages that it reads.
+/// Returns the scheduling cost of a `Collect` request in blocks: roughly the number of index pages that it reads.
 pub(super) fn collect_cost(from: Cursor, to: Cursor) -> u32 {
     match from.chunk == to.chunk {
         true => (to.block.saturating_sub(from.block) / PAGE_ENTRIES + 1).min(PAGES_PER_CHUNK),
@@ -69,8 +69,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// A copy whose content was fetched, and verified. Meanwhile a higher generation may have been sealed: then it is
-    /// not written.
+    /// Enqueues verified data that was fetched from another device. Authorization is rechecked, because a higher
+    /// generation may have been sealed during the fetch.
     pub(super) fn write_fetched(&mut self, request: &Request, copy: Copy) {
         match self.authorize_change(request, Some(copy.table), copy.group, copy.layer, copy.range) {
             Err(failed) if !self.config.planted.is(Planted::FetchIgnoresGeneration) => {
@@ -80,7 +80,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// The planted bug: its holder takes it for durable, and nobody waits for it.
+    /// Implements the deliberate test bug `FetchAckedEarly`: acknowledges fetched data as durable before writing it.
     pub(super) fn write_acked(&mut self, request: &Request, copy: Copy) {
         let commit = self.store.commit();
         self.answer(
@@ -196,7 +196,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.queues.push(key, cost, Queued { request, task, work });
     }
 
-    /// Whether the request may write these blocks. The store checks that their versions belong to the view.
+    /// Checks that the request may write `range` of `layer`. The store separately checks that the block versions belong
+    /// to the view.
     pub(super) fn authorize_change(
         &self,
         request: &Request,
@@ -224,8 +225,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// The blocks are what their sender computed the checksums of, and are where they belong. `blocks` names those that
-    /// `bytes` has, in order.
+    /// Verifies the data in `bytes` against the sender's checksums, which also cover each block's position. `blocks`
+    /// yields the index within `range` and the checksum of each block in `bytes`, in order.
     fn verify(
         &self,
         volume: VolumeId,

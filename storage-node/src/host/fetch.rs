@@ -1,8 +1,8 @@
-//! Fetches: what a holder wants copied to this device is read from another one, from node to node, and then written as
-//! any copy is. DESIGN.md, "Fetches".
+//! Fetches: at a holder's request, this device reads blocks directly from another device and writes them like a `Copy`.
+//! See "Fetches" in DESIGN.md.
 //!
-//! The answers of other devices are no more than content here: that it applies is looked at when it is about to be
-//! written, as for a copy that the holder has sent itself.
+//! The other device's response supplies only the content. The holder's right to write is checked just before the write,
+//! as for a copy that the holder sends itself.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,61 +19,62 @@ use cairn_proto::time::Time;
 use super::api::PeerId;
 use super::{ConnId, DeviceHost, HostAction, ReplicaStore, Request};
 
-/// What is known of the connections to other devices, and of what is read on them.
+/// State of all fetches: the connections to source devices, and the reads waiting or in flight on them.
 #[derive(Default)]
 pub(super) struct Fetches {
     peers: BTreeMap<PeerId, Peer>,
     next_peer: u64,
     next_correlation: u64,
-    /// Fetches without an answer to their holder that are not written yet.
+    /// Number of fetches still waiting for data from their source device.
     len: usize,
-    /// Bytes of ranges that were asked for and are not here yet.
+    /// Bytes requested from source devices and not yet received.
     reading: u64,
-    /// Bytes that came, since the start.
+    /// Total bytes fetched since startup.
     fetched: u64,
 }
 
-/// What a connection is to. Holders share none: each proves its own right, with the hello.
+/// Identifies a connection to a source device. Holders never share one, because its hello carries one holder's
+/// capability.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Key {
     device: DeviceId,
-    /// Which run of its process.
+    /// Commit sequence that the source recovered at startup, which identifies the run of its process.
     recovered: CommitSeq,
     holder: Holder,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
-    /// Until then it must stand and be greeted.
+    /// Connecting and exchanging hellos, which must complete by `until`.
     Connecting {
         until: Time,
     },
     Up,
 }
 
-/// A connection to another device.
+/// A connection to a source device, with the fetches that use it.
 struct Peer {
     key: Key,
     stage: Stage,
-    /// Fetches that have not been asked for.
+    /// Fetches whose read has not been sent yet.
     waiting: VecDeque<Pending>,
-    /// What was asked for.
+    /// Reads in flight, by correlation id.
     sent: BTreeMap<Correlation, Sent>,
-    /// Since when nothing is to be done.
+    /// Time of the last activity, from which the idle timeout is counted.
     idle_since: Time,
 }
 
-/// A fetch of a holder.
+/// A holder's `Fetch` request that is waiting for its data.
 struct Pending {
     request: Request,
     fetch: Fetch,
-    /// By then it must be here.
+    /// Time by which the data must have arrived.
     deadline: Time,
 }
 
-/// A read on its way.
+/// A read in flight to a source device.
 struct Sent {
-    /// `None` when nobody wants it any more.
+    /// The fetch that the read is for, or `None` if it was cancelled.
     pending: Option<Pending>,
     bytes: u64,
     deadline: Time,
@@ -84,8 +85,8 @@ impl Peer {
         self.waiting.is_empty() && self.sent.is_empty()
     }
 
-    /// When something is due. Asked for at each turn of the device's thread: only who came first is looked at, since
-    /// all may take the same time.
+    /// Returns the connection's earliest deadline. This runs in every event loop iteration, so it checks only the
+    /// oldest fetches, which is enough because all have the same timeout.
     fn due(&self, idle: std::time::Duration) -> Time {
         let waiting = self.waiting.front().map(|pending| pending.deadline);
         let sent = self.sent.values().next().map(|sent| sent.deadline);
@@ -100,27 +101,27 @@ impl Peer {
 }
 
 impl Fetches {
-    /// Fetches that wait for other devices.
+    /// Returns the number of fetches waiting for data from other devices.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// Connections to other devices.
+    /// Returns the number of connections to other devices.
     pub(super) fn peers(&self) -> usize {
         self.peers.len()
     }
 
-    /// Bytes that came from other devices.
+    /// Returns the total bytes fetched from other devices.
     pub(super) fn fetched(&self) -> u64 {
         self.fetched
     }
 
-    /// Bytes that were asked of other devices and are not here yet.
+    /// Returns the bytes requested from other devices and not yet received.
     pub(super) fn reading(&self) -> u64 {
         self.reading
     }
 
-    /// Takes out the fetches that match.
+    /// Removes and returns the fetches for which `matches` returns true.
     fn take(&mut self, matches: impl Fn(&Request, &Fetch) -> bool) -> Vec<Pending> {
         let mut taken = Vec::new();
         for peer in self.peers.values_mut() {
@@ -139,7 +140,7 @@ impl Fetches {
         taken
     }
 
-    /// Takes a connection out, with what waited for it.
+    /// Removes a connection, and returns the fetches that were waiting on it.
     fn remove(&mut self, id: PeerId) -> Vec<Pending> {
         let Some(peer) = self.peers.remove(&id) else {
             return Vec::new();
@@ -153,7 +154,8 @@ impl Fetches {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// A holder wants blocks of another device here.
+    /// Handles a `Fetch` request: validates it, and queues a read from the source device, connecting first if
+    /// necessary.
     pub(super) fn fetch(&mut self, request: &Request, fetch: Fetch) {
         if let Err(failed) = self.authorize_change(request, Some(fetch.table), fetch.group, fetch.layer, fetch.range) {
             return self.answer(request, Message::Failed(failed));
@@ -167,7 +169,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if let Err(failed) = self.check_card(&fetch.from).and_then(|()| self.check_source(&fetch)) {
             return self.answer(request, Message::Failed(failed));
         }
-        // The key is not compared: during a rotation the holder may name its new key on an old connection.
+        // Do not compare the capability's key with the connection's: during a key rotation, the holder may use its new
+        // key on an old connection.
         if let Err(failed) = self.check_capability(capability) {
             return self.answer(request, Message::Failed(failed));
         }
@@ -205,7 +208,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.ask_peers();
     }
 
-    /// How many fetches the key of a connection has, and on how many connections. It gets half of each at the most.
+    /// Returns the number of fetches, and of source connections, used by the peer key of `conn`. One key may use at
+    /// most half of each limit.
     fn fetches_of_key(&self, conn: ConnId) -> (usize, usize) {
         let key_of = |conn| Some(self.connections.get(&conn)?.remote?.key);
         let Some(key) = key_of(conn) else { return (0, 0) };
@@ -219,7 +223,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         })
     }
 
-    /// Begins to connect. `None` if all connections that may be are in use.
+    /// Starts connecting to a source device, evicting an idle connection if the limit is reached. Returns `None` if all
+    /// allowed connections are busy.
     fn reach(&mut self, key: Key, card: &Arc<DeviceCard>) -> Option<PeerId> {
         let limits = &self.config.limits;
         if self.fetches.peers.len() >= limits.fetch_peers {
@@ -244,13 +249,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Some(id)
     }
 
-    /// The connection stands: says who is here, for whom, and whom it wants.
+    /// Sends the hello on a newly established connection to a source device. It names both devices and carries the
+    /// holder's capability.
     pub(super) fn peer_connected(&mut self, id: PeerId) {
         let Some(peer) = self.fetches.peers.get(&id) else {
             return;
         };
         let Some(capability) = peer.waiting.front().map(|pending| pending.fetch.capability.clone()) else {
-            // Whoever wanted something has given up.
+            // All fetches for this connection have been cancelled or have timed out.
             return self.drop_peer(id, FailureKind::NotFetched, "");
         };
         let hello = Hello {
@@ -277,7 +283,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.actions.push_back(HostAction::SendPeer { peer, envelope });
     }
 
-    /// Another device says something.
+    /// Handles a frame received from a source device.
     pub(super) fn peer_frame(&mut self, id: PeerId, envelope: Envelope) {
         let Some(peer) = self.fetches.peers.get(&id) else {
             return;
@@ -289,7 +295,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             }
             (Stage::Up, Message::ReadAnswer(answer)) => self.peer_answered(id, envelope.correlation, Ok(answer)),
             (Stage::Up, Message::Failed(failed)) => self.peer_answered(id, envelope.correlation, Err(failed)),
-            // Said to whoever holds the volume; the holder hears it itself.
+            // This notification is meant for the volume's holder, which receives its own copy.
             (Stage::Up, Message::Damaged(_)) => {}
             (_, message) => {
                 let words = format!("it sent {} out of turn", message.name());
@@ -310,7 +316,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         } else if theirs.version_min > Hello::VERSION || theirs.version_max < Hello::VERSION_MIN {
             "it speaks no version that this device speaks"
         } else if theirs.recovered != peer.key.recovered || known.is_some_and(|known| theirs.commit < known) {
-            // The holder will notice, and compare it if it has forgotten something.
+            // The holder will notice the restart itself, and compare the source's replica if it lost commits.
             return self.drop_peer(id, FailureKind::NotFetched, "it was started anew");
         } else {
             (peer.stage, peer.idle_since) = (Stage::Up, now);
@@ -319,11 +325,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.drop_peer(id, FailureKind::PeerUnreachable, words);
     }
 
-    /// Asks for what there is room for.
+    /// Sends reads for waiting fetches, as far as the in-flight limits allow.
     fn ask_peers(&mut self) {
         let limits = self.config.limits;
         let mut ids: Vec<PeerId> = self.fetches.peers.keys().copied().collect();
-        // Else the oldest connections would take all bytes, again and again.
+        // Serve the least busy connections first; otherwise the oldest would always use up the byte limit.
         ids.sort_by_key(|id| self.fetches.peers[id].sent.len());
         for id in ids {
             loop {
@@ -334,7 +340,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 }
                 let Some(next) = peer.waiting.front() else { break };
                 let bytes = next.fetch.range.bytes() as u64;
-                // One is always to be had when there is none.
+                // One read is always allowed when none is in flight, whatever its size.
                 if fetches.reading > 0 && fetches.reading + bytes > limits.fetch_bytes {
                     return;
                 }
@@ -354,7 +360,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// A read has ended.
+    /// Handles a source device's response to a read.
     fn peer_answered(&mut self, id: PeerId, correlation: Correlation, answer: Result<ReadAnswer, Failed>) {
         let now = self.now;
         let fetches = &mut self.fetches;
@@ -374,7 +380,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.ask_peers();
     }
 
-    /// What a holder wanted is here, or is not to be had: it is written as any copy is.
+    /// Completes a fetch: verifies the received data and writes it like a `Copy`, or fails the holder's request with
+    /// `NotFetched`.
     fn fetched(&mut self, pending: Pending, answer: Result<ReadAnswer, Failed>) {
         let Pending { request, fetch, .. } = pending;
         let from = fetch.from.device();
@@ -393,7 +400,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// The driver says that a connection is over, or that there will be none.
+    /// Fails the fetches of a source connection that has closed or could not be established.
     pub(super) fn peer_ended(&mut self, id: PeerId) {
         let Some(peer) = self.fetches.peers.get(&id) else {
             return;
@@ -407,7 +414,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.ask_peers();
     }
 
-    /// Gives a connection up.
+    /// Closes a connection to a source device, and fails its fetches with `kind` and the message `words`.
     fn drop_peer(&mut self, id: PeerId, kind: FailureKind, words: &str) {
         let lost = self.fetches.remove(id);
         self.actions.push_back(HostAction::ClosePeer { peer: id });
@@ -421,13 +428,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// When something of it is due.
+    /// Returns the earliest deadline of any fetch or source connection.
     pub(super) fn fetch_wake(&self) -> Option<Time> {
         let idle = self.config.limits.fetch_idle;
         self.fetches.peers.values().map(|peer| peer.due(idle)).min()
     }
 
-    /// Gives up what has taken too long, and connections that nobody uses.
+    /// Fails the fetches that have timed out, and closes idle source connections.
     pub(super) fn fetch_timeout(&mut self) {
         let (now, idle) = (self.now, self.config.limits.fetch_idle);
         let due: Vec<PeerId> = self
@@ -449,7 +456,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 }
                 Stage::Up if peer.is_idle() => self.drop_peer(id, FailureKind::NotFetched, ""),
                 Stage::Connecting { .. } | Stage::Up => {
-                    // What has waited here for too long says nothing about the other device.
+                    // These fetches timed out in the local queue, which does not mean that the source is unreachable.
                     let count = peer.waiting.iter().take_while(|p| p.deadline <= now).count();
                     let late: Vec<Pending> = peer.waiting.drain(..count).collect();
                     peer.idle_since = now;
@@ -461,13 +468,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.ask_peers();
     }
 
-    /// The connection of a holder is gone: nobody waits for its fetches any more.
+    /// Discards the fetches requested on the closed connection `conn`.
     pub(super) fn forget_fetches(&mut self, conn: ConnId) {
         self.fetches.take(|request, _| request.conn == conn);
     }
 
-    /// A seal has come on a connection: fetches for the volume that came on others are of who is fenced, or of a
-    /// connection that its holder has given up.
+    /// Cancels the fetches for `volume` from connections other than `conn`, on which a seal has just arrived. They
+    /// belong to a fenced holder, or to a connection that the holder has abandoned.
     pub(super) fn give_up_fetches(&mut self, volume: VolumeId, conn: ConnId) {
         if self.config.planted.is(Planted::FetchIgnoresGeneration) {
             return;
@@ -478,7 +485,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.refuse_given_up(taken);
     }
 
-    /// A join of a group begins anew: what was to be fetched for it before is not wanted any more.
+    /// Cancels all fetches for `group`, because a new join makes them obsolete.
     pub(super) fn give_up_fetches_of(&mut self, group: GroupId) {
         let taken = self.fetches.take(|_, fetch| fetch.holder.group(fetch.group) == group);
         self.refuse_given_up(taken);

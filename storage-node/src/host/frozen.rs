@@ -1,7 +1,7 @@
-//! What a holder may do to snapshots (rule T3).
+//! Restricts what a holder may write to snapshots (rule T3).
 //!
-//! The data of a committed view comes only from other members. Once the replica is whole up to the view's cut, the view
-//! is *frozen*: only its damage is mended.
+//! Data for a committed view (a snapshot) may come only from other members of the group. Once the replica is synced
+//! through the view's cut, the view is *frozen*: the only change allowed is the repair of damaged blocks.
 
 use cairn_proto::block::{Apply, BlockState};
 use cairn_proto::ids::{GroupId, Layer, Version, VolumeId};
@@ -14,7 +14,8 @@ use super::{DeviceHost, ReplicaStore, Request};
 use crate::store::StoreRequest;
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// The highest cut of a view that is frozen in this replica; zero if none is.
+    /// Returns the cut version of the newest frozen snapshot in the replica of `group`, or zero if there is none. A
+    /// snapshot is frozen once the replica is synced through its cut.
     pub fn frozen(&self, group: GroupId) -> Version {
         let held = self.store.table(group.volume).unwrap_or_default();
         held.table.cut_up_to(self.store.whole(group))
@@ -30,7 +31,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .unwrap_or_default()
     }
 
-    /// Refuses a holder's own data for a committed view. Each write below the cut has ended before the commit.
+    /// Rejects data from the holder itself if `layer` is a committed snapshot. Every legitimate write below the
+    /// snapshot's cut completed before the commit.
     pub(super) fn check_open(&self, volume: VolumeId, layer: Layer) -> Result<(), Failed> {
         match self.committed_cut(volume, layer) {
             None => Ok(()),
@@ -40,7 +42,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Checks a copy that the holder has sent itself. Only it can read the origin of a clone.
+    /// Validates a copy whose data the holder sent itself. It may target a committed snapshot only to flatten a clone,
+    /// since only the holder can read the clone's origin.
     pub(super) fn check_copy(&self, request: &Request, copy: &Copy) -> Result<(), Failed> {
         copy.blocks
             .iter()
@@ -52,7 +55,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.check_open(copy.holder.volume, copy.layer)
     }
 
-    /// How a hole applies. In the snapshot of a clone that is not being flattened, it must not hide the origin.
+    /// Decides how a `CopyHole` request is applied. In a snapshot of a clone that is not being flattened, the hole must
+    /// not hide the origin's data.
     pub(super) fn apply_of_hole(&self, request: &Request, copy: &CopyHole) -> (BlockState, Apply) {
         let hides_origin = copy.state.version == Version::OF_ORIGIN
             && self.origin_use(request) == OriginUse::Reads
@@ -64,7 +68,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Checks that the blocks of a committed view come from an in-sync member.
+    /// Checks that a fetch into a committed snapshot reads from an in-sync member.
     pub(super) fn check_source(&self, fetch: &Fetch) -> Result<(), Failed> {
         let (group, from) = (fetch.holder.group(fetch.group), fetch.from.device());
         if self.committed_cut(group.volume, fetch.layer).is_none()
@@ -80,7 +84,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         ))
     }
 
-    /// Whether the holder's word sets a mark. It lowers none, and a joining member finds its own.
+    /// Whether to accept the holder's claim that the replica is synced through `mark`. The claim may only raise the
+    /// current mark, and only on an in-sync member; a joining member determines its own.
     pub(super) fn takes_mark(&self, group: GroupId, mark: Version) -> bool {
         mark > self.store.whole(group)
             && self
@@ -89,8 +94,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 .is_some_and(|held| held.role == ReplicaRole::InSync as u8)
     }
 
-    /// Disarms a copy for a frozen view when it leaves its queue. A refusal would be wrong: a holder often copies more
-    /// than a member lacks.
+    /// Restricts a copy into a frozen snapshot as it is dequeued, so that it cannot change the snapshot's content.
+    /// Rejecting it would be wrong, because a holder often copies more than a member lacks.
     pub(super) fn guard_frozen(&self, work: &mut StoreRequest) {
         let is_frozen = |group: GroupId, layer| {
             self.committed_cut(group.volume, layer)
@@ -118,10 +123,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 }
 
-/// A hole that is newer than nothing.
+/// Parameters that turn a `CopyHole` into a no-op: an absent block is never newer than the stored one.
 const NO_CHANGE: (BlockState, Apply) = (BlockState::ABSENT, Apply::IfNewer);
 
-/// A version of a later generation would fence each later holder (rule 5), and would fit no later cut.
+/// Rejects a block version from a generation later than the holder's. Such a version would fence every later holder
+/// (rule 5), and would fit no later snapshot cut.
 pub(super) fn check_version(holder: Holder, block: &BlockState) -> Result<(), Failed> {
     if block.version.generation() <= holder.generation {
         return Ok(());

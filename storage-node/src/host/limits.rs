@@ -1,4 +1,4 @@
-//! Bounds and times of a replica host.
+//! Limits, timeouts and tuning constants of the `DeviceHost`.
 
 use std::time::Duration;
 
@@ -9,47 +9,48 @@ use cairn_proto::limits::{
 
 use crate::store::limits::{COMPACT_READS_MAX, MOVE_RUNS_MAX, REQUEST_BLOCKS_MAX, SCRUB_MAP_PAGES_MAX};
 
-/// Bounds and times of a replica host. They can be set tiny for tests.
+/// Configurable limits and timeouts of a `DeviceHost`. Tests can set them very low.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HostLimits {
-    /// Connections at the most.
+    /// Maximum number of client connections.
     pub connections: usize,
-    /// Connections that have shown no capability, at the most.
+    /// Maximum number of connections that have not presented a capability.
     pub unauthenticated_peers: usize,
-    /// Those of them that come from one address.
+    /// Maximum number of connections from one IP address that have not presented a capability.
     pub unauthenticated_peers_per_origin: usize,
-    /// Volumes that one connection may have sealed.
+    /// Maximum number of volumes that one connection may have sealed.
     pub volumes_per_connection: usize,
-    /// Requests without an answer on one connection. Told in the hello; twice as many close the connection.
+    /// Maximum number of requests in flight per connection, announced in the hello. Excess requests are rejected, and
+    /// more than this many rejections in a row close the connection.
     pub requests_in_flight: u32,
-    /// Bytes of data in requests without an answer on one connection. Told in the hello; twice as many close the
-    /// connection.
+    /// Maximum data bytes of the requests in flight per connection, announced in the hello. Excess requests are
+    /// rejected, and more than `requests_in_flight` rejections in a row close the connection.
     pub request_bytes_in_flight: u64,
-    /// Requests that the store works on at the same time; more wait in queues by volume and class.
+    /// Maximum number of requests in flight in the store. Further requests wait in queues by volume and class.
     pub store_requests: usize,
-    /// Bytes of data, read or written, that the store works on at the same time. One request may pass it.
+    /// Maximum bytes being read or written in the store at a time. One request may exceed the limit.
     pub store_bytes: u64,
-    /// Decides what a request costs. The driver detects it.
+    /// Type of the disk, which determines the scheduling cost of a request. Detected by the driver.
     pub medium: Medium,
-    /// Fetches of its holders that wait for other devices.
+    /// Maximum number of fetches waiting for data from other devices.
     pub fetches: usize,
-    /// Reads on the way from one other device for one holder.
+    /// Maximum number of fetch reads in flight per source device and holder.
     pub fetches_per_peer: usize,
-    /// Bytes that are asked of other devices at the same time. One fetch may pass it.
+    /// Maximum bytes requested from other devices at a time. One fetch may exceed the limit.
     pub fetch_bytes: u64,
-    /// Connections to other devices.
+    /// Maximum number of connections to other devices.
     pub fetch_peers: usize,
-    /// How long such a connection may take to stand and to be greeted.
+    /// Timeout for connecting to another device and receiving its hello.
     pub fetch_connect_timeout: Duration,
-    /// How long a fetch may wait for the other device.
+    /// Timeout for a fetch to receive its data from the source device.
     pub fetch_timeout: Duration,
-    /// How long a connection to another device is kept while nothing is fetched.
+    /// Idle time after which a connection to another device is closed.
     pub fetch_idle: Duration,
-    /// How long a connection may take to say hello.
+    /// Timeout for a new connection to send its hello.
     pub hello_timeout: Duration,
-    /// How long a connection that has sealed no volume may be silent.
+    /// Idle time after which a connection that has sealed no volume is closed.
     pub idle_timeout: Duration,
-    /// `T` of rule 8: how long a read grant lasts.
+    /// Duration of a read grant, the lease under which a holder reads (`T` in rule 8).
     pub read_grant: Duration,
 }
 
@@ -79,37 +80,40 @@ impl Default for HostLimits {
     }
 }
 
-/// How often holders are told of blocks that are damaged, until they are good again.
+/// Interval at which holders are notified of damaged blocks, until the blocks are repaired.
 pub const DAMAGE_INTERVAL: Duration = Duration::from_secs(2);
-/// Attachments that a status lists at the most: as many as there can be volumes, for who is left out is held for dead.
+/// Maximum number of attachments listed in a device's status. It equals the maximum number of volumes, because an
+/// omitted holder would be considered dead.
 pub const HELD_MAX: usize = cairn_api::limits::VOLUMES_MAX;
-/// Volumes with damaged blocks that a status lists at the most.
+/// Maximum number of volumes with damaged blocks listed in a device's status.
 pub const DAMAGED_VOLUMES_MAX: usize = cairn_api::limits::DAMAGED_VOLUMES_MAX;
 
-/// Connections of one key at the most.
+/// Maximum number of connections per peer key.
 pub const CONNECTIONS_PER_KEY_MAX: usize = 256;
-/// Connections that a key keeps on a full device: more than an export needs.
+/// Number of connections that a peer key may keep when the device is at its connection limit. This is more than an
+/// export process needs.
 pub const CONNECTIONS_PER_KEY_KEPT: usize = 32;
 
-/// Verified capabilities that a host remembers, and as many device cards.
+/// Size of each of the caches of verified capabilities and verified device cards.
 pub const VERIFIED_MAX: usize = 64;
 
-/// How long a walk for a digest is kept after the leader has asked for it.
+/// Time for which a replica's digest computation is kept after the metadata leader last requested it.
 pub(super) const WALK_KEPT: Duration = Duration::from_secs(30);
-/// How often connections are looked through for silent ones.
+/// Interval between scans for idle connections.
 pub const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The kind of a device, as far as sharing it is concerned.
+/// Type of a disk, as far as it matters for I/O scheduling.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Medium {
-    /// Flash, and all that is not known to seek.
+    /// Flash, and any device not known to have seek latency.
     Flash,
-    /// A disk that seeks.
+    /// A rotating disk, with seek latency.
     HardDisk,
 }
 
 impl Medium {
-    /// An estimate of the device's time for a request, in blocks: its data, and a base for the request itself.
+    /// Estimates the device time of a request, in units of blocks: its size in `blocks` plus a fixed overhead per
+    /// request.
     pub fn cost(self, blocks: u32) -> u64 {
         let base = match self {
             Medium::Flash => 8,
@@ -118,7 +122,8 @@ impl Medium {
         base + u64::from(blocks.min(FRAME_BLOCKS_MAX))
     }
 
-    /// With so much work at once, a sound disk may take twice as long as for one small request.
+    /// Returns the total cost of concurrent requests at which a healthy disk may take twice as long as for one small
+    /// request.
     pub(super) fn doubling_cost(self) -> u64 {
         match self {
             Medium::Flash => 32,
@@ -126,7 +131,7 @@ impl Medium {
         }
     }
 
-    /// The lowest depth, in requests.
+    /// Returns the minimum queue depth, in requests.
     pub(super) fn depth_min(self) -> usize {
         match self {
             Medium::Flash => 32,
@@ -134,89 +139,96 @@ impl Medium {
         }
     }
 
-    /// A guest is loud if its open requests cost this much.
+    /// Returns the total cost of outstanding requests from which a guest counts as *loud* (a heavy user of the device).
     pub(super) fn loud_cost(self) -> u64 {
         self.cost(1) * self.depth_min() as u64 / 2
     }
 }
 
-/// Guests whose work is told apart in one sample of the load.
+/// Maximum number of volumes whose load is tracked separately in one load sample.
 pub const LOAD_VOLUMES_MAX: usize = 4096;
 
-/// Parts of a saturated device that guests get.
+/// Scheduling weight of guest I/O on a saturated device.
 pub const GUEST_SHARE: u64 = 16;
-/// The same for copies between replicas.
+/// Scheduling weight of copies between replicas on a saturated device.
 pub const REPAIR_SHARE: u64 = 4;
-/// The same for scrub and compaction.
+/// Scheduling weight of scrub and compaction on a saturated device.
 pub const SCRUB_SHARE: u64 = 1;
-/// A volume can make up for so long a time in which it has got less than its floor.
+/// Maximum time for which a volume can catch up after getting less than its floor (guaranteed IOPS).
 pub const FLOOR_CREDIT: Duration = Duration::from_millis(100);
-/// Turns are so many times shorter while a volume has a share. A guest's queue would not last through a long turn.
+/// Factor by which round-robin turns are shortened while any volume has a configured floor or weight. A guest's queue
+/// would run empty during a long turn.
 pub const WEIGHT_SCALE: u64 = 100;
-/// The lowest depth while a guest misses its floor. It bounds only bytes: small writes still share their commits.
+/// Minimum queue depth while a guest is below its floor (guaranteed IOPS). It limits only the bytes in flight, so that
+/// small writes still share commits.
 pub const DEPTH_FOR_FLOORS: usize = 4;
-/// How long copies wait for the next requests of busy guests that were just answered.
+/// Time for which repair copies stay throttled after responses to busy guests, to leave the device free for their next
+/// requests.
 pub const GUEST_TURNAROUND: Duration = Duration::from_millis(2);
-/// How long a guest counts as present after its last request.
+/// Time for which a guest counts as active after its last request.
 pub const GUEST_KEPT: Duration = Duration::from_secs(1);
-/// Beside guests, the lists of comparisons pause for so many times as long as they have worked.
+/// While guests are active, the block listings for replica comparisons pause for this multiple of the time they have
+/// run.
 pub const LIST_PAUSE_FACTOR: u32 = 3;
-/// The longest of these pauses: far less than a holder waits for a list.
+/// Maximum pause between rounds of block listings. It is far below the holder's timeout for a listing.
 pub const LIST_PAUSE_MAX: Duration = Duration::from_millis(100);
-/// How often the depth is set anew.
+/// Interval between adjustments of the queue depth limit.
 pub const DEPTH_INTERVAL: Duration = Duration::from_millis(100);
-/// Requests by which the depth grows in an interval.
+/// Number of requests by which the queue depth limit grows per interval.
 pub const DEPTH_STEP: usize = 8;
-/// Bytes that each request of the depth stands for.
+/// Bytes in flight allowed per unit of queue depth.
 pub const DEPTH_BYTES_PER_REQUEST: u64 = 32 << 10;
-/// A service time up to this never lowers the depth.
+/// Service time up to which the queue depth limit is never reduced.
 pub const SERVICE_TIME_GOOD: Duration = Duration::from_micros(500);
-/// Service times of one kind and interval that are kept.
+/// Maximum number of service time samples kept per kind of request and interval.
 pub const SERVICE_SAMPLES_MAX: usize = 512;
-/// How long the lowest service time is remembered.
+/// Time for which the lowest observed service time is remembered as the baseline.
 pub const BASELINE_KEPT: Duration = Duration::from_secs(60);
-/// Requests for which an empty queue's memory is kept, at the most.
+/// Maximum capacity, in requests, of an empty queue whose allocation is kept for reuse.
 pub const SPARE_REQUESTS_MAX: usize = 256;
 
-/// Bytes a second that the scrub verifies at the most, unless told otherwise.
-/// That is enough for 128 TiB in a week.
+/// Default maximum scrub rate in bytes per second. Enough for 128 TiB in a week.
 pub const SCRUB_RATE_DEFAULT: u64 = 256 << 20;
-/// Bytes a second at which the scrub goes though it has time, unless its highest rate is lower.
+/// Minimum scrub rate in bytes per second, used even when the pass is ahead of schedule. A lower configured maximum
+/// overrides it.
 pub const SCRUB_RATE_LOW: u64 = 16 << 20;
-/// A pass plans to end when so many percent of the interval have passed: the rest is for restarts and busy hours.
+/// Percentage of the scrub interval within which a pass aims to finish. The rest is slack for restarts and busy
+/// periods.
 pub const SCRUB_PLANNED_PERCENT: u32 = 75;
-/// From the begin of a pass of the scrub to the begin of the next, unless told otherwise.
+/// Default time from the start of one scrub pass to the start of the next.
 pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Bytes a second that are moved together at the most, unless told otherwise.
+/// Default maximum compaction rate in bytes per second.
 pub const COMPACTION_RATE_DEFAULT: u64 = 8 << 20;
-/// Blocks that the scrub asks for at a time; up to 255 more are checked.
+/// Number of blocks requested per scrub step. The store may check up to 255 more.
 pub const SCRUB_STEP_BLOCKS: u32 = 256;
-/// What a step of scrub or compaction counts for at the least: it looks at index pages too.
+/// Minimum number of blocks charged for a step of scrub or compaction, because a step also reads index pages.
 pub const STEP_BLOCKS_MIN: u64 = 16;
-/// After so many blocks (256 MiB) the device keeps how far the pass is.
+/// Number of blocks (256 MiB) after which the scrub's position is saved on the device.
 pub const SCRUB_SAVE_BLOCKS: u64 = 64 << 10;
-/// When the first pass begins on a device that never had one.
+/// Delay before the first scrub pass on a device that has never been scrubbed.
 pub const SCRUB_START_DELAY: Duration = Duration::from_secs(3600);
-/// How long compaction rests after a round that moved nothing, or when there is no space.
+/// Pause of compaction after a round that moved nothing, or when the device has no free space.
 pub const COMPACT_PAUSE: Duration = Duration::from_secs(600);
-/// Blocks that clearing regions may move in a row beside busy guests, for as many that were written before.
+/// Maximum credit, in blocks, for clearing regions while guests are busy. Each block written earns the right to move
+/// one block.
 pub const CLEAR_CREDIT_BLOCKS: u64 = 16 << 10;
-/// Requests of guests in the last second or two above which nothing is moved.
+/// Number of guest requests in the last one to two seconds above which compaction does not run.
 pub const COMPACT_GUEST_REQUESTS_MAX: u64 = 100;
-/// Blocks that a guest's read has at the least, for what it finds scattered to be moved together…
+/// Minimum size, in blocks, of a guest read that can trigger compaction of its range.
 pub const COMPACT_READ_BLOCKS_MIN: u32 = 32;
-/// … if it was in more pieces than one for so many blocks.
+/// A read counts as fragmented if its extents average fewer than this many blocks.
 pub const COMPACT_READ_PIECE_BLOCKS: u32 = 8;
-/// Places of 1 MiB where that was found once which are remembered, 4 bytes each: a pass over 64 GiB.
+/// Number of 1 MiB ranges remembered as having been found fragmented once. Each takes 4 bytes, and together they cover
+/// 64 GiB.
 pub const FOUND_ONCE_SLOTS: usize = 1 << 16;
-/// How long nothing is moved after a read when there was no room for it, or something failed.
+/// Pause of read-triggered compaction after an attempt that lacked free space or failed.
 pub const COMPACT_READ_PAUSE: Duration = Duration::from_secs(1);
-/// How long a step that failed is not tried again.
+/// Delay before a failed background step is retried.
 pub const RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// Damaged blocks that a host lists at the most, and as many damaged parts of metadata.
+/// Maximum length of each of the host's lists of damaged blocks and of damaged metadata.
 pub const DAMAGE_MAX: usize = 1024;
 
-/// Bytes that the store works on at the same time, unless told otherwise.
+/// Default limit on the bytes in flight in the store.
 const STORE_BYTES: u64 = 16 << 20;
 const _: () = assert!(
     COMPACT_READS_MAX as u64 * REQUEST_BLOCKS_MAX as u64 * BLOCK_BYTES as u64 <= STORE_BYTES / 2,

@@ -1,4 +1,5 @@
-//! How busy and how fast the device is, and whose work it does. Nothing is decided by it.
+//! Measures a device's load and latency, and attributes the load to traffic classes and volumes. The results are only
+//! reported; they do not affect scheduling.
 
 use std::cmp::Reverse;
 
@@ -16,21 +17,21 @@ use super::schedule::Permit;
 use super::{DeviceHost, MemoryStatus, ReplicaStore, Working};
 use crate::store::api::StoreReply;
 
-/// What was counted since the last sample.
+/// Load counters accumulated since the last sample.
 #[derive(Default)]
 pub(super) struct Load {
     since: Time,
-    /// As it was then.
+    /// The store's memory statistics at the time of the last sample.
     memory: MemoryStatus,
     /// The service times of reads and writes.
     service: [Latencies; 2],
     queue_us: u64,
-    /// The sum of the work that each of them shared the store with.
+    /// Sum, over the sampled reads and writes, of the cost of the work in flight in the store when each completed.
     company: u64,
-    /// The cost of each class, and of each guest.
+    /// Total request cost per traffic class. `guests` has the same per volume.
     classes: [u64; 3],
     guests: Map<VolumeId, u64>,
-    /// The sum of each request's cost times its stay.
+    /// Sum over all requests of their cost times their total latency in microseconds.
     cost_us: u64,
 }
 
@@ -42,7 +43,7 @@ impl Load {
         }
     }
 
-    /// The store has answered a request, and has had this `work` beside it.
+    /// Records a request that the store has completed. `work` is the cost of the requests in flight in the store.
     #[inline]
     pub(super) fn ended(&mut self, now: Time, working: &Working, permit: &Permit, reply: &StoreReply, work: u64) {
         let (volume, class) = permit.key;
@@ -57,7 +58,7 @@ impl Load {
         if class == Class::Guest && (self.guests.len() < LOAD_VOLUMES_MAX || self.guests.contains_key(&volume)) {
             *self.guests.entry(volume).or_default() += cost;
         }
-        // What has not touched the disk says nothing about it.
+        // Only requests that reached the disk count towards its service time.
         let (kind, service_us) = match reply {
             StoreReply::Read { bytes, .. } if !bytes.is_empty() => (0, us_since(working.since)),
             StoreReply::Durable { write_us, flush_us, .. } if *write_us > 0 => (1, write_us.saturating_add(*flush_us)),
@@ -70,7 +71,7 @@ impl Load {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// The load since the last call.
+    /// Returns the device's load since the previous call, and resets the counters.
     pub fn take_load(&mut self, now: Time) -> DeviceSample {
         let (memory, medium) = (self.store.memory(), self.config.limits.medium);
         let load = std::mem::replace(

@@ -1,5 +1,6 @@
-//! The replica host: one device, the rules that a replica obeys, and the peers that speak to it. It is sans-I/O: a
-//! driver (or the simulator) tells it what came in, and does what it wants done. DESIGN.md, "Replica host".
+//! The replica host: the state machine that serves client requests on one device and enforces the replica rules. It
+//! does no I/O itself: a driver, or the simulator, feeds it events and executes its actions. See "Replica host" in
+//! DESIGN.md.
 
 mod access;
 mod api;
@@ -57,7 +58,8 @@ pub use views::Usage;
 use crate::store::api::{DamagedBlock, DamagedMetadata};
 use crate::store::{Store, StoreAction, StoreRequest, Ticket};
 
-/// A request of a peer that has no answer yet. It is counted against its connection until it is answered.
+/// Context of a request that has not been answered yet. It counts against its connection's in-flight limits until the
+/// response is sent.
 #[derive(Clone, Copy, Debug)]
 struct Request {
     conn: ConnId,
@@ -65,32 +67,34 @@ struct Request {
     class: Class,
     flags: Flags,
     trace_id: u64,
-    /// Under which attachment. The reader of a snapshot has no generation.
+    /// The attachment (volume and generation) under which the request is made. For a snapshot reader the generation is
+    /// `Generation::NONE`.
     holder: Holder,
-    /// What a peer reads that does not hold the volume.
+    /// Target of the read, if the request comes from a reader that does not hold the volume (a snapshot reader or a
+    /// probe).
     reads: Option<readers::Reads>,
-    /// Bytes of data that came with it.
+    /// Size of the request's data payload in bytes.
     bytes: u64,
-    /// When it came.
+    /// Time at which the request arrived.
     arrived: Time,
 }
 
-/// A request that waits for its turn at the store.
+/// A store request that is waiting in the scheduler's queues.
 struct Queued {
-    /// `None` for what no peer has asked for.
+    /// The client request to respond to, or `None` for the host's own work.
     request: Option<Request>,
     task: Task,
     work: StoreRequest,
 }
 
-/// What the store was asked for.
+/// Purpose of a store request, which determines how its reply is handled.
 #[derive(Clone, Copy, Debug)]
 enum Task {
     Seal(Holder),
     Card,
-    /// Keeps the name of the node.
+    /// Stores the name of the node that serves the device.
     Server,
-    /// Keeps a page of revoked keys.
+    /// Stores a page of the list of revoked keys.
     Revoked,
     Describe,
     Views(TableStamp),
@@ -117,19 +121,47 @@ enum Task {
     Chore(Chore),
 }
 
-/// A request that the store works on.
+/// A request in flight in the store.
 #[derive(Clone, Copy, Debug)]
 struct Working {
-    /// `None` for what no peer has asked for.
+    /// The client request to respond to, or `None` for the host's own work.
     request: Option<Request>,
     task: Task,
-    /// When it was given to the store.
+    /// Time at which the request was submitted to the store.
     since: Time,
-    /// `None` for what skips the queues.
+    /// The scheduler's permit, or `None` if the request bypassed the queues.
     permit: Option<Permit>,
 }
 
-/// One device with its store and its peers.
+/// The state machine that serves one device. It checks each client request against the replica rules, schedules it onto
+/// the store, and produces the response. It does no I/O and reads no clock, so the driver and the simulator run the
+/// same code.
+///
+/// The host owns:
+/// - the store (`S`), which keeps the blocks on the disk;
+/// - the `ReplicaRules`, which track each volume's sealed generation (its fencing token) and read grants (leases);
+/// - the client connections, with the capabilities that each has presented;
+/// - the scheduler's queues, one per volume and traffic class, and the requests in flight in the store;
+/// - pending seals, changes of view tables, fetches from other devices, and background work.
+///
+/// Inputs are `HostEvent`s: connections, frames, disk completions, and instructions from the metadata service. Outputs
+/// are `HostAction`s: frames to send, connections to open or close, and disk operations.
+///
+/// The owner repeats these steps:
+/// 1. Call `handle` for each available event, and `handle_timeout` if the deadline has passed.
+/// 2. Call `poll_action` until it returns `None`, and execute the actions in order. Writes handled in one batch share a
+///    commit.
+/// 3. Wait for the next event, at most until the time returned by `poll_timeout`.
+///
+/// A write proceeds as follows. The client has already sent a hello, and a `Seal` with its capability, which fences all
+/// lower generations.
+/// 1. The `Write` arrives in `HostEvent::Frame`. The host checks the in-flight limits, the generation, the capability
+///    and the block checksums, and enqueues it.
+/// 2. During `poll_action`, the scheduler releases it to the store. The write is now *accepted*: the response to a
+///    higher seal waits for it, whereas a write that is still queued is rejected with `Fenced`.
+/// 3. The store's operations leave as `HostAction::Disk`, and their results return as `HostEvent::Disk`.
+/// 4. When the store reports the write durable, the host sends `Durable`, with a read grant if the client is still the
+///    current holder.
 pub struct DeviceHost<S = Store> {
     config: HostConfig,
     store: S,
@@ -147,19 +179,19 @@ pub struct DeviceHost<S = Store> {
     background: Background,
     found_once: FoundOnce,
     policy: Policy,
-    /// The highest stable watermark that a holder has told, by group.
+    /// Highest stable watermark that a holder has reported for each group.
     stables: BTreeMap<GroupId, Version>,
     actions: VecDeque<HostAction>,
     next_ticket: u64,
     next_sweep: Time,
-    /// When holders are told of damage next.
+    /// Time at which holders are next notified of damaged blocks.
     next_damage: Time,
     now: Time,
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// For a store that has just been opened. `now` is when the device started, or later: older read grants are assumed
-    /// to begin at it.
+    /// Creates the host for a store that has just been opened. `now` must not be earlier than the device's start,
+    /// because read grants issued before the restart are assumed to begin at `now`.
     pub fn new(now: Time, config: HostConfig, store: S) -> DeviceHost<S> {
         let mut rules = ReplicaRules::new(now, config.limits.read_grant, store.seals());
         rules.plant(config.planted);
@@ -190,7 +222,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Takes in what happened.
+    /// Processes one event. The resulting actions are collected with `poll_action`.
     pub fn handle(&mut self, now: Time, event: HostEvent) {
         self.now = now;
         match event {
@@ -212,7 +244,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// The time of [`poll_timeout`](Self::poll_timeout) has come.
+    /// Runs expired timers. Call it when the time returned by [`poll_timeout`](Self::poll_timeout) is reached.
     pub fn handle_timeout(&mut self, now: Time) {
         self.now = now;
         if self.store.poll_timeout().is_some_and(|at| at <= now) {
@@ -232,8 +264,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// What is to be done next. To be called until there is nothing, after every batch of events: the more events were
-    /// taken in before, the more writes share a commit.
+    /// Returns the next action to execute. After each batch of events, call it until it returns `None`. The larger the
+    /// batch, the more writes share a commit.
     pub fn poll_action(&mut self) -> Option<HostAction> {
         loop {
             if let Some(action) = self.actions.pop_front() {
@@ -248,7 +280,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// When to call [`handle_timeout`](Self::handle_timeout) if nothing else happens.
+    /// Returns the time at which [`handle_timeout`](Self::handle_timeout) must next be called, or `None` if no timer is
+    /// pending.
     pub fn poll_timeout(&self) -> Option<Time> {
         let sweep = (!self.connections.is_empty()).then_some(self.next_sweep);
         earliest([
@@ -262,24 +295,25 @@ impl<S: ReplicaStore> DeviceHost<S> {
         ])
     }
 
-    /// Holds back the requests of a connection while its answers do not get out as fast as they are made.
+    /// Pauses or resumes the queued requests of a connection. The driver pauses it while responses are produced faster
+    /// than they can be sent.
     pub fn set_congested(&mut self, conn: ConnId, congested: bool) {
         if let Some(connection) = self.connections.get_mut(&conn) {
             connection.congested = congested;
         }
     }
 
-    /// Who is at the other end of a connection that has said hello.
+    /// Returns the peer of a connection, or `None` until its hello has been accepted.
     pub fn peer(&self, conn: ConnId) -> Option<Peer> {
         self.connections.get(&conn)?.peer
     }
 
-    /// Requests that peers wait for an answer to.
+    /// Returns the number of client requests that are awaiting a response.
     pub fn requests(&self) -> usize {
         self.queues.len() + self.working.len() + self.seals.len() + self.tables.len() - self.background.chores()
     }
 
-    /// How the device is.
+    /// Returns the device's current status, for heartbeats and metrics.
     pub fn status(&self) -> HostStatus {
         let peers = self.connections.values().filter(|c| c.peer.is_some()).count();
         let replicas = self.store.replicas();
@@ -315,9 +349,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Blocks that were found damaged and are not mended yet: a bounded number of them, in no order. A copy of the same
-    /// version from another replica mends one. They are not known any more after a restart, until a read or the next
-    /// pass finds them again.
+    /// Iterates over the blocks found damaged and not yet repaired; the list is bounded and unordered. Copying the same
+    /// version from another replica repairs a block. The list is lost on restart, until a read or the next scrub pass
+    /// finds the blocks again.
     pub fn damage(&self) -> impl Iterator<Item = &DamagedBlock> {
         self.background
             .damage()
@@ -325,12 +359,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .filter(|found| self.store.is_damaged(found))
     }
 
-    /// What the last pass of the scrub, or the one under way, has found damaged of the device's own metadata.
+    /// Returns the damage to the device's own metadata that the current or last scrub pass has found.
     pub fn damaged_metadata(&self) -> &[DamagedMetadata] {
         self.background.damaged_metadata()
     }
 
-    /// The replicas that are here, in order of their groups, and the seals of other volumes.
+    /// Returns the device's replicas sorted by group, plus a placeholder entry for each volume that has a seal but no
+    /// replica here.
     pub fn inventory(&self) -> Vec<HeldReplica> {
         let mut held = self.store.replicas();
         let volumes: BTreeSet<VolumeId> = held.iter().map(|held| held.group.volume).collect();
@@ -344,7 +379,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         held
     }
 
-    /// The store, for checkers.
+    /// Returns the underlying store, for invariant checkers.
     pub fn store(&self) -> &S {
         &self.store
     }
@@ -368,7 +403,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// The key with the most connections.
+    /// Returns the peer key that has the most connections.
     fn greediest_key(&self) -> Option<Fingerprint> {
         let mut counts = BTreeMap::<Fingerprint, usize>::new();
         for remote in self.connections.values().filter_map(|it| it.remote) {
@@ -377,7 +412,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         counts.into_iter().max_by_key(|(_, count)| *count).map(|(key, _)| key)
     }
 
-    /// One key can't take all places. Its longest silent connection goes, which may be left from before a restart.
+    /// Closes the longest-idle connection of `key` if the key already has `limit` connections, so that one key cannot
+    /// use up all slots. That connection may be left over from before a client restart.
     fn limit_key(&mut self, key: Option<Fingerprint>, limit: usize) {
         let Some(key) = key else { return };
         let own = self
@@ -390,8 +426,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Whoever has shown no capability has one of few places, and a newcomer takes the one that was silent for longest: so
-    /// nobody who only occupies places keeps a guest from its volume.
+    /// Makes space for a new connection from `origin`. If a connection limit is reached, closes the longest-idle
+    /// connection that has presented no capability, so that idle connections cannot lock a guest out of its volume.
     fn make_room(&mut self, origin: Option<IpAddr>) {
         let limits = &self.config.limits;
         let unauthenticated_peers = self
@@ -415,7 +451,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Something is wrong with the connection.
+    /// Discards a connection's state and asks the driver to close it.
     fn close(&mut self, conn: ConnId, reason: CloseReason) {
         if self.connections.contains_key(&conn) {
             self.forget(conn);
@@ -423,7 +459,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// The connection is gone: what waits is dropped, and the answers to what the store works on will be.
+    /// Discards the state and the queued requests of a closed connection. Its requests already in the store complete,
+    /// but their responses are dropped.
     fn forget(&mut self, conn: ConnId) {
         self.connections.remove(&conn);
         self.queues.take(
@@ -450,7 +487,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                     late(connection.since, limits.hello_timeout).then_some((*conn, reason))
                 } else {
                     let reason = CloseReason::Idle(limits.idle_timeout);
-                    // Who holds a volume may be silent: its guest is idle.
+                    // A volume's holder is exempt from the idle timeout, because its guest may simply be idle.
                     let has_use = connection.requests > 0 || (connection.is_guest() && !connection.is_bare());
                     (!has_use && late(connection.heard, limits.idle_timeout)).then_some((*conn, reason))
                 }
@@ -494,7 +531,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let request = Request {
             conn,
             correlation: envelope.correlation,
-            // Scrubs keep no pace beside guests, so only the device itself may queue one.
+            // The scrub class is not throttled relative to guest I/O, so only the device itself may use it.
             class: if envelope.class == Class::Scrub {
                 Class::Repair
             } else {
@@ -511,7 +548,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         connection.bytes += bytes;
         if connection.requests > limits.requests_in_flight || connection.bytes > limits.request_bytes_in_flight {
             connection.refused += 1;
-            // What follows a table must not be done without it.
+            // A rejected table closes the connection, because the requests that follow it must not run without it.
             if connection.refused > limits.requests_in_flight || matches!(envelope.message, Message::Views(_)) {
                 return self.close(conn, CloseReason::Flood);
             }
@@ -546,7 +583,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Answers a request, with a read grant if its holder may have one. Nothing happens if its connection is gone.
+    /// Sends the response to a request, with a read grant if its holder is entitled to one. Does nothing if the
+    /// connection is closed.
     fn answer(&mut self, request: &Request, message: Message) {
         let Some(connection) = self.connections.get_mut(&request.conn) else {
             return;
@@ -554,7 +592,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let count = connection.requests.checked_sub(1);
         connection.requests = count.expect("a request is answered once");
         connection.bytes -= request.bytes;
-        // Another device that reads for a holder is not the holder.
+        // Another device that reads on the holder's behalf gets no read grant.
         let of_holder =
             connection.is_guest() && !matches!(message, Message::Failed(_) | Message::Released(_) | Message::Pong(_));
         let grant = of_holder && self.rules.grant(self.now, request.holder);
@@ -574,7 +612,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.answer(request, Message::Failed(Failed::new(kind, words)));
     }
 
-    /// Gives the store what it has room for.
+    /// Submits queued requests and due background work to the store, as far as the scheduler allows.
     fn pump(&mut self) {
         self.advance_barriers();
         let is_quiet = self.queues.len() == 0;
@@ -637,7 +675,7 @@ impl Job for Queued {
             Task::Read { range, .. } => range.bytes() as u64,
             Task::Chore(_) => u64::from(SCRUB_STEP_BLOCKS) * cairn_proto::limits::BLOCK_BYTES as u64,
             _ => match &self.work {
-                // Also of what was fetched, which did not come with its request.
+                // Use the store request's size, since fetched data did not arrive with the client's request.
                 StoreRequest::Copy { bytes, .. } => bytes.len() as u64,
                 _ => self.request.map_or(0, |request| request.bytes),
             },
@@ -658,7 +696,7 @@ impl Task {
         matches!(self, Task::Walk(group, _) if group.volume == volume)
     }
 
-    /// Whether a higher generation's seal must wait until it has ended.
+    /// Whether the task modifies the volume, so that the seal of a higher generation must wait for it to complete.
     fn changes_the_volume(self) -> bool {
         match self {
             Task::Describe | Task::Views(_) | Task::Join { .. } | Task::Write { .. } | Task::Copy { .. } => true,
@@ -675,7 +713,8 @@ impl Task {
     }
 }
 
-/// Under which attachment a request is made; of no volume for one that is about none.
+/// Returns the attachment (volume and generation) under which a request is made, or a default value if the request
+/// concerns no volume.
 fn holder_of(message: &Message) -> Holder {
     match message {
         Message::Seal(seal) => Holder {
@@ -705,7 +744,8 @@ fn holder_of(message: &Message) -> Holder {
     }
 }
 
-/// FNV-1a over the groups: equal sets have equal digests, and an empty one has another than most.
+/// Computes an FNV-1a hash over the groups and epochs of `replicas`. Equal lists have equal digests, and the empty
+/// list's digest differs from almost all others.
 fn digest(replicas: &[HeldReplica]) -> u64 {
     let bytes = replicas.iter().flat_map(|held| {
         let volume = held.group.volume.0.to_le_bytes();

@@ -1,4 +1,4 @@
-//! What a device knows of tenants (rules N1 and N2).
+//! The tenant policy that a device enforces: quotas and public snapshots (rules N1 and N2).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,17 +7,17 @@ use cairn_proto::ids::{Layer, VolumeId};
 
 use super::DeviceHost;
 
-/// What meta has last said of the volumes of this node. It is empty after a start.
+/// The latest tenant policy that the metadata service has sent for this node's volumes. It is empty after a restart.
 #[derive(Clone, Debug, Default)]
 pub struct Policy {
-    /// Their tenants have reached their quota of used bytes.
+    /// Volumes whose tenant has reached its quota of used bytes.
     pub full: Arc<BTreeSet<VolumeId>>,
-    /// The public snapshots.
+    /// Snapshots that are currently public, by volume and layer.
     pub public: Arc<BTreeSet<(VolumeId, Layer)>>,
 }
 
 impl DeviceHost {
-    /// Replaces the policy.
+    /// Replaces the tenant policy.
     pub fn set_policy(&mut self, policy: Policy) {
         self.store.set_full_volumes(policy.full.clone());
         self.policy = policy;

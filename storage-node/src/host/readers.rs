@@ -1,4 +1,5 @@
-//! Readers that do not hold the volume: of snapshots, and probes of the head. They send no table.
+//! Serves readers that do not hold the volume: readers of snapshots, and probes, which read the head. Unlike holders,
+//! they send no table of views.
 
 use cairn_proto::capability::Capability;
 use cairn_proto::ids::{GroupId, GroupIndex, Layer, Version, VolumeId};
@@ -12,15 +13,15 @@ use super::views::other_table;
 use super::{DeviceHost, Queued, ReplicaStore, Request, Task};
 use crate::store::api::StoreRequest;
 
-/// What a reader asks for.
+/// The view that a reader other than the volume's holder wants to read.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Reads {
-    /// The view that is the head when the store gets the request.
+    /// The volume's head (its writable view) at the time the request is submitted to the store.
     Head,
     Snapshot(Snapshot),
 }
 
-/// One group of a snapshot, as its reader knows it.
+/// One group of a snapshot, with the layer and the cut version that the reader expects.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Snapshot {
     group: GroupIndex,
@@ -29,10 +30,11 @@ pub(super) struct Snapshot {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Reads the head for an authorized probe. A layer other than [`Layer::HEAD`] is the oldest head that will do:
+    /// Reads the volume's head for an authorized probe. If `read.layer` is not [`Layer::HEAD`], it names the oldest
+    /// acceptable head. This prevents the following:
     ///
-    /// 1. Meta rolls a volume back that nobody holds, so the devices do not hear of it yet.
-    /// 2. A probe reads their head, and gets what the rollback has undone.
+    /// 1. The metadata service rolls back a volume that has no holder, so the devices do not learn of it yet.
+    /// 2. A probe reads their head, and gets data that the rollback has undone.
     pub(super) fn read_head(&mut self, request: &Request, read: &Read) {
         let group = read.holder.group(read.group);
         if read.layer != Layer::HEAD && self.head(group.volume) < read.layer {
@@ -43,7 +45,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.enqueue_reader(request, Reads::Head, read.range.count(), task, work);
     }
 
-    /// Puts the number of the head into a probe's read that leaves its queue.
+    /// Resolves `Layer::HEAD` in a probe's read to the current head layer, as the read is dequeued.
     pub(super) fn name_head(&self, queued: &mut Queued) {
         if let Task::Read {
             group,
@@ -96,7 +98,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Answers the request if it is refused.
+    /// Authorizes a snapshot read, and checks that the replica has the complete snapshot. On failure, sends the error
+    /// response and returns `None`.
     fn admit_reader(&mut self, request: &Request, shown: &Capability, snapshot: Snapshot) -> Option<Reads> {
         let checked = self.judge_reader(request.conn, shown, snapshot.layer);
         if let Err(failed) = checked.and_then(|()| self.check_whole(shown.volume, snapshot)) {
@@ -106,11 +109,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Some(Reads::Snapshot(snapshot))
     }
 
-    /// Checks that the replica has all of the snapshot. The device's own cut is not enough:
+    /// Checks that the replica is synced through the cut that the reader expects for the snapshot. Checking against the
+    /// device's own cut is not enough:
     ///
-    /// 1. Layer 0 is closed for an attempt. The device is whole up to that cut, and is then cut off.
-    /// 2. The attempt is given up, `v` is written, and the next attempt closes layer 0 again.
-    /// 3. By its own table the device is whole, and answers without `v`.
+    /// 1. Layer 0 is closed for a snapshot attempt. The device is synced through that cut, and is then partitioned
+    ///    away.
+    /// 2. The attempt is abandoned, `v` is written, and the next attempt closes layer 0 again.
+    /// 3. By its own table the device has the complete snapshot, and responds without `v`.
     pub(super) fn check_whole(&self, volume: VolumeId, snapshot: Snapshot) -> Result<(), Failed> {
         let Snapshot {
             group: index,
@@ -130,8 +135,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Err(Failed::new(FailureKind::NotWhole, words))
     }
 
-    /// The readers of each connection have a queue of their own, under an id that no volume has. So a reader that does
-    /// not take its answers holds up nobody else.
+    /// Enqueues a reader's request in a queue private to its connection, under an id that no volume has. A reader that
+    /// does not read its responses therefore blocks no other client.
     fn enqueue_reader(&mut self, request: &Request, reads: Reads, cost: u32, task: Task, work: StoreRequest) {
         let key = (VolumeId(u64::MAX - request.conn.0), request.class);
         let request = Some(Request {

@@ -1,4 +1,5 @@
-//! What a device keeps for a recovery of the metadata, and what it refuses after one (rules 60 to 65).
+//! Stores the records that a recovery of the metadata needs (incarnation card, volume descriptors, revoked keys), and
+//! rejects grants and configurations from the servers that a recovery has replaced (rules 60 to 65).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -24,19 +25,22 @@ const _: () = assert!(revoked::PAGE_BYTES_MAX <= NOTE_BYTES_MAX);
 const _: () = assert!(GroupConfig::BYTES_MAX <= NOTE_BYTES_MAX);
 const _: () = assert!(INCARNATION_CARD_BYTES_MAX <= NOTE_BYTES_MAX && DESCRIPTOR_BYTES_MAX <= NOTE_BYTES_MAX);
 
-/// The incarnation cards of a device. All have a valid signature.
+/// The cluster incarnation cards known to a device. All have a verified signature.
 pub(super) struct Cards {
-    /// The highest one. Refusals follow it at once.
+    /// Card of the highest known incarnation. Older incarnations are rejected as soon as it is set, even before it is
+    /// durable.
     heard: Option<IncarnationCard>,
-    /// The first request to the store after that card was heard.
+    /// Ticket of the first store request submitted after the incarnation in `heard` was learned.
     heard_at: Ticket,
-    /// The one that the store is making durable. Only one is under way, so none overtakes another.
+    /// The card that the store is currently writing. Only one write is in flight at a time, so cards cannot be
+    /// reordered.
     storing: Option<IncarnationCard>,
     pub(super) durable: Option<IncarnationCard>,
 }
 
 impl Cards {
-    /// The card of a former root counts for nothing: whoever stole that root could sign any number.
+    /// Loads the stored incarnation card. A card signed by a former root is ignored, because a thief of that root could
+    /// have signed any incarnation number.
     pub(super) fn new(config: &HostConfig, store: &impl ReplicaStore) -> Cards {
         let stored = store
             .note(Subject::Cluster)
@@ -52,7 +56,7 @@ impl Cards {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// The highest incarnation of the cluster that the device has heard of; zero if none.
+    /// Returns the highest cluster incarnation known to the device, or zero if none is known.
     pub fn incarnation(&self) -> ClusterIncarnation {
         self.cards
             .heard
@@ -61,10 +65,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .unwrap_or_default()
     }
 
-    /// What the device holds, in order of the volumes, for the metadata servers of this incarnation (rule 65).
+    /// Returns the device's volumes, sorted by id, for the recovering metadata servers of `incarnation` (rule 65).
     ///
-    /// `None` until the incarnation is durable here, and the store has ended all that was accepted before. So no older
-    /// incarnation adds to the list later.
+    /// Returns `None` until that incarnation is durable here and the store has completed all changes accepted before
+    /// it. This ensures that no older incarnation can add to the list later.
     pub fn found(&self, incarnation: ClusterIncarnation) -> Option<Vec<FoundVolume>> {
         let cards = &self.cards;
         let is_listed = |task: Task| {
@@ -93,18 +97,19 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Some(volumes.into_values().collect())
     }
 
-    /// The signed pages of revoked keys that the device keeps (rule M9).
+    /// Returns the signed pages of revoked keys stored on the device (rule M9).
     pub fn revoked_pages(&self) -> Vec<Bytes> {
         (0..revoked::PAGES_MAX)
             .filter_map(|page| Some(self.store.note(Subject::Revoked(page))?.bytes))
             .collect()
     }
 
-    /// Stores the first page that differs. Each heartbeat brings the pages again, so that also repeats what has failed.
+    /// Stores the first page of `list` that differs from the stored one. Every heartbeat delivers the list again, which
+    /// stores the remaining pages and retries failures.
     pub(super) fn keep_revoked(&mut self, list: &revoked::RevokedPages) {
         let (incarnation, revision) = (list.incarnation, list.revision);
         let due = (0..revoked::PAGES_MAX).find_map(|page| {
-            // An empty note removes a page that a new root has made void.
+            // An empty note deletes a page that a root replacement has made obsolete.
             let (subject, bytes) = (
                 Subject::Revoked(page),
                 list.pages.get(usize::from(page)).cloned().unwrap_or_default(),
@@ -127,7 +132,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// The least that proves that the group's volume exists.
+    /// Returns the minimal signed evidence that the volume of `group` exists.
     pub(super) fn found_group(&self, group: GroupId) -> FoundVolume {
         FoundVolume {
             volume: group.volume,
@@ -149,7 +154,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Follows a higher incarnation, and tells the clients (rule 60). False if its card is forged.
+    /// Adopts and persists `card` if its cluster incarnation is higher, and notifies the clients (rule 60). Returns
+    /// `false` if the card's signature is invalid.
     pub(super) fn hear_of(&mut self, card: IncarnationCard) -> bool {
         if card.incarnation() > self.incarnation() {
             if !card.is_valid(&self.config.roots, self.config.cluster) {
@@ -181,7 +187,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.submit(None, Task::Card, None, StoreRequest::KeepNote { subject, note });
     }
 
-    /// After a failure the card is stored when it is shown again.
+    /// Handles the store's reply to writing an incarnation card. After a failure, the write is retried when the card is
+    /// next presented.
     pub(super) fn card_stored(&mut self, reply: &StoreReply) {
         let stored = self.cards.storing.take();
         if matches!(reply, StoreReply::Durable { .. }) {
@@ -190,7 +197,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// A client has sent its card.
+    /// Handles an incarnation card sent by a client, and closes the connection if the card is forged.
     pub(super) fn card_shown(&mut self, conn: ConnId, card: IncarnationCard) {
         self.peer_knows(conn, card.incarnation());
         if !self.hear_of(card) {
@@ -205,7 +212,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Sends the card to a client that is known to have an older one.
+    /// Sends the current incarnation card to a client that is known to have an older incarnation.
     fn tell_incarnation(&mut self, conn: ConnId) {
         let known = self.connections.get_mut(&conn).and_then(|it| it.incarnation.as_mut());
         if let (Some(known), Some(card)) = (known, &self.cards.heard)
@@ -217,7 +224,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Refuses a new generation that replaced servers have granted (rule 62).
+    /// Rejects a new generation if it was granted by metadata servers that a recovery has replaced (rule 62).
     pub(super) fn check_generation(&mut self, conn: ConnId, shown: &Capability) -> Result<(), Failed> {
         self.peer_knows(conn, shown.incarnation);
         if shown.generation <= self.rules.seen(shown.volume) || self.config.planted.is(Planted::OldCapabilityTaken) {
@@ -226,7 +233,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         check_incarnation("grant", shown.incarnation, self.incarnation())
     }
 
-    /// Refuses a new configuration, descriptor or table of replaced servers (rule 61).
+    /// Rejects a new configuration, descriptor or table if its cluster incarnation `of` has been replaced by a recovery
+    /// (rule 61).
     pub(super) fn check_news(&self, what: &str, of: ClusterIncarnation) -> Result<(), Failed> {
         if self.config.planted.is(Planted::OldConfigTaken) {
             return Ok(());
@@ -234,7 +242,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         check_incarnation(what, of, self.incarnation())
     }
 
-    /// Checks the configuration of a join, and compares it with that of the replica. Without a replica it is greater.
+    /// Validates the group configuration in a join request, and returns how it compares with the replica's current one.
+    /// Returns `Greater` if it is newer or there is no replica.
     pub(super) fn check_config(
         &self,
         request: &Request,
@@ -244,7 +253,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let granted = self.authorize(request, Access::Write)?.incarnation;
         let of = config.origin.incarnation;
         if of > granted.max(self.incarnation()) {
-            // The device follows an incarnation before it keeps anything of it (rule 60).
+            // The device must adopt an incarnation before it stores anything from it (rule 60).
             let words = format!("nobody has shown that incarnation {of} exists: send its card first");
             return Err(Failed::new(FailureKind::Outdated, words));
         }
@@ -258,7 +267,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Ok(order)
     }
 
-    /// Keeps a volume's descriptor (rule 63).
+    /// Handles a `Describe` request by storing the volume's signed descriptor (rule 63).
     pub(super) fn describe(&mut self, request: &Request, describe: &Describe) {
         let subject = Subject::Volume(request.holder.volume);
         match self.check_descriptor(request, &describe.descriptor) {
@@ -273,7 +282,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// The note to keep; `None` if the device has this revision or a newer one.
+    /// Validates a volume descriptor, and returns the note to store. Returns `None` if the device already has this
+    /// revision or a newer one.
     fn check_descriptor(&self, request: &Request, descriptor: &Descriptor) -> Result<Option<Note>, Failed> {
         let volume = request.holder.volume;
         self.authorize(request, Access::Write)?;
@@ -299,7 +309,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 }
 
-/// A configuration as the store keeps it.
+/// Encodes a group configuration as a note for the store.
 pub(super) fn config_note(config: &GroupConfig) -> Note {
     Note {
         incarnation: config.origin.incarnation,

@@ -1,4 +1,4 @@
-//! What the store has answered, and what the peer is told.
+//! Handles the store's replies, and turns them into responses to clients.
 
 use cairn_api::load::micros;
 use cairn_proto::ids::VolumeId;
@@ -73,13 +73,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 unreachable!("no peer asks for it")
             }
         };
-        // Answered first: a seal that waits for its end is answered after it.
+        // Respond first, so that a seal waiting for this request is answered after it.
         if let Some(message) = message {
             self.answer(&request, message);
         }
         if working.task.changes_the_volume() {
-            // A write that was under way when the device failed may show or not when it is opened anew: it has not
-            // ended.
+            // A write that was in flight when the device failed may or may not be visible after reopening, so it does
+            // not count as complete.
             match self.store.failed() {
                 Some(error) => self.refuse_seals(request.holder.volume, StoreError::Poisoned(error)),
                 None => self.rules.ended(request.holder),
@@ -88,7 +88,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// A device that has failed answers no seal.
+    /// Fails all pending seals of `volume`, because a failed device must not acknowledge a seal.
     pub(super) fn refuse_seals(&mut self, volume: VolumeId, error: StoreError) {
         for holder in self.seals.holders(volume) {
             for waiting in self.seals.take(holder) {
@@ -97,8 +97,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// A write that was accepted and is durable is acknowledged even to a holder that has been fenced meanwhile: it is
-    /// the truth, and the newer holder, whose seal has waited for it, will find it.
+    /// Builds the response to a request that has become durable. An accepted write is acknowledged even if its holder
+    /// has since been fenced: it really is durable, and the newer holder, whose seal waited for it, will find it.
     fn durable(&mut self, working: &Working, request: &Request, durable: Durable) -> Option<Message> {
         match working.task {
             Task::Join { group, created } => {
@@ -115,8 +115,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// A read that was fenced while the store was at it returns nothing (rule 3). Neither does one of a snapshot
-    /// that was deleted meanwhile, or whose replica was made anew.
+    /// Builds the response to a read with `message`, unless the read became invalid while it was in the store. It fails
+    /// if its holder was fenced (rule 3), or if its snapshot was deleted or its replica recreated.
     fn if_still_valid(&self, request: &Request, message: impl FnOnce(&Self) -> Message) -> Message {
         if let Some(Reads::Snapshot(snapshot)) = request.reads {
             return self
@@ -143,8 +143,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.try_open(holder.volume);
     }
 
-    /// Meta says that nobody needs these replicas. It said so of what was reported, and the store looks again: in
-    /// between a later configuration may have named one, and it may be full of acknowledged data by now.
+    /// Drops the replicas that the metadata service no longer needs. That decision was based on an earlier inventory,
+    /// so the epoch is checked again, also by the store: a later configuration may since have included the replica and
+    /// filled it with acknowledged data.
     pub(super) fn drop_replicas(&mut self, replicas: Vec<HeldReplica>) {
         for held in replicas {
             let HeldReplica { group, epoch } = held;

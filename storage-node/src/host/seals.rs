@@ -1,4 +1,5 @@
-//! Seals that have not been answered yet.
+//! Tracks pending `Seal` requests. A seal is answered only when it is durable, and the read grants and accepted writes
+//! of lower generations have ended.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use cairn_proto::time::Time;
 
 use super::{ConnId, DeviceHost, ReplicaStore, Request};
 
-/// The seals that wait, by volume. Bounded by what connections may have in flight.
+/// The pending `Seal` requests, by volume. Their number is bounded by the connections' in-flight limits.
 #[derive(Default)]
 pub(super) struct Seals {
     volumes: BTreeMap<VolumeId, Waiting>,
@@ -19,38 +20,39 @@ pub(super) struct Seals {
 #[derive(Default)]
 struct Waiting {
     requests: Vec<Request>,
-    /// When the read grant that they wait for runs out.
+    /// Expiry time of the older holder's read grant, for which the seals are waiting.
     wake: Option<Time>,
-    /// Those that the store is making durable.
+    /// Holders whose seal the store is currently making durable.
     storing: Vec<Holder>,
 }
 
 impl Seals {
-    /// How many wait.
+    /// Returns the number of pending seal requests.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// When the first read grant runs out that one waits for.
+    /// Returns the earliest expiry time of a read grant that a pending seal is waiting for.
     pub(super) fn wake(&self) -> Option<Time> {
         self.volumes.values().filter_map(|waiting| waiting.wake).min()
     }
 
-    /// The volumes whose read grant has run out.
+    /// Returns the volumes whose pending seals were waiting for a read grant that has now expired.
     pub(super) fn due(&self, now: Time) -> Vec<VolumeId> {
         let due = |waiting: &Waiting| waiting.wake.is_some_and(|wake| wake <= now);
         let volumes = self.volumes.iter().filter(|(_, waiting)| due(waiting));
         volumes.map(|(volume, _)| *volume).collect()
     }
 
-    /// Adds one.
+    /// Adds a seal request to the pending ones.
     pub(super) fn wait(&mut self, request: Request) {
         let waiting = self.volumes.entry(request.holder.volume).or_default();
         waiting.requests.push(request);
         self.len += 1;
     }
 
-    /// The store is about to make this seal durable. False if it is at it already.
+    /// Records that the seal of `holder` is about to be written to the store. Returns `false` if that write is already
+    /// in flight.
     pub(super) fn begin_storing(&mut self, holder: Holder) -> bool {
         let storing = &mut self.volumes.entry(holder.volume).or_default().storing;
         if storing.contains(&holder) {
@@ -60,7 +62,7 @@ impl Seals {
         true
     }
 
-    /// The store has ended with this seal.
+    /// Records that the store has finished writing the seal of `holder`, successfully or not.
     pub(super) fn end_storing(&mut self, holder: Holder) {
         if let Some(waiting) = self.volumes.get_mut(&holder.volume) {
             waiting.storing.retain(|other| *other != holder);
@@ -68,7 +70,7 @@ impl Seals {
         self.tidy(holder.volume);
     }
 
-    /// Takes those of one holder out.
+    /// Removes and returns the pending seal requests of `holder`.
     pub(super) fn take(&mut self, holder: Holder) -> Vec<Request> {
         let Some(waiting) = self.volumes.get_mut(&holder.volume) else {
             return Vec::new();
@@ -80,7 +82,7 @@ impl Seals {
         taken
     }
 
-    /// The connection is gone.
+    /// Discards the pending seal requests of the closed connection `conn`.
     pub(super) fn forget(&mut self, conn: ConnId) {
         self.volumes.retain(|_, waiting| {
             let before = waiting.requests.len();
@@ -90,7 +92,7 @@ impl Seals {
         });
     }
 
-    /// Those that wait, in order of the generation.
+    /// Returns the holders with a pending seal for `volume`, in ascending order of generation.
     pub(super) fn holders(&self, volume: VolumeId) -> Vec<Holder> {
         let Some(waiting) = self.volumes.get(&volume) else {
             return Vec::new();
@@ -116,7 +118,8 @@ impl Seals {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Answers the seals of a volume that need not wait any more.
+    /// Responds to the pending seals of `volume` that no longer need to wait: with `Sealed`, or with `Fenced` if a
+    /// higher generation was seen.
     pub(super) fn try_open(&mut self, volume: VolumeId) {
         let mut wake = None;
         for holder in self.seals.holders(volume) {

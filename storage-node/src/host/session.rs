@@ -1,4 +1,5 @@
-//! What the host knows of a connection.
+//! The `DeviceHost`'s state for each client connection: the peer's identity, its requests in flight, and the
+//! capabilities that it has presented.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,59 +15,59 @@ use cairn_proto::time::Time;
 use super::Remote;
 use super::access::Access;
 
-/// A connection that stands.
+/// State of an open client connection.
 pub(super) struct Connection {
-    /// Who is at the other end; `None` on the Unix socket.
+    /// The authenticated TLS peer, or `None` on the Unix socket.
     pub(super) remote: Option<Remote>,
-    /// When it was made.
+    /// Time at which the connection was opened.
     pub(super) since: Time,
-    /// When something came from it last.
+    /// Time at which the last frame was received.
     pub(super) heard: Time,
-    /// Who it is; `None` before its hello.
+    /// Information from the peer's hello, or `None` until the hello is accepted.
     pub(super) peer: Option<Peer>,
-    /// Requests without an answer.
+    /// Number of requests awaiting a response.
     pub(super) requests: u32,
-    /// Bytes of data in those.
+    /// Total data bytes of the requests awaiting a response.
     pub(super) bytes: u64,
-    /// Requests that were refused because there were too many, since the last that was not.
+    /// Number of consecutive requests rejected for exceeding the in-flight limits.
     pub(super) refused: u32,
-    /// Its answers do not get out as fast as they are made: its requests wait.
+    /// Whether the connection's requests are paused because responses are produced faster than they can be sent.
     pub(super) congested: bool,
-    /// The highest incarnation that a client has shown, or was told since.
+    /// Highest cluster incarnation that the client has presented, or has been sent since.
     pub(super) incarnation: Option<ClusterIncarnation>,
-    /// Capabilities that it has shown, the latest of each volume.
+    /// The latest verified capability that the connection has presented for each volume.
     proofs: BTreeMap<VolumeId, Proof>,
-    /// Capabilities for snapshots that were verified. One that finds no room is verified again.
+    /// Bounded cache of verified snapshot capabilities. An evicted capability is verified again on its next use.
     pub(super) snapshots: BTreeMap<(VolumeId, Layer), Capability>,
 }
 
-/// Who is at the other end of a connection.
+/// Information about a connection's peer, taken from its hello.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Peer {
-    /// What the connection is for.
+    /// Purpose of the connection, such as guest I/O or repair.
     pub purpose: Purpose,
-    /// Which client process.
+    /// Id of the client process.
     pub client: ClientId,
-    /// The version of the messages that both speak.
+    /// Negotiated protocol version.
     pub version: u16,
 }
 
-/// A capability that was shown and verified.
+/// The rights that a connection has on one volume, from a capability that it presented and the host verified.
 #[derive(Clone, Copy)]
 pub(super) struct Proof {
     generation: Generation,
     pub(super) access: Access,
-    /// Chunks that may be written.
+    /// Number of chunks, from the start of the volume, that the capability allows writing.
     pub(super) chunks: u32,
     /// The volume's layout, once the connection has joined a group.
     pub(super) layout: Option<Layout>,
-    /// The most that a signed table has allowed on this connection.
+    /// The most permissive use of a clone's origin that a signed view table has allowed on this connection.
     pub(super) origin: OriginUse,
-    /// The incarnation that granted it.
+    /// Cluster incarnation that granted the capability.
     pub(super) incarnation: ClusterIncarnation,
-    /// The key that the capability names.
+    /// Fingerprint of the key to which the capability was issued.
     key: Fingerprint,
-    /// Whether the holder has said that it is done.
+    /// Whether the holder has released the volume.
     released: bool,
 }
 
@@ -87,12 +88,12 @@ impl Connection {
         }
     }
 
-    /// The address that it comes from; `None` on the Unix socket.
+    /// Returns the peer's IP address, or `None` on the Unix socket.
     pub(super) fn origin(&self) -> Option<IpAddr> {
         self.remote.map(|remote| remote.address)
     }
 
-    /// The peer's key, and the keys of the capabilities that it has shown.
+    /// Iterates over the peer's own key and the keys of all capabilities that it has presented.
     pub(super) fn keys(&self) -> impl Iterator<Item = Fingerprint> + '_ {
         let shown = self.proofs.values().map(|proof| proof.key);
         shown
@@ -100,7 +101,7 @@ impl Connection {
             .chain(self.remote.map(|remote| remote.key))
     }
 
-    /// Its hello was accepted.
+    /// Records the peer's accepted hello and the negotiated protocol `version`.
     pub(super) fn greeted(&mut self, hello: &Hello, version: u16) {
         self.peer = Some(Peer {
             purpose: hello.purpose,
@@ -109,8 +110,8 @@ impl Connection {
         });
     }
 
-    /// It has shown a valid capability. False when it has shown those of too many volumes; attachments that were released
-    /// or are `over` do not count.
+    /// Records a verified capability. Returns `false` if the connection already has capabilities for `volumes_max`
+    /// other volumes, not counting attachments that were released or for which `over` returns true.
     pub(super) fn proves(
         &mut self,
         capability: &Capability,
@@ -150,22 +151,25 @@ impl Connection {
         true
     }
 
-    /// Whether its peer may be a holder: others only read for one.
+    /// Whether the connection is for guest I/O, so that its peer can be a volume's holder. Other connections only read
+    /// on a holder's behalf.
     pub(super) fn is_guest(&self) -> bool {
         self.peer.is_some_and(|peer| peer.purpose == Purpose::Guest)
     }
 
-    /// Whether it holds, or held, no volume.
+    /// Whether the connection has never presented a capability for a volume's head.
     pub(super) fn is_bare(&self) -> bool {
         self.proofs.is_empty()
     }
 
-    /// Whether it has shown no capability, and is not about to: a seal may take a while.
+    /// Whether the connection has presented no capability and has no request in flight. A request in flight may be a
+    /// seal, which can take a while.
     pub(super) fn is_unauthenticated_peer(&self) -> bool {
         self.is_bare() && self.snapshots.is_empty() && self.requests == 0
     }
 
-    /// What it has shown the right to write for and has not released.
+    /// Iterates over the attachments for which the connection has presented a write capability, and which it has not
+    /// released.
     pub(super) fn holds(&self) -> impl Iterator<Item = Holder> + '_ {
         let live = self
             .proofs
@@ -177,7 +181,7 @@ impl Connection {
         })
     }
 
-    /// The holder is done with the volume.
+    /// Records that `holder` has released its volume.
     pub(super) fn release(&mut self, holder: Holder) {
         if let Some(proof) = self.proof_mut(holder) {
             proof.released = true;
@@ -190,7 +194,8 @@ impl Connection {
             .filter(|proof| proof.generation == holder.generation)
     }
 
-    /// What the peer may do as this holder.
+    /// Returns the connection's rights for exactly the volume and generation of `holder`, if it has presented that
+    /// capability.
     pub(super) fn proof(&self, holder: Holder) -> Option<&Proof> {
         let proof = self.proofs.get(&holder.volume)?;
         (proof.generation == holder.generation).then_some(proof)

@@ -1,4 +1,5 @@
-//! A device obeys only what the root has signed (rules T1 and T2).
+//! Verifies group configurations and view tables. A device obeys only those that the cluster's root key has signed
+//! (rules T1 and T2).
 
 use cairn_proto::ids::{ChunkIndex, Generation, GroupId};
 use cairn_proto::layout::Layout;
@@ -15,7 +16,8 @@ use super::{DeviceHost, ReplicaStore, Request};
 use crate::store::{StoreError, Subject};
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// A device keeps nothing of a volume that no configuration has placed on it.
+    /// Checks that a volume's first seal on this device carries a signed configuration that includes the device. The
+    /// device stores nothing for a volume that was not placed on it.
     pub(super) fn check_named(&self, holder: Holder, seal: &Seal) -> Result<(), Failed> {
         match seal.named_in.as_deref() {
             _ if self.rules.seen(holder.volume) != Generation::NONE => Ok(()),
@@ -26,7 +28,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Checks a join that would change the replica.
+    /// Validates a join that would create or change the replica: the configuration must be signed, and must list this
+    /// device in the requested role.
     pub(super) fn check_join(&self, join: &Join) -> Result<(), Failed> {
         let members = match join.role {
             ReplicaRole::InSync => &join.config.in_sync,
@@ -36,7 +39,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return Err(not_named());
         }
         self.verify_config(join.holder.group(join.group), &join.config)?;
-        // Without a table, the device would take the blocks of snapshots for those of the head.
+        // Without the view table, the device would mistake snapshot blocks for blocks of the head.
         let needs_table = join.config.proof.as_ref().is_some_and(|proof| proof.has_table);
         if needs_table && self.store.table(join.holder.volume).is_none() {
             return Err(other_table("the volume has a table: send it first"));
@@ -54,21 +57,22 @@ impl<S: ReplicaStore> DeviceHost<S> {
         )))
     }
 
-    /// Checks that a chunk belongs to the group. A connection that has joined knows the layout.
+    /// Checks that `chunk` belongs to `group`. Uses the layout that the connection learned by joining, or else the
+    /// stored one.
     pub(super) fn check_chunk(&self, proof: &Proof, group: GroupId, chunk: ChunkIndex) -> Result<(), Failed> {
         match proof.layout.or_else(|| self.stored_layout(group)) {
             Some(layout) if layout.group_of(chunk) != group.index => Err(unauthorized(format!(
                 "chunk {} is not in group {group}: write it to its own group",
                 chunk.0
             ))),
-            // A join could overtake the request in its queue.
+            // Reject now: otherwise a join could create the replica while this unchecked request is still queued.
             None if self.store.membership(group).is_none() => Err(failed(StoreError::NoReplica)),
             _ => Ok(()),
         }
     }
 
-    /// Checks a holder's table. One that the device has from this holder needs no signature, with or without its
-    /// attempt.
+    /// Verifies the signature and revision of a holder's view table. No signature is needed if the device already has
+    /// that table from this holder, with or without its uncommitted snapshot attempt.
     pub(super) fn verify_table(&mut self, request: &Request, views: &Views) -> Result<(), Failed> {
         let Views {
             holder, table, proof, ..
@@ -105,11 +109,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Ok(())
     }
 
-    /// Refuses a table that would cost a replica the snapshots that it has. Meta signs the cut that a holder names:
+    /// Rejects a view table that would make a replica lose its snapshots. The metadata service signs whatever cut a
+    /// holder names, so without this check:
     /// 1. A holder writes `v`, and names a cut below `v`.
-    /// 2. The pages of no member fit that table, so their stores give the replicas up.
+    /// 2. No member's index pages fit that table, so their stores discard the replicas.
     ///
-    /// Only a recovery of the metadata has a reason for such a table: it may bring a deleted snapshot back.
+    /// Such a table is legitimate only after a recovery of the metadata, which may bring back a deleted snapshot.
     pub(super) fn check_fit(&self, views: &Views) -> Result<(), Failed> {
         let Views {
             holder, table, proof, ..

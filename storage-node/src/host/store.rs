@@ -1,4 +1,4 @@
-//! What the host needs of a store.
+//! The interface through which the `DeviceHost` uses a store, and its implementation for `Store`.
 
 use std::ops::Range;
 
@@ -17,126 +17,132 @@ use crate::store::{
     Counters, MemoryShare, ReplicaInfo, Store, StoreAction, StoreRequest, StoreState, Ticket, ViewUsage,
 };
 
-/// What a configuration made of a replica.
+/// A replica's role in its group, and the configuration epoch that assigned it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Membership {
-    /// What it is.
+    /// The replica's `ReplicaRole` (in sync or joining), as a byte.
     pub role: u8,
-    /// The configuration that said so.
+    /// Epoch of the group configuration that assigned the role.
     pub epoch: Epoch,
 }
 
-/// A store that is open: recovery is over.
+/// The operations that the `DeviceHost` needs from a store that is open and has finished recovery.
 pub trait ReplicaStore {
-    /// Does a request, which is answered with exactly one [`StoreAction::Reply`].
+    /// Starts a request. The store completes it with exactly one [`StoreAction::Reply`].
     fn submit(&mut self, now: Time, ticket: Ticket, request: StoreRequest);
-    /// See [`Store::note_class`].
+    /// Sets the traffic class of the next submitted request, for statistics. See [`Store::note_class`].
     fn note_class(&mut self, _ticket: Ticket, _class: Class) {}
-    /// The device has finished an operation.
+    /// Handles the completion of a disk operation.
     fn disk_done(&mut self, now: Time, done: DiskDone);
-    /// The time of [`poll_timeout`](Self::poll_timeout) has come.
+    /// Runs expired timers. Call it when the time returned by [`poll_timeout`](Self::poll_timeout) is reached.
     fn handle_timeout(&mut self, now: Time);
-    /// What it wants done next.
+    /// Returns the store's next disk operation or reply, if any.
     fn poll_action(&mut self) -> Option<StoreAction>;
-    /// When it wants to be called again if nothing happens.
+    /// Returns the time at which `handle_timeout` must next be called, if a timer is pending.
     fn poll_timeout(&self) -> Option<Time>;
-    /// Every seal that is durable.
+    /// Returns the durably sealed generation of each volume.
     fn seals(&self) -> Vec<(VolumeId, Generation)>;
-    /// How a group's replica was named last; `None` if there is none here.
+    /// Returns the role and epoch of the replica of `group`, or `None` if the device has no such replica.
     fn membership(&self, group: GroupId) -> Option<Membership>;
-    /// The replicas that are here, in order of their groups.
+    /// Returns the device's replicas, sorted by group.
     fn replicas(&self) -> Vec<HeldReplica>;
-    /// The durable note about a subject.
+    /// Returns the note (a small durable metadata record) stored for `subject`.
     fn note(&self, subject: Subject) -> Option<Note>;
-    /// See [`Store::table`].
+    /// Returns the durable view table of `volume`. See [`Store::table`].
     fn table(&self, volume: VolumeId) -> Option<StampedTable>;
-    /// See [`Store::whole`].
+    /// Returns the version through which the replica of `group` is synced. See [`Store::whole`].
     fn whole(&self, group: GroupId) -> Version;
-    /// See [`Store::misfits`].
+    /// Returns the volume's replicas that the store would discard because their index pages do not fit the given view
+    /// table. See [`Store::misfits`].
     fn misfits(&self, _volume: VolumeId, _table: &ViewTable) -> Vec<GroupId> {
         Vec::new()
     }
 
-    /// See [`Store::pages_left`].
+    /// Whether a replica of `volume` may still have index pages of deleted views. See [`Store::pages_left`].
     fn pages_left(&self, volume: VolumeId) -> bool;
-    /// See [`Store::checkpointed`].
+    /// Returns the last commit covered by a durable checkpoint. See [`Store::checkpointed`].
     fn checkpointed(&self) -> CommitSeq;
-    /// See [`Store::usage`].
+    /// Returns the block counts of each view in the replica of `group`. See [`Store::usage`].
     fn usage(&self, group: GroupId) -> Vec<ViewUsage>;
-    /// The commit sequence as it was recovered.
+    /// Returns the commit sequence number that was recovered when the store was opened.
     fn recovered(&self) -> CommitSeq;
-    /// The commit sequence now.
+    /// Returns the current commit sequence number.
     fn commit(&self) -> CommitSeq;
-    /// Blocks that volumes can use.
+    /// Returns the total number of blocks available for volumes.
     fn capacity_blocks(&self) -> u64;
-    /// Blocks of those that are taken.
+    /// Returns the number of blocks in use, out of `capacity_blocks`.
     fn used_blocks(&self) -> u64;
-    /// Why it acknowledges nothing any more.
+    /// Returns the disk error that has stopped the store from acknowledging writes, or `None` if it is healthy.
     fn failed(&self) -> Option<DiskError>;
-    /// How far the scrub of the device is.
+    /// Returns the saved progress of the device's scrub.
     fn scrub_state(&self) -> ScrubState;
-    /// Blocks that hold data.
+    /// Returns the number of blocks that hold data.
     fn data_blocks(&self) -> u64;
-    /// Blocks known to be damaged.
+    /// Returns the number of blocks known to be damaged.
     fn damaged_blocks(&self) -> u64;
-    /// Those of them that have been written anew since the start.
+    /// Returns the number of damaged blocks that have been rewritten since the store was opened.
     fn mended_blocks(&self) -> u64;
-    /// Where they are: a bounded number of runs, in order of the groups.
+    /// Iterates over a bounded number of damaged block ranges, sorted by group.
     fn damage(&self) -> impl Iterator<Item = (GroupId, Layer, BlockRange)> + '_;
-    /// Whether this block is still known to be damaged.
+    /// Whether `block` is still known to be damaged.
     fn is_damaged(&self, block: &DamagedBlock) -> bool;
-    /// All members of a group hold every version up to this one: lists of what is newer are what is asked for from now on.
+    /// Records a group's stable watermark: all members have every version up to it, so later listings need only newer
+    /// versions.
     fn note_stable(&mut self, _now: Time, _group: GroupId, _stable: Version) {}
-    /// What was noted so, and kept while the device was closed.
+    /// Returns the stable watermarks that were recorded with `note_stable` and persisted across a restart.
     fn stables(&self) -> impl Iterator<Item = (GroupId, Version)> {
         std::iter::empty()
     }
-    /// How it uses its memory.
+    /// Returns the memory use and cache statistics of the index.
     fn memory(&self) -> MemoryStatus {
         MemoryStatus::default()
     }
-    /// See [`Store::wants_regions_cleared`].
+    /// Returns the total blocks written if the store needs long free runs, or else `None`. See
+    /// [`Store::wants_regions_cleared`].
     fn wants_regions_cleared(&self) -> Option<u64> {
         None
     }
-    /// Whether a part of the index of a group's replica is known to be lost: nobody can say any more what it holds.
+    /// Whether part of the index of the group's replica is known to be lost, so that the replica's contents are
+    /// unknown.
     fn is_index_lost(&self, _group: GroupId) -> bool {
         false
     }
 }
 
 impl DeviceHost {
-    /// See [`Store::room_wanted`].
+    /// Returns the block range of the device file that the caller should preallocate now. See [`Store::room_wanted`].
     pub fn room_wanted(&self, now: Time) -> Option<Range<u64>> {
         self.store.room_wanted(now)
     }
 
-    /// See [`Store::counters`].
+    /// Returns the store's statistics. See [`Store::counters`].
     pub fn counters(&self) -> Counters {
         self.store.counters()
     }
 
-    /// See [`Store::prepare_to_close`].
+    /// Writes a final checkpoint before the device is closed, and returns whether that is done. See
+    /// [`Store::prepare_to_close`].
     pub fn prepare_to_close(&mut self, now: Time) -> bool {
         self.store.prepare_to_close(now)
     }
 
-    /// See [`Store::set_memory`].
+    /// Changes the store's memory limits. See [`Store::set_memory`].
     pub fn set_memory(&mut self, now: Time, share: MemoryShare) {
         self.store.set_memory(now, share);
     }
 
-    /// See [`Store::level`].
+    /// Returns the feature level of the format that the store writes. See [`Store::level`].
     pub fn level(&self) -> Level {
         self.store.level()
     }
 
-    /// See [`Store::raise_level`].
+    /// Raises the store's feature level to the cluster's `level`. See [`Store::raise_level`].
     pub fn raise_level(&mut self, now: Time, level: Level) {
         self.store.raise_level(now, level);
     }
 
-    /// Notes on the device who serves it, for whoever finds the disk later. It writes only what has changed.
+    /// Stores a description of the serving node on the device, so that an operator can identify the disk later. Writes
+    /// only if the text has changed.
     pub fn note_server(&mut self, words: String) {
         let (subject, note) = (
             Subject::Server,
@@ -153,7 +159,8 @@ impl DeviceHost {
         }
     }
 
-    /// See [`Store::set_room`].
+    /// Reports that the device file is preallocated up to block `end`, and returns whether the device has just become
+    /// full. See [`Store::set_room`].
     pub fn set_room(&mut self, now: Time, end: u64) -> bool {
         self.store.set_room(now, end)
     }

@@ -1,11 +1,13 @@
-//! Tables of views: which one a request must name, and when a new one reaches the store (rules V8 and V16).
+//! Handles view tables, which list a volume's head and snapshots: checks that each request uses the current table, and
+//! orders a new table relative to other requests (rules V8 and V16).
 //!
-//! The store does not keep its requests in order, so a new table is a barrier for its volume:
+//! The store may reorder requests, so a new table acts as a barrier for its volume:
 //!
-//! 1. Later requests are parked. Earlier guest requests of the table's connection go on; other queued ones are refused.
-//! 2. When none is queued, readers wait too.
-//! 3. When the store has answered all requests of the volume, it gets the table.
-//! 4. When the table is durable, the parked requests are handled as if they had just come.
+//! 1. Later requests are parked. Earlier guest requests from the table's connection proceed; other queued requests are
+//!    rejected.
+//! 2. Once none of those is queued, snapshot readers and probes are paused too.
+//! 3. Once the store has completed all requests of the volume, the table is submitted.
+//! 4. Once the table is durable, the parked requests are handled as if they had just arrived.
 
 use std::collections::BTreeMap;
 
@@ -19,30 +21,31 @@ use super::access::Access;
 use super::{DeviceHost, Queued, ReplicaStore, Request, Task};
 use crate::store::api::{StoreRequest, ViewUsage};
 
-/// The blocks of data in each view of each replica.
+/// Data block counts for each view (head or snapshot) of each replica.
 pub type Usage = BTreeMap<GroupId, Vec<ViewUsage>>;
 
-/// The tables that have come and are not durable.
+/// The view tables that have been received but are not yet durable.
 #[derive(Default)]
 pub(super) struct Tables {
     barriers: BTreeMap<VolumeId, Barrier>,
-    /// Their stamps. A stamp stays if its table could not be stored, and its holder's requests are refused then:
+    /// Stamp of each volume's pending view table. The stamp stays if the table could not be stored, so that its
+    /// holder's requests are rejected. Otherwise:
     ///
-    /// 1. A table makes layers 0 and 1 one view again, and the store refuses it.
-    /// 2. A read of view 0 follows. By the old table, it lacks what was written in layer 1.
+    /// 1. A table merges layers 0 and 1 into one view, and the store rejects it.
+    /// 2. A read of view 0 follows. Under the old table, it misses what was written in layer 1.
     awaited: BTreeMap<VolumeId, TableStamp>,
 }
 
 struct Barrier {
-    /// The table, until the store has it or its connection is over.
+    /// The new table and its request. `None` once it has been submitted to the store, or its connection has closed.
     views: Option<(Request, Views)>,
     holds_readers: bool,
-    /// Bounded by what connections may have in flight.
+    /// Requests that arrived after the new table and wait for it. Bounded by the connections' in-flight limits.
     parked: Vec<(Request, Message)>,
 }
 
 impl Tables {
-    /// Requests that wait here.
+    /// Returns the number of requests waiting at table barriers.
     pub(super) fn len(&self) -> usize {
         self.barriers
             .values()
@@ -50,22 +53,23 @@ impl Tables {
             .sum()
     }
 
-    /// Whether a table is on its way into the store.
+    /// Whether a new view table is pending for any volume.
     pub(super) fn are_changing(&self) -> bool {
         !self.barriers.is_empty()
     }
 
-    /// Whether a table of this volume is.
+    /// Whether a new view table is pending for `volume`.
     pub(super) fn is_changing(&self, volume: VolumeId) -> bool {
         self.barriers.contains_key(&volume)
     }
 
-    /// Whether the store must get no request of this volume now.
+    /// Whether a pending view table currently blocks all requests of `volume`, including those of readers, from
+    /// entering the store.
     pub(super) fn holds_readers(&self, volume: VolumeId) -> bool {
         self.barriers.get(&volume).is_some_and(|barrier| barrier.holds_readers)
     }
 
-    /// Takes out the waiting requests that match.
+    /// Removes and returns the waiting requests that satisfy `matches`.
     pub(super) fn take(&mut self, matches: impl Fn(Request) -> bool) -> Vec<Request> {
         let mut taken = Vec::new();
         for barrier in self.barriers.values_mut() {
@@ -83,13 +87,13 @@ impl Tables {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// How much data the device has of each view.
+    /// Returns the data block counts of each view of each replica on the device.
     pub fn usage(&self) -> Usage {
         let groups = self.store.replicas().into_iter().map(|held| held.group);
         groups.map(|group| (group, self.store.usage(group))).collect()
     }
 
-    /// Handles a request now, or after the table that came before it.
+    /// Handles a request immediately, or parks it if it must wait for a pending view table of its volume.
     pub(super) fn dispatch_in_order(&mut self, request: &Request, message: Message) {
         let volume = request.holder.volume;
         let must_wait = self.tables.barriers.contains_key(&volume)
@@ -103,7 +107,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Checks that the device works with this holder's last table, and that the table has this number.
+    /// Checks that the device is using the latest view table of `holder` and, if `number` is given, that the table has
+    /// that number.
     pub(super) fn check_table(&self, holder: Holder, number: Option<TableNumber>) -> Result<(), Failed> {
         let Holder { volume, generation } = holder;
         let held = self.store.table(volume).map(|held| held.stamp);
@@ -140,7 +145,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             {
                 Ok(()) => self.raise_barrier(request, views),
                 Err(failed) => {
-                    // Only a guest's connection has requests that rely on the table.
+                    // Only guest connections send requests that depend on the table.
                     if self.connections[&request.conn].is_guest() {
                         self.tables.awaited.insert(views.holder.volume, views.stamp());
                     }
@@ -155,7 +160,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Refuses a new revision that only replaced metadata servers know (rule 61).
+    /// Rejects a new table revision that comes from metadata servers which a recovery has replaced (rule 61).
     fn check_revision(&self, request: &Request, views: &Views) -> Result<(), Failed> {
         let held = self.store.table(views.holder.volume).map(|held| held.table.revision());
         if views.table.revision() <= held.unwrap_or_default() {
@@ -172,7 +177,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .as_ref()
             .map(|held| held.stamp)
             .max(self.tables.awaited.get(&volume).copied());
-        // The same table from a connection that was given up could call a replica whole that was made anew since.
+        // Reject a table from an abandoned connection, even an identical one: it could mark as synced a replica that
+        // has since been recreated.
         let mut later = self
             .connections
             .range(request.conn..)
@@ -196,7 +202,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     fn raise_barrier(&mut self, request: &Request, views: Views) {
         let volume = views.holder.volume;
-        // Copies keep a pace, and another connection may be congested. The guest must wait for neither.
+        // Reject queued copies, which are throttled, and requests of other connections, which may be congested. The
+        // guest must not wait for either.
         let is_refused = |other: Request| other.conn != request.conn || other.class != Class::Guest;
         let refused = self
             .queues
@@ -217,7 +224,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         assert!(before.is_none(), "a table of volume {volume} has overtaken another");
     }
 
-    /// Takes each barrier as far as it can go.
+    /// Advances each volume's table barrier as far as possible.
     pub(super) fn advance_barriers(&mut self) {
         if self.tables.barriers.is_empty() {
             return;
@@ -227,7 +234,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Whether the barrier has made a step.
+    /// Advances the table barrier of `volume` by one step, and returns whether it made progress.
     fn advance_barrier(&mut self, volume: VolumeId) -> bool {
         let Some(barrier) = self.tables.barriers.get_mut(&volume) else {
             return false;
@@ -256,7 +263,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     fn store_table(&mut self, request: &Request, views: Views) {
-        // A higher seal may have come while the table waited.
+        // Recheck, because a higher seal may have arrived while the table was waiting.
         if let Err(failed) = self
             .authorize(request, Access::Write)
             .and_then(|_| self.check_fit(&views))
@@ -272,7 +279,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             proof,
             ..
         } = views;
-        // A table that the device knows may come with a proof that nobody has verified.
+        // For a table that is already stored, keep the stored signature: the one in this request may be unverified.
         let held = self
             .store
             .table(holder.volume)
@@ -289,7 +296,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.submit(Some(*request), Task::Views(stamp), None, work);
     }
 
-    /// The answer to a table that is durable.
+    /// Clears the pending state of a view table that has become durable, and builds the `Viewed` response.
     pub(super) fn viewed(&mut self, holder: Holder, stamp: TableStamp) -> Message {
         if self.tables.awaited.get(&holder.volume) == Some(&stamp) {
             self.tables.awaited.remove(&holder.volume);

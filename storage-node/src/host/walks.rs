@@ -1,4 +1,5 @@
-//! A device's own word on its snapshots (rules T2 and T3): how far a replica is frozen, and digests of its index.
+//! Answers the metadata leader's queries about snapshots, without relying on the holder (rules T2 and T3): up to which
+//! cut a replica is frozen, and the digest of its index. A *walk* is the index scan that computes such a digest.
 
 use std::collections::BTreeMap;
 
@@ -14,21 +15,23 @@ use super::limits::WALK_KEPT;
 use super::{DeviceHost, Queued, ReplicaStore, Task};
 use crate::store::{StoreError, StoreReply, StoreRequest};
 
-/// The walks that the leader has asked for lately.
+/// The index scans (*walks*) that compute replica digests recently requested by the metadata leader.
 #[derive(Default)]
 pub(super) struct Walks {
     open: BTreeMap<(GroupId, Walk), Walking>,
-    /// When a walk has found the index of a replica damaged. The leader must not wait for its digest.
+    /// Time at which a walk found each replica's index damaged. The leader must not wait for the digest of such a
+    /// replica.
     damaged: BTreeMap<GroupId, Time>,
 }
 
 struct Walking {
     asked: Time,
-    /// The views that it covers. When they merge, it begins anew.
+    /// Layers of the views that the walk covers. The walk restarts if they are merged.
     views: Vec<Layer>,
     digest: ListDigest,
     stage: Stage,
-    /// A list has failed, or the views have changed. It begins anew when the store has answered.
+    /// Whether the walk is invalid, because a listing failed or the covered views changed. It restarts after its store
+    /// request has completed.
     is_void: bool,
 }
 
@@ -36,12 +39,13 @@ struct Walking {
 enum Stage {
     Listing,
     Listed,
-    /// The store makes the mark durable.
+    /// The digest matched, and the store is durably marking the replica as synced through the cut.
     Marking,
 }
 
 impl Walks {
-    /// The cut up to which a replica has found itself whole, while the store does not show that yet.
+    /// Returns the highest cut through which a walk has found the replica of `group` synced, while that mark is still
+    /// being written to the store.
     pub(super) fn marking(&self, group: GroupId) -> Version {
         let marking = self
             .open
@@ -50,7 +54,7 @@ impl Walks {
         marking.map(|((_, walk), _)| walk.cut).max().unwrap_or_default()
     }
 
-    /// The store gets this request. A digest must not outlast a change of what it covers.
+    /// Invalidates the walks whose data the store request `work` changes, so that no stale digest is reported.
     pub(super) fn note(&mut self, work: &StoreRequest) {
         let (group, layer) = match work {
             StoreRequest::Copy { group, layer, .. } | StoreRequest::CopyHole { group, layer, .. } => {
@@ -69,7 +73,8 @@ impl Walks {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Answers the leader's questions as far as it can now, and begins the work for the rest.
+    /// Responds to the metadata leader's queries about frozen views and replica digests. A digest that is not ready yet
+    /// is omitted, and its computation is started.
     pub fn marks(&mut self, now: Time, questions: &[Mark]) -> Vec<Mark> {
         self.now = now;
         self.walks
@@ -95,7 +100,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         questions.iter().map(answer).collect()
     }
 
-    /// Returns the list when it is complete.
+    /// Returns the digest of `walk` if it is complete. Otherwise starts the index scan, if possible, and returns
+    /// `None`.
     fn go_on_walking(&mut self, group: GroupId, walk: Walk) -> Option<ListDigest> {
         let table = self
             .store
@@ -114,7 +120,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             known.is_void |= known.views != views;
             return (known.stage != Stage::Listing && !known.is_void).then(|| known.digest.clone());
         }
-        // The list could miss a change that the store is making.
+        // Do not start while a change is in flight, because the scan could miss it.
         let is_changing = self.working.values().any(|working| match working.task {
             Task::Copy { group: of, layer } => of == group && views.contains(&layer),
             task => matches!(task, Task::Drop),
@@ -153,7 +159,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     fn mark_whole(&mut self, group: GroupId, walk: Walk) {
         let whole = self.store.whole(group);
-        // The walk says nothing of lower versions. The replica may have been made anew since the leader has chosen it.
+        // The walk proves nothing about versions up to `walk.above`, and the replica may have been recreated since the
+        // leader chose that bound.
         if whole < walk.cut
             && walk.above <= whole.max(Version::OF_ORIGIN)
             && !self.tables.is_changing(group.volume)
@@ -176,7 +183,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// The store has listed a page, or has stored the mark.
+    /// Handles the store's reply for a walk: either one page of the listing, or the completed write of the mark.
     pub(super) fn walk_replied(&mut self, group: GroupId, walk: Walk, reply: StoreReply) {
         if matches!(reply, StoreReply::Failed(StoreError::IndexDamaged)) {
             self.walks.damaged.insert(group, self.now);

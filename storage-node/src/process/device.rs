@@ -1,4 +1,4 @@
-//! One device of the process, from its path to its thread.
+//! The life cycle of one device in the node process, from opening its path to starting and supervising its thread.
 
 use std::io;
 use std::path::PathBuf;
@@ -22,23 +22,23 @@ use crate::driver::{
 use crate::host::HostStatus;
 use crate::store::{FormatParams, Identity, OpenError, Probe};
 
-/// How long a node that was killed may still have its device and its port: the kernel ends what its ring had in flight
-/// only after the process itself is gone.
+/// Maximum time for which a killed node may still hold its device and port. The kernel finishes its io_uring operations
+/// only after the process has exited.
 pub(super) const PREDECESSOR_BOUND: Duration = Duration::from_secs(5);
-/// How often it is looked whether they are free.
+/// Interval between attempts to take a device or port that a killed node may still hold.
 const PREDECESSOR_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How far a device is.
+/// Life cycle state of a device.
 pub(crate) enum Phase {
-    /// Nothing is on it, and its thread has not been started.
+    /// The device is unformatted, and its thread has not been started.
     Blank(DeviceFile),
-    /// It was formatted before, and its thread has not been started.
+    /// The device is already formatted, and its thread has not been started.
     Formatted(DeviceFile),
-    /// Its thread formats or recovers it.
+    /// The device's thread is formatting or recovering it.
     Opening(DeviceThread, oneshot::Receiver<Opened>),
-    /// It is served.
+    /// The device is being served.
     Running(DeviceThread),
-    /// It is not served any more.
+    /// The device is no longer served. Holds the error until a retry has been scheduled.
     Ended(Option<NodeError>),
 }
 
@@ -54,38 +54,38 @@ impl std::fmt::Debug for Phase {
     }
 }
 
-/// One device.
+/// The node's supervision state for one device.
 #[derive(Debug)]
 pub(crate) struct Device {
-    /// Its place in the configuration.
+    /// Index of the device in `NodeConfig::devices`.
     pub(crate) index: usize,
-    /// How often it could not be opened, or has failed before long, one time after the other.
+    /// Number of consecutive times that the device failed to open, or failed soon after opening. Determines the retry
+    /// backoff.
     pub(crate) failures: u32,
-    /// Since when it is served.
+    /// Time at which the device began to be served.
     pub(crate) served_since: Option<tokio::time::Instant>,
     pub(crate) path: PathBuf,
-    /// Its write cache.
     pub(crate) write_cache: WriteCache,
     pub(crate) phase: Phase,
-    /// While it has a thread.
+    /// Task that detects a different disk appearing at the device's path. Present while the device has a thread.
     pub(crate) watch: Option<Watch>,
-    /// Who it is; `None` while it is blank.
+    /// Identity from the device's superblock, or `None` while it is unformatted.
     pub(crate) identity: Option<Identity>,
-    /// Once it is served.
+    /// Information from the device's thread, set once the device is open.
     pub(crate) opened: Option<Opened>,
-    /// Why it is not served any more, once it was.
+    /// Message of the error that stopped the device's thread.
     pub(crate) trouble: Option<String>,
-    /// How it was when its thread answered last.
+    /// The most recent status received from the device's thread.
     pub(crate) last_status: Option<HostStatus>,
-    /// How busy it was lately.
+    /// Recent request counts of the device, used to divide the node's memory.
     pub(crate) load: Load,
-    /// Since when its thread has not answered.
+    /// Time since which the device's thread has been unresponsive, or `None` if it responds.
     pub(crate) silent_since: Option<tokio::time::Instant>,
 }
 
 impl Device {
-    /// Opens the device with this index of the configuration, and sees what is on it. While another
-    /// process uses the device, it is waited for that long.
+    /// Opens and locks the device at `index` in the configuration, and inspects its content. If another process is
+    /// using the device, waits for up to `timeout`.
     pub(super) fn prepare(config: &NodeConfig, index: usize, timeout: Duration) -> Result<Device, NodeError> {
         let wanted = &config.devices[index];
         let path = wanted.path.clone();
@@ -171,22 +171,23 @@ impl Device {
         matches!(self.phase, Phase::Opening(..))
     }
 
-    /// Whether it has ended, and nobody tries it again yet.
+    /// Whether the device has stopped with an error and no retry has been scheduled yet.
     fn has_failed(&self) -> bool {
         matches!(&self.phase, Phase::Ended(Some(_)))
     }
 
-    /// Whether it has ended before it was served, or meta has refused it.
+    /// Whether the device failed before it was served, or the metadata service rejected it.
     pub(super) fn has_failed_to_open(&self) -> bool {
         self.opened.is_none() && self.has_failed()
     }
 
-    /// Whether it has ended while it was served.
+    /// Whether the device failed while it was being served.
     pub(super) fn has_failed_in_use(&self) -> bool {
         self.opened.is_some() && self.has_failed()
     }
 
-    /// Whether its disk takes writes again, or another one has its path.
+    /// Whether the failed device can be reopened at once, because its disk accepts writes again or a different disk is
+    /// at its path.
     pub(super) fn can_be_opened(&self) -> bool {
         let error = match &self.phase {
             Phase::Ended(Some(NodeError::Ended { error, .. })) => Some(error),
@@ -195,7 +196,8 @@ impl Device {
         matches!(error, Some(DriverError::Failed(_) | DriverError::Replaced))
     }
 
-    /// Starts its thread, if it has had none. A blank device is formatted for the cluster of the node's credential.
+    /// Starts the device's thread if it has not had one yet. A blank device is formatted for the cluster of the node's
+    /// credential.
     pub(super) fn start(&mut self, config: &NodeConfig, port: &Port) {
         if let Phase::Blank(file) | Phase::Formatted(file) = &self.phase {
             self.watch = Watch::begin(&self.path, file.file());
@@ -217,7 +219,8 @@ impl Device {
         };
     }
 
-    /// Sees whether its thread has got further.
+    /// Polls the device's thread, and updates `phase` if it has finished opening or has exited. Stops the thread if the
+    /// disk was replaced.
     pub(super) async fn look(&mut self) {
         if let Phase::Opening(thread, when_opened) = &mut self.phase {
             match when_opened.try_recv() {
@@ -268,7 +271,7 @@ impl Device {
     }
 
     fn end(&mut self, error: DriverError) {
-        // Meta keeps only the first words, and knows the path.
+        // Omit the path: the metadata service truncates the message, and knows the path already.
         self.trouble = Some(error.to_string());
         let path = self.path.clone();
         let error = match error {
@@ -277,20 +280,21 @@ impl Device {
         };
         tracing::error!("{error}");
         if let Some(opened) = &self.opened {
-            // Its thread may not have come to saying so.
+            // The thread may have exited before it could update this metric.
             let device = opened.identity.device.uuid.to_string();
             metrics::gauge!("cairn_node_device_failed", "device" => device).set(1.0);
         }
         self.phase = Phase::Ended(Some(error));
     }
 
-    /// Meta does not let it be served: it may be served elsewhere. The node tries it again later.
+    /// Stops serving a device that the metadata service has rejected, since it may be served elsewhere. The node
+    /// retries later.
     pub(crate) fn refuse(&mut self, words: String) {
         let path = self.path.clone();
         let error = NodeError::Refused { path, words };
         tracing::error!("{error}");
         self.opened = None;
-        // Dropping the thread's handle asks it to end.
+        // Dropping the thread's handle asks the thread to stop.
         self.phase = Phase::Ended(Some(error));
     }
 }
@@ -332,7 +336,7 @@ fn start_thread(
     }
 }
 
-/// A new device: its name and its incarnation are drawn at random.
+/// Returns the format parameters for a new device, with a random UUID and incarnation.
 fn fresh(cluster: ClusterId) -> Result<FormatParams, NodeError> {
     Ok(FormatParams {
         cluster,
@@ -342,7 +346,7 @@ fn fresh(cluster: ClusterId) -> Result<FormatParams, NodeError> {
     })
 }
 
-/// Random bytes of the operating system.
+/// Returns random bytes from the operating system.
 #[expect(clippy::disallowed_methods, reason = "a process draws names from the system")]
 pub(crate) fn random<const N: usize>() -> Result<[u8; N], NodeError> {
     let mut bytes = [0; N];
@@ -350,7 +354,7 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N], NodeError> {
     Ok(bytes)
 }
 
-/// Devices of one node are distinct.
+/// Checks that no two of the node's devices have the same UUID.
 pub(super) fn check_together(devices: &[Device]) -> Result<(), NodeError> {
     let formatted = devices
         .iter()
@@ -371,11 +375,11 @@ pub(super) fn check_together(devices: &[Device]) -> Result<(), NodeError> {
     Ok(())
 }
 
-/// The first device's error, once no device is served or will be. One that was served before is tried again, however
-/// often.
+/// Returns the first device's error if all devices have failed for good, so that the node must exit. A device that is
+/// already being retried is retried indefinitely.
 pub(super) fn nothing_left(devices: &mut [Device]) -> Option<NodeError> {
     let is_over = |device: &Device| match device.phase {
-        // Meta's word never ends a node.
+        // A rejection by the metadata service never makes the node exit.
         Phase::Ended(Some(NodeError::Refused { .. })) => false,
         Phase::Ended(Some(_)) => device.failures == 0,
         _ => false,
@@ -389,14 +393,14 @@ pub(super) fn nothing_left(devices: &mut [Device]) -> Option<NodeError> {
     })
 }
 
-/// Host and port of `host:port`.
+/// Splits `host:port` into its parts. Returns `None` if the host is empty or the port is invalid or 0.
 pub(super) fn split_address(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     let port = port.parse().ok().filter(|port| *port > 0)?;
     (!host.is_empty()).then_some((host, port))
 }
 
-/// Binds the node's port. It may wait for a predecessor to let go of it.
+/// Binds the node's port, waiting briefly if a previous node process may still hold it.
 pub(super) fn bind_port(config: &NodeConfig) -> Result<Port, NodeError> {
     let address = config.listen;
     let bind = || Port::bind(address, config.meta.identity(), config.limits.driver);
@@ -404,7 +408,7 @@ pub(super) fn bind_port(config: &NodeConfig) -> Result<Port, NodeError> {
     after_predecessor(PREDECESSOR_BOUND, bind, in_use).map_err(|error| NodeError::Listen { address, error })
 }
 
-/// Tries again, for a bounded time, while something is in use.
+/// Calls `attempt`, and retries for up to `timeout` while its error satisfies `in_use`.
 #[allow(clippy::disallowed_methods, reason = "the kernel takes real time to let go")]
 fn after_predecessor<T, E>(
     timeout: Duration,

@@ -1,4 +1,4 @@
-//! Why a storage node can't start or go on.
+//! The error type of a storage node.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,10 +9,10 @@ use cairn_http::MetricsError;
 use crate::driver::{DeviceError, DriverError, EngineError};
 use crate::store::OpenError;
 
-/// Why a storage node can't start or go on.
+/// Error that prevents a storage node from starting, or from serving a device.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// The configuration makes no sense.
+    /// The configuration is invalid.
     #[error("{0}")]
     Config(String),
     /// The configured I/O engine is not available.
@@ -21,54 +21,45 @@ pub enum NodeError {
     /// A device can't be opened.
     #[error("can't use the device {}: {error}", path.display())]
     Device {
-        /// Which one.
         path: PathBuf,
-        /// Why.
         #[source]
         error: DeviceError,
     },
-    /// What is on a device can't be used.
+    /// The device's content is not a store that this node can use.
     #[error("can't use the device {}: {error}", path.display())]
     Store {
-        /// Which one.
         path: PathBuf,
-        /// Why.
         #[source]
         error: OpenError,
     },
-    /// Two of the devices can't be served together.
+    /// Two of the node's devices have the same UUID, so one is a copy of the other.
     #[error("{0}")]
     Together(String),
-    /// An address can't be listened on.
+    /// Listening on an address failed.
     #[error("can't listen on {address} ({error}): choose another address, or end what uses it")]
     Listen {
-        /// Which one.
         address: SocketAddr,
-        /// Why.
         #[source]
         error: io::Error,
     },
-    /// Metrics can't be served.
+    /// The metrics endpoint could not be started.
     #[error("{0}")]
     Metrics(#[source] MetricsError),
-    /// A device's thread has ended, and no other is left.
+    /// A device's thread has exited. The node returns this error only if no other device is left.
     #[error("the device {} is not served any more: {error}", path.display())]
     Ended {
-        /// Which one.
         path: PathBuf,
-        /// Why.
         #[source]
         error: DriverError,
     },
-    /// Meta does not let the device be served. The node logs this and goes on.
+    /// The metadata service refused to register the device. The node logs this and continues.
     #[error("the metadata servers refuse the device {}: {words}", path.display())]
     Refused {
-        /// Which one.
         path: PathBuf,
-        /// What meta said.
+        /// Reason given by the metadata service.
         words: String,
     },
-    /// The operating system gives no randomness or no thread.
+    /// The operating system failed to provide random bytes or a thread.
     #[error("the operating system refuses what a node needs: {0}")]
     System(#[source] io::Error),
 }

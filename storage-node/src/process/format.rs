@@ -1,4 +1,5 @@
-//! Formatting a device by hand: what stands on it is looked at first, and only what was named is destroyed.
+//! Formats a device at an operator's request. The device's content is inspected first, so that only data which the
+//! operator has confirmed is destroyed.
 
 use std::path::{Path, PathBuf};
 
@@ -12,44 +13,44 @@ use super::device::random;
 use crate::driver::{self, DeviceFile, DevicePath, DriverError};
 use crate::store::{FormatParams, Identity, OpenError, Probe};
 
-/// What formatting a device would destroy.
+/// The existing content that formatting a device would destroy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Loss {
-    /// Nothing: it is blank.
+    /// The device is blank, so nothing would be lost.
     Nothing,
-    /// A device of Cairn.
+    /// The device holds a Cairn store with the given identity.
     Device(Identity),
-    /// Something else, or a device of Cairn that does not say which one it is any more.
+    /// The device holds foreign data, or a Cairn store whose identity can no longer be read.
     Other {
-        /// What it looks like, for a person: `a partition table (GPT)`.
+        /// Human-readable description of the content, such as `a partition table (GPT)`.
         words: String,
     },
 }
 
-/// What became of a device.
+/// Result of formatting or clearing a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Formatted {
-    /// It is a device of this cluster.
+    /// The device was formatted for the cluster, with the given identity.
     Device(Identity),
-    /// It is blank: the node that gets it formats it for its cluster.
+    /// The device was made blank. The node that it is given to will format it for its own cluster.
     Blank,
 }
 
-/// A device that is about to be formatted: open, locked against everybody else, and looked at.
+/// A device that is about to be formatted: open, exclusively locked, and inspected.
 #[derive(Debug)]
 pub struct FormatPlan {
     device: DeviceFile,
     path: PathBuf,
     loss: Loss,
-    /// What an earlier formatting has left stands on it.
+    /// Whether the device holds the remains of an interrupted format.
     is_unfinished: bool,
 }
 
 impl FormatPlan {
-    /// Opens the device and looks at it. A file that does not exist is made with the size. Nothing that exists is changed.
+    /// Opens and inspects the device. A missing file is created with `create_size`. Existing data is not changed.
     ///
     /// # Errors
-    /// It can't be used, or a process uses it.
+    /// The device is unusable, or another process is using it.
     pub fn open(path: &Path, create_size: Option<ByteSize>) -> Result<FormatPlan, NodeError> {
         let of_device = |error| NodeError::Device {
             path: path.to_path_buf(),
@@ -82,21 +83,22 @@ impl FormatPlan {
         })
     }
 
-    /// What would be destroyed.
+    /// Returns the content that formatting would destroy.
     pub fn loss(&self) -> &Loss {
         &self.loss
     }
 
-    /// How large it is.
+    /// Returns the device's size and whether it has a volatile write cache.
     pub fn geometry(&self) -> DiskGeometry {
         self.device.geometry()
     }
 
-    /// Formats it for a cluster. A device of Cairn keeps its UUID and gets a new incarnation, so that the metadata servers
-    /// know that what it held is gone; any other gets a new UUID. The caller has agreed to the [`loss`](Self::loss).
+    /// Formats the device for `cluster`. A Cairn device keeps its UUID and gets a new incarnation, so that the metadata
+    /// servers know that its data is gone; any other device gets a new UUID. The caller must have confirmed the
+    /// [`loss`](Self::loss).
     ///
     /// # Errors
-    /// The device or the system refuses; then it may be half written.
+    /// An I/O operation or system call fails. The device may then be partly written.
     pub fn format(self, cluster: ClusterId) -> Result<Formatted, NodeError> {
         let mut incarnation = Incarnation(u64::from_le_bytes(random()?).max(1));
         let mut device = DeviceUuid(random()?);
@@ -124,10 +126,10 @@ impl FormatPlan {
         formatted.map(Formatted::Device)
     }
 
-    /// Makes it blank. The caller has agreed to the [`loss`](Self::loss).
+    /// Makes the device blank. The caller must have confirmed the [`loss`](Self::loss).
     ///
     /// # Errors
-    /// The device refuses; then it may be half cleared.
+    /// An I/O operation fails. The device may then be partly cleared.
     pub fn clear(self) -> Result<Formatted, NodeError> {
         let path = self.path;
         if self.loss != Loss::Nothing || self.is_unfinished {

@@ -1,7 +1,8 @@
-//! Opening the devices when the node starts. Each is looked at on a thread of its own: a disk that is ill may take
-//! minutes to say so, or never say anything. The others are served without those that can't be used, and these are
-//! tried again: a disk may be late after a loss of power, or be replaced. So is one that fails while it is opened, or
-//! served.
+//! Opens the devices when the node starts, and retries those that are unusable.
+//!
+//! Each device is opened on its own thread, because a failing disk may take minutes to report an error, or never
+//! respond. The node serves the usable devices and keeps retrying the others, since a disk may appear late after a
+//! power failure, or be replaced. A device that fails during recovery or in service is retried in the same way.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,34 +17,35 @@ use super::swap::{LOOK_INTERVAL, Medium};
 use crate::config::NodeConfig;
 use crate::driver::DeviceError;
 
-/// How long a device that can be used waits at the start for those that have not answered. What a predecessor has is
-/// free by then, or known to be in use.
+/// Maximum time for which startup waits for unresponsive devices once another device is usable. By then a previous node
+/// process has released its devices, or they are known to be in use.
 const START_BOUND: Duration = Duration::from_secs(PREDECESSOR_BOUND.as_secs() + 1);
-/// How often the pause before a device is opened again is doubled at the most: each time its whole log may be read.
+/// Maximum number of times that the backoff before reopening a device is doubled. The backoff exists because each
+/// attempt may read the device's whole log.
 const DOUBLINGS_MAX: u32 = 6;
 
-/// What became of the devices of the configuration.
+/// Result of opening the configured devices at startup.
 pub(super) struct Prepared {
-    /// Those that can be used.
+    /// The devices that are usable now.
     pub(super) devices: Vec<Device>,
-    /// Where the others come when they can be used.
+    /// Receives the remaining devices as they become usable.
     pub(super) late: mpsc::Receiver<Device>,
-    /// The other end of that.
+    /// Sending end of the channel `late`.
     pub(super) found: mpsc::Sender<Device>,
 }
 
-/// Devices that are being looked at, with their places in the configuration.
+/// Concurrent attempts to open devices. Each yields the device's index in the configuration and the result.
 type Attempts = JoinSet<(usize, Result<Device, NodeError>)>;
 
-/// Opens all devices.
+/// Opens all configured devices concurrently.
 ///
 /// # Errors
-/// None can be used, or something is wrong that concerns more than one of them.
+/// No device is usable, or there is a problem that affects more than one device.
 pub(super) async fn prepare_all(config: &NodeConfig) -> Result<Prepared, NodeError> {
     prepare_each(config, START_BOUND, Device::prepare).await
 }
 
-/// The same, with another bound and another way to open one.
+/// Like `prepare_all`, with a custom startup timeout `bound` and a custom function `prepare` for opening a device.
 pub(super) async fn prepare_each(
     config: &NodeConfig,
     bound: Duration,
@@ -61,7 +63,7 @@ pub(super) async fn prepare_each(
         let ended = tokio::select! {
             biased;
             ended = attempts.join_next() => ended,
-            // While all that is known is that none answers, nobody is kept waiting.
+            // Keep waiting as long as no device has responded at all, since no usable device is being delayed.
             () = &mut timeout, if !devices.is_empty() || !unusable.is_empty() => break,
         };
         let Some(ended) = ended else { break };
@@ -93,7 +95,8 @@ pub(super) async fn prepare_each(
     Ok(Prepared { devices, late, found })
 }
 
-/// Opens devices of a running node, by their places. One that can't be used is tried again.
+/// Opens the devices at the configuration indexes `places` in a running node, and sends them to `found`. An unusable
+/// device is retried.
 pub(super) fn open_now(config: &NodeConfig, places: &[usize], found: &mpsc::Sender<Device>) {
     let mut attempts = Attempts::new();
     for &index in places {
@@ -106,8 +109,8 @@ pub(super) fn open_now(config: &NodeConfig, places: &[usize], found: &mpsc::Send
     tokio::spawn(wait_for(config.clone(), attempts, found.clone()));
 }
 
-/// Whether other devices can be served all the same. One that is in use is no exception: the system may have taken a
-/// disk for another purpose, or given its name to another one.
+/// Whether `error` affects only one device, so that the others can still be served. This includes "in use": the system
+/// may have taken a disk for another purpose, or given its name to another disk.
 fn is_of_one_device(error: &NodeError) -> bool {
     match error {
         NodeError::Device { error, .. } => !matches!(error, DeviceError::Kind(_)),
@@ -116,11 +119,11 @@ fn is_of_one_device(error: &NodeError) -> bool {
     }
 }
 
-/// Waits for the devices that have not answered yet.
+/// Waits for the remaining `attempts`. Sends each opened device to `found`, and schedules a retry for each failure.
 async fn wait_for(config: NodeConfig, mut attempts: Attempts, found: mpsc::Sender<Device>) {
     while let Some(ended) = attempts.join_next().await {
         match ended.expect("a device is opened, or there is an error") {
-            // Without a receiver it is closed again.
+            // If the receiver is gone, dropping the device closes it.
             (_, Ok(device)) => drop(found.send(device).await),
             (index, Err(error)) => try_again(&config, index, &error, &found),
         }
@@ -134,8 +137,9 @@ fn try_again(config: &NodeConfig, index: usize, error: &NodeError, found: &mpsc:
     tokio::spawn(look_for(config.clone(), index, (0, first), found.clone()));
 }
 
-/// A device could be used, and not be opened, or has failed since: what was wrong may pass. The pause is longer each
-/// time, unless it was well for long. One whose disk takes writes again has had its pause.
+/// Schedules the reopening of a device whose thread failed during recovery or in service, since the fault may be
+/// transient. The backoff grows with each failure, and resets after a long healthy period. A device whose disk accepts
+/// writes again has already waited, and is reopened at once.
 pub(super) fn open_again(config: &NodeConfig, device: &Device, found: &mpsc::Sender<Device>) {
     let was_well = |since: &Instant| since.elapsed() >= 2 * pause(config, u32::MAX);
     let failures = match device.served_since.as_ref().is_some_and(was_well) {
@@ -151,12 +155,12 @@ pub(super) fn open_again(config: &NodeConfig, device: &Device, found: &mpsc::Sen
     tokio::spawn(look_for(config.clone(), device.index, (failures, first), found.clone()));
 }
 
-/// How long a device is left alone that could not be opened, or has failed, so many times.
+/// Returns the exponential backoff before reopening a device that has failed `failures` times in a row.
 pub(super) fn pause(config: &NodeConfig, failures: u32) -> Duration {
     config.limits.retry_interval * (1 << failures.saturating_sub(1).min(DOUBLINGS_MAX))
 }
 
-/// A new disk need not wait for the pause that the old one has earned.
+/// Completes when a different disk appears at `path`, so that a new disk need not wait for the old one's backoff.
 async fn until_other_medium(path: &std::path::Path) {
     let first = Medium::at(path).await;
     while Medium::at(path).await.is_none_or(|there| Some(there) == first) {
@@ -164,7 +168,8 @@ async fn until_other_medium(path: &std::path::Path) {
     }
 }
 
-/// Tries a device until it can be used, or nobody waits for it any more: for the first time after so long.
+/// Retries opening a device until it succeeds or the receiver of `found` is dropped. The first attempt is made after
+/// the delay `rest`.
 async fn look_for(
     config: NodeConfig,
     index: usize,
@@ -183,7 +188,7 @@ async fn look_for(
         match attempt.await {
             Ok(Ok(mut device)) => {
                 device.failures = failures;
-                // Without a receiver it is closed again.
+                // If the receiver is gone, dropping the device closes it.
                 let _ = found.send(device).await;
                 return;
             }

@@ -1,7 +1,8 @@
-//! The node's memory: how much it is, and how its devices share it.
+//! Determines the node's memory budget, and divides it among the devices.
 //!
-//! Each device has a list of recent changes of a fixed size. The rest is for indexes. A quarter of that is shared
-//! evenly. The other part goes to the devices by their requests of the last minute, as far as they can use it.
+//! Each device gets a fixed-size list of recent changes. The rest is for index caches. A quarter of that is divided
+//! evenly, and the remainder in proportion to each device's requests in the last minute, as far as the device can use
+//! it.
 
 use std::path::Path;
 
@@ -12,16 +13,18 @@ use crate::host::MemoryStatus;
 use crate::store::MemoryShare;
 use crate::store::limits::{RECENT_CHANGE_BYTES, RECENT_CHANGES_MAX};
 
-/// What each device needs at the least.
+/// Minimum memory per device.
 pub const DEVICE_MEMORY_MIN: ByteSize = ByteSize(16 << 20);
-/// Unless told otherwise a node takes one of so many parts of the host's memory: guests may run beside it.
+/// Divisor for the default memory budget: a node takes a quarter of the machine's memory, because guests may run on the
+/// same machine.
 const HOST_PARTS: u64 = 4;
-/// A list of recent changes takes at most one of so many parts of its device's even share.
+/// Divisor that limits a device's list of recent changes to a quarter of its even share of memory.
 const RECENT_PARTS: u64 = 4;
-/// With each heartbeat, one of so many parts of a device's requests is forgotten.
+/// Decay divisor of the load counters: each heartbeat reduces a device's request counts by 1/64.
 const LOAD_PARTS: u64 = 64;
 
-/// The memory of the host, or the limit of this process's cgroup if that is lower. `None` if the system does not tell.
+/// Returns the machine's total memory, or the limit of this process's cgroup if that is lower. Returns `None` if it
+/// cannot be determined.
 pub fn of_host() -> Option<ByteSize> {
     of_system(Path::new("/"))
 }
@@ -44,13 +47,15 @@ fn of_system(root: &Path) -> Option<ByteSize> {
     Some(ByteSize(bytes))
 }
 
-/// What a node with so many devices takes unless told otherwise: a quarter of [`of_host`].
+/// Returns the default memory budget of a node: a quarter of [`of_host`], but at least the minimum for `devices`
+/// devices.
 pub fn by_default(devices: usize) -> ByteSize {
     let part = of_host().map_or(0, |host| host.0 / HOST_PARTS);
     ByteSize(part.max(DEVICE_MEMORY_MIN.0 * devices as u64))
 }
 
-/// Fails, in words that name the range, if a node with so many devices can't have this much on such a host.
+/// Checks that `memory` is enough for `devices` devices and does not exceed the machine's memory `host`. The error
+/// message states the allowed range.
 pub(super) fn check(memory: ByteSize, devices: usize, host: Option<ByteSize>) -> Result<(), String> {
     let least = ByteSize(DEVICE_MEMORY_MIN.0 * devices as u64);
     if (least.0..=host.map_or(u64::MAX, |host| host.0)).contains(&memory.0) {
@@ -64,7 +69,7 @@ pub(super) fn check(memory: ByteSize, devices: usize, host: Option<ByteSize>) ->
     ))
 }
 
-/// What each of so many devices gets if they are all alike.
+/// Returns each device's share when `memory` is divided evenly among `devices` devices.
 pub(crate) fn even_share(memory: ByteSize, devices: usize) -> MemoryShare {
     let each = memory.0 / devices.max(1) as u64;
     let recent_changes = RECENT_CHANGES_MAX.min((each / RECENT_PARTS) as usize / RECENT_CHANGE_BYTES);
@@ -74,7 +79,7 @@ pub(crate) fn even_share(memory: ByteSize, devices: usize) -> MemoryShare {
     }
 }
 
-/// The requests of a device in about the last minute.
+/// Exponentially decaying request counts of a device, covering about the last minute.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Load {
     last: MemoryStatus,
@@ -92,7 +97,7 @@ impl Load {
         self.writes = next(self.writes, last.writes, status.writes);
     }
 
-    /// Of 1000 of its reads, how many found their part of the index in memory.
+    /// Returns the index cache hit rate of recent reads in thousandths, or `None` if there were no reads.
     pub(crate) fn hits_per_mille(&self) -> Option<u32> {
         let part = (self.hits * 1000).checked_div(self.hits + self.misses);
         part.map(|part| part as u32)
@@ -103,7 +108,8 @@ impl Load {
     }
 }
 
-/// Gives the devices that are served their shares. Each other one of the `places` keeps an even share for its opening.
+/// Divides `memory` among the running devices by load, and sends each its share. `places` is the number of configured
+/// devices; each that is not running keeps an even share for when it opens.
 pub(super) fn share_out(memory: ByteSize, places: usize, devices: &mut [Device]) {
     let even = even_share(memory, places);
     let mut served = Vec::new();
@@ -116,13 +122,13 @@ pub(super) fn share_out(memory: ByteSize, places: usize, devices: &mut [Device])
     let loads: Vec<Load> = served.iter().map(|(_, load)| *load).collect();
     for ((thread, _), bytes) in served.iter().zip(divide(even.index_bytes as u64, &loads)) {
         let index_bytes = bytes as usize;
-        // A thread that is stuck is told again with the next heartbeat.
+        // If the thread is stuck, the next heartbeat retries.
         thread.set_memory(MemoryShare { index_bytes, ..even });
     }
 }
 
-/// Bytes of index for each device, `even` on average. None gets much more than twice what it uses while others want
-/// more: so a busy device with a small index leaves the others their memory.
+/// Returns the index cache size in bytes for each device, `even` on average. While other devices want more, none gets
+/// much more than twice its current use, so a busy device with a small index does not take their memory.
 fn divide(even: u64, loads: &[Load]) -> Vec<u64> {
     let least = even / 4;
     let (mut left, mut weights): (u64, u64) = (

@@ -1,7 +1,7 @@
-//! What changes while a node runs: which devices it has, its memory, and the rates of their background work.
+//! Applies configuration changes to a running node: its list of devices, its memory, and the rates of background work.
 //!
-//! A device keeps its place in [`NodeConfig::devices`] for as long as the operator wants it. A new
-//! device takes the first vacant place.
+//! A device keeps its index in [`NodeConfig::devices`] for as long as it stays in the configuration. A new device takes
+//! the first vacant index.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,18 +12,20 @@ use super::device::{Device, Phase};
 use super::{Node, NodeError, check, late};
 use crate::config::{DEVICES_MAX, DeviceConfig, NodeConfig};
 
-/// Where a node hears of changes.
+/// State for reloading the node's configuration at run time.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     wanted: Option<watch::Receiver<NodeConfig>>,
-    /// The places of devices that were taken out.
+    /// Indexes in `NodeConfig::devices` whose device has been removed.
     vacant: BTreeSet<usize>,
 }
 
-/// Checks that `new` may follow `old` in [`Node::follow`]. It may block on the file system.
+/// Validates `new` as a replacement for the configuration `old`, before it is sent to [`Node::follow`]. May block on
+/// the file system.
 ///
 /// # Errors
-/// No node could start with it, or a new device does not exist: a misspelt path must not take a good device out.
+/// `new` is not a valid configuration, or a newly listed device does not exist: a misspelt path must not remove a
+/// working device.
 pub fn check_change(old: &NodeConfig, new: &NodeConfig) -> Result<(), NodeError> {
     check(new)?;
     for (index, device) in new.devices.iter().enumerate() {
@@ -45,8 +47,8 @@ fn find<'a>(devices: &'a [DeviceConfig], path: &Path) -> Option<&'a DeviceConfig
 }
 
 impl Node {
-    /// The node takes `devices`, `background` and `memory` from each configuration that is sent here, with its next
-    /// heartbeat. The sender calls [`check_change`] first.
+    /// Subscribes the node to configuration updates. At its next heartbeat it applies `devices`, `background` and
+    /// `memory` from each configuration sent on `wanted`. The sender must call [`check_change`] first.
     pub fn follow(&mut self, wanted: watch::Receiver<NodeConfig>) {
         self.changes.wanted = Some(wanted);
     }
@@ -73,7 +75,7 @@ impl Node {
         has_lost || has_gained
     }
 
-    /// The places that have a device.
+    /// Returns the indexes in `NodeConfig::devices` that are not vacant.
     pub(super) fn places(&self) -> Vec<usize> {
         (0..self.config.devices.len())
             .filter(|place| !self.changes.vacant.contains(place))
@@ -90,7 +92,7 @@ impl Node {
                 Some(_) => tracing::warn!(%path, "a restart is needed for: write_cache"),
                 None => {
                     tracing::warn!(%path, "the device is taken out: replicas that it still has count as down");
-                    // Its thread ends what is in flight, and closes the device.
+                    // Dropping the device makes its thread finish the requests in flight and close it.
                     self.devices.retain(|device| device.index != place);
                     self.changes.vacant.insert(place);
                 }
@@ -115,8 +117,8 @@ impl Node {
         self.places().len() > own.len()
     }
 
-    /// Starts all searches for devices anew. The old ones end with their channel, so none of them brings a device that
-    /// was taken out.
+    /// Restarts the attempts to open all missing devices. Replacing the channel cancels the old attempts, so none of
+    /// them can deliver a device that was removed.
     fn look_for_missing(&mut self) {
         (self.found, self.late) = mpsc::channel(DEVICES_MAX);
         let is_at = |device: &Device, place| device.index == place && !matches!(device.phase, Phase::Ended(None));

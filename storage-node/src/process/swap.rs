@@ -1,4 +1,5 @@
-//! Notices that another disk stands at the path of a device. An idle device has no I/O that would fail.
+//! Detects that the disk at a device's path has been replaced. This needs polling, because an idle device has no I/O
+//! that would fail.
 
 use std::fs::{File, Metadata};
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _};
@@ -8,10 +9,11 @@ use std::time::Duration;
 use cairn_proto::buffer::BlockBuf;
 use tokio::task::JoinHandle;
 
-/// How often a path is looked at.
+/// Interval between checks of a device's path.
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Tells disks and files apart. A disk keeps it when its node in `/dev` is made anew.
+/// Identity of a disk (its device number) or a file (its file system and inode). A disk keeps it when its node in
+/// `/dev` is recreated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Medium {
     Disk(u64),
@@ -26,24 +28,26 @@ impl Medium {
         }
     }
 
-    /// What stands at a path now.
+    /// Returns the identity of the disk or file now at `path`, if there is one.
     pub(super) async fn at(path: &Path) -> Option<Medium> {
         Some(Medium::of(&tokio::fs::metadata(path).await.ok()?))
     }
 }
 
-/// Watches the path of an open device. It keeps the device open, so it must go before the device is opened anew.
+/// Background task that watches an open device's path for a replacement disk. It keeps the device open, so it must be
+/// dropped before the device is reopened.
 #[derive(Debug)]
 pub(crate) struct Watch(JoinHandle<()>);
 
 impl Watch {
-    /// Needs a runtime. `None` if the process has no descriptor left.
+    /// Starts watching `path`, which is open as `file`. Requires a tokio runtime. Returns `None` if the process is out
+    /// of file descriptors.
     pub(super) fn begin(path: &Path, file: &File) -> Option<Watch> {
         let file = file.try_clone().ok()?;
         Some(Watch(tokio::spawn(until_replaced(path.to_path_buf(), file))))
     }
 
-    /// Whether the device is gone, and another one has its path.
+    /// Whether the original disk is gone and a different one is at its path.
     pub(super) fn is_replaced(&self) -> bool {
         self.0.is_finished()
     }
@@ -65,7 +69,7 @@ async fn until_replaced(path: PathBuf, file: File) {
         if Medium::at(&path).await.is_none_or(|there| Some(there) == own) {
             continue;
         }
-        // A device that still works may have the last copy of something, whatever has become of its name.
+        // Keep a device that still works, even if its path has changed: it may hold the last copy of some data.
         let file = file.clone();
         if matches!(tokio::task::spawn_blocking(move || is_gone(&file)).await, Ok(true)) {
             return;
@@ -73,7 +77,7 @@ async fn until_replaced(path: PathBuf, file: File) {
     }
 }
 
-/// Whether a disk can't be read, or a file was deleted.
+/// Whether `file` has been deleted or can no longer be read.
 fn is_gone(file: &File) -> bool {
     let is_deleted = file.metadata().is_ok_and(|it| it.is_file() && it.nlink() == 0);
     is_deleted || file.read_exact_at(&mut BlockBuf::zeroed(1), 0).is_err()

@@ -1,4 +1,4 @@
-//! What a store can be asked, and what it answers.
+//! Requests, responses, errors and actions of the store.
 
 use bytes::Bytes;
 pub use cairn_proto::block::{Apply, BlockState, Content, Cursor, Run};
@@ -13,204 +13,202 @@ pub use crate::store::background::window::Why;
 pub use crate::store::format::note::{Note, Subject};
 pub use crate::store::format::scrub_state::{ScrubCursor, ScrubState};
 
-/// Pairs an answer with its request. Chosen by the caller, unique among the requests in flight.
+/// Id that matches a response to its request. Chosen by the caller; must be unique among the requests in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 
-/// What a write puts into its range.
+/// Payload of a write request: data, zeroes or a discard.
 #[derive(Clone, Debug)]
 pub enum WriteContent {
-    /// Bytes, block-aligned, as long as the range, and the checksum of each block.
+    /// Data for the entire range, with a checksum for each block.
     Data {
-        /// The bytes.
+        /// Block-aligned data, exactly as long as the range.
         bytes: Bytes,
-        /// One per block. The caller has verified them.
+        /// One checksum per block, already verified by the caller.
         checksums: Checksums,
     },
-    /// Zeroes, run-length.
+    /// Fills the range with zeroes, without storing data blocks.
     Zero,
-    /// Absence, run-length; the version is kept as a tombstone.
+    /// Marks the range as absent. The write's version is kept as a tombstone.
     Discard,
 }
 
-/// Something to do. All but reads are answered when they are durable.
+/// A request to the store. Requests that change state get their response only once the change is durable.
 #[derive(Clone, Debug)]
 pub enum StoreRequest {
-    /// Make this the highest generation seen of the volume, unless a higher one is held already.
+    /// Records `generation` as the highest generation seen for the volume, unless a higher one is already recorded.
     Seal {
-        /// Which volume; it need not have data here.
+        /// Volume to seal. It need not have data on this device.
         volume: VolumeId,
-        /// The generation.
         generation: Generation,
     },
-    /// Forget the highest generation seen of a deleted volume, its note and its table, if no replica of it is here.
+    /// Removes the seal (highest generation seen), note and view table of a deleted volume, provided that this device
+    /// has no replica of it.
     ForgetSeal {
-        /// Which volume.
         volume: VolumeId,
     },
-    /// Create the replica of a group, if it is not there yet, and set its role. A write never creates one.
+    /// Creates the replica of a group if it does not exist, and sets its role. Writes never create a replica
+    /// implicitly.
     CreateReplica {
-        /// Which group.
         group: GroupId,
-        /// What the store keeps of it, opaque here.
+        /// Role of the replica in its group. The store persists the value without interpreting it.
         role: u8,
-        /// The configuration that says so. What an older one says changes nothing.
+        /// Epoch of the group configuration that assigns the role. A request with an older epoch has no effect.
         epoch: Epoch,
-        /// That configuration, as the group's note. Its incarnation is compared before the epoch.
+        /// The encoded group configuration, stored as the group's note. Its incarnation is compared before the epoch.
         config: Note,
     },
-    /// Keep a note about the cluster or a sealed volume, unless a newer one is held.
+    /// Stores a note (an opaque metadata blob) about the cluster or a sealed volume, unless a newer note is already
+    /// stored.
     KeepNote {
-        /// What it is about.
         subject: Subject,
-        /// The note.
         note: Note,
     },
-    /// Forget a group's replica. It is gone when this is durable; its space is given back in the background, and a new
-    /// replica of the group is refused until then. Seals stay. Nothing is done if a later configuration has named it
-    /// meanwhile.
+    /// Drops a group's replica. The replica disappears once the request is durable. Its space is reclaimed in the
+    /// background, and a new replica of the group is refused until that has finished. Seals are kept. Has no effect if
+    /// a later configuration has meanwhile assigned the replica to this device.
     DropReplica {
-        /// Which group.
         group: GroupId,
-        /// The last configuration that may have named it.
+        /// Epoch of the last group configuration that may have included this replica.
         epoch: Epoch,
     },
-    /// Keep this table of a volume in place of the last one, whatever their stamps are. The space of views that are gone
-    /// is given back in the background. The caller keeps a new table in order with other requests about the volume.
-    /// A replica that does not fit the table counts as lost. If the table has a lower revision, it is refused instead.
+    /// Replaces a volume's view table, regardless of the stamps of the old and new tables. The space of deleted views
+    /// is reclaimed in the background. The caller must order this request relative to other requests for the volume. A
+    /// replica that is inconsistent with the new table is marked as lost, unless the table has a lower revision, in
+    /// which case the request is refused.
     Views {
-        /// Which volume; it need not have a replica here.
+        /// Volume that the table belongs to. It need not have a replica on this device.
         volume: VolumeId,
-        /// The table.
         table: StampedTable,
-        /// The version up to which each of these replicas is whole from now on. Groups without a replica are ignored.
+        /// For each listed group, the version through which its replica is now synced. Groups without a replica on this
+        /// device are ignored.
         whole: Vec<(GroupIndex, Version)>,
-        /// Begin a checkpoint with all that is durable now. The answer does not wait for it.
+        /// Whether to start a checkpoint of everything durable so far. The response does not wait for the checkpoint.
         wants_checkpoint: bool,
     },
-    /// Absent blocks of a chunk get at least this version: tombstones below it need not be kept one by one. Nothing
-    /// is done in a volume that has a table.
+    /// Raises the version of a chunk's absent blocks to at least `version`, so that older tombstones need not be stored
+    /// individually. Has no effect if the volume has a view table.
     RaiseFloor {
-        /// Which group; its replica must exist.
+        /// Target group. Its replica must exist on this device.
         group: GroupId,
-        /// Which layer.
         layer: Layer,
-        /// Which chunk.
         chunk: ChunkIndex,
-        /// The version.
+        /// New minimum version of the chunk's absent blocks.
         version: Version,
     },
-    /// Write a range under one version.
+    /// Writes a range of blocks, all with the same version.
     Write {
-        /// Which group; its replica must exist.
+        /// Target group. Its replica must exist on this device.
         group: GroupId,
-        /// Into which view.
+        /// View to write to.
         layer: Layer,
-        /// Where; all of one chunk is allowed for zeroes and discards, 256 blocks for data.
+        /// Blocks to write: up to 256 for data, up to an entire chunk for zeroes and discards.
         range: BlockRange,
-        /// The version of every block of it.
+        /// Version assigned to every block of the range.
         version: Version,
-        /// What.
         content: WriteContent,
-        /// It puts back what a refused write has replaced, and may use the reserve for overwrites.
+        /// Whether this write undoes a refused write by restoring the previous content. Such a write may use the space
+        /// reserved for overwrites.
         puts_back: bool,
     },
-    /// Write blocks as another replica has them, each with a version of its own.
+    /// Writes blocks copied from another replica, each with its own version.
     Copy {
-        /// Which group; its replica must exist.
+        /// Target group. Its replica must exist on this device.
         group: GroupId,
-        /// Into which view.
+        /// View to write to.
         layer: Layer,
-        /// Where; at most 256 blocks.
+        /// Blocks to write, at most 256.
         range: BlockRange,
-        /// What each block of the range is to become, and the version that it had at its source. `Data` takes the next
-        /// block of `bytes`; `Damaged` is a version that nobody can read any more.
+        /// New state of each block of the range, with the version that it has on the source replica. Each `Data` entry
+        /// consumes the next block of `bytes`. `Damaged` records a version that no replica can read any more.
         blocks: Vec<BlockState>,
-        /// The content of the blocks that are `Data`, in order, block-aligned.
+        /// Content of the `Data` blocks, in order and block-aligned.
         bytes: Bytes,
-        /// When it applies.
+        /// Condition under which a copied block replaces the existing one.
         apply: Apply,
     },
-    /// Make a range the hole that it is on another replica, run-length.
+    /// Copies a hole (a range of absent or zero blocks) from another replica, without transferring data.
     CopyHole {
-        /// Which group; its replica must exist.
+        /// Target group. Its replica must exist on this device.
         group: GroupId,
-        /// Into which view.
+        /// View to write to.
         layer: Layer,
-        /// Where; all of one chunk is allowed.
+        /// Blocks to write, up to an entire chunk.
         range: BlockRange,
-        /// What each block is to become: `Absent` or `Zero`. The version may be zero: never written.
+        /// New state of every block of the range: `Absent` or `Zero`. Version zero is allowed and means never written.
         block: BlockState,
-        /// To which blocks it applies.
+        /// Condition under which the hole replaces an existing block.
         apply: Apply,
     },
-    /// Read a range; at most 256 blocks.
+    /// Reads a range of at most 256 blocks.
     Read {
-        /// Which group.
         group: GroupId,
-        /// From which view.
+        /// View to read from.
         layer: Layer,
-        /// Where.
         range: BlockRange,
-        /// Inherited blocks are answered as never written (rule V13).
+        /// Whether to report blocks inherited from ancestor views as never written (rule V13).
         born_only: bool,
     },
-    /// List what the group's replica holds, in order of (chunk, layer, block), from one place to another.
+    /// Lists the blocks of a group's replica and their versions between two cursors, ordered by (chunk, layer, block).
     Collect {
-        /// Which group.
         group: GroupId,
-        /// From where on.
+        /// Start of the listing, inclusive.
         from: Cursor,
-        /// Up to where, exclusive.
+        /// End of the listing, exclusive.
         to: Cursor,
-        /// Only versions above this one.
+        /// Only blocks with a higher version are listed.
         above: Version,
-        /// Runs at the most.
+        /// Maximum number of runs in the response.
         runs_max: usize,
-        /// Each block in the view where it was born, and all damaged ones. Else all that the view `from.layer` shows.
+        /// If `true`, lists each block under the view in which it was written, plus all damaged blocks. If `false`,
+        /// lists every block visible in the view `from.layer`.
         born_only: bool,
     },
-    /// Verify what the device holds, a part of it: superblocks, checkpoints and free-space map first, then the index
-    /// page and the data of each block, in order. One at a time.
+    /// Runs one step of the scrub. A pass verifies the superblocks, checkpoints and free-space map first, then each
+    /// index page and its data blocks in order. Only one scrub request may be in flight.
     Scrub {
-        /// Where to begin; [`ScrubCursor::START`], or where the last one says: that may be the start again.
+        /// Start position: [`ScrubCursor::START`], or the `next` cursor of the previous response, which may also be
+        /// `START`.
         from: ScrubCursor,
-        /// It ends when so many blocks of data were checked; up to 255 more, to the end of an index page.
+        /// Number of data blocks after which the step ends. Up to 255 more are checked to finish the current index
+        /// page.
         blocks_max: u32,
     },
-    /// Move data together that is fragmented: of at most one index page (256 blocks), the first one found. One at a
-    /// time. Where free space has no long runs, requests make some between two walks over the device.
+    /// Runs one step of compaction: defragments the data of at most one index page (256 blocks), the first fragmented
+    /// one found. Only one such request may be in flight. If free space has no long runs, the requests between two
+    /// scans of the device create some.
     Compact {
-        /// Where to begin; [`ScrubCursor::START`], or where the last one says: that may be the start again.
+        /// Start position: [`ScrubCursor::START`], or the `next` cursor of the previous response, which may also be
+        /// `START`.
         from: ScrubCursor,
     },
-    /// One step of making long free runs, while [they are wanted](super::Store::wants_regions_cleared): moves at most
-    /// the blocks of one index page. Answered as [`StoreRequest::Compact`], and not beside it.
+    /// Runs one step of creating long runs of free blocks, while [they are
+    /// wanted](super::Store::wants_regions_cleared). Moves at most the blocks of one index page. Has the same response
+    /// as [`StoreRequest::Compact`], and cannot run concurrently with it.
     ClearRegions,
-    /// Move data together that a read has found scattered, if there are long runs for it, from what the read has
-    /// returned. Blocks that were written since stay where they are. Answered as [`StoreRequest::Compact`];
-    /// `COMPACT_READS_MAX` at a time.
+    /// Defragments data that a read has found scattered, reusing the content returned by that read, provided that long
+    /// free runs are available. Blocks overwritten since the read are not moved. Has the same response as
+    /// [`StoreRequest::Compact`]. At most `COMPACT_READS_MAX` may be in flight.
     CompactRead {
-        /// Which group.
         group: GroupId,
-        /// From which view.
+        /// View that was read.
         layer: Layer,
-        /// What was read.
+        /// Range that was read.
         range: BlockRange,
-        /// See [`StoreReply::Read`].
+        /// Block states returned by the read; see [`StoreReply::Read`].
         blocks: Vec<BlockState>,
-        /// See [`StoreReply::Read`].
+        /// Data returned by the read; see [`StoreReply::Read`].
         bytes: Vec<Bytes>,
     },
-    /// Keep how far the scrub is, so that it is known after a restart.
+    /// Persists the scrub progress, so that it survives a restart.
     SaveScrub {
-        /// What [`Store::scrub_state`](super::Store::scrub_state) says from then on.
+        /// Progress to persist. [`Store::scrub_state`](super::Store::scrub_state) returns it afterwards.
         state: ScrubState,
     },
 }
 
 impl StoreRequest {
-    /// The versions that a write or a copy brings.
+    /// Returns the block versions carried by a write or copy request. Empty for other requests.
     pub fn versions(&self) -> impl Iterator<Item = Version> {
         let (one, many): (_, &[BlockState]) = match self {
             StoreRequest::Write { version, .. } => (Some(*version), &[]),
@@ -222,91 +220,91 @@ impl StoreRequest {
     }
 }
 
-/// The blocks of data that a view has in one replica.
+/// Number of data blocks that one view occupies in one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ViewUsage {
-    /// Which view.
     pub view: Layer,
-    /// Blocks that were born in it. Their sum over all views is all data of the replica.
+    /// Number of blocks written in this view, as opposed to inherited. The sum over all views is the replica's total
+    /// data.
     pub new: u64,
-    /// Those of them that its deletion would free. With several children that is none (rule V4).
+    /// Number of the `new` blocks that deleting this view would free. Zero if the view has several children (rule V4).
     pub exclusive: u64,
 }
 
-/// The end of a request.
+/// Response to a `StoreRequest`.
 #[derive(Clone, Debug)]
 pub enum StoreReply {
-    /// A seal, replica record, write or copy is durable, or what superseded it is.
+    /// The requested change (a seal, replica record, write or copy) is durable, or a change that superseded it is.
     Durable {
-        /// The commit that made it so.
+        /// Commit that made the change durable.
         commit: CommitSeq,
-        /// Microseconds it waited before its batch was written.
+        /// Time that the request was queued before its batch was written, in microseconds.
         queue_us: u32,
-        /// Microseconds the device took to write the batch.
+        /// Time that the device took to write the batch, in microseconds.
         write_us: u32,
-        /// Microseconds the flush took; zero without volatile cache.
+        /// Duration of the flush in microseconds. Zero if the device has no volatile cache.
         flush_us: u32,
     },
-    /// What was read.
+    /// Response to `StoreRequest::Read`.
     Read {
-        /// One per block of the range. A block whose checksum did not match, or that the device can't read, is
-        /// `Damaged` here.
+        /// State of each block of the range. A block is `Damaged` if its checksum did not match or the device could not
+        /// read it.
         blocks: Vec<BlockState>,
-        /// The content of the blocks that are `Data`, in order; every buffer is whole blocks, which stand together on
-        /// the device: it has as many as the pieces that the device had to read, or more.
+        /// Content of the `Data` blocks, in order. Each buffer holds complete blocks that are contiguous on the device,
+        /// so there are at least as many buffers as device reads.
         bytes: Vec<Bytes>,
     },
-    /// What was listed.
+    /// Response to `StoreRequest::Collect`.
     Collected {
-        /// In order, and without checksums.
+        /// The listed runs of blocks, in order and without checksums.
         runs: Vec<Run>,
-        /// Where to continue; `None` at the end of the group. A request does a bounded amount of work, so there may
-        /// be more also after few runs, or none.
+        /// Cursor for the next request, or `None` at the end of the group. Each request does a bounded amount of work,
+        /// so more may follow even if `runs` is short or empty.
         next: Option<Cursor>,
     },
-    /// What was moved.
+    /// Response to `Compact`, `ClearRegions` and `CompactRead`.
     Compacted {
-        /// Index pages looked at.
+        /// Number of index pages examined.
         windows: u32,
-        /// Blocks that stand elsewhere now.
+        /// Number of blocks moved.
         moved: u32,
-        /// Runs of places that the data of the page was in.
+        /// Number of extents that the page's data occupied before the move.
         extents_before: u32,
-        /// Runs that it is in now, if nothing of it was written meanwhile.
+        /// Number of extents that the page's data occupies after the move, assuming no concurrent overwrite.
         extents_after: u32,
         /// Whether there is too little free space to move anything.
         is_full: bool,
-        /// Blocks that were found damaged, and not moved. A copy of the same version mends them from now on.
+        /// Blocks that were found damaged and therefore not moved. A copy of the same version can now repair them.
         damaged: Vec<DamagedBlock>,
-        /// Where to continue; `None` when all was looked at and nothing more is gained.
+        /// Cursor for the next request, or `None` if the scan is complete and further compaction would gain nothing.
         next: Option<ScrubCursor>,
     },
-    /// What was verified.
+    /// Response to `StoreRequest::Scrub`.
     Scrubbed {
-        /// Blocks of data that were read and compared.
+        /// Number of data blocks read and verified against their checksums.
         checked: u32,
-        /// Those that are damaged. A copy of the same version mends them from now on.
+        /// Data blocks that were found damaged. A copy of the same version can now repair them.
         damaged: Vec<DamagedBlock>,
-        /// What is damaged of what the store keeps for itself.
+        /// Damage found in the store's own metadata.
         metadata: Vec<DamagedMetadata>,
-        /// Where to continue; `None` when all was verified.
+        /// Cursor for the next request, or `None` if the scrub pass is complete.
         next: Option<ScrubCursor>,
     },
-    /// It was not done. Nothing of it will show, now or after a restart, except after [`StoreError::Poisoned`]: what
-    /// was being written when the device failed may show or not after it is opened anew, as a whole.
+    /// The request failed and has no effect, now or after a restart. The exception is [`StoreError::Poisoned`]: a
+    /// change that was in flight when the device failed may be either fully present or fully absent after reopening.
     Failed(StoreError),
 }
 
-/// Why a request was not done.
+/// Reason for the failure of a store request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StoreError {
     /// The store is not open (yet): see `Store::state`.
     #[error("the store is not open yet")]
     Opening,
-    /// The group has no replica here.
+    /// This device has no replica of the group.
     #[error("the device has no replica of the group")]
     NoReplica,
-    /// The volume's table has no such view, or a version of the request belongs to another view.
+    /// The volume's view table has no such view, or a version in the request belongs to another view.
     #[error("the request does not fit the device's table of views")]
     UnknownView,
     /// The device is full.
@@ -315,29 +313,30 @@ pub enum StoreError {
     /// The store has stopped acknowledging after a failed write or flush, until it is reopened.
     #[error("the store stopped after a failed write: {0}")]
     Poisoned(DiskError),
-    /// What the store needs to know about these blocks can't be read from the device. Others may be readable.
+    /// The index entries of the requested blocks cannot be read from the device. Other blocks may still be readable.
     #[error("the blocks can't be read: {0}")]
     Unreadable(DiskError),
-    /// What the store knows about these blocks is damaged at the device: they can be neither read nor written until the
-    /// replica is dropped and made anew.
+    /// The on-disk index of the requested blocks is damaged. They can be neither read nor written until the replica is
+    /// dropped and recreated.
     #[error("the index of these blocks is damaged: rebuild this replica")]
     IndexDamaged,
     /// More requests are queued than the limits allow.
     #[error("too many requests are queued")]
     Busy,
-    /// The space of the group's old replica is being given back: a new one can be created after that.
+    /// The space of the group's dropped replica is still being reclaimed. A new replica can be created once that has
+    /// finished.
     #[error("the space of the group's old replica is still being given back")]
     Reclaiming,
-    /// The request is outside what the store allows (the caller's bug or a peer's).
+    /// The request is malformed or exceeds a limit, which indicates a bug in the caller or a peer.
     #[error("the request is not valid: {0}")]
     Invalid(&'static str),
 }
 
-/// What the store wants done.
+/// An action that the store's owner must carry out.
 #[derive(Clone, Debug)]
 pub enum StoreAction {
-    /// Give this to the device.
+    /// Submit this operation to the device.
     Disk(DiskOp),
-    /// Give this to whoever asked.
+    /// Deliver this response to the sender of the request with this ticket.
     Reply(Ticket, StoreReply),
 }

@@ -1,4 +1,4 @@
-//! What the parts of the store share: the way to the device, the index, and the space.
+//! State shared by all components of the store: the I/O queue, the index and the free-space map.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,30 +17,31 @@ use crate::store::io::Io;
 use crate::store::limits::{MAP_MEMORY_UNCOUNTED, StoreLimits};
 use crate::store::space::SpaceMap;
 
-/// What every part needs and none owns. A part borrows it for the length of a call, and keeps nothing of it.
+/// State shared by all components of the store. A component borrows it for one call and keeps no reference.
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) identity: Identity,
-    /// Nothing of a higher feature level may be written. A durable superblock has it.
+    /// Highest feature level that may be written. A durable superblock records this level.
     pub(crate) level: Level,
     pub(crate) limits: StoreLimits,
-    /// A write may be lost with the power until a flush has made it durable.
+    /// Whether completed writes can be lost in a power failure until they are flushed.
     pub(crate) has_volatile_cache: bool,
     pub(crate) io: Io,
     pub(crate) index: Index,
     pub(crate) space: SpaceMap,
-    /// For these volumes the device is full (rule N1).
+    /// Volumes whose new data is refused as if the device were full (rule N1).
     pub(crate) full_volumes: Arc<BTreeSet<VolumeId>>,
 }
 
 impl Context {
-    /// Loads parts of the index that are not in memory. Returns whether there was nothing to load; fails if a part was
-    /// tried in vain since the request was last looked at.
+    /// Starts loading the index parts in `unknown`. Returns `true` if there was nothing to load. Fails if loading one
+    /// of them has failed since the request was last evaluated.
     pub(crate) fn load(&mut self, unknown: impl IntoIterator<Item = Unknown>, purpose: For) -> Result<bool, DiskError> {
         self.index.load(unknown, purpose, &mut self.space, &mut self.io)
     }
 
-    /// Loads what a request waits for, and keeps it until the request is tried again. Fails if a part can't be had.
+    /// Starts loading the index parts that a request is missing, and pins them in memory until the request is retried.
+    /// Fails if a part is lost or unreadable.
     pub(crate) fn fetch(&mut self, missing: Missing, purpose: For) -> Result<(), StoreError> {
         if missing.unknown.contains(&Unknown::Broken) {
             return Err(StoreError::IndexDamaged);
@@ -50,18 +51,19 @@ impl Context {
         Ok(())
     }
 
-    /// Bytes of memory that the index may take beside the free-space map; at least half of what both may.
+    /// Returns the memory limit of the index in bytes: the limit that it shares with the free-space map minus the map's
+    /// usage, but at least half of the shared limit.
     pub(crate) fn index_memory_max(&self) -> usize {
         let both = self.limits.index_memory_max;
         both - self.space.memory().saturating_sub(MAP_MEMORY_UNCOUNTED).min(both / 2)
     }
 
-    /// Accounts for what a change of the index did to space.
+    /// Applies the `effects` of an index change (blocks used and freed) to the free-space map.
     pub(crate) fn settle(&mut self, effects: Effects) {
         self.io.counters.blocks_freed += self.space.settle(effects);
     }
 
-    /// The data of a block is not what the index says, or can't be read.
+    /// Records that `block` of chunk `key` does not match its checksum or cannot be read.
     pub(crate) fn note_damaged(&mut self, key: ChunkKey, block: u32) {
         self.io.counters.blocks_damaged += 1;
         self.index.note_damaged(key, block);

@@ -1,4 +1,5 @@
-//! A store that is open: routes requests and completions to its parts, and decides the order in which these continue.
+//! The engine of an open store: routes requests and disk completions to its components, and decides the order in which
+//! they run.
 
 use std::ops::Range;
 
@@ -24,24 +25,32 @@ use crate::store::read::{CollectRequest, Reads};
 use crate::store::space::{PageRead, RoomFor};
 use crate::store::status::LostParts;
 
-/// What stops a store whose index contradicts itself: `EUCLEAN`, "structure needs cleaning".
+/// Error with which the store stops when its index is inconsistent: `EUCLEAN`, "structure needs cleaning".
 const CONTRADICTION: DiskError = DiskError { errno: 117 };
-/// What stops a store whose file system has no room to open it: `ENOSPC`, "no space left on device".
+/// Error with which the store stops when the file system has too little free space to open it: `ENOSPC`, "no space left
+/// on device".
 const NO_ROOM: DiskError = DiskError { errno: 28 };
 
-/// The running store.
+/// The store after log replay: routes events to the log, reads, checkpoints and background tasks.
 ///
-/// Each part owns its state. What all of them need is in `cx`: the index, the space, and the way to the device. The
-/// engine only passes events on, and says who comes first. The way of a write:
+/// Each component owns its state. The shared state is in `cx`: the index, the free-space map and the I/O queue. The
+/// engine only dispatches events and decides which component runs first.
 ///
-/// 1. [`Engine::submit`] puts it into the queue of the [`Log`].
-/// 2. When the caller has taken all actions, [`Engine::pump`] has the log build a batch of what waits. `commit::plan`
-///    decides what the batch takes, and refuses what has no space.
+/// Events arrive through `submit`, `handle_disk` and `handle_timeout`. Disk operations and responses leave through
+/// `poll_action`. When its queue is empty and an event has arrived since the last time, `poll_action` starts new work
+/// in this order: loading free-space map pages, index eviction, a new checkpoint, a new batch, the next blocks of the
+/// checkpoint in progress, zeroing ahead of the log, and superblock rewrites.
+///
+/// The path of a write:
+///
+/// 1. [`Engine::submit`] enqueues it in the [`Log`].
+/// 2. When the caller has drained all actions, [`Engine::pump`] has the log build a batch from the queued requests.
+///    `commit::plan` decides which requests the batch includes, and refuses those for which there is no space.
 /// 3. The batch is written, and flushed if the device has a volatile cache ([`Engine::handle_disk`]).
-/// 4. [`Engine::batch_durable`]: the write is durable. Only now the index changes and the write is answered.
+/// 4. [`Engine::batch_durable`]: the write is durable. Only now is the index updated and the response sent.
 ///
-/// A read finds its blocks in the index, is sent at once, and is answered when its data has come and matches its
-/// checksums.
+/// A read looks up its blocks in the index and is issued immediately. It gets its response when the data has arrived
+/// and has been verified against its checksums.
 #[derive(Debug)]
 pub(crate) struct Engine {
     pub(crate) cx: Context,
@@ -52,30 +61,33 @@ pub(crate) struct Engine {
     compaction: Compaction,
     reclaim: Reclaim,
     opening: Opening,
-    /// Parts of the index that were lost when it was opened.
+    /// Parts of the index that were found lost during recovery.
     lost_parts: LostParts,
-    /// When something last came in, if nobody has looked since what could begin.
+    /// Time of the latest event, if `pump` has not yet checked for new work since. Otherwise `None`.
     stirred: Option<Time>,
-    /// While the index has more memory than it has just been given: when eviction goes on, and for how many more steps
-    /// at the most.
+    /// Background eviction after the memory limit was lowered: the time of the next step, and the maximum number of
+    /// steps left.
     shrinking: Option<(Time, usize)>,
 }
 
-/// What has to happen before requests are served.
+/// Step between log replay and serving requests that the engine is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Opening {
-    /// The file system promises room for the log and a checkpoint. The checkpoint header at this place is to be erased.
+    /// Waiting for the file system to preallocate space for the log and a checkpoint. Holds the location of the unused
+    /// checkpoint header to erase, if any.
     Room(Option<u64>),
-    /// What was read becomes durable. Nothing is written before. The same.
+    /// Waiting for the flush that makes the recovered state durable; nothing is written before it. Holds the location
+    /// of the unused checkpoint header to erase, if any.
     Flush(Option<u64>),
-    /// Pages of the free-space map are loaded, until the log has blocks at hand. The same.
+    /// Loading free-space map pages until the log can allocate blocks. Holds the location of the unused checkpoint
+    /// header to erase, if any.
     Map(Option<u64>),
-    /// The batch that ends recovery becomes durable.
+    /// Waiting for the batch that ends recovery to become durable.
     Batch,
     Done,
 }
 
-/// What opening has found on a device.
+/// State that recovery has reconstructed from the device, from which the engine starts.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) cx: Context,
@@ -102,7 +114,8 @@ impl Engine {
         }
     }
 
-    /// Begins to write. The checkpoint header at `erase`, if there is one, was not chosen.
+    /// Starts the final steps of opening, which write to the device. `erase` is the location of the checkpoint header
+    /// that recovery did not choose, if any.
     pub(crate) fn open(&mut self, now: Time, erase: Option<u64>) {
         if self.cx.limits.takes_room && !self.cx.space.limit_to_room() {
             self.opening = Opening::Room(erase);
@@ -111,9 +124,9 @@ impl Engine {
         }
     }
 
-    /// First makes durable what recovery believed: if only the process had ended, it may have read a header or a record
-    /// that the device has in its cache alone. Were it lost with the power after what follows it was written, the
-    /// device would have no checkpoint, or a record whose predecessor is missing.
+    /// Flushes the recovered state before writing anything. If only the process crashed, recovery may have read a
+    /// header or record that exists only in the device's cache. Losing it in a power failure, after its successors were
+    /// written, would leave the device without a checkpoint, or with a record whose predecessor is missing.
     fn make_durable(&mut self, now: Time, erase: Option<u64>) {
         if self.cx.has_volatile_cache {
             self.opening = Opening::Flush(erase);
@@ -133,7 +146,7 @@ impl Engine {
         self.log.end_recovery(now, &mut self.cx, &self.checkpoints, erase);
     }
 
-    /// Whether requests are served.
+    /// Whether opening has finished, so that requests are served.
     pub(crate) fn is_open(&self) -> bool {
         self.opening == Opening::Done
     }
@@ -176,8 +189,8 @@ impl Engine {
                 self.scrub.submit(cx, checkpoints, ticket, (from, blocks_max));
             }
             StoreRequest::Compact { from } => {
-                // The blocks that buffered changes have replaced belong to no window, and would keep regions from
-                // becoming free.
+                // Merge first: blocks replaced by buffered changes are invisible to compaction, and would keep regions
+                // from becoming free.
                 if self.compaction.begins_round(from) && cx.index.changes_buffered() > 0 {
                     self.log.merges.begin_pass();
                 }
@@ -206,7 +219,7 @@ impl Engine {
         self.stirred = Some(now);
     }
 
-    /// An operation has ended: whoever began it continues.
+    /// Dispatches a completed disk operation to the component that issued it.
     pub(crate) fn handle_disk(&mut self, now: Time, done: DiskDone) {
         let (cx, checkpoints) = (&mut self.cx, &mut self.checkpoints);
         let purpose = cx.io.ended(&done);
@@ -233,7 +246,7 @@ impl Engine {
         self.stirred = Some(now);
     }
 
-    /// A write or a flush has succeeded.
+    /// Handles the successful completion of a write or flush.
     fn written(&mut self, now: Time, purpose: Purpose) {
         let cx = &mut self.cx;
         match purpose {
@@ -267,8 +280,7 @@ impl Engine {
         }
     }
 
-    /// The batch in flight is durable. Its changes become true: the index has them from now on, and its requests are
-    /// answered.
+    /// Applies the batch in flight to the index and responds to its requests. Called once the batch is durable.
     fn batch_durable(&mut self, now: Time) {
         self.opening = Opening::Done;
         let records = self.log.in_flight().expect("a batch was in flight").records();
@@ -284,7 +296,7 @@ impl Engine {
         self.compaction.checkpoint_durable(&mut self.cx, &mut self.checkpoints);
     }
 
-    /// A part of the index has come: all that may wait for it is tried again.
+    /// Handles a completed read of an index page or leaf, and retries everything that may be waiting for it.
     fn index_loaded(&mut self, load: LoadKey, done: DiskDone) {
         let cx = &mut self.cx;
         let effects = cx.index.loaded(load, done.result, &mut cx.space);
@@ -298,14 +310,15 @@ impl Engine {
         }
     }
 
-    /// Drops parts of the index from memory if it takes too much. Looks at so many at the most.
+    /// Evicts index pages and leaves if the index exceeds its memory limit. Examines at most `looks_max` candidates.
     fn evict(&mut self, looks_max: usize) {
         let (pending, max) = (self.log.in_flight(), self.cx.index_memory_max());
         let Context { index, io, .. } = &mut self.cx;
         index.make_room(looks_max, max, pending, &mut io.counters);
     }
 
-    /// The same between two batches. What is changed can go only when a checkpoint has it.
+    /// Evicts index pages and leaves while no batch is in flight. Dirty ones cannot be evicted before a checkpoint, so
+    /// this requests one if they take too much memory.
     fn evict_between_batches(&mut self) {
         self.evict(EVICTION_LOOKS_MAX);
         let (index, max) = (&self.cx.index, self.cx.index_memory_max());
@@ -314,8 +327,8 @@ impl Engine {
             .set_wanted_for_memory(is_full && index.dirty_memory() > (max - index.table_memory().min(max / 2)) / 2);
     }
 
-    /// Stops acknowledging, for good. Nothing is known any more about what the device holds of the writes that had not
-    /// been flushed.
+    /// Stops acknowledging changes until the store is reopened. After `error`, it is unknown which unflushed writes
+    /// have reached the device.
     fn stop(&mut self, error: DiskError) {
         if self.cx.io.failed().is_some() {
             return;
@@ -330,8 +343,8 @@ impl Engine {
         self.stirred = Some(now);
     }
 
-    /// What is to be done next. What could begin is looked for when nothing else is left to be said: so all requests
-    /// that come in one turn of the caller share a batch.
+    /// Returns the next action. New work is started only when no action is queued, so that all requests from one
+    /// iteration of the caller's loop share a batch.
     pub(crate) fn poll_action(&mut self) -> Option<StoreAction> {
         let action = self.cx.io.pop();
         if action.is_some() {
@@ -342,7 +355,7 @@ impl Engine {
         self.cx.io.pop()
     }
 
-    /// What is to be done or answered already, without looking for what could begin.
+    /// Returns the next queued action, without starting new work.
     pub(crate) fn poll_ready(&mut self) -> Option<StoreAction> {
         self.cx.io.pop()
     }
@@ -369,13 +382,13 @@ impl Engine {
     pub(crate) fn set_memory(&mut self, now: Time, share: MemoryShare) {
         self.cx.limits.set_memory(share);
         self.cx.index.recent_mut().set_changes_max(share.recent_changes);
-        // Eviction passes each part twice: the first time only clears its mark of use.
+        // Eviction visits each page or leaf twice: the first visit only clears its recently-used bit.
         let parts = self.cx.index.parts();
         let steps = 2 * (parts.pages_resident + parts.leaves_resident) / EVICTION_LOOKS_MAX + 2;
         self.shrinking = (self.cx.index.memory() > share.index_bytes).then_some((now, steps));
     }
 
-    /// Plans the next step of eviction that no request causes.
+    /// Schedules the next step of background eviction, if the index still exceeds a lowered memory limit.
     fn shrink_on(&mut self, now: Time) {
         if let Some((_, steps)) = self.shrinking.take_if(|(at, _)| *at <= now)
             && self.cx.index.memory() > self.cx.limits.index_memory_max
@@ -398,7 +411,7 @@ impl Engine {
         self.cx.io.failed().is_some() || self.checkpoints.want_stables(&self.cx)
     }
 
-    /// Begins what can begin now.
+    /// Starts all work that is ready: checkpoints, batches and background writes.
     fn pump(&mut self, now: Time) {
         self.shrink_on(now);
         if self.cx.space.take_contradiction() {
@@ -420,14 +433,14 @@ impl Engine {
         self.checkpoints.advance(&mut self.cx);
         self.write_zeroes_ahead();
         self.scrub.mends.write(&mut self.cx);
-        // A request may have found that it needs more pages, and some need no read.
+        // A request may have asked for more map pages, and some of them become available without a disk read.
         while self.balance_map() {
             self.begin_between_batches(now);
             self.checkpoints.advance(&mut self.cx);
         }
     }
 
-    /// Begins a checkpoint and a batch, if none is in flight.
+    /// Starts a checkpoint if one is due, and then the next batch. Does nothing while a batch is in flight.
     fn begin_between_batches(&mut self, now: Time) {
         if self.log.in_flight().is_some() || !self.cx.space.is_at_hand(0) {
             return;
@@ -445,18 +458,20 @@ impl Engine {
         let (compaction, reclaim) = (&mut self.compaction, &mut self.reclaim);
         self.log
             .build_batch(now, &mut self.cx, &mut self.checkpoints, compaction, reclaim);
-        // A request may have found that it needs one.
+        // A queued request may have asked for a checkpoint to free space.
         if self.log.in_flight().is_none() {
             self.checkpoints.consider(&mut self.cx, position);
         }
     }
 
-    /// Whether the free-space map is ready for a batch.
+    /// Whether the free-space map can serve a batch: free blocks are available in memory, and the backlog of map edits
+    /// is within its limit.
     fn may_write(&self) -> bool {
         self.cx.space.is_at_hand(0) && !self.cx.space.is_behind(&self.cx.limits)
     }
 
-    /// Loads and evicts pages of the free-space map. Returns whether what waits for it may be able to go on.
+    /// Loads and evicts pages of the free-space map. Returns whether work that waits for the map may now be able to
+    /// proceed.
     fn balance_map(&mut self) -> bool {
         let cx = &mut self.cx;
         let wanted_checkpoint = cx.space.wants_checkpoint(&cx.limits);
@@ -479,15 +494,15 @@ impl Engine {
             io,
             ..
         } = &mut self.cx;
-        // Large writes take new space as fast as zeroes could be written there, and do not mind: each is as much as one
-        // of zeroes.
+        // Large writes consume new space as fast as it could be zeroed, and gain nothing from it: each is as large as a
+        // zeroing write.
         if !limits.zero_ahead || self.log.blocks_in_flight() >= limits.zero_ahead_blocks {
             return;
         }
         let Some(run) = space.next_zeroes(limits) else {
             return;
         };
-        // What the log and the next checkpoint need is not lent.
+        // Do not use the reserve of the log and the next checkpoint for zeroing.
         if space.free() >= self.checkpoints.reserve(index, space) + u64::from(run.count)
             && space.is_at_hand(run.count.into())
         {
@@ -495,7 +510,7 @@ impl Engine {
         }
     }
 
-    /// Blocks for which the file system is to promise room now, the first ones first.
+    /// Returns the blocks of a sparse backing file that the caller should preallocate now, in ascending order.
     pub(crate) fn room_wanted(&self, now: Time) -> Option<Range<u64>> {
         let Context { limits, space, .. } = &self.cx;
         if !limits.takes_room || !space.may_ask_for_room(now) {
@@ -509,7 +524,8 @@ impl Engine {
         space.room_wanted(reserve, limits, purpose)
     }
 
-    /// There is room for all blocks before `end`. Returns whether the device is full by this, and was not before.
+    /// Records that all blocks before `end` are preallocated in the backing file. Returns `true` if a shortfall has
+    /// newly made the device full.
     pub(crate) fn set_room(&mut self, now: Time, end: u64) -> bool {
         let Some(wanted) = self.room_wanted(now) else {
             return false;
@@ -532,12 +548,13 @@ impl Engine {
         self.compaction.wants_clearing(&self.cx)
     }
 
-    /// Blocks that the log and the next checkpoint need.
+    /// Returns the number of blocks reserved for the log and the next checkpoint.
     pub(crate) fn reserve(&self) -> u64 {
         self.checkpoints.reserve(&self.cx.index, &self.cx.space)
     }
 
-    /// Panics when something is counted twice or lost. Costs as much as the index is large: for tests.
+    /// Panics if the accounting has counted anything twice or lost anything. For tests only: takes time proportional to
+    /// the size of the index.
     pub(crate) fn check_invariants(&self) {
         self.cx.space.check_invariants();
         self.cx.index.check_invariants(&self.cx.space);

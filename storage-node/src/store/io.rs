@@ -1,5 +1,4 @@
-//! The way to the device and to whoever asks: operations and answers on their way out, and what each operation in
-//! flight is for.
+//! The store's output queue of disk operations and responses, and the tracking of disk operations in flight.
 
 mod purpose;
 mod unflushed;
@@ -18,21 +17,21 @@ use unflushed::Unflushed;
 use crate::store::api::{StoreAction, StoreError, StoreReply, Ticket};
 use crate::store::status::Counters;
 
-/// The queue of actions, the table of operations in flight, and the counters.
+/// The store's queue of outgoing actions, its table of disk operations in flight, and its counters.
 ///
-/// Opening and formatting keep their own account of what is in flight: they use [`Io::read_at`], [`Io::write`] and
-/// [`Io::flush`] alone.
+/// Recovery and formatting track their own operations in flight, and use only [`Io::read_at`], [`Io::write`] and
+/// [`Io::flush`].
 #[derive(Debug, Default)]
 pub(crate) struct Io {
     next_token: u64,
     actions: VecDeque<StoreAction>,
     in_flight: Map<u64, Purpose>,
     unflushed: Unflushed,
-    /// The first write or flush that failed. Nothing is written any more.
+    /// Error of the first failed write or flush. Once set, the store issues no more writes.
     failed: Option<DiskError>,
-    /// The class of each unanswered request that is not a guest's.
+    /// I/O class of each outstanding request that is not guest I/O, by ticket.
     background: Map<u64, Class>,
-    /// Who is charged for the reads that begin now. Whoever changes it sets it back to the guests.
+    /// I/O class that newly issued reads are charged to. Code that changes it must reset it to `Class::Guest`.
     pub(crate) payer: Class,
     pub(crate) counters: Counters,
 }
@@ -49,7 +48,7 @@ impl Io {
         }
     }
 
-    /// Charges the reads that begin from now on to the class of this request.
+    /// Charges subsequently issued reads to the I/O class of the request `ticket`.
     pub(crate) fn charge(&mut self, ticket: Ticket) {
         self.payer = self.background.get(&ticket.0).copied().unwrap_or_default();
     }
@@ -66,7 +65,7 @@ impl Io {
         self.reply(ticket, StoreReply::Failed(error));
     }
 
-    /// Why nothing is written any more; `None` while the device works.
+    /// Returns the error that has stopped all writes, or `None` while the device is healthy.
     pub(crate) fn failed(&self) -> Option<DiskError> {
         self.failed
     }
@@ -75,7 +74,7 @@ impl Io {
         self.failed = Some(error);
     }
 
-    /// Whether every write so far is durable.
+    /// Whether every write issued so far is known to be durable.
     pub(crate) fn is_all_flushed(&self) -> bool {
         self.unflushed.is_none()
     }
@@ -95,7 +94,7 @@ impl Io {
         self.in_flight.insert(token, purpose);
     }
 
-    /// The one write of a batch, durable when it ends.
+    /// Issues a batch as a single synchronous write, which is durable on completion without a flush.
     pub(crate) fn begin_durable_batch(&mut self, place: u64, buffers: Vec<Bytes>) {
         let token = self.write(place, buffers, true);
         self.in_flight.insert(token, Purpose::DurableBatch);
@@ -106,7 +105,7 @@ impl Io {
         self.in_flight.insert(token, purpose);
     }
 
-    /// An operation has ended. Returns what it was for.
+    /// Records the completion of a disk operation, and returns the purpose for which it was issued.
     pub(crate) fn ended(&mut self, done: &DiskDone) -> Purpose {
         let purpose = self.in_flight.remove(&done.token.0);
         let purpose = purpose.unwrap_or_else(|| panic!("{:?} is not in flight", done.token));
@@ -118,7 +117,7 @@ impl Io {
         purpose
     }
 
-    /// What an operation in flight is for.
+    /// Returns the purpose of the in-flight disk operation `token`.
     #[cfg(test)]
     pub(crate) fn purpose_of(&self, token: u64) -> Purpose {
         self.in_flight[&token]
@@ -138,7 +137,8 @@ impl Io {
         token.0
     }
 
-    /// A write; with `durable` it is durable when it ends, without a flush.
+    /// Enqueues a disk write at block `place`, and returns its token. With `durable`, the write is durable on
+    /// completion without a flush.
     pub(crate) fn write(&mut self, place: u64, buffers: Vec<Bytes>, durable: bool) -> u64 {
         let token = self.token();
         debug_assert!(buffers.iter().all(|buffer| cairn_proto::buffer::is_aligned(buffer)));
@@ -164,7 +164,7 @@ impl Io {
     }
 }
 
-/// Buffers that go to the device, put together into as few writes as possible.
+/// Coalesces buffers with contiguous device locations into as few writes as possible.
 #[derive(Debug, Default)]
 pub(crate) struct WriteList {
     writes: Vec<(u64, Vec<Bytes>)>,

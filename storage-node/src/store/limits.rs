@@ -1,4 +1,5 @@
-//! Every bound of the store in one place. Tests and the simulator make them tiny.
+//! All limits and tuning parameters of the store. Tests and the simulator use very small values for the configurable
+//! ones.
 
 use std::time::Duration;
 
@@ -8,98 +9,108 @@ use cairn_proto::planted::Planted;
 
 use crate::store::index::resident::PAGE_MEMORY;
 
-/// Blocks of data in one write, copy or read at the most.
+/// Maximum number of data blocks in one write, copy or read.
 pub const REQUEST_BLOCKS_MAX: u32 = FRAME_BLOCKS_MAX;
-/// Bytes of a note at the most: with its heads it fits one block of a checkpoint's root.
+/// Maximum size of a note's content in bytes, chosen so that the note and its headers fit into one block of a
+/// checkpoint's root.
 pub const NOTE_BYTES_MAX: usize = 3968;
-/// Entries of an index page.
+/// Number of entries in an index page, one per block.
 pub const PAGE_ENTRIES: u32 = 256;
-/// Damaged blocks that a store remembers it has found at the most. Beyond it forgets them all: the next read of one
-/// finds it again.
+/// Maximum number of damaged blocks that a store remembers. When it is exceeded, all are forgotten; the next read of
+/// such a block detects the damage again.
 pub const DAMAGED_KNOWN_MAX: usize = 4096;
-/// Index pages that one request of the scrub or of compaction looks at, at the most.
+/// Maximum number of index pages that one scrub or compaction request examines.
 pub const WALK_WINDOWS_MAX: usize = 64;
-/// Pages of the free-space map that one request of the scrub looks at, at the most: each stands on the device twice.
+/// Maximum number of free-space map pages that one scrub request verifies. Each page has two copies on the device.
 pub const SCRUB_MAP_PAGES_MAX: usize = 8;
-/// Chunks without index pages that it skips at the most.
+/// Maximum number of chunks without index pages that one scrub or compaction request skips before it responds.
 pub const WALK_CHUNKS_MAX: usize = 4096;
-/// Data is fragmented if it has more than one extent for so many blocks…
+/// Data counts as fragmented only if it has more than one extent per this many blocks.
 pub const MOVE_EXTENT_BLOCKS: u32 = 32;
-/// … and at least so many extents.
+/// Minimum number of extents for the data of an index page to count as fragmented.
 pub const MOVE_EXTENTS_MIN: u32 = 4;
-/// Extents that the data of an index page is moved into at the most.
+/// Maximum number of extents into which compaction moves the data of one index page.
 pub const MOVE_RUNS_MAX: u32 = 4;
-/// Reads whose data is moved together at the same time, at the most. Each holds its data (1 MiB) until it is written.
+/// Maximum number of concurrent `CompactRead` requests. Each holds its data (up to 1 MiB) in memory until it is
+/// written.
 pub const COMPACT_READS_MAX: usize = 8;
-/// Of a region that is cleared, at least one block in so many is free: emptying fuller ones costs more than it brings.
+/// Compaction clears a region only if at least one in this many of its blocks is free. Emptying fuller regions costs
+/// more than it gains.
 pub const CLEAR_FREE_PART: u32 = 16;
-/// Regions that are cleared together at the most: 1 TiB.
+/// Maximum number of regions that compaction clears in one round (1 TiB).
 pub const CLEAR_REGIONS_MAX: u64 = 1 << 18;
-/// When clearing regions for long writes has not paid, it rests until this part of the device was written.
+/// Backoff after clearing regions for large writes was not worthwhile: it pauses until the device's size divided by
+/// this value has been written.
 pub const CLEAR_REST_PART: u64 = 16;
-/// Regions that one request of compaction counts, or closes, at the most.
+/// Maximum number of regions that one compaction request examines while selecting regions to clear.
 pub const SURVEY_REGIONS_MAX: u32 = 4096;
-/// Batches that go without a move that waits, before it is given up.
+/// Number of batches that a waiting compaction move may miss before it is abandoned.
 pub const MOVE_BATCHES_MAX: u32 = 64;
-/// Blocks that may stand in more index pages than this are not moved: each of these pages would change.
+/// Compaction does not move blocks that may be shared by more index pages than this, because each of those pages would
+/// have to change.
 pub const MOVE_PAGES_MAX: usize = 8;
-/// How often the removal of deleted views tries to read an index page before it does without.
+/// Number of attempts to read an index page during the removal of deleted views, before the page is skipped.
 pub const REMOVE_READ_TRIES: u32 = 3;
-/// Marks that come with a table at the most: one for each group that a volume can have.
+/// Maximum number of synced-through versions in one `Views` request: one for each group that a volume can have.
 pub const WHOLE_MARKS_MAX: usize = 256;
-/// A change of a chunk changes its leaf, and may split it: in three, if the chunk fills most of a leaf.
+/// Maximum number of leaves that changing one chunk dirties. Its leaf may split into three if the chunk fills most of
+/// it.
 pub(super) const LEAVES_PER_CHANGE: u32 = 3;
-/// After so many checkpoints all that can be given back is given back.
+/// Number of checkpoints after which all space awaiting a checkpoint has been freed. Waiting for more gains nothing.
 pub(super) const CHECKPOINTS_FOR_SPACE: u64 = 3;
-/// Buffered changes of a chunk at the most: as many as fit a leaf beside its pages.
+/// Maximum number of buffered changes per chunk: as many as fit into a leaf together with the chunk's page list.
 pub const CHUNK_CHANGES_MAX: usize = 180;
-/// Blocks of a write that is buffered at the most. A larger one pays for its index page.
+/// Maximum size in blocks of a write that goes into its chunk's change buffer. A larger write justifies updating the
+/// index page directly.
 pub const BUFFERED_BLOCKS_MAX: u32 = 8;
-/// Nearly full buffers that one batch merges at the most.
+/// Maximum number of nearly full change buffers that one batch merges.
 pub(super) const MERGES_PER_BATCH_MAX: usize = 64;
-/// Index pages that stay in their plain form after a change, at the most. A checkpoint begins with a look at each.
+/// Maximum number of index pages that stay unpacked after a change. Starting a checkpoint has to examine each of them.
 const OPEN_PAGES_MAX: usize = 4096;
-/// How many times longer the log may become between two checkpoints, if these are large.
+/// Maximum factor by which the log may exceed `checkpoint_log_pages` between two checkpoints, if these are large.
 pub(super) const LOG_STRETCH_MAX: u64 = 4;
-/// Index pages that one listing of what is new looks at: some milliseconds of the device's thread.
+/// Maximum number of index pages that one `Collect` request for changes examines. That takes a few milliseconds of the
+/// device's thread.
 pub(super) const COLLECT_PAGES_MAX: usize = 4096;
-/// Parts of the index that one listing loads in all (1 MiB): then it answers, and says where to continue.
+/// Maximum number of index pages and leaves that one `Collect` request loads (1 MiB), before it responds with a cursor
+/// for continuing.
 pub(super) const COLLECT_LOADS_MAX: usize = 256;
-/// Parts of the index that one listing loads at a time.
+/// Maximum number of index pages and leaves that one `Collect` request loads concurrently.
 pub(super) const COLLECT_PARTS_AHEAD: usize = 16;
-/// Index pages that it looks at to find those that it will need.
+/// Maximum number of index pages that a `Collect` request looks ahead to find pages to prefetch.
 pub(super) const COLLECT_LOOKS_AHEAD: usize = 256;
-/// Index pages that listings have loaded and are done with, of which the index remembers so many: they leave memory
-/// first.
+/// Maximum length of the queue of index pages that `Collect` requests have finished with, which are evicted first.
 pub(super) const COLLECT_PASSED_MAX: usize = 256;
-/// Blocks of a segment of the list of recent changes: sorting one takes less than a millisecond.
+/// Maximum size in blocks of a segment of the list of recent changes. Sorting one takes less than a millisecond.
 pub(super) const RECENT_SEGMENT_BLOCKS_MAX: usize = 64;
-/// Changes of a chunk that a listing takes from that list. With more of them it reads the chunk's index pages.
+/// Maximum number of changes per chunk that a `Collect` request takes from the list of recent changes. If there are
+/// more, it reads the chunk's index pages instead.
 pub(super) const RECENT_CHUNK_CHANGES_MAX: usize = 8192;
-/// Bytes of memory, and of the device, for an entry of that list.
+/// Size in bytes of one entry in the list of recent changes, both in memory and on the device.
 pub const RECENT_CHANGE_BYTES: usize = crate::store::index::recent::CHANGE_BYTES;
-/// Index pages of a chunk.
+/// Number of index pages that cover one chunk.
 pub const PAGES_PER_CHUNK: u32 = BLOCKS_PER_CHUNK / PAGE_ENTRIES;
-/// Bytes of an index entry.
+/// Size of one index entry, in bytes.
 pub const ENTRY_BYTES: usize = 16;
-/// Pages of one batch's record at the most.
+/// Maximum number of log pages (4 KiB blocks) in the record of one batch.
 pub const RECORD_PAGES_MAX: usize = 16;
-/// Blocks of data of one batch at the most, whatever the limits say: recovery looks that far for a record after a
-/// damaged one.
+/// Hard limit on the data blocks in one batch, regardless of `StoreLimits`. Recovery searches this far for the record
+/// that follows a damaged one.
 pub const BATCH_BLOCKS_MAX: u32 = 1024;
-/// Blocks of one read of opening at the most, and how far it reads the log ahead.
+/// Maximum number of blocks in one read during recovery, and the size of the log read-ahead.
 pub const RECOVERY_READ_BLOCKS_MAX: u32 = 64;
-/// Blocks of an index above which opening does not look for blocks that nobody needs: it would have to read them all.
+/// Index size in blocks above which recovery skips the sweep for leaked blocks, which has to read the entire index.
 pub const SWEEP_INDEX_BLOCKS_MAX: u64 = 16 << 10;
-/// Pages of the free-space map that opening reads for that at the most.
+/// Maximum number of free-space map pages that recovery reads in order to sweep for leaked blocks.
 pub const SWEEP_MAP_PAGES: usize = 1024;
-/// Leaves, and index pages, that opening reads together when it looks for blocks that nobody needs.
+/// Number of index leaves that recovery reads at a time while sweeping for leaked blocks.
 pub const SWEEP_LEAVES: usize = 32;
-/// See [`SWEEP_LEAVES`].
+/// Number of index pages that recovery reads at a time while sweeping for leaked blocks. See also [`SWEEP_LEAVES`].
 pub const SWEEP_PAGES: usize = 512;
-/// Such blocks that one opening gives back at the most: it keeps a list of them. The next opening continues.
+/// Maximum number of leaked blocks that one recovery frees, since it lists them in memory. The next recovery continues
+/// with the rest.
 pub const SWEEP_BLOCKS_MAX: usize = 1 << 20;
-/// Pauses after which opening tries again to read a part of the index that replay needs; after the last one in vain the
+/// Backoff delays for retrying a failed read of an index page or leaf during log replay. If the last retry fails, that
 /// part is lost.
 pub const REPLAY_READ_PAUSES: [Duration; 5] = [
     Duration::from_millis(50),
@@ -108,144 +119,160 @@ pub const REPLAY_READ_PAUSES: [Duration; 5] = [
     Duration::from_secs(4),
     Duration::from_secs(10),
 ];
-/// How long a file system that has no room is left alone before it is asked again.
+/// Delay before retrying preallocation after the file system has run out of space.
 pub const ROOM_PAUSE: Duration = Duration::from_secs(1);
-/// Parts of the index that opening has lost, of which it is noted where they stand, at the most.
+/// Maximum number of lost index pages and leaves whose locations recovery records.
 pub const LOST_PARTS_NOTED_MAX: usize = 16;
-/// Batches that opening applies at a time at the most, with the index pages that they need read together.
+/// Maximum number of batches that replay applies in one step. The index pages that they need are read together.
 pub const REPLAY_BATCHES_MAX: usize = 64;
-/// Device blocks that one page of the free-space map describes at the most.
+/// Maximum number of device blocks that one page of the free-space map describes.
 pub const MAP_PAGE_BLOCKS: u64 = BLOCK_BYTES as u64 * 8;
-/// Pages that the map has at the most.
+/// Maximum number of pages in the free-space map.
 pub const MAP_PAGES_MAX: u64 = DEVICE_BLOCKS_MAX.div_ceil(MAP_PAGE_BLOCKS);
-/// A page of the map is written whole when it has more than one edit for so many of its blocks.
+/// A free-space map page is rewritten in full once it has more than one journaled edit per this many of its blocks.
 pub const MAP_EDITS_PART: u64 = 32;
-/// Bytes of memory for each page of the map, used or not: its summary, and its places in tables and trees.
+/// Fixed memory cost in bytes of each free-space map page, even an unused one: its summary and its entries in tables
+/// and trees.
 pub const MAP_PAGE_MEMORY: usize = 64;
-/// Bytes of the map's memory that are not taken from that of the index: any device needs a few pages.
+/// Bytes of free-space map memory that are not deducted from the index's memory limit, because every device needs a few
+/// map pages.
 pub const MAP_MEMORY_UNCOUNTED: usize = 2 << 20;
-/// One block in so many of a device stays free, so that a few pages of the map have enough blocks for a checkpoint.
+/// One in this many blocks of a device stays free, so that a few free-space map pages always have enough free blocks
+/// for a checkpoint.
 pub const MAP_SLACK_PART: u64 = 2048;
-/// Pages of the map that are being read at the most, once the store is open.
+/// Maximum number of free-space map page reads in flight once the store is open.
 pub const MAP_LOADS_MAX: usize = 8;
-/// Pages of the map among which the next to be evicted is chosen, and choices of one to be loaded at a time.
+/// Number of free-space map pages considered when choosing one to evict, and maximum number of attempts per call to
+/// choose one to load.
 pub const MAP_LOOKS_MAX: usize = 16;
-/// Pages of the map that opening reads at the most, and that may be in memory however little the index has.
+/// Maximum number of free-space map pages that recovery normally reads. This many may also stay in memory, however low
+/// the index's memory limit is.
 pub const MAP_PAGES_AT_OPENING: usize = 64;
-/// Blocks of the map's journal that opening reads together. Of a longer one it reads second copies only where needed.
+/// Number of free-space map journal blocks that recovery reads at a time. For a longer journal, it reads second copies
+/// only where the first is bad.
 pub const MAP_JOURNAL_STEP: usize = 1024;
-/// A free run is long if it is at least this part of a region: 1 MiB.
+/// A free run counts as long if it is at least the region size divided by this value: 1 MiB by default.
 pub const LONG_RUN_PART: u64 = 4;
-/// A write is long if it is at least this part of a region: 64 KiB.
+/// A write counts as long if it is at least the region size divided by this value: 64 KiB by default.
 pub const LONG_WRITE_PART: u32 = 64;
-/// Long runs are kept for long writes when they are at most this part of what is free, …
+/// Long free runs are reserved for long writes only while they total at most the free space divided by this value. See
+/// also `SPARED_DEVICE_PART`.
 pub const SPARED_FREE_PART: u64 = 4;
-/// … and this part of the device.
+/// Long free runs are reserved for long writes only while they total at most the device size divided by this value. See
+/// also `SPARED_FREE_PART`.
 pub const SPARED_DEVICE_PART: u64 = 32;
-/// The shortest device that can be formatted, in blocks (1 MiB).
+/// Minimum size of a device that can be formatted, in blocks (1 MiB).
 pub const DEVICE_BLOCKS_MIN: u64 = 256;
-/// The longest part of a device that is used, in blocks (just under 256 TiB): an index entry has 36 bits for a place,
-/// and the last numbers are reserved.
+/// Maximum number of blocks that the store uses on a device (just under 256 TiB). An index entry has 36 bits for a
+/// block number, and the highest values are reserved.
 pub const DEVICE_BLOCKS_MAX: u64 = (1 << 36) - 256;
 
-/// Changed index pages that there may be however little memory the index has.
+/// Lower bound for the number of dirty index pages that triggers a checkpoint, however low the index's memory limit is.
 const DIRTY_PAGES_MIN: usize = 64;
 
-/// Entries in the list of recent changes unless memory is short: 100 s at 20,000 writes a second.
+/// Default capacity of the list of recent changes, unless memory is short: 100 s at 20,000 writes per second.
 pub const RECENT_CHANGES_MAX: usize = 1 << 21;
-/// The pause between two steps of eviction after the index has got less memory.
+/// Delay between two steps of background eviction after the index's memory limit was lowered.
 pub(super) const SHRINK_PAUSE: Duration = Duration::from_millis(1);
 
-/// The bounds of a store's memory that may change while it runs.
+/// The memory limits of a store that can be changed at run time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemoryShare {
-    /// See [`StoreLimits::index_memory_max`].
+    /// Memory limit of the index in bytes; see [`StoreLimits::index_memory_max`].
     pub index_bytes: usize,
-    /// See [`StoreLimits::recent_changes_max`].
+    /// Capacity of the list of recent changes; see [`StoreLimits::recent_changes_max`].
     pub recent_changes: usize,
 }
 
-/// What one store may use and how it paces itself.
+/// Resource limits and tuning parameters of one store.
 #[derive(Clone, Debug)]
 pub struct StoreLimits {
-    /// Requests that wait for a batch or for index pages at the most; more are a bug of the caller, who admits them.
+    /// Maximum number of requests waiting for a batch or for index pages. Exceeding it indicates a bug in the caller's
+    /// admission control.
     pub queued_requests_max: usize,
-    /// Requests looked at for one batch at the most.
+    /// Maximum number of queued requests considered for one batch.
     pub batch_requests_max: usize,
-    /// Blocks of data in one batch at the most, `REQUEST_BLOCKS_MAX ..= BATCH_BLOCKS_MAX`.
+    /// Maximum number of data blocks in one batch, in `REQUEST_BLOCKS_MAX ..= BATCH_BLOCKS_MAX`.
     pub batch_blocks_max: u32,
-    /// Record pages of one batch at the most, `1 ..= RECORD_PAGES_MAX`. At least 2, so that the largest copy fits.
+    /// Maximum number of log pages in one batch's record, in `1 ..= RECORD_PAGES_MAX`. Must be at least 2 for the
+    /// largest copy to fit.
     pub batch_record_pages_max: usize,
-    /// Blocks that the log takes at a time from free space.
+    /// Number of blocks that the log allocates from free space at a time.
     pub run_blocks: u32,
-    /// Blocks of a region of the device, a power of two: free space is looked for, and cleared by compaction, region
-    /// by region.
+    /// Size in blocks of a region, a power of two. Regions are the unit in which the allocator searches for free space
+    /// and compaction clears it.
     pub region_blocks: u32,
-    /// Blocks that a page of the free-space map describes: a power of two, `64 ..= MAP_PAGE_BLOCKS`. A device keeps the
-    /// size that its first checkpoint had.
+    /// Number of blocks that one free-space map page describes: a power of two in `64 ..= MAP_PAGE_BLOCKS`. A device
+    /// keeps the value used by its first checkpoint.
     pub map_page_blocks: u64,
-    /// Pages of the map in memory, with 8 KiB each, above which some are evicted; fewer if these would take more than
-    /// an eighth of the index's memory.
+    /// Number of free-space map pages in memory (8 KiB each) above which some are evicted. Reduced if they would take
+    /// more than an eighth of the index's memory.
     pub map_pages_resident: usize,
-    /// A checkpoint starts when this many record pages were written since the last one. A checkpoint that writes more
-    /// leaves and blocks of the root waits for as many record pages, up to four times this number.
+    /// Number of log pages written since the last checkpoint that triggers the next one. If the checkpoint would write
+    /// more leaves and root blocks than this, it waits for that many log pages instead, up to four times this value.
     pub checkpoint_log_pages: u64,
-    /// A checkpoint starts when this many blocks of index pages, or leaves of the directory, were changed, or fewer if
-    /// those fill half of the index's memory: the other half is left for what they become while the checkpoint is
-    /// written. The more there may be, the more writes share a checkpoint, and the more blocks opening reads.
+    /// Number of dirty index page blocks, or dirty leaves, that triggers a checkpoint. Reduced if they would fill half
+    /// of the index's memory; the other half is for changes made during the checkpoint. A higher value lets more writes
+    /// share a checkpoint, but makes recovery read more blocks.
     pub checkpoint_dirty_pages: usize,
-    /// Bytes of chunks above which a leaf of the directory is split; at most what fits a block. One chunk is never
-    /// split.
+    /// Encoded size in bytes above which an index leaf is split, capped at what fits into a block. A leaf with a single
+    /// chunk is never split.
     pub leaf_bytes_max: usize,
-    /// Index pages that share a block at the most.
+    /// Maximum number of packed index pages that share one device block.
     pub block_pages_max: u32,
-    /// Index pages from which on small writes are buffered. A smaller index is cheap to write whole, and its counts of
-    /// blocks stay exact.
+    /// Minimum size of the index, in pages, for small writes to be buffered. A smaller index is cheap to write in full,
+    /// and its block counts stay exact.
     pub buffer_from_pages: usize,
-    /// Buffered changes of a chunk at the most, `0 ..= CHUNK_CHANGES_MAX`.
+    /// Maximum number of buffered changes per chunk, in `0 ..= CHUNK_CHANGES_MAX`.
     pub chunk_changes_max: usize,
-    /// Blocks of a checkpoint that are encoded at a time.
+    /// Number of checkpoint blocks that are encoded in one step, between other events.
     pub checkpoint_step_blocks: usize,
-    /// Writes of a checkpoint in flight at the most.
+    /// Maximum number of checkpoint writes in flight.
     pub checkpoint_writes_in_flight: usize,
-    /// Reads in flight at the most while recovering.
+    /// Maximum number of reads in flight during recovery.
     pub recovery_reads_in_flight: usize,
-    /// Reads in flight at the most of the scrub, and as many of compaction.
+    /// Maximum number of reads in flight for the scrub, and separately for compaction.
     pub walk_reads_in_flight: usize,
-    /// Bytes of memory that the index may take before what the device has as well is evicted: index pages, leaves with
-    /// their buffered changes, the table of the leaves, and what a checkpoint keeps of them.
+    /// Memory limit of the index in bytes, above which clean parts are evicted. Covers index pages, leaves with their
+    /// buffered changes, the table of leaves, and the copies held for a checkpoint.
     pub index_memory_max: usize,
-    /// Index pages of dropped replicas and deleted views that one batch looks at; an eighth of it beside requests. The
-    /// pages that all layers have for the same blocks go together, also if they are more.
+    /// Number of index pages of dropped replicas and deleted views that one batch processes, or an eighth of this if
+    /// the batch also has requests. All layers' pages for the same blocks are processed together, even if that exceeds
+    /// the limit.
     pub reclaim_pages_max: usize,
-    /// Free blocks that new data may not use, so that a full device can still be overwritten. Holes that take more
-    /// index pages than they give back blocks, and repair copies, may use half of them; so at least twice
-    /// [`REQUEST_BLOCKS_MAX`].
+    /// Number of free blocks that new data may not use, so that a full device still accepts overwrites. Repair copies,
+    /// and holes that create more index pages than they free blocks, may use half of them. Should therefore be at least
+    /// twice [`REQUEST_BLOCKS_MAX`].
     pub overwrite_reserve_blocks: u64,
-    /// Percent of the capacity without all reserves that guests' new data may not use. Copies between replicas may.
+    /// Percentage of the capacity (excluding all reserves) that new guest data may not use. Copies between replicas may
+    /// use it.
     pub headroom_percent: u64,
-    /// Entries in the list of recent changes at the most, for all groups together: one for each write or copy, of
-    /// [`RECENT_CHANGE_BYTES`] each. A member that is further behind is compared by a walk over the index.
+    /// Capacity of the list of recent changes, shared by all groups. Each write or copy adds one entry of
+    /// [`RECENT_CHANGE_BYTES`]. A member that lags further behind than the list reaches is compared by scanning the
+    /// index.
     pub recent_changes_max: usize,
-    /// How long after a new stable watermark a checkpoint begins on a device that is idle…
+    /// Delay after which an idle device starts a checkpoint to persist a new stable watermark.
     pub stable_checkpoint_after: Duration,
-    /// … and a busy one waits that long for each so many blocks of its last checkpoint.
+    /// A busy device waits `stable_checkpoint_after` once per this many blocks of its last checkpoint, before it
+    /// persists a new stable watermark.
     pub stable_checkpoint_blocks: u64,
-    /// How long the log must be idle before the last batch is confirmed by an empty one.
+    /// Idle time after which the log writes an empty batch, which proves to recovery that the last batch was durable.
     pub confirm_after: Duration,
-    /// The device is a file that takes its room from a file system bit by bit: nothing is written where that was not
-    /// promised before, see [`Store::room_wanted`](super::Store::room_wanted).
+    /// Whether the device is a sparse file that is allocated incrementally. If so, the store writes only to blocks that
+    /// have been preallocated; see [`Store::room_wanted`](super::Store::room_wanted).
     pub takes_room: bool,
-    /// Blocks for which room is promised beyond what is used, and beyond what log, checkpoints and overwrites may need.
+    /// Number of blocks of a sparse file to preallocate beyond the used space and the reserves for the log, checkpoints
+    /// and overwrites.
     pub room_ahead_blocks: u32,
-    /// Write zeroes ahead of the allocator: for files, whose unwritten extents are slow to write first.
+    /// Whether to write zeroes ahead of the allocator. Useful for files, where the first write to an unwritten extent
+    /// is slow.
     pub zero_ahead: bool,
-    /// Blocks of one write of zeroes ahead.
+    /// Size in blocks of each write of zeroes ahead of the allocator.
     pub zero_ahead_blocks: u32,
-    /// How many such writes the zeroed part may be ahead of the used part. The log's run and the one reserved after it
-    /// are taken before they are used: the zeroed part must reach well beyond both, or the log never sees it.
+    /// Maximum distance of the zeroed area ahead of the used area, in units of `zero_ahead_blocks`. The log allocates
+    /// its current and next run before using them, so zeroing must reach well beyond both to benefit the log.
     pub zero_ahead_runs: u32,
-    /// A planted bug, of the store or of its host.
+    /// Deliberate bug to enable in the store or its host, to check that tests detect it.
     pub planted: Planted,
 }
 
@@ -289,29 +316,29 @@ impl Default for StoreLimits {
 }
 
 impl StoreLimits {
-    /// Takes both bounds.
+    /// Sets `index_memory_max` and `recent_changes_max` from `share`.
     pub fn set_memory(&mut self, share: MemoryShare) {
         (self.index_memory_max, self.recent_changes_max) = (share.index_bytes, share.recent_changes);
     }
 
-    /// Pages of the free-space map in memory above which some are evicted.
+    /// Returns the number of free-space map pages in memory above which some are evicted.
     pub(super) fn map_pages_max(&self) -> usize {
         let eighth = self.index_memory_max / 8 / (2 * BLOCK_BYTES);
         self.map_pages_resident.min(eighth.max(MAP_PAGES_AT_OPENING))
     }
 
-    /// Changed index pages, or leaves, at which a checkpoint starts.
+    /// Returns the number of dirty index pages, or leaves, that triggers a checkpoint.
     pub(super) fn dirty_pages_max(&self) -> usize {
         let half = self.index_memory_max / 2 / PAGE_MEMORY;
         self.checkpoint_dirty_pages.min(half.max(DIRTY_PAGES_MIN))
     }
 
-    /// Bytes of the index that may wait for a checkpoint in memory, also for the one being written.
+    /// Returns the maximum bytes of index memory that may be waiting for a checkpoint, including the one in progress.
     pub(super) fn unstored_memory_max(&self) -> usize {
         self.index_memory_max.max(2 * DIRTY_PAGES_MIN * PAGE_MEMORY)
     }
 
-    /// Index pages that stay in their plain form after a change.
+    /// Returns the maximum number of index pages that stay unpacked after a change.
     pub(super) fn open_pages_max(&self) -> usize {
         OPEN_PAGES_MAX.min(self.index_memory_max / 4 / PAGE_MEMORY)
     }
@@ -320,9 +347,9 @@ impl StoreLimits {
         self.chunk_changes_max.min(CHUNK_CHANGES_MAX)
     }
 
-    /// The same, with checkpoints up to a quarter more often, by a measure of the device's own. The copies of a group
-    /// get the same writes: they would begin their checkpoints at the same moment, and a write that waits for two of
-    /// three would feel each of them.
+    /// Returns these limits with the checkpoint thresholds lowered by up to a quarter, based on the UUID of `device`.
+    /// The replicas of a group receive the same writes, so they would otherwise checkpoint simultaneously and delay
+    /// every write that waits for two of three.
     pub fn staggered(self, device: DeviceUuid) -> StoreLimits {
         let (low, high) = device.0.split_at(8);
         let share = |bytes: &[u8]| bytes.iter().fold(0, |sum, byte| (sum << 8 | u64::from(*byte)) % 1024);
@@ -334,8 +361,8 @@ impl StoreLimits {
         }
     }
 
-    /// Limits so small that logs wrap and checkpoints happen within a few requests, and small devices fill up: for
-    /// tests and the simulator.
+    /// Returns very small limits for tests and the simulator, so that the log wraps, checkpoints run and small devices
+    /// fill up within a few requests.
     pub fn tiny() -> StoreLimits {
         StoreLimits {
             batch_requests_max: 16,

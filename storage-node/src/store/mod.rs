@@ -1,4 +1,5 @@
-//! The store of one device: sans-I/O. See [the crate's page](crate) for formats and invariants.
+//! The block store of one device: a log-structured store with a paged index, written as a state machine that does no
+//! I/O itself. See [the crate's page](crate) for on-disk formats and invariants.
 
 pub mod api;
 mod background;
@@ -35,10 +36,42 @@ pub use limits::{MemoryShare, StoreLimits};
 use recovery::{Outcome, Recovery};
 pub use status::{Counters, FormatParams, OpenError, OpenExpectation, Progress, ReplicaInfo, Space, StoreState};
 
-/// A list that most often has one element: that one takes no memory of its own.
+/// A list that usually has one element, which is stored inline without a heap allocation.
 type Few<T> = smallvec::SmallVec<[T; 1]>;
 
-/// The store of one device.
+/// The block store of one device: a state machine that keeps replicas durably and does no I/O itself.
+///
+/// The store owns the device's on-disk state: a log threaded through free space, a paged index from volume blocks to
+/// versions, checksums and device locations, the free-space map, and checkpoints. It also persists seals, replica
+/// roles, view tables and notes. It starts in recovery, and then becomes open or refuses the device; see `state`.
+///
+/// Inputs:
+/// - `submit`: a `StoreRequest`, identified by a `Ticket` that the caller chooses.
+/// - `handle_disk`: the completion of a disk operation.
+/// - `handle_timeout`: the deadline from `poll_timeout` has expired.
+/// - `set_room`: the result of preallocating a sparse backing file.
+///
+/// Outputs, from `poll_action`:
+/// - `StoreAction::Disk`: a read, write or flush to submit to the device.
+/// - `StoreAction::Reply`: the response to a request. Each request gets exactly one.
+///
+/// In each iteration of its event loop, the owner:
+/// 1. Passes in all available requests, completions and timeouts.
+/// 2. Calls `poll_action` until it returns `None`. Batches start here, so the requests of one iteration share a commit.
+/// 3. Serves `room_wanted` before and after step 2, if the device is a sparse file.
+/// 4. Sleeps until the next event or until `poll_timeout`.
+///
+/// A write from start to end:
+/// 1. `submit` validates and enqueues the request.
+/// 2. When no batch is in flight, `poll_action` builds one from the queued requests whose index pages are in memory and
+///    for which there is space. It returns the disk writes of the log record and the data. Data always goes to free
+///    blocks.
+/// 3. When these writes have completed, the store issues a flush if the device has a volatile cache.
+/// 4. Once the batch is durable, the store applies it to the index and responds with `StoreReply::Durable`. The
+///    replaced blocks become free when all earlier reads have completed.
+///
+/// The index therefore reflects only durable state. After a failed write or flush, the store acknowledges no further
+/// change until it is reopened, but still serves reads.
 #[derive(Debug)]
 pub struct Store {
     limits: StoreLimits,
@@ -60,13 +93,13 @@ struct Refused {
 }
 
 impl Store {
-    /// Starts to write a fresh device. Fails if the device is too short. The caller probes it first: everything on it
-    /// is lost.
+    /// Starts formatting a device. Fails if the device is too small. Formatting destroys all existing content, so the
+    /// caller must probe the device first.
     pub fn format(params: FormatParams, geometry: DiskGeometry) -> Result<Formatter, OpenError> {
         Formatter::new(params, geometry)
     }
 
-    /// Starts to open a device. It reads until [`Store::state`] is `Open` or `Refused`.
+    /// Starts opening a device. The store issues disk reads until [`Store::state`] is `Open` or `Refused`.
     pub fn open(expect: OpenExpectation, geometry: DiskGeometry, limits: StoreLimits, _now: Time) -> Store {
         let recovery = Recovery::new(expect, geometry, limits.clone());
         let inner = match recovery.refused_at_once() {
@@ -80,8 +113,8 @@ impl Store {
         Store { limits, inner }
     }
 
-    /// Takes a request; its answer comes from [`Store::poll_action`], perhaps at once. Requests in flight at the same
-    /// time may be done in any order.
+    /// Submits a request. The response is delivered by [`Store::poll_action`], possibly immediately. Concurrent
+    /// requests may be executed in any order.
     pub fn submit(&mut self, now: Time, ticket: Ticket, request: StoreRequest) {
         let io = match &mut self.inner {
             Inner::Running(engine) if engine.is_open() => return engine.submit(now, ticket, request),
@@ -92,15 +125,15 @@ impl Store {
         io.reply(ticket, StoreReply::Failed(StoreError::Opening));
     }
 
-    /// Names the class of the request that is submitted next, for [`Counters::device_blocks_read_for`]. Without this
-    /// call it counts as a guest's.
+    /// Sets the I/O class of the next submitted request, for accounting in [`Counters::device_blocks_read_for`]. By
+    /// default a request counts as guest I/O.
     pub fn note_class(&mut self, ticket: Ticket, class: Class) {
         if let Inner::Running(engine) = &mut self.inner {
             engine.cx.io.note_class(ticket, class);
         }
     }
 
-    /// An operation has completed.
+    /// Handles the completion of a disk operation that the store has issued.
     pub fn handle_disk(&mut self, now: Time, done: DiskDone) {
         match &mut self.inner {
             Inner::Running(engine) => engine.handle_disk(now, done),
@@ -122,7 +155,7 @@ impl Store {
         }
     }
 
-    /// The time of [`Store::poll_timeout`] has come. Calling it earlier does no harm.
+    /// Handles the expiry of the deadline returned by [`Store::poll_timeout`]. Calling it early is harmless.
     pub fn handle_timeout(&mut self, now: Time) {
         match &mut self.inner {
             Inner::Running(engine) => engine.handle_timeout(now),
@@ -131,8 +164,8 @@ impl Store {
         }
     }
 
-    /// What the store wants done next. Take until it is `None` after each call of the others, or after several: the
-    /// requests that come between share a commit.
+    /// Returns the next disk operation or response. Poll until `None` after each input call, or after several of them:
+    /// requests submitted between two polls share a commit.
     pub fn poll_action(&mut self) -> Option<StoreAction> {
         match &mut self.inner {
             Inner::Running(engine) => engine.poll_action(),
@@ -141,8 +174,8 @@ impl Store {
         }
     }
 
-    /// Like [`Store::poll_action`], but begins nothing new. For a caller that answers requests with new ones at once:
-    /// taken before `poll_action`, it lets those share the next commit.
+    /// Like [`Store::poll_action`], but only returns queued actions and starts no new work. A caller that reacts to
+    /// responses by submitting new requests polls this first, so that the new requests share the next commit.
     pub fn poll_ready(&mut self) -> Option<StoreAction> {
         match &mut self.inner {
             Inner::Running(engine) => engine.poll_ready(),
@@ -150,7 +183,7 @@ impl Store {
         }
     }
 
-    /// When it wants [`Store::handle_timeout`].
+    /// Returns the time at which [`Store::handle_timeout`] must next be called, if any.
     pub fn poll_timeout(&self) -> Option<Time> {
         match &self.inner {
             Inner::Running(engine) => engine.poll_timeout(),
@@ -159,15 +192,16 @@ impl Store {
         }
     }
 
-    /// Blocks of a file for which its file system is to promise room now, the first ones first. Only if the limits say
-    /// that the device takes its room bit by bit; then it is to be asked for before and after actions are taken, while
-    /// it opens too.
+    /// Returns the blocks of a sparse backing file that the caller should preallocate now, in ascending order. Always
+    /// `None` unless the limits say that the file is allocated incrementally. Poll it before and after draining
+    /// actions, also while the store is opening.
     pub fn room_wanted(&self, now: Time) -> Option<Range<u64>> {
         self.engine().and_then(|engine| engine.room_wanted(now))
     }
 
-    /// Answers [`Store::room_wanted`]: there is room for all blocks before `end`. Where that is not all that was
-    /// wanted, the device is full until there is more. Returns whether it is full by this, and was not before.
+    /// Responds to [`Store::room_wanted`]: all blocks before `end` are preallocated. If that is less than requested,
+    /// the device counts as full until more is preallocated. Returns `true` if this call has newly made the device
+    /// full.
     pub fn set_room(&mut self, now: Time, end: u64) -> bool {
         match &mut self.inner {
             Inner::Running(engine) => engine.set_room(now, end),
@@ -182,7 +216,7 @@ impl Store {
         }
     }
 
-    /// How far it is.
+    /// Returns the lifecycle state: opening, open, refused, or poisoned by a failed write.
     pub fn state(&self) -> StoreState {
         match &self.inner {
             Inner::Opening(recovery) => StoreState::Opening(recovery.progress),
@@ -202,7 +236,7 @@ impl Store {
         }
     }
 
-    /// Who the device is; `None` until its superblock is read.
+    /// Returns the identity of the device, or `None` until its superblock has been read.
     pub fn identity(&self) -> Option<Identity> {
         match &self.inner {
             Inner::Running(engine) => Some(engine.cx.identity),
@@ -211,16 +245,16 @@ impl Store {
         }
     }
 
-    /// All members of a group hold every version up to this one. A checkpoint keeps that soon: see
-    /// [`StoreLimits::stable_checkpoint_after`].
+    /// Records the stable watermark of `group`: all its members hold every version up to `stable`. A checkpoint
+    /// persists it soon; see [`StoreLimits::stable_checkpoint_after`].
     pub fn note_stable(&mut self, now: Time, group: GroupId, stable: Version) {
         if let Inner::Running(engine) = &mut self.inner {
             engine.note_stable(now, group, stable);
         }
     }
 
-    /// The device is about to be closed: a checkpoint keeps its watermarks. Returns whether that is done; until then
-    /// the caller goes on taking actions, and asks again. Closing earlier loses no data.
+    /// Requests a final checkpoint that persists the stable watermarks before shutdown. Returns `true` once that is
+    /// done; until then the caller keeps polling actions and calls this again. Closing earlier loses no data.
     pub fn prepare_to_close(&mut self, now: Time) -> bool {
         match &mut self.inner {
             Inner::Running(engine) => engine.prepare_to_close(now),
@@ -228,30 +262,32 @@ impl Store {
         }
     }
 
-    /// What was noted so of each group, and kept while the device was closed.
+    /// Returns the stable watermark of each group, as recorded by `note_stable` or restored from the checkpoint.
     pub fn stables(&self) -> impl Iterator<Item = (GroupId, Version)> {
         let engine = self.engine().into_iter();
         engine.flat_map(|engine| engine.cx.index.recent().stables())
     }
 
-    /// Whether a list of what a replica has above a version needs no look at its whole index.
+    /// Whether the list of recent changes covers all versions of `group` above `above`, so that listing them needs no
+    /// index scan.
     #[cfg(test)]
     fn knows_recent(&self, group: GroupId, above: Version) -> bool {
         self.engine()
             .is_some_and(|engine| engine.cx.index.recent().knows(group, above))
     }
 
-    /// The last durable commit. Zero before the store is open.
+    /// Returns the sequence number of the last durable commit, or zero before the store is open.
     pub fn commit_seq(&self) -> CommitSeq {
         CommitSeq(self.engine().map_or(0, |engine| engine.log.position().seq))
     }
 
-    /// The last durable commit as it was found when the device was opened: for the hello. Zero before that.
+    /// Returns the last durable commit found during recovery, which the node reports in its hello message. Zero until
+    /// recovery has finished.
     pub fn recovered_seq(&self) -> CommitSeq {
         CommitSeq(self.engine().map_or(0, |engine| engine.log.recovered()))
     }
 
-    /// The highest generation seen of each volume, in order of the volumes. Durable ones only.
+    /// Returns each volume's seal (the highest durably recorded generation), ordered by volume.
     pub fn seals(&self) -> impl Iterator<Item = (VolumeId, Generation)> {
         let engine = self.engine().into_iter();
         engine.flat_map(|engine| {
@@ -264,13 +300,13 @@ impl Store {
         })
     }
 
-    /// The highest durable generation seen of a volume; [`Generation::NONE`] if none.
+    /// Returns the highest durably recorded generation of `volume`, or [`Generation::NONE`] if there is none.
     pub fn seal_of(&self, volume: VolumeId) -> Generation {
         self.engine()
             .map_or(Generation::NONE, |engine| engine.cx.index.seal_of(volume))
     }
 
-    /// The replicas, in order of the groups. Durable ones only.
+    /// Returns the durably created replicas on this device, ordered by group.
     pub fn replicas(&self) -> impl Iterator<Item = ReplicaInfo> {
         let engine = self.engine().into_iter();
         engine.flat_map(|engine| {
@@ -283,35 +319,38 @@ impl Store {
         })
     }
 
-    /// The durable replica of a group.
+    /// Returns this device's replica of `group`, if one has been durably created.
     pub fn replica_of(&self, group: GroupId) -> Option<ReplicaInfo> {
         let replica = self.engine()?.cx.index.replicas().get(&group)?;
         Some(info(group, replica))
     }
 
-    /// The durable note about a subject.
+    /// Returns the durable note (an opaque metadata blob) stored for `subject`.
     pub fn note(&self, subject: Subject) -> Option<&Note> {
         self.engine()?.cx.index.notes().get(subject)
     }
 
-    /// The durable table of a volume. Without one, the volume has only view 0.
+    /// Returns the durable view table of `volume`. `None` means that the volume has only view 0.
     pub fn table(&self, volume: VolumeId) -> Option<&StampedTable> {
         self.engine()?.cx.index.tables().get(volume)
     }
 
-    /// The version up to which a replica is whole, as its holder has said; zero if none has.
+    /// Returns the version through which the replica of `group` is synced, as reported by the volume's holder. Zero if
+    /// no holder has reported one.
     pub fn whole(&self, group: GroupId) -> Version {
         self.engine()
             .map_or(Version::ZERO, |engine| engine.cx.index.tables().whole(group))
     }
 
-    /// The replicas of a volume whose pages do not fit this table. The store would give them up.
+    /// Returns the groups of `volume` whose index pages are inconsistent with `table`. Storing that table would mark
+    /// these replicas as lost.
     pub fn misfits(&self, volume: VolumeId, table: &ViewTable) -> Vec<GroupId> {
         self.engine()
             .map_or(Vec::new(), |engine| engine.cx.index.led_astray_by(volume, table))
     }
 
-    /// Whether a replica of the volume may have pages of deleted views. False only when their removal is durable.
+    /// Whether a replica of `volume` may still have index pages of deleted views. `false` only once their removal is
+    /// durable.
     pub fn pages_left(&self, volume: VolumeId) -> bool {
         self.engine().is_some_and(|engine| {
             let index = &engine.cx.index;
@@ -321,20 +360,21 @@ impl Store {
         })
     }
 
-    /// The last commit that a durable checkpoint has.
+    /// Returns the last commit covered by a durable checkpoint.
     pub fn checkpointed(&self) -> CommitSeq {
         CommitSeq(self.engine().map_or(0, |engine| engine.checkpoints.covered()))
     }
 
-    /// The blocks of each view in a replica, the oldest view first. While [pages are left](Store::pages_left), `new`
-    /// may be too high and `exclusive` is not exact.
+    /// Returns the block usage of each view in the replica of `group`, oldest view first. While [pages are
+    /// left](Store::pages_left), `new` may be too high and `exclusive` is approximate.
     pub fn usage(&self, group: GroupId) -> Vec<ViewUsage> {
         self.engine()
             .map_or_else(Vec::new, |engine| engine.cx.index.usage(group))
     }
 
-    /// Begins to merge all buffered changes, as a full device does by itself. Until they are merged, the blocks that
-    /// they have replaced count in [`Store::usage`], [`Store::space`] and [`Store::replicas`].
+    /// Starts merging all buffered small writes into their index pages, which a full device does automatically. Until
+    /// the merge, the blocks that these writes replaced still count in [`Store::usage`], [`Store::space`] and
+    /// [`Store::replicas`].
     pub fn merge_buffered(&mut self, now: Time) {
         if let Inner::Running(engine) = &mut self.inner {
             engine.log.merges.begin_pass();
@@ -342,7 +382,7 @@ impl Store {
         }
     }
 
-    /// Dropped replicas that still take space, which is given back in the background.
+    /// Returns the groups whose replicas have been dropped but whose space is still being reclaimed in the background.
     pub fn reclaiming(&self) -> impl Iterator<Item = GroupId> {
         self.engine()
             .into_iter()
@@ -350,7 +390,7 @@ impl Store {
             .copied()
     }
 
-    /// Space. All zero before the store is open.
+    /// Returns the capacity and space usage of the device. All zero before the store is open.
     pub fn space(&self) -> Space {
         let Some(engine) = self.engine() else {
             return Space::default();
@@ -358,26 +398,27 @@ impl Store {
         space_of(engine)
     }
 
-    /// Whether a block of the device is known to be free, so that its content does not matter.
+    /// Whether `block` is known to be free, so that its content does not matter.
     pub fn is_free(&self, block: DeviceBlock) -> bool {
         let allocator = self.engine().map(|engine| &engine.cx.space.allocator);
         allocator.is_some_and(|allocator| allocator.space().contains(&block.0) && !allocator.is_taken(block.0))
     }
 
-    /// How far the scrub is, as the device knows it. All zero if there never was one.
+    /// Returns the scrub progress persisted on the device. All zero if the device has never been scrubbed.
     pub fn scrub_state(&self) -> ScrubState {
         self.engine()
             .and_then(|engine| engine.cx.index.scrub())
             .unwrap_or_default()
     }
 
-    /// Blocks known to be damaged: found by reads or by the scrub, and neither mended nor overwritten since. A bounded
-    /// number is remembered, until the store is closed.
+    /// Returns the number of blocks that reads or the scrub have found damaged and that have not been repaired or
+    /// overwritten since. Only a bounded number is tracked, and only until the store is closed.
     pub fn damaged_blocks(&self) -> u64 {
         self.engine().map_or(0, |engine| engine.cx.index.damaged().len() as u64)
     }
 
-    /// Where those are, in order of group, chunk, view of their birth, and block.
+    /// Returns the ranges of known damaged blocks, ordered by group, chunk, the view in which they were written, and
+    /// block.
     pub fn damage(&self) -> impl Iterator<Item = (GroupId, Layer, BlockRange)> + '_ {
         let damaged = self.engine().into_iter().flat_map(|engine| engine.cx.index.damaged());
         let mut blocks = damaged.copied().peekable();
@@ -392,7 +433,7 @@ impl Store {
         })
     }
 
-    /// Whether a block that was found damaged is still known to be.
+    /// Whether the block reported in `found` is still recorded as damaged.
     pub fn is_damaged(&self, found: &api::DamagedBlock) -> bool {
         let key = index::chunk::ChunkKey {
             group: found.group,
@@ -403,26 +444,26 @@ impl Store {
             .is_some_and(|engine| engine.cx.index.is_damaged(key, found.block))
     }
 
-    /// Whether a part of the index of a group's replica is known to be lost: its blocks are refused, and nobody can say
-    /// any more what the replica holds, until it is dropped. What was not looked at since the device was opened may be
-    /// lost too.
+    /// Whether part of the index of the replica of `group` is known to be lost. If so, requests for the affected blocks
+    /// fail and the replica's contents cannot be listed until it is dropped. `false` says nothing about parts that have
+    /// not been read since the device was opened.
     pub fn is_index_lost(&self, group: GroupId) -> bool {
         self.engine().is_some_and(|engine| engine.cx.index.is_index_lost(group))
     }
 
-    /// The parts of the index that were lost when the device was opened; `None` before it is open.
+    /// Returns the parts of the index that were found lost during recovery, or `None` before the store is open.
     pub fn lost_parts(&self) -> Option<&status::LostParts> {
         self.engine().map(|engine| engine.lost_parts())
     }
 
-    /// Whether long writes have used up the long free runs, and [`StoreRequest::ClearRegions`] can make more. If so,
-    /// the blocks of data written since it was opened: by these the caller sets its pace.
+    /// Returns `Some` if large writes have used up the long free runs and [`StoreRequest::ClearRegions`] can create
+    /// more. The value is the number of data blocks written since opening, which the caller uses for pacing.
     pub fn wants_regions_cleared(&self) -> Option<u64> {
         let engine = self.engine().filter(|engine| engine.wants_regions_cleared())?;
         Some(engine.cx.io.counters.blocks_written)
     }
 
-    /// What it has done since it was opened.
+    /// Returns statistics accumulated since the store was opened, and current gauges.
     pub fn counters(&self) -> Counters {
         match &self.inner {
             Inner::Running(engine) => {
@@ -448,27 +489,28 @@ impl Store {
         }
     }
 
-    /// The feature level that it writes. Zero before the store is open.
+    /// Returns the feature level of the on-disk format that the store writes, or zero before the store is open.
     pub fn level(&self) -> Level {
         self.engine().map(|engine| engine.cx.level).unwrap_or_default()
     }
 
-    /// The cluster is at this feature level: the superblocks follow, and older programs refuse the device from then
-    /// on. Call it again until [`Store::level`] has followed. A level never falls.
+    /// Raises the device to the cluster's feature level by rewriting the superblocks. Older programs then refuse the
+    /// device. Call repeatedly until [`Store::level`] returns `level`. The level never decreases.
     pub fn raise_level(&mut self, now: Time, level: Level) {
         if let Inner::Running(engine) = &mut self.inner {
             engine.raise_level(now, level);
         }
     }
 
-    /// An open store refuses new data of these volumes, as a full one does. Overwrites, discards and repairs go on.
+    /// Sets the volumes for which an open store rejects new data as if the device were full. Overwrites, discards and
+    /// repairs are still accepted.
     pub fn set_full_volumes(&mut self, volumes: std::sync::Arc<std::collections::BTreeSet<VolumeId>>) {
         if let Inner::Running(engine) = &mut self.inner {
             engine.cx.full_volumes = volumes;
         }
     }
 
-    /// Changes how much memory an open store may take. What is too much goes bit by bit, also while it is idle.
+    /// Changes the memory limit of an open store. Any excess is evicted gradually, even while the store is idle.
     pub fn set_memory(&mut self, now: Time, share: MemoryShare) {
         if let Inner::Running(engine) = &mut self.inner {
             self.limits.set_memory(share);
@@ -476,12 +518,12 @@ impl Store {
         }
     }
 
-    /// Its limits.
     pub fn limits(&self) -> &StoreLimits {
         &self.limits
     }
 
-    /// Panics when something is counted twice or lost. Looks at all of the index in memory: for tests.
+    /// Panics if the accounting has counted anything twice or lost anything. For tests only: scans the entire in-memory
+    /// index.
     pub fn check_invariants(&self) {
         if let Some(engine) = self.engine() {
             engine.check_invariants();
@@ -494,7 +536,8 @@ fn space_of(engine: &Engine) -> Space {
     let all = space.allocator.space();
     Space {
         capacity: all.end - all.start,
-        // The list of recent changes gives way to data.
+        // Blocks that hold the list of recent changes count as free, because they are released when data needs the
+        // space.
         free: space.free() + space.to_be_promised() + engine.cx.index.recent().blocks(),
         reserved: engine.reserve() + engine.cx.limits.overwrite_reserve_blocks,
         data: space.data_blocks(),

@@ -1,8 +1,9 @@
-//! Opening a device: superblocks, the newest checkpoint, and the log from it on.
+//! Recovery, which opens a device: reads the superblocks, loads the newest valid checkpoint, and replays the log after
+//! it.
 //!
-//! It only reads. A record is believed when the record after it is there, for only one batch was ever in flight. The
-//! last one is believed if all of its data is: it may be a batch that was being written when power failed. Then it was
-//! not acknowledged, and all of it is dropped.
+//! Recovery never writes. A log record is accepted if its successor exists, because only one batch is ever in flight.
+//! The last record is accepted only if all its data is intact, since it may belong to a batch that was being written
+//! when power failed. Such a batch was never acknowledged, and is discarded entirely.
 
 mod log;
 mod map;
@@ -42,7 +43,27 @@ use crate::store::space::map::FreeSpaceMap;
 use crate::store::space::{FoundSpace, SpaceMap};
 use crate::store::status::{LostParts, OpenError, OpenExpectation, Progress};
 
-/// A store that is being opened.
+/// State machine that opens a device, using only reads.
+///
+/// It owns the state being rebuilt (`loaded`: the index, the free-space map and the log position) and the current set
+/// of reads. The owner submits the disk reads that it pops from `io`, and passes each completion to `handle_disk`. It
+/// also calls `handle_timeout` at the time given by `poll_timeout`, which retries failed reads of the index.
+/// `handle_disk` returns `Outcome::Working` until the device is refused or an `Engine` is ready.
+///
+/// Each phase issues a set of reads, and the next starts when all of them have completed:
+///
+/// 1. Read the superblocks and both checkpoint headers, and check the device's identity and feature level.
+/// 2. Load the newest checkpoint: its root, the journal and first pages of the free-space map, and the list of recent
+///    changes. If the root or the map is damaged, fall back to the older checkpoint.
+/// 3. Read the log record by record. Records that have a successor are replayed in groups, after the index leaves and
+///    pages that they need have been loaded.
+/// 4. At the apparent end of the log, search for a later record. Finding one proves that an acknowledged record was
+///    lost, and the device is refused.
+/// 5. Verify the data of the last record, and replay or discard that record.
+/// 6. If blocks may have leaked and the index is small, scan the index to free them.
+///
+/// The resulting `Engine` performs the first write, the batch that ends recovery. Recovery can therefore be interrupted
+/// at any point.
 #[derive(Debug)]
 pub(super) struct Recovery {
     expect: OpenExpectation,
@@ -54,80 +75,81 @@ pub(super) struct Recovery {
     reads: ReadSet,
     phase: Phase,
     retry: Retry,
-    /// Checkpoints that may be tried yet, the next one last.
+    /// Valid checkpoint headers not tried yet, with the newest last.
     candidates: Vec<CheckpointHeader>,
-    /// Slots of checkpoint headers that hold anything.
+    /// Checkpoint header slots whose content is not all zeroes.
     slots_used: Vec<HeaderSlot>,
-    /// The device is only looked at: all of its map is read, and nothing leaves the map.
+    /// Whether this is a read-only inspection. If so, the entire free-space map is read and leaked blocks are not
+    /// freed.
     is_a_look: bool,
     superblock: Option<Superblock>,
-    /// The numbers of its copies that are to be written anew.
+    /// Numbers of the superblock copies that are damaged and must be rewritten.
     mends: Vec<u8>,
     loaded: Loaded,
 }
 
-/// What was read of a checkpoint, and of the log after it.
+/// State rebuilt so far from a checkpoint and the log after it.
 #[derive(Debug)]
 struct Loaded {
     header: Option<CheckpointHeader>,
     index: Index,
     map: FreeSpaceMap,
-    /// So many blocks of the map are index pages.
+    /// Number of the blocks marked in `map` that hold index pages.
     index_blocks: u64,
-    /// The leaf that the root listed last.
+    /// Key of the last leaf read from the root, used to check that leaves are in ascending order.
     last_leaf: Option<ChunkKey>,
     leaves: u64,
-    /// A page or leaf was found broken while the log was read: what it gave back is not known.
+    /// Whether replay has found an index page or leaf lost, so that the blocks freed by changes to it are unknown.
     index_lost: bool,
     lost_parts: LostParts,
     directory: Vec<u64>,
-    /// Blocks of metadata of the checkpoint.
+    /// Device blocks that hold the checkpoint's metadata.
     metadata: Vec<u64>,
-    /// Where the log is read on.
+    /// Position at which reading the log continues.
     place: LogPlace,
     log: LogRead,
     log_pages: Vec<(u64, Vec<u64>)>,
     stale: Vec<u64>,
-    /// Copies of pages of the map that are not what was written, though the other ones are.
+    /// Number of damaged copies of free-space map pages whose other copy was valid.
     map_copies_damaged: u64,
 }
 
-/// Parts of the index that replay needs and the device failed to read. Without such a part, all that it points to is
-/// lost for good, though the device may be able to read it a moment later: so they are tried again.
+/// Retry state for index pages and leaves that replay failed to read. Giving up on one permanently loses all data that
+/// it references, and the error may be transient.
 #[derive(Debug)]
 struct Retry {
     pauses: &'static [Duration],
-    /// How often the parts that are wanted now were tried again.
+    /// Number of retries so far for the current set of reads.
     tries: usize,
-    /// When they are tried next.
+    /// Time of the next retry, if one is scheduled.
     at: Option<Time>,
 }
 
 #[derive(Debug)]
 enum Phase {
     Superblocks,
-    /// The last superblock copy, where it is not at the end of the device.
+    /// Reading the last superblock copy, which is not at the end because the device has grown.
     LastCopy(Superblock),
     Directory,
     Map(MapRead),
-    /// The list of recent changes.
+    /// Reading the blocks of the list of recent changes.
     Recent,
     RecordFirst,
     RecordRest(Vec<u64>, Bytes),
-    /// Leaves and index pages for records that are to be applied.
+    /// Reading the index leaves and pages needed to replay the queued log records.
     Pages(Vec<Wanted>, VecDeque<ReadRecord>, After),
-    /// The places where a record may stand that was written after a damaged one.
+    /// Reading the locations where a later record would be, to distinguish the end of the log from damage.
     Beyond,
     LastData(Vec<DataBlock>),
-    /// Blocks that nobody needs are looked for.
+    /// Scanning the index to find leaked blocks.
     Sweep(Box<Sweep>),
 }
 
-/// What opening has come to.
+/// Status of recovery after a disk completion.
 pub(super) enum Outcome {
     Working,
     Refused(OpenError),
-    /// The engine, and the checkpoint slot to be erased.
+    /// Recovery has succeeded: the engine, and the location of the unused checkpoint header to erase, if any.
     Ready(Box<Engine>, Option<u64>),
 }
 
@@ -160,15 +182,14 @@ impl Recovery {
         recovery
     }
 
-    /// The same for a look at a device: what is in the free-space map stays there, and what can't be read is not waited
-    /// for.
+    /// Configures recovery for a read-only inspection: leaked blocks are not freed, and failed reads are not retried.
     pub(super) fn for_a_look(mut self) -> Recovery {
         self.is_a_look = true;
         self.retry.pauses = &[];
         self
     }
 
-    /// A device too short to have been formatted.
+    /// Returns an error if the device is too small to have been formatted.
     pub(super) fn refused_at_once(&self) -> Option<OpenError> {
         (self.geometry.blocks < crate::store::limits::DEVICE_BLOCKS_MIN).then_some(OpenError::Length {
             blocks: self.geometry.blocks,
@@ -190,7 +211,7 @@ impl Recovery {
         if self.tries_again(now) {
             return Outcome::Working;
         }
-        // A step that wants no reads is followed by the next at once.
+        // A step that issues no reads is followed by the next step immediately.
         while let Some(results) = self.reads.take() {
             match self.step(results) {
                 Ok(Some(outcome)) => return outcome,
@@ -201,9 +222,9 @@ impl Recovery {
         Outcome::Working
     }
 
-    /// Whether parts of the index that could not be read are tried again after a pause. As long as one of those that
-    /// are wanted together fails the next pause is longer, until there is none. From then on no other is waited for
-    /// either: a device with many bad places would else take a day to open.
+    /// Schedules a retry of the failed index reads, and returns whether it has done so. The delay grows while any read
+    /// of the current set keeps failing. Once the delays are exhausted, no later failure is retried either; otherwise a
+    /// device with many bad sectors would take a day to open.
     fn tries_again(&mut self, now: Time) -> bool {
         if !self.reads.is_over() || !matches!(self.phase, Phase::Pages(..)) {
             return false;
@@ -222,19 +243,20 @@ impl Recovery {
         true
     }
 
-    /// When [`Recovery::handle_timeout`] is wanted.
+    /// Returns the time at which [`Recovery::handle_timeout`] must next be called, if any.
     pub(super) fn poll_timeout(&self) -> Option<Time> {
         self.retry.at
     }
 
-    /// Reads again what could not be read.
+    /// Reissues the failed reads once the retry delay has expired.
     pub(super) fn handle_timeout(&mut self, now: Time) {
         if self.retry.at.take_if(|at| *at <= now).is_some() {
             self.send_reads();
         }
     }
 
-    /// Goes on with what was read. `Ok(None)`: further reads are wanted, perhaps none.
+    /// Advances recovery with the `results` of the completed reads. `Ok(None)` means that a further, possibly empty,
+    /// set of reads has been issued.
     fn step(&mut self, results: Vec<BlockRead>) -> Result<Option<Outcome>, OpenError> {
         match std::mem::replace(&mut self.phase, Phase::RecordFirst) {
             Phase::Superblocks => self.superblocks(results).map(|()| None),
@@ -256,7 +278,7 @@ impl Recovery {
     }
 
     fn superblocks(&mut self, results: Vec<BlockRead>) -> Result<(), OpenError> {
-        // A block that can't be read is as good as one that is damaged: another copy may do.
+        // Treat an unreadable block as damaged: another copy may suffice.
         let found = probe_read(&results, self.geometry);
         let error = results.iter().find_map(|result| result.as_ref().err().copied());
         let unreadable = Bytes::from(vec![0xff; BLOCK_BYTES]);
@@ -325,7 +347,7 @@ impl Recovery {
         }
     }
 
-    /// The first block after the space.
+    /// Returns the exclusive end of the device's allocatable area, as a block number.
     fn end(&self) -> u64 {
         self.identity.expect("the superblock was read").blocks - 1
     }
@@ -409,7 +431,8 @@ impl Recovery {
         self.read(recent);
     }
 
-    /// `swept` were in the map, and nobody needs them; `None` if that is not known.
+    /// Builds the engine from the recovered state. `discarded` says whether the last batch was dropped. `swept` holds
+    /// the leaked blocks that the sweep found, or is `None` if no sweep was completed.
     fn finish(&mut self, discarded: bool, swept: Option<BTreeSet<u64>>) -> Outcome {
         let superblock = self.superblock.expect("the superblock was read");
         let header = self.header();
@@ -427,7 +450,8 @@ impl Recovery {
                 .flat_map(|(_, pages)| pages)
                 .chain(&loaded.stale),
         );
-        // Not free before two checkpoints do without them: until then, replay still finds them in the map.
+        // Swept blocks must not be reused before two checkpoints omit them: until then, replay still finds them in the
+        // map.
         let mut waiting = orphans.clone();
         (taken.iter().chain(&[ahead.next, ahead.next_run])).for_each(|place| _ = waiting.remove(place));
         taken.extend(&waiting);
@@ -508,7 +532,7 @@ impl Loaded {
         }
     }
 
-    /// Takes an entry of the directory; returns whether it makes sense.
+    /// Restores one entry of the checkpoint's root. Returns `false` if it is invalid.
     fn add(&mut self, entry: DirectoryEntry) -> bool {
         match entry {
             DirectoryEntry::MapJournal(block) => self.map.journal.restore(block),
@@ -528,7 +552,8 @@ impl Loaded {
         for record in records {
             self.index.apply(record, &mut effects);
             if self.index_lost {
-                // Data of a lost page stays taken. Until the next checkpoint, another opening may read that page.
+                // Data written to a lost page stays allocated: until the next checkpoint, another recovery may be able
+                // to read that page.
                 record.data(|_, _, place, _| effects.used.push(place));
             }
         }
@@ -546,8 +571,9 @@ impl Loaded {
         })
     }
 
-    /// What a batch has given back of blocks whose page is lost stays in the map. Where the log has taken such a block
-    /// since, it is the log's: else giving back the log's page would free a block of the map.
+    /// Unmarks the log's blocks in the free-space map. Blocks that a batch freed through a lost index page stay marked,
+    /// although the log may have reused them since. Freeing such a log page would otherwise free a block that the map
+    /// counts as data.
     fn forget_reused(&mut self) {
         let ahead = self.place.ahead;
         let log = self.log_pages.iter().flat_map(|(_, pages)| pages);
@@ -556,7 +582,8 @@ impl Loaded {
         }
     }
 
-    /// Accounts for what changes did to space. Fails with a block that is known to be counted twice.
+    /// Applies `effects` to the free-space map during replay. Fails with the number of a block that is allocated or
+    /// freed twice.
     fn account(&mut self, effects: Effects) -> Result<(), u64> {
         for place in effects.used {
             if !self.map.set(place, true) && !self.index_lost {

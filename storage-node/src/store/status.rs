@@ -1,4 +1,4 @@
-//! What a store tells about itself.
+//! Parameters and errors of formatting and opening a store, and the state and statistics that it reports.
 
 use std::fmt;
 
@@ -9,155 +9,155 @@ use cairn_proto::level::LevelError;
 
 use crate::store::limits::LOST_PARTS_NOTED_MAX;
 
-/// What a device is formatted as.
+/// Identity and settings with which a device is formatted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FormatParams {
-    /// The cluster it will belong to.
+    /// Cluster that the device will belong to.
     pub cluster: ClusterId,
-    /// Its UUID, drawn at random.
+    /// Randomly generated UUID of the device.
     pub device: DeviceUuid,
-    /// New at each format, drawn at random or counted up.
+    /// Distinguishes this formatting of the device from earlier ones. Either random or incremented.
     pub incarnation: Incarnation,
-    /// How block checksums are computed.
+    /// Checksum algorithm for the device's data blocks.
     pub checksum: ChecksumAlgorithm,
 }
 
-/// Who the device should be. `None` takes any.
+/// Identity that a device must have in order to be opened. A `None` field accepts any value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OpenExpectation {
-    /// The cluster.
+    /// Cluster that the device must belong to.
     pub cluster: Option<ClusterId>,
-    /// The device.
+    /// UUID that the device must have.
     pub device: Option<DeviceUuid>,
 }
 
-/// Why a device can't be opened.
+/// Reason why a device cannot be opened or formatted.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Nothing is on it: it must be formatted first.
+    /// The device is blank or only partly formatted, and must be formatted first.
     #[error("the device is blank: format it before it is opened")]
     Blank,
-    /// Something else is on it.
+    /// The device holds non-Cairn data.
     #[error(
         "the device holds {words}, not a store: check the path; to use it all the same, `cairn device format` can erase it"
     )]
     Foreign {
-        /// What it looks like.
+        /// Human-readable description of the detected content.
         words: String,
     },
-    /// Its end is missing.
+    /// The device is smaller than when it was formatted.
     #[error(
         "the device has {found} blocks of 4096 bytes, but was formatted with {expected}: its end is missing; \
                  restore its size, or replace the device"
     )]
     Truncated {
-        /// Blocks it was formatted with.
+        /// Size of the device in blocks when it was formatted.
         expected: u64,
-        /// Blocks it has now.
+        /// Current size of the device in blocks.
         found: u64,
     },
-    /// It can't be understood, or what can't be done without is damaged.
+    /// Metadata that is essential for opening the device is damaged or cannot be decoded.
     #[error("the device is damaged: {words}; its other replicas are on other devices: replace it")]
     Damaged {
-        /// What is wrong.
+        /// Human-readable description of the damage.
         words: String,
     },
-    /// This program is too old or too new for it.
+    /// This program is too old or too new for the device's feature level.
     #[error(transparent)]
     Level(#[from] LevelError),
-    /// It belongs to another cluster.
+    /// The device belongs to a different cluster than expected.
     #[error(
         "the device belongs to cluster {found}, the credential to {expected}: check which disk stands at this \
                  path; if the metadata was lost, use the old credential and `cairn meta recover`"
     )]
     OtherCluster {
-        /// Which was expected.
+        /// Cluster that the caller expected.
         expected: ClusterId,
-        /// Which it says.
+        /// Cluster recorded in the device's superblock.
         found: ClusterId,
     },
-    /// It is another device.
+    /// The device has a different UUID than expected.
     #[error("the device is {found}, expected is {expected}: check which disk stands at this path")]
     OtherDevice {
-        /// Which was expected.
+        /// UUID that the caller expected.
         expected: DeviceUuid,
-        /// Which it says.
+        /// UUID recorded in the device's superblock.
         found: DeviceUuid,
     },
-    /// A block of the log can't be read: acknowledged writes may stand there.
+    /// A block of the log cannot be read, and it may contain acknowledged writes.
     #[error(
         "{error}, while reading block {place} of the device, where its log goes on: acknowledged writes may stand \
                  there, so it is not opened without it; check the disk and its cable, or replace it: its other replicas are \
                  on other devices"
     )]
     LogUnreadable {
-        /// The block of the device.
+        /// Number of the unreadable device block.
         place: u64,
-        /// What the device said.
+        /// Error returned by the device.
         error: DiskError,
     },
-    /// A commit of the log is gone that was acknowledged: a later one is there.
+    /// An acknowledged commit is missing from the log, as proven by the presence of a later one.
     #[error(
         "the device is damaged: commit {commit} of its log should stand at block {place} and does not, though \
                  commit {seen} after it was written: acknowledged writes can't be read here any more; their other copies \
                  are on other devices: format it anew (cairn device format), or replace it, and it is filled from them"
     )]
     LogDamaged {
-        /// The block of the device where it should stand.
+        /// Device block at which the missing commit's record should be.
         place: u64,
-        /// The commit.
+        /// Sequence number of the missing commit.
         commit: u64,
-        /// The later commit that was found.
+        /// Sequence number of the later commit that was found.
         seen: u64,
     },
-    /// The device failed an operation that opening (or formatting) needs.
+    /// A disk operation required for opening or formatting has failed.
     #[error("{error}, while {doing}: check the disk and its cable")]
     Device {
-        /// What was being done.
+        /// Description of the step that failed, such as "reading the superblocks".
         doing: &'static str,
-        /// What the device said.
+        /// Error returned by the device.
         error: DiskError,
     },
-    /// It is too short or too long to be formatted.
+    /// The device's size is outside the supported range.
     #[error(
         "the device has {blocks} blocks of 4096 bytes: it must have between {} and {}",
         crate::store::limits::DEVICE_BLOCKS_MIN,
         crate::store::limits::DEVICE_BLOCKS_MAX
     )]
     Length {
-        /// Its length in blocks.
+        /// Size of the device in blocks.
         blocks: u64,
     },
 }
 
-/// How far a store is.
+/// Lifecycle state of a store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StoreState {
-    /// It reads what it needs to know.
+    /// Recovery is in progress, and requests are not served yet.
     Opening(Progress),
-    /// It serves.
+    /// The store is serving requests.
     Open,
-    /// A write or flush failed: it still reads, and acknowledges nothing until it is opened anew.
+    /// A write or flush has failed. The store still serves reads, but acknowledges no change until it is reopened.
     Poisoned(DiskError),
-    /// It can't be opened.
+    /// The device could not be opened.
     Refused(OpenError),
 }
 
-/// How far opening is.
+/// Progress of recovery while a store is being opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
-    /// Blocks of the directory and of the free-space map's journal read.
+    /// Number of checkpoint root and free-space map journal blocks read so far.
     pub metadata_blocks: u64,
-    /// How many of them the checkpoint has; zero before one is chosen.
+    /// Total number of root and map journal blocks in the checkpoint. Zero until a checkpoint has been chosen.
     pub metadata_blocks_in_all: u64,
-    /// Commit batches replayed. How many there are is known at the end.
+    /// Number of log batches replayed so far. The total is not known in advance.
     pub batches: u64,
-    /// A part of the index that replay needs and the device fails to read: its block, and what the device says. It is
-    /// tried again.
+    /// Device block and error of a failed index read that replay is currently retrying, if any.
     pub waits_for: Option<(u64, DiskError)>,
-    /// Index pages read to find blocks that nobody needs. Zero unless a part of the index was lost and given up.
+    /// Number of index pages read so far while sweeping for leaked blocks. Zero unless a lost part of the index was
+    /// discarded earlier.
     pub index_pages: u64,
-    /// How many index pages there are to be read for that.
+    /// Total number of index pages that the sweep for leaked blocks must read.
     pub index_pages_in_all: u64,
 }
 
@@ -182,13 +182,13 @@ impl fmt::Display for Progress {
     }
 }
 
-/// Pages and leaves of the index that were lost when a device was opened. A bounded number is noted one by one.
+/// Index pages and leaves that were found lost while opening a device.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LostParts {
-    /// How many.
+    /// Total number of lost pages and leaves.
     pub count: u64,
-    /// The blocks of the device where they stand, with what the device says to a read; nothing where what it reads is
-    /// not what was written.
+    /// Device block and read error of each lost part, up to `LOST_PARTS_NOTED_MAX`. The error is `None` if the block
+    /// was readable but corrupt.
     pub noted: Vec<(u64, Option<DiskError>)>,
 }
 
@@ -214,137 +214,137 @@ impl fmt::Display for LostParts {
     }
 }
 
-/// A group's replica.
+/// Summary of this device's replica of one group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaInfo {
-    /// Of which group.
     pub group: GroupId,
-    /// What the caller keeps of it.
+    /// Role of the replica in its group, as set by the caller. Opaque to the store.
     pub role: u8,
-    /// The configuration that last named it.
+    /// Epoch of the last group configuration that included this replica.
     pub epoch: Epoch,
-    /// Blocks of data that it holds.
+    /// Number of data blocks in the replica.
     pub blocks_used: u64,
 }
 
-/// Space of a device, in blocks.
+/// Capacity and space usage of a device, in blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Space {
-    /// All that is allocated from: the device less superblocks and checkpoint headers.
+    /// Total number of allocatable blocks: the device minus the superblocks and checkpoint headers.
     pub capacity: u64,
-    /// Not taken by anything, as of now.
+    /// Number of blocks that are currently free, including the reserved ones.
     pub free: u64,
-    /// Kept back for log, checkpoints and overwrites: new data can take `free - reserved`.
+    /// Number of blocks reserved for the log, checkpoints and overwrites. New data can use `free - reserved`.
     pub reserved: u64,
-    /// Blocks of data.
+    /// Number of blocks that hold data.
     pub data: u64,
 }
 
-/// What a store has done since it was opened. All only grow, but those that say what is so now.
+/// Statistics of a store. The fields are counters since opening, except for the gauges described as current values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counters {
-    /// Batches committed.
+    /// Number of batches committed.
     pub batches: u64,
-    /// Requests in them.
+    /// Number of requests included in batches.
     pub batch_requests: u64,
-    /// Blocks of data written in them.
+    /// Number of data blocks written in batches.
     pub blocks_written: u64,
-    /// Record pages written.
+    /// Number of log pages written, excluding data.
     pub record_pages: u64,
-    /// Device writes submitted.
+    /// Number of write operations submitted to the device.
     pub device_writes: u64,
-    /// Device flushes submitted.
+    /// Number of flushes submitted to the device.
     pub device_flushes: u64,
-    /// Device reads submitted.
+    /// Number of read operations submitted to the device.
     pub device_reads: u64,
-    /// Blocks of these reads.
+    /// Number of blocks read from the device, for any purpose.
     pub device_blocks_read: u64,
-    /// Those of them that requests caused, data and index, by [`Class`](cairn_proto::frame::Class). Compaction counts
-    /// as scrub, and what serves no request as the guests'. Opening has read the rest.
+    /// Number of data and index blocks read from the device, by [`Class`](cairn_proto::frame::Class) of the request.
+    /// Compaction counts as scrub, and reads not caused by a request count as guest I/O. Reads during recovery are
+    /// excluded.
     pub device_blocks_read_for: [u64; 3],
-    /// Blocks read for requests.
+    /// Number of data blocks read from the device for read requests.
     pub blocks_read: u64,
-    /// Blocks given back by overwrites, discards and drops.
+    /// Number of data blocks freed by overwrites, discards and dropped replicas.
     pub blocks_freed: u64,
-    /// Blocks that a lost part of the index had left behind, and that opening found for them to be given back.
+    /// Number of blocks leaked by a lost part of the index that recovery has found and released.
     pub blocks_swept: u64,
-    /// Blocks of data moved together.
+    /// Number of data blocks moved by compaction.
     pub blocks_moved: u64,
-    /// Of these, blocks that only made room for others.
+    /// Number of the `blocks_moved` that were moved only to create long free runs.
     pub blocks_moved_for_room: u64,
-    /// Blocks of data verified by the scrub.
+    /// Number of data blocks verified by the scrub.
     pub blocks_scrubbed: u64,
-    /// Blocks found damaged by reads and by the scrub.
+    /// Number of blocks found damaged by reads and by the scrub.
     pub blocks_damaged: u64,
-    /// Blocks known to be damaged that were written anew.
+    /// Number of known damaged blocks that have since been rewritten or removed.
     pub blocks_mended: u64,
-    /// Writes and blocks of writes that were superseded or duplicates.
+    /// Number of requests acknowledged without a write, because they were duplicates or already superseded.
     pub superseded: u64,
-    /// Requests refused because the device was full.
+    /// Number of requests refused because the device was full.
     pub no_space: u64,
-    /// Checkpoints completed.
+    /// Number of checkpoints completed.
     pub checkpoints: u64,
-    /// Blocks written by checkpoints.
+    /// Number of blocks written by checkpoints.
     pub checkpoint_blocks: u64,
-    /// Empty batches that confirmed the one before.
+    /// Number of empty batches written when the log was idle, to confirm the preceding batch.
     pub confirmations: u64,
-    /// Blocks of zeroes written ahead.
+    /// Number of blocks of a backing file that were zeroed ahead of the allocator.
     pub zeroed_ahead: u64,
-    /// Writes that went into the buffer of their chunk, without a look at their index page.
+    /// Number of writes that went into their chunk's change buffer, without accessing their index page.
     pub writes_buffered: u64,
-    /// Merges of buffered changes in the background.
+    /// Number of background merges of buffered changes into index pages.
     pub merges: u64,
-    /// Buffered changes now. Each may hold one replaced block, which counts as data until it is merged.
+    /// Current number of buffered changes. Each may keep one replaced block allocated, which counts as data until the
+    /// merge.
     pub changes_buffered: u64,
-    /// Blocks of the device that index pages and leaves take now.
+    /// Current number of device blocks occupied by index pages and leaves.
     pub index_blocks: u64,
-    /// Blocks of index pages loaded.
+    /// Number of index page blocks loaded from the device.
     pub index_loads: u64,
-    /// Index pages evicted.
+    /// Number of index pages evicted from memory.
     pub index_evictions: u64,
-    /// Leaves of the directory loaded.
+    /// Number of index leaves loaded from the device.
     pub leaf_loads: u64,
-    /// Leaves of the directory evicted.
+    /// Number of index leaves evicted from memory.
     pub leaf_evictions: u64,
-    /// Index pages in memory now.
+    /// Current number of index pages in memory.
     pub index_pages_resident: u64,
-    /// Index pages in memory now that the next checkpoint writes.
+    /// Current number of dirty index pages, which the next checkpoint will write.
     pub index_pages_dirty: u64,
-    /// Leaves of the directory, now.
+    /// Current total number of index leaves.
     pub leaves: u64,
-    /// Leaves in memory now.
+    /// Current number of index leaves in memory.
     pub leaves_resident: u64,
-    /// Leaves in memory now that the next checkpoint writes.
+    /// Current number of dirty index leaves, which the next checkpoint will write.
     pub leaves_dirty: u64,
-    /// Bytes of memory that the index takes now: pages, leaves, and the table of the leaves.
+    /// Current memory use of the index in bytes: pages, leaves, and the table of leaves.
     pub index_bytes_resident: u64,
-    /// Reads that found their part of the index in memory.
+    /// Number of read requests whose index entries were already in memory.
     pub index_hits: u64,
-    /// Reads that had to wait for it.
+    /// Number of read requests that had to wait for a part of the index to be loaded.
     pub index_misses: u64,
-    /// Entries in the list of recent changes now.
+    /// Current number of entries in the list of recent changes.
     pub recent_changes: u64,
-    /// About so many free blocks are in long runs now.
+    /// Current approximate number of free blocks in long runs.
     pub long_run_blocks: u64,
-    /// Pages of the free-space map read since the store is open.
+    /// Number of free-space map pages read since opening finished.
     pub map_loads: u64,
-    /// Pages of the free-space map evicted.
+    /// Number of free-space map pages evicted from memory.
     pub map_evictions: u64,
-    /// Bytes of memory that the free-space map takes now. The index has so much less.
+    /// Current memory use of the free-space map in bytes. It reduces the memory available to the index.
     pub map_bytes_resident: u64,
-    /// Batches replayed when it was opened.
+    /// Number of log batches replayed during recovery.
     pub replayed: u64,
-    /// Whether the last batch was dropped when it was opened, because not all of it had reached the device.
+    /// 1 if recovery discarded the last batch because not all of it had reached the device, and otherwise 0.
     pub discarded_at_open: u64,
-    /// Superblock copies found damaged when it was opened; another was good.
+    /// Number of damaged superblock copies found during recovery, which used a valid copy instead.
     pub superblocks_damaged: u64,
-    /// Of these, how many were written anew since.
+    /// Number of damaged superblock copies rewritten since opening.
     pub superblocks_mended: u64,
-    /// Checkpoints found damaged when it was opened; the one before was good.
+    /// Number of damaged checkpoints found during recovery, which used the other checkpoint instead.
     pub checkpoints_damaged: u64,
-    /// Pages and leaves of the index that were lost when it was opened: not what was written, or not to be read,
-    /// however often they were tried.
+    /// Number of index pages and leaves that recovery found corrupt, or unreadable despite retries.
     pub index_parts_lost: u64,
-    /// Copies of blocks of the free-space map found damaged when they were needed. A checkpoint writes them anew.
+    /// Number of copies of free-space map blocks found damaged when they were needed. A checkpoint rewrites them.
     pub map_copies_damaged: u64,
 }

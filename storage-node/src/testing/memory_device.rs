@@ -1,12 +1,12 @@
-//! A device in memory that loses power the way a disk with a volatile cache does.
+//! An in-memory device that models power failures of a disk with a volatile write cache.
 //!
-//! What the medium promises, and nothing more:
-//! - operations complete in any order the caller chooses;
-//! - a completed write is seen by every read that is submitted later;
-//! - a write is durable once a flush that was submitted after the write's completion has completed;
-//! - when power fails, each sector (512 bytes) of each write that is not durable is kept or lost on its own, whether
-//!   the write had completed or not; where several such writes cover one sector, any of them may be the one that is
-//!   kept. A sector itself is never torn.
+//! The device guarantees only the following:
+//! - Operations complete in any order that the caller chooses.
+//! - A completed write is visible to every read submitted later.
+//! - A write is durable once a flush that was submitted after the write's completion has completed.
+//! - When power fails, each 512-byte sector of each non-durable write is independently kept or lost, whether or not the
+//!   write had completed. If several such writes cover a sector, any of them may survive. A sector itself is never
+//!   torn.
 
 use std::collections::BTreeMap;
 
@@ -20,40 +20,41 @@ use super::Prng;
 const SECTORS_PER_BLOCK: usize = BLOCK_BYTES / SECTOR_BYTES;
 const EIO: i32 = 5;
 
-/// A block's content: shared with the buffer that it was written from, and with whoever reads it.
+/// Content of one block. The memory is shared with the buffer that it was written from, and with readers.
 type Block = Bytes;
 
-/// What goes wrong with an operation.
+/// A fault to inject into a disk operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// It fails with an error number. A write that fails may have written any of its sectors.
+    /// The operation fails with the given errno. A failed write may have written any of its sectors.
     Error(i32),
-    /// A write completes and writes nothing.
+    /// A write reports success but writes nothing.
     LostWrite,
-    /// A write completes and lands so many blocks further on (wrapped at the end of the device).
+    /// A write reports success but lands the given number of blocks further on, wrapping at the end of the device.
     MisdirectedBy(u64),
 }
 
-/// What becomes of the writes that are not durable when power fails.
+/// Selects which non-durable writes survive a simulated power failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Cut {
-    /// All of them are lost.
+    /// All non-durable writes are lost.
     AllLost,
-    /// All of them are kept; of each block the last write.
+    /// All non-durable writes survive: each block has its last write.
     AllKept,
-    /// Of the blocks at risk, in order of their places, those are kept (with their last write) whose bit is set; the
-    /// others are as they were. Blocks beyond the 64th are lost.
+    /// A bit mask over the blocks with non-durable writes, in address order. A block whose bit is set keeps its last
+    /// write, and the others revert. Blocks beyond the 64th revert.
     Blocks(u64),
-    /// Each sector of each block is kept or lost on its own, by the generator; some blocks are whole.
+    /// Each sector of each block is kept or lost at random. Some blocks are kept or lost as a whole.
     Torn,
 }
 
 /// Content of a block that has changed since it was last durable.
 #[derive(Clone, Debug)]
 struct Volatile {
-    /// What reads see.
+    /// Content that reads return.
     seen: Block,
-    /// Everything that was written to it since, oldest first: any sector of these may survive.
+    /// All writes to the block since it was last durable, oldest first. Any sector of any of them may survive a power
+    /// failure.
     writes: Vec<Block>,
 }
 
@@ -65,10 +66,10 @@ pub struct MemoryDevice {
     volatile: BTreeMap<u64, Volatile>,
     in_flight: BTreeMap<DiskToken, InFlight>,
     completed_writes: u64,
-    /// The last write of each block: its number, and what stood there before.
+    /// For each block, the sequence number of its last write and its content before that write.
     last_writes: BTreeMap<u64, (u64, Block)>,
     writes: u64,
-    /// Counts everything after which a power cut may leave something else.
+    /// Number of events that may have changed what a power failure would leave behind.
     changes: u64,
     zero: Block,
 }
@@ -76,12 +77,12 @@ pub struct MemoryDevice {
 #[derive(Clone, Debug)]
 struct InFlight {
     op: DiskOp,
-    /// For a flush: the blocks and how many of their writes had completed when it was submitted.
+    /// For a flush: each cached block, with the number of its writes that had completed when the flush was submitted.
     covers: Vec<(u64, usize)>,
 }
 
 impl MemoryDevice {
-    /// A device of zeroes.
+    /// Creates a device filled with zeroes.
     pub fn new(geometry: DiskGeometry) -> MemoryDevice {
         MemoryDevice {
             geometry,
@@ -96,13 +97,13 @@ impl MemoryDevice {
         }
     }
 
-    /// What a store must know of it.
+    /// Returns the device's size and whether it has a volatile write cache.
     pub fn geometry(&self) -> DiskGeometry {
         self.geometry
     }
 
-    /// Takes an operation. It has no effect that reads can see before it is completed. Panics on one that no driver
-    /// would take: misaligned, empty, out of the device, or with a token that is in flight.
+    /// Starts an operation, which has no visible effect until it is completed. Panics on an operation that no driver
+    /// would accept: misaligned, empty, out of range, or with a token that is already in flight.
     pub fn submit(&mut self, op: DiskOp) {
         let token = op_token(&op);
         let covers = match &op {
@@ -131,7 +132,7 @@ impl MemoryDevice {
         assert!(before.is_none(), "{token:?} is in flight already");
     }
 
-    /// Operations that wait to be completed, in order of their tokens.
+    /// Iterates over the operations in flight, in token order.
     pub fn in_flight(&self) -> impl Iterator<Item = &DiskOp> {
         self.in_flight.values().map(|entry| &entry.op)
     }
@@ -161,7 +162,7 @@ impl MemoryDevice {
         }
     }
 
-    /// Completes an operation in flight with something going wrong.
+    /// Completes an operation in flight, injecting `fault`.
     pub fn complete_with(&mut self, token: DiskToken, fault: Fault, prng: &mut Prng) -> DiskDone {
         match (fault, &self.in_flight[&token].op) {
             (Fault::Error(errno), op) => {
@@ -195,13 +196,13 @@ impl MemoryDevice {
         }
     }
 
-    /// Power fails and comes back: nothing is in flight, and of what was not durable each sector is kept or lost.
+    /// Simulates a power failure: aborts all operations in flight, and randomly keeps or loses each non-durable sector.
     /// Without a volatile cache, completed writes are durable and only those in flight are torn.
     pub fn power_cut(&mut self, prng: &mut Prng) {
         self.power_cut_as(Cut::Torn, prng);
     }
 
-    /// Power fails and comes back; `cut` says what is left of the writes that were not durable.
+    /// Simulates a power failure in which `cut` selects the non-durable writes that survive.
     pub fn power_cut_as(&mut self, cut: Cut, prng: &mut Prng) {
         self.put_at_risk();
         for (i, (at, block)) in std::mem::take(&mut self.volatile).into_iter().enumerate() {
@@ -222,19 +223,19 @@ impl MemoryDevice {
         self.changes += 1;
     }
 
-    /// Blocks with writes that a power cut now could lose.
+    /// Returns the number of blocks with writes that a power failure now could lose.
     pub fn blocks_at_risk(&self) -> usize {
         let mut device = self.clone();
         device.put_at_risk();
         device.volatile.len()
     }
 
-    /// Counts up with everything after which a power cut may leave something else than before.
+    /// Returns a counter that increases whenever the possible outcomes of a power failure may have changed.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// Power is about to fail: what is in flight is as uncertain as what is in the cache.
+    /// Prepares a power failure by moving the writes in flight into the cache, since their fate is equally uncertain.
     fn put_at_risk(&mut self) {
         if !self.geometry.volatile_cache {
             self.make_all_durable();
@@ -246,11 +247,12 @@ impl MemoryDevice {
         }
     }
 
-    /// A block of whose writes each sector was kept or lost on its own.
+    /// Returns a block's content after a power failure, choosing each sector at random from its old content and its
+    /// non-durable writes.
     fn torn(&self, at: u64, block: &Volatile, prng: &mut Prng) -> Block {
         let mut content = BlockBuf::copied_from(self.durable.get(&at).unwrap_or(&self.zero));
         let writes = block.writes.len() as u64;
-        // Most blocks of a torn write are whole: tearing every one would make some states too rare.
+        // Leave many blocks untorn: tearing every block would make some states too rare.
         let whole = prng.chance(1, 2).then(|| prng.below(writes + 1));
         for sector in 0..SECTORS_PER_BLOCK {
             let choice = whole.unwrap_or_else(|| prng.below(writes + 1)) as usize;
@@ -262,8 +264,8 @@ impl MemoryDevice {
         content.freeze()
     }
 
-    /// Operations in flight are forgotten without effect, as when the process that asked for them was killed: what had
-    /// completed stays as it is. Writes in flight happen or not, whole, by the generator.
+    /// Simulates killing the process while the machine keeps running. Completed writes stay as they are. Each write in
+    /// flight is, at random, applied completely or not at all; other operations in flight are dropped.
     pub fn process_killed(&mut self, prng: &mut Prng) {
         for entry in std::mem::take(&mut self.in_flight).into_values() {
             if let DiskOp::Write { at, buffers, .. } = entry.op
@@ -274,7 +276,7 @@ impl MemoryDevice {
         }
     }
 
-    /// Flips one bit of what is stored, in cache and on the medium.
+    /// Flips one bit of the block `at`, both in the cache and on the medium.
     pub fn rot(&mut self, at: DeviceBlock, bit: usize) {
         let flip = |block: &Block| {
             let mut content = BlockBuf::copied_from(block);
@@ -289,34 +291,34 @@ impl MemoryDevice {
         self.durable.insert(at.0, rotten);
     }
 
-    /// Every block becomes zero and durable, as on a device that was wiped.
+    /// Durably sets every block to zero, as on a wiped device.
     pub fn wipe(&mut self) {
         self.durable.clear();
         self.volatile.clear();
         self.in_flight.clear();
     }
 
-    /// What a read of one block would see now.
+    /// Returns the content that a read of the block `at` would return now.
     pub fn peek(&self, at: DeviceBlock) -> &[u8; BLOCK_BYTES] {
         whole(self.seen(at.0))
     }
 
-    /// Puts content onto the medium, durable at once: for tests that begin with a damaged or foreign device.
+    /// Overwrites a block directly and durably, for tests that start with a damaged or foreign device.
     pub fn poke(&mut self, at: DeviceBlock, content: &[u8; BLOCK_BYTES]) {
         self.check_within(at, 1);
         self.volatile.remove(&at.0);
         self.put_durable(at.0, BlockBuf::copied_from(content).freeze());
     }
 
-    /// The number of the last write to a block, and what stood there before: what a device that had lost the write
-    /// would still have. `None` if it was never written.
+    /// Returns the sequence number of the last write to a block, and the block's previous content, which a device that
+    /// lost the write would still have. Returns `None` if the block was never written.
     pub fn last_write(&self, at: DeviceBlock) -> Option<(u64, &[u8; BLOCK_BYTES])> {
         self.last_writes
             .get(&at.0)
             .map(|(number, before)| (*number, whole(before)))
     }
 
-    /// Blocks of writes completed so far.
+    /// Returns the total number of blocks written by completed writes.
     pub fn blocks_written(&self) -> u64 {
         self.completed_writes
     }
@@ -343,7 +345,7 @@ impl MemoryDevice {
         }
     }
 
-    /// What a read of these blocks would give now.
+    /// Returns the content that a read of `blocks` blocks from `at` would return now.
     pub(super) fn content(&self, at: DeviceBlock, blocks: u32) -> Bytes {
         joined(
             (at.0..)
@@ -373,7 +375,7 @@ impl MemoryDevice {
         block.writes.push(content);
     }
 
-    /// A write that failed: any of its sectors may have been written.
+    /// Applies a random subset of the sectors of a failed write.
     fn write_torn(&mut self, at: DeviceBlock, buffers: &[Bytes], prng: &mut Prng) {
         self.changes += 1;
         for (new, at) in blocks_of(buffers).zip(at.0..) {
@@ -390,11 +392,13 @@ impl MemoryDevice {
         }
     }
 
-    /// A flush has completed: of the covered blocks the last covered write is durable, and what came later is not yet.
+    /// Applies a completed flush: makes the last covered write of each block in `covers` durable. Later writes stay in
+    /// the cache.
     fn settle(&mut self, covers: &[(u64, usize)]) {
         self.changes += u64::from(!covers.is_empty());
         for &(at, count) in covers {
-            // Another flush may have settled some of them meanwhile: the counts are from the block's first write on.
+            // Another flush may already have made some of these writes durable. Counts start at the block's oldest
+            // cached write.
             let Some(block) = self.volatile.get_mut(&at) else {
                 continue;
             };
@@ -416,7 +420,7 @@ impl MemoryDevice {
         }
     }
 
-    /// What these blocks have is durable; nothing is said of others.
+    /// Makes the current content of the given block range durable, without affecting other blocks.
     fn settle_range(&mut self, at: DeviceBlock, blocks: u64) {
         let blocks = self.volatile.range(at.0..at.0 + blocks);
         let covers: Vec<(u64, usize)> = blocks.map(|(at, block)| (*at, block.writes.len())).collect();
@@ -448,7 +452,7 @@ fn write_blocks(buffers: &[Bytes]) -> u64 {
     buffers.iter().map(|buffer| (buffer.len() / BLOCK_BYTES) as u64).sum()
 }
 
-/// The blocks of a write, in order.
+/// Splits the buffers of a write into blocks.
 fn blocks_of(buffers: &[Bytes]) -> impl Iterator<Item = Block> {
     buffers.iter().flat_map(|buffer| {
         (0..buffer.len())
@@ -461,7 +465,7 @@ fn whole(block: &Block) -> &[u8; BLOCK_BYTES] {
     block[..].try_into().expect("a whole block")
 }
 
-/// The error that [`Fault::Error`] stands for where nothing better is known.
+/// The default fault is [`Fault::Error`] with `EIO`.
 impl Default for Fault {
     fn default() -> Fault {
         Fault::Error(EIO)

@@ -1,4 +1,4 @@
-//! Deterministic stand-ins for the outside world, for tests and for the simulator. Nothing here runs in production.
+//! Deterministic fakes and test harnesses, for tests and the simulator. None of this runs in production.
 
 mod memory_device;
 mod prng;

@@ -1,17 +1,16 @@
 //! A small seeded generator of pseudo-random numbers: SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom
 //! number generators", OOPSLA 2014). The same seed gives the same numbers on every machine.
 
-/// A seeded generator.
+/// A deterministic pseudo-random number generator (SplitMix64).
 #[derive(Clone, Debug)]
 pub struct Prng(u64);
 
 impl Prng {
-    /// Begins at a seed. Every seed is as good as any other.
+    /// Creates a generator from `seed`. All seeds are equally good.
     pub fn new(seed: u64) -> Prng {
         Prng(seed)
     }
 
-    /// The next number.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -20,23 +19,23 @@ impl Prng {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, which must not be zero.
+    /// Returns a random number in `0..bound`. `bound` must not be zero.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "there is no number below zero");
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// A number of `low..=high`.
+    /// Returns a random number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True in `numerator` of `denominator` cases.
+    /// Returns true with probability `numerator / denominator`.
     pub fn chance(&mut self, numerator: u64, denominator: u64) -> bool {
         self.below(denominator) < numerator
     }
 
-    /// A generator of its own, so that what one part draws does not shift what another draws.
+    /// Derives an independent generator, so that the numbers drawn by one component do not shift those of another.
     pub fn split(&mut self) -> Prng {
         Prng(self.next_u64())
     }

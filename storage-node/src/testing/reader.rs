@@ -1,4 +1,4 @@
-//! A device in memory, for inspection.
+//! Implements `BlockReader` for `MemoryDevice`, so that an in-memory device can be inspected.
 
 use bytes::Bytes;
 use cairn_proto::disk::{DeviceBlock, DiskError, DiskGeometry};

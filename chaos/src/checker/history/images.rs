@@ -1,8 +1,8 @@
-//! What must be true of snapshots, clones, rollbacks and lists of changed blocks.
+//! Consistency checks for snapshots, clones, rollbacks and changed-block lists.
 //!
-//! An *image* is what all reads of one snapshot have returned. For the history of a block, a snapshot is a read. A
-//! rollback and the creation of a clone are writes of the image. Snapshots that were asked for together have one
-//! instant, at which all their blocks were read.
+//! An *image* is the content of one snapshot, as returned by all reads of it. In a block's history, taking a snapshot
+//! counts as a read, and a rollback or the creation of a clone counts as a write of the image. For snapshots that were
+//! requested together, there must be a single instant at which all their blocks were read.
 
 #[cfg(test)]
 mod tests;
@@ -24,11 +24,11 @@ const CHANGES: &str = "a list of changes has what has changed";
 
 type Blocks = BTreeMap<(VolumeId, u64), Vec<BlockOp>>;
 
-/// Names an image.
+/// Identifies an image, the checker's record of one snapshot's content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ImageId(usize);
 
-/// A request for snapshots, a rollback or a clone: when it was made.
+/// The instant at which a snapshot, rollback or clone was requested.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Asked(Instant);
 
@@ -53,7 +53,7 @@ impl Image {
     }
 }
 
-/// A volume gets the content of an image.
+/// A rollback or clone, which sets a volume's content to that of a snapshot.
 struct Restore {
     volume: VolumeId,
     image: ImageId,
@@ -63,7 +63,7 @@ struct Restore {
     ends: Generation,
 }
 
-/// A part of a list of changes.
+/// One extent of a changed-block list between two snapshots.
 struct Listed {
     from: ImageId,
     to: ImageId,

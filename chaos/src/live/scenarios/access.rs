@@ -1,4 +1,5 @@
-//! Credentials are rotated and revoked under load, and processes restart while no metadata server vouches for them.
+//! Faults in which credentials are rotated and revoked under load, and processes restart while no metadata server is
+//! available.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

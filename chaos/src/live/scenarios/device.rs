@@ -1,5 +1,5 @@
-//! Faults of devices that do harm which stays: errors, rot, writes that go astray, devices that are wiped, swapped, or
-//! older than they were.
+//! Device faults that cause lasting damage: I/O errors, bit rot, misdirected writes, and devices that are wiped,
+//! swapped or rolled back.
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Faults of devices.
+//! Transient disk faults: power cuts, slow disks and hung disks.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A node is emptied while it serves, stopped, and put into use again.
+//! A scenario in which a node is drained while serving, then stopped, and then returned to service.
 
 use std::time::{Duration, Instant};
 

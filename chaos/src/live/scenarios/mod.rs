@@ -1,5 +1,5 @@
-//! Faults of devices and connections, and what operators do. `FAULTS` in each file lists what it has; `drain` is a part
-//! of `operation`.
+//! Device faults, network faults and operator actions. `FAULTS` in each file lists the faults that it defines; `drain`
+//! is part of `operation`.
 
 pub mod access;
 pub mod device;

@@ -1,4 +1,4 @@
-//! Faults of connections.
+//! Network faults: delays, partitions, half-open connections, corruption and resets.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! What operators and their machines do to a cluster that is in use: nodes come and go for good, volumes move and grow,
-//! programs are upgraded, configurations are wrong.
+//! Operational events in a cluster under load: nodes are added or permanently lost, volumes migrate and grow, programs
+//! are upgraded, and configurations contain errors.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};

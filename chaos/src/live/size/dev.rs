@@ -1,4 +1,4 @@
-//! Scenarios with `cairn dev` as it comes. In none of them may a member be ejected.
+//! Scale scenarios on a `cairn dev` cluster with default settings. None of them may cause a group member to be ejected.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Ejections, as the events of the metadata servers tell them.
+//! Finds ejections of group members in the event log of the metadata servers.
 
 use serde_json::Value;
 
@@ -7,7 +7,7 @@ use crate::live::report::{Failure, FailureKind};
 /// The arguments of `cairn` that list as many of the newest events as it can.
 pub(super) const LIST: [&str; 3] = ["events", "--limit", "1000"];
 
-/// Follows the events from one listing to the next.
+/// Cursor into the metadata event log, so that each listing returns only new events.
 #[derive(Debug, Default)]
 pub(super) struct Events {
     last_id: u64,

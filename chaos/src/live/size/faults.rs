@@ -1,4 +1,5 @@
-//! `--scenario size`: faults in a cluster on hollow devices, judged by what the devices count.
+//! `--scenario size`: injects faults into a cluster on hollow devices (a full index, but no data), and checks the
+//! devices' I/O counters against limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! What a run at size has measured, and which of it is out of bounds.
+//! Collects the measurements of a production-scale run, and checks them against their limits.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::live::report::{Failure, FailureKind, Timeline};
 
-/// One measurement.
+/// One measured value, with its optional upper limit.
 #[derive(Clone, Debug)]
 struct Figure {
     step: &'static str,
@@ -34,7 +34,7 @@ impl fmt::Display for Figure {
     }
 }
 
-/// All measurements of a run. One that is out of bounds does not end the run, so that one run shows all of them.
+/// All measurements of a run. A value over its limit does not abort the run, so that one run reports every violation.
 pub struct Figures {
     /// What happened when.
     pub timeline: Timeline,

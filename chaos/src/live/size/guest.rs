@@ -1,8 +1,8 @@
 //! A guest that writes random blocks all over a large volume, and checks every block that it reads.
 //!
-//! It never has two operations on one block. So a read must give the last acknowledged write, or a later one that was
-//! never answered, and what it gave counts from then on. That takes a few bytes for each block, where a
-//! [ledger](crate::live::ledger) keeps whole histories.
+//! It never has two operations in flight on one block. A read must therefore return the last acknowledged write, or a
+//! later one that was never answered, and its result becomes the expected content. This takes a few bytes per block,
+//! whereas a [ledger](crate::live::ledger) keeps complete histories.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,7 +36,7 @@ const WRITES_PER_READ: u64 = 8;
 /// A verification reads an older block, and a block at any place, for so many new ones.
 const NEW_PER_SAMPLE: usize = 16;
 
-/// What the guests of one load share.
+/// Stop flag and write counter shared by the guests of one workload.
 #[derive(Debug, Default)]
 pub struct Load {
     is_over: AtomicBool,
@@ -83,7 +83,7 @@ pub fn under_load<T>(
     rate: u32,
     beside: impl FnOnce(&Load) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    /// Ends the load, also in a panic.
+    /// Guard that stops the workload when dropped, including during a panic.
     struct Ends<'a>(&'a Load);
     impl Drop for Ends<'_> {
         fn drop(&mut self) {
@@ -103,7 +103,7 @@ pub fn under_load<T>(
     })
 }
 
-/// One guest of one volume. It outlives its connections.
+/// A self-checking guest of one volume. It keeps its expected block contents across reconnects.
 pub struct Guest {
     /// The volume's name.
     pub name: String,

@@ -1,7 +1,7 @@
-//! Hollow devices: a sparse file with the true, dense index of terabytes, but without their data.
+//! Builds *hollow* devices: sparse files with the real, dense index of terabytes of data, but without the data.
 //!
-//! The store itself writes the file, through its public interface, so this code knows no format. All data is zeroes,
-//! and is left out: a hole reads back the same, with the right checksum.
+//! The store itself writes the file, through its public interface, so this code does not depend on the on-disk format.
+//! All data is zeroes and is not written: a hole reads back as zeroes, with the right checksum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -35,7 +35,7 @@ const WRITE_BLOCKS: u32 = 256;
 /// What the store is told that one operation takes.
 const OPERATION_TIME: Duration = Duration::from_micros(100);
 
-/// A volume that is to be written in full. The device has a replica of each of its groups.
+/// Description of a volume to be written completely to a test device, which gets a replica of each of its groups.
 #[derive(Clone, Copy, Debug)]
 pub struct Filling {
     /// Which volume.
@@ -72,8 +72,8 @@ pub fn fill(path: &Path, fillings: &[Filling]) -> io::Result<u64> {
     filler.finish()
 }
 
-/// The checksums of blocks of zeroes. CRC-32 is affine: `c(a ^ b) = c(a) ^ c(b) ^ c(0)`. So one CRC serves a whole
-/// write.
+/// Computes the checksums of all-zero blocks quickly. CRC-32 is affine, `c(a ^ b) = c(a) ^ c(b) ^ c(0)`, so one CRC
+/// computation serves a whole write.
 struct ZeroChecksums {
     volume: VolumeId,
     /// `c(i) ^ c(0)` for each block of a write.
@@ -95,7 +95,7 @@ impl ZeroChecksums {
     }
 }
 
-/// A store on a file that drops the data.
+/// Drives a store on a sparse file, writing its metadata but discarding the data blocks.
 struct Filler {
     store: Store,
     now: Time,
@@ -267,7 +267,8 @@ fn allocated_blocks(file: &File) -> io::Result<BTreeSet<u64>> {
     }
 }
 
-/// A sparse file as a block device: there a node reserves no room. It needs root.
+/// A loop device over a sparse file. A node preallocates no space on a block device, so the file stays sparse. Requires
+/// root.
 pub struct LoopDevice {
     /// Where the device is.
     pub path: PathBuf,

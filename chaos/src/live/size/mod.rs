@@ -1,7 +1,8 @@
-//! Real processes at a user's size, on a small machine.
+//! Tests of real processes at production scale, on a small machine.
 //!
-//! Reading order: [`hollow`] (devices with the index of terabytes), [`rig`] (a cluster on them), [`guest`] (checked
-//! load), [`figures`] (the result). Then the scenarios: [`faults`] on hollow devices, and those of [`dev`].
+//! Reading order: [`hollow`] (sparse devices with the index of terabytes of data), [`rig`] (a cluster on such devices),
+//! [`guest`] (a self-checking workload), [`figures`] (the measurements). Then the scenarios: [`faults`] on hollow
+//! devices, and those of [`dev`].
 
 pub mod dev;
 mod events;
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 use cairn_proto::units::ByteSize;
 
-/// How a scenario at size is played. What is `None` has the scenario's own default.
+/// Options of a production-scale scenario. A field that is `None` takes the scenario's default.
 #[derive(Clone, Debug)]
 pub struct SizeOptions {
     /// The `cairn` program.

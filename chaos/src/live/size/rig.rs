@@ -1,4 +1,5 @@
-//! A cluster of real processes whose three nodes have hollow devices, and what these devices count.
+//! A cluster of real processes whose three nodes have hollow devices (a full index, but no data), and access to the
+//! devices' I/O counters.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -33,7 +34,7 @@ const RATE_SAMPLE_BYTES: u64 = 1 << 30;
 /// The pause between two looks at the metrics. Nodes publish them every 500 ms.
 const SCRAPE_PAUSE: Duration = Duration::from_millis(100);
 
-/// What to build.
+/// Options for building a test cluster on hollow devices.
 #[derive(Clone, Debug)]
 pub struct RigOptions {
     /// The `cairn` program.
@@ -48,7 +49,7 @@ pub struct RigOptions {
     pub is_stable: bool,
 }
 
-/// What one device has counted since its node was started. All are bytes.
+/// Counters of one device since its node started. All values are in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counts {
     /// Read from the device by opening.
@@ -69,7 +70,7 @@ pub struct Counts {
     pub index_memory: u64,
 }
 
-/// The cluster. Dropping it kills everything and leaves the directory.
+/// A test cluster on hollow devices. Dropping it kills all processes but keeps the directory.
 pub struct Rig {
     /// Its processes. They end before their devices go.
     pub cluster: Cluster,

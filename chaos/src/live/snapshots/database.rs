@@ -1,4 +1,4 @@
-//! A virtual machine that moves money between accounts in SQLite on ext4, and the checks of its disk.
+//! A virtual machine that transfers money between accounts in SQLite on ext4, and the consistency checks of its disk.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
-//! The scenario `snapshots`: a virtual machine runs a database, and gets snapshots while processes are killed.
+//! The scenario `snapshots`: a virtual machine runs a database, and is snapshotted while processes are killed.
 //!
-//! Each snapshot must have a sound file system, and every transaction that was committed before it was asked for. It
-//! must still have the same bytes when it is deleted. Some snapshots are cloned and booted. At the end the volume is
-//! rolled back.
+//! Each snapshot must contain a consistent file system and every transaction committed before the snapshot was
+//! requested. Its content must be unchanged when it is deleted. Some snapshots are cloned and booted. At the end the
+//! volume is rolled back.
 
 mod database;
 pub(super) mod recovered;

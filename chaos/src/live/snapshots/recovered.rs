@@ -1,4 +1,4 @@
-//! The snapshots and clones of the scenario `recover`.
+//! Creates the snapshots and clones of the scenario `recover`, and reads their contents for comparison.
 
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_testkit::nbd::{Command, Connection};

@@ -1,4 +1,5 @@
-//! The snapshots, clones and backups that each version makes in turn, and that the next one must read.
+//! Creates snapshots, clones and backups with each program version in turn, and checks that the next version can read
+//! them.
 
 use cairn_testkit::cluster::Part;
 use cairn_testkit::nbd::{Command, Connection};

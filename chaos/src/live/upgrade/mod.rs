@@ -1,7 +1,7 @@
-//! The scenario `upgrade`: under load each process goes from the old program to the new one, back, and forth again.
+//! The scenario `upgrade`: under load, each process is upgraded to the new program, downgraded, and upgraded again.
 //!
-//! The order is random, and each process crashes once. After `cairn upgrade finish` the old program must refuse to
-//! start, and change nothing. Each version must read the snapshots and backups of the other.
+//! The order is random, and each process crashes once. After `cairn upgrade finish`, the old program must refuse to
+//! start and must change nothing. Each version must be able to read the snapshots and backups of the other.
 
 mod copies;
 
@@ -27,7 +27,7 @@ const ORDERLY: &str = "upgrade-";
 /// The same load runs so long without any change, to compare with.
 const BASELINE: Duration = Duration::from_secs(10);
 
-/// Two versions of `cairn`.
+/// Paths of the old and the new `cairn` binary in an upgrade test.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Programs {
     /// It creates the cluster.

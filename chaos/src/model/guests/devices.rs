@@ -1,6 +1,8 @@
-//! Block devices (D7, D8), and a platform that starts them at any time and migrates VMs between them.
+//! Block devices in the guest fencing model (D7, D8), and a virtualization platform that creates them at any time and
+//! migrates VMs between them.
 //!
-//! The platform keeps one promise: a source never goes on once its target has run. Meta may believe any guest dead.
+//! The platform gives one guarantee: a migration source never resumes once its target has run. The metadata servers may
+//! consider any guest dead.
 
 use cairn_client::fencing::api::{DeviceState, Plug};
 use cairn_proto::guests::{Claim, Ruling, Verdict, Want};

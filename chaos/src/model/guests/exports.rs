@@ -1,4 +1,5 @@
-//! The exports of the model around their gates, and meta around its record.
+//! The exports and metadata servers of the guest fencing model, which wrap the production fencing gate and guest
+//! record.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use super::world::World;
 /// Steps in which an export must come to rest.
 const SETTLE_STEPS_MAX: usize = 500;
 
-/// One run of an export.
+/// State of one modelled export process, from its start to its exit.
 pub(super) struct Export {
     pub(super) run: ClientId,
     gate: Gate<Request>,

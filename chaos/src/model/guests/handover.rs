@@ -1,5 +1,5 @@
-//! Migrations over vhost-user (D6), by a platform that takes no care: it moves any VM at any time, and lets both the
-//! source and the target go on.
+//! Live migrations over vhost-user in the guest fencing model (D6). The modelled platform is careless: it migrates any
+//! VM at any time, and lets both source and target keep running.
 
 use cairn_client::fencing::api::{GuestEvent, SessionId};
 use cairn_proto::ids::RingPosition;

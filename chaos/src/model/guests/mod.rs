@@ -1,15 +1,17 @@
-//! One disk, one guest (`proto/RULES.md`, D1 to D9): VMs, tools and block devices on two exports of one volume.
+//! Model of guest fencing, "one disk, one guest" (`proto/RULES.md`, D1 to D9): VMs, tools and block devices that use
+//! one volume through two exports.
 //!
-//! The model runs production's gate and production's record of guests. Around them it plays the guests (`vms`), the
-//! exports and meta (`exports`). Guests connect again, die, are unplugged, change paths and migrate. Exports stop, die
-//! and are taken over. Claims get lost and come late. Whoever takes no step is frozen. Fencing by generation is taken
-//! for granted.
+//! The model runs the production fencing gate and the production guest record of the metadata servers. Around them it
+//! simulates the guests (`vms`), and the exports and metadata servers (`exports`). Guests reconnect, die, are
+//! unplugged, switch paths and migrate. Exports stop, die and are taken over. Claims are lost or delayed. A participant
+//! that takes no step is effectively frozen. Fencing by generation is assumed to work.
 //!
-//! Two things must not happen:
-//! - *damage:* a write lands that does not know of another guest's write, or a late duplicate lands on a later write;
-//! - *a needless error:* a VM gets an error although no other guest has had the disk.
+//! Two things must never happen:
+//! - *damage:* a write is applied by a guest that is unaware of another guest's write, or a late duplicate overwrites a
+//!   later write;
+//! - *a needless error:* a VM gets an error although no other guest has used the disk.
 //!
-//! To leave a rule out, the model falsifies what gate and record hear.
+//! To disable a rule, the model falsifies the inputs of the gate and the record.
 
 mod devices;
 mod exports;
@@ -32,7 +34,7 @@ const PORTS: [Protocol; 4] = [
 
 macro_rules! rules {
     ($($rule:ident = $name:literal, $left_out:literal;)*) => {
-        /// A part of a rule that can be left out.
+        /// A part of a guest fencing rule that the model can disable.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum Rule {
             $(#[doc = concat!("Without it ", $left_out, ".")] $rule,)*
@@ -71,7 +73,7 @@ rules! {
     Lasts = "D8-restart", "a follower ends with the run of its export, as a reader does by D5";
 }
 
-/// A walk that did harm.
+/// A random walk that led to a violation.
 #[derive(Clone, Debug)]
 pub struct Found {
     /// Its seed.

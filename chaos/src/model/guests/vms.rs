@@ -1,4 +1,4 @@
-//! The guests of the model, and the judge of their answers.
+//! The guests of the guest fencing model, and the checks on the responses that they receive.
 
 use std::collections::VecDeque;
 
@@ -13,7 +13,7 @@ pub(super) const VMS_MAX: usize = 6;
 /// Connections that a guest may need for one request, when nothing else happens.
 const ATTEMPTS_MAX: usize = 4;
 
-/// A process, or over TCP an ID.
+/// A modelled guest. Its identity is its process or, over TCP, its guest ID.
 #[derive(Default)]
 pub(super) struct Vm {
     pub(super) export: usize,
@@ -32,7 +32,7 @@ pub(super) struct Vm {
     pub(super) connection: Option<usize>,
 }
 
-/// What a mounted file system knows of the disk.
+/// A mounted file system's cached view of the disk, used to detect writes based on stale state.
 #[derive(Default)]
 pub(super) struct Memory {
     /// Somebody else has written since.

@@ -1,4 +1,4 @@
-//! The state of the model, and its steps.
+//! State and transitions of the guest fencing model.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use super::Rule;
 use super::exports::Export;
 use super::vms::{Connection, Memory, Vm};
 
-/// What can happen.
+/// The kinds of transition in the guest fencing model.
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     StartVm,
@@ -61,7 +61,7 @@ const KINDS: [(Kind, u32); 17] = [
     (Kind::Probe, 1),
 ];
 
-/// A step. It fits every state, so that others can be taken out of a walk.
+/// One step of a random walk. Any step is valid in any state, so a failing walk can be shrunk by removing steps.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Act {
     kind: Kind,
@@ -89,7 +89,7 @@ impl Act {
     }
 }
 
-/// How all guests of a walk reach their exports.
+/// The protocol through which all guests of a walk connect to their exports.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Protocol {
     NbdUnix,

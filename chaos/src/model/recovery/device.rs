@@ -1,4 +1,5 @@
-//! What a device does with the requests of holders, and what its node tells meta.
+//! Devices in the recovery model: how they handle holders' requests, and what their nodes report to the metadata
+//! servers.
 
 use super::rules::Rule;
 use super::step::Verb;

@@ -1,10 +1,10 @@
-//! What a holder does. Functions return `None` where it can't go on.
+//! Behaviour of a volume's holder in the recovery model. Functions return `None` if the holder cannot proceed.
 
 use super::rules::Rule;
 use super::step::{Step, Verb};
 use super::world::{Attachment, Block, Config, Coordinated, Devices, Volume, WRITE_QUORUM, World};
 
-/// A holder during one step.
+/// Context for executing one step of a holder.
 struct Holder<'a> {
     world: &'a mut World,
     attachment: Attachment,

@@ -1,4 +1,5 @@
-//! The daily work of metadata servers. Functions return `None` where meta refuses or does not answer.
+//! Normal operation of the metadata servers in the recovery model. Functions return `None` if the servers reject the
+//! request or do not respond.
 
 use super::rules::Rule;
 use super::world::{

@@ -1,13 +1,14 @@
-//! Recovery of lost metadata as an executable model.
+//! An executable model of recovering the cluster after its metadata is lost.
 //!
-//! The world has six devices, two clients, and up to three volumes of one or two groups. A group has one block. Each
-//! recovery makes a new cluster of metadata servers, and the old clusters may return beside it.
+//! The model has six devices, two clients, and up to three volumes of one or two groups. Each group has one block.
+//! Every recovery creates a new cluster of metadata servers, and the old clusters may come back and run alongside it.
 //!
-//! Reading order: `world` (who knows what), [`step`] (what can happen), then what `device`, `holder`, `meta` and
-//! `recover` do. `promises` judges them. [`rules`] has each rule with a story that ends badly without it. [`walk`]
-//! changes and combines these stories at random.
+//! Reading order: `world` (state), [`step`] (transitions), then the behaviour in `device`, `holder`, `meta` and
+//! `recover`. `promises` checks the invariants. [`rules`] lists each rule with a scenario (*story*) that fails without
+//! it, and [`walk`] mutates and combines these scenarios at random.
 //!
-//! Replication is simplified: a message arrives at once or never. The model beside this one covers late messages.
+//! Replication is simplified: a message arrives immediately or never. The main replication model covers delayed
+//! messages.
 
 mod device;
 mod holder;

@@ -1,17 +1,18 @@
-//! What must be true whatever happens. No rule looks at the onlooker.
+//! Invariants of the recovery model. They are checked by an observer whose state no protocol rule may use.
 //!
 //! 1. A read returns the last acknowledged write of its own volume, or a later one.
-//! 2. The volume has the key of that write, and at least the size that it had then.
-//! 3. No device drops a copy that a recovery counts on, or the last copy of a write that the operator has given up.
-//! 4. No two volumes have one name, no node ends, and no revoked key has rights after the recovery.
-//! 5. When all devices are back, each copy belongs to a known volume, and each volume with data is served.
-//! 6. Then the members also obey each holder that meta has kept.
+//! 2. The volume has the encryption key of that write, and at least the size that it had then.
+//! 3. No device drops a replica that a recovery relies on, or the last copy of a write that the operator has declared
+//!    lost.
+//! 4. No two volumes have the same name, no node exits, and no revoked key has rights after the recovery.
+//! 5. Once all devices are back, every replica belongs to a known volume, and every volume with data is served.
+//! 6. At that point the members also accept every holder that the metadata servers have kept.
 
 use super::recover::Consent;
 use super::step::{Step, Verb};
 use super::world::{CLIENTS, Config, Descriptor, Devices, Group, Incarnation, VolumeId, World};
 
-/// What guests were told about a group.
+/// The durability guarantee that guests have been given for one group.
 #[derive(Clone, Copy, Default)]
 struct Promised {
     /// The newest write that was acknowledged or read.
@@ -22,14 +23,14 @@ struct Promised {
     given_up: Option<usize>,
 }
 
-/// What really became of a volume.
+/// The observer's ground truth about one volume.
 #[derive(Default)]
 pub(super) struct Truth {
     groups: [Promised; 2],
     pub(super) is_deleted: bool,
 }
 
-/// Notes what guests and operators were told.
+/// The observer, which records what guests and operators were told, in order to check the invariants.
 #[derive(Default)]
 pub(super) struct Onlooker {
     pub(super) volumes: Vec<Truth>,

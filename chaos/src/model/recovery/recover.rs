@@ -1,4 +1,5 @@
-//! How metadata servers begin a recovery, what they make of reports, and how they end it.
+//! The recovery procedure in the model: how the metadata servers start a recovery, merge the devices' reports, and
+//! finish it.
 
 use super::rules::Rule;
 use super::world::{
@@ -11,7 +12,7 @@ const LEAP: u64 = 1000;
 /// The number that each incarnation draws for its generations. A later one may draw less.
 const DRAWN: [u64; CLUSTERS_MAX + 1] = [0, 0, 700, 300, 500];
 
-/// What a recovery begins with.
+/// The metadata from which a recovery starts.
 pub(super) enum Source {
     Nothing,
     Backup,
@@ -19,7 +20,7 @@ pub(super) enum Source {
     Survivor(usize),
 }
 
-/// What the operator gives up.
+/// The losses that the operator accepts in order to finish a recovery.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Consent {
     Nothing,

@@ -1,11 +1,11 @@
-//! The rules of recovery as switches. Each has a story that ends well with all rules, and badly without this one.
-//! [`super::step`] explains the words of the stories.
+//! A switch for each recovery rule. Each rule has a scenario (*story*) that passes with all rules enabled and fails
+//! without that rule. [`super::step`] describes the scenario syntax.
 
 use super::step::Step;
 
 macro_rules! rules {
     ($($rule:ident = $name:literal, $says:literal, $story:literal;)*) => {
-        /// A rule that the model can leave out.
+        /// A recovery rule that the model can disable.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Rule { $(#[doc = $says] $rule,)* }
 

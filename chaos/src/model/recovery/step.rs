@@ -1,8 +1,8 @@
-//! What can happen, and the words in which stories say it.
+//! Transitions of the recovery model, and the text syntax of its scenarios (*stories*).
 //!
-//! A step is a verb with arguments in any order: `H2` is a client, `V2` a volume, `G2` a group, `M2` a cluster, and
-//! `abc` a set of devices. The defaults are `H1`, `V1`, `G1`, the newest cluster, and all devices. A step that is not
-//! possible does nothing.
+//! A step is a verb followed by arguments in any order: `H2` is a client, `V2` a volume, `G2` a group, `M2` a metadata
+//! cluster, and `abc` a set of devices. The defaults are `H1`, `V1`, `G1`, the newest cluster, and all devices. A step
+//! that is not possible in the current state does nothing.
 
 use std::fmt;
 
@@ -93,7 +93,7 @@ verbs! {
     Intrude = "intrude",
 }
 
-/// One step of a story.
+/// One step of a recovery scenario: a verb and its arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Step {
     pub(super) verb: Verb,

@@ -1,5 +1,5 @@
-//! Random stories. Purely random steps seldom get as far as a second recovery, so each walk begins as the stories of
-//! up to three rules, and is then changed at random.
+//! Random scenarios for the recovery model. Purely random steps rarely reach a second recovery, so each walk starts
+//! from the scenarios of up to three rules and mutates them at random.
 
 use std::ops::Range;
 

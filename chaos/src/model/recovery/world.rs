@@ -1,4 +1,4 @@
-//! What devices, clients and metadata servers know.
+//! State of the devices, clients and metadata servers in the recovery model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,7 +18,7 @@ pub(super) type Incarnation = u64;
 pub(super) type Generation = u64;
 pub(super) type VolumeId = u64;
 
-/// A set of devices. They are called a to f.
+/// A bit set of the model's six devices, which are named a to f.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Devices(pub(super) u8);
 
@@ -87,7 +87,7 @@ impl fmt::Display for Devices {
     }
 }
 
-/// The configuration of a group.
+/// The membership configuration of a replica group.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Config {
     pub(super) incarnation: Incarnation,
@@ -126,7 +126,7 @@ impl fmt::Display for Config {
     }
 }
 
-/// What meta signs about a volume.
+/// The signed description of a volume that the metadata servers issue and devices store.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Descriptor {
     pub(super) incarnation: Incarnation,
@@ -143,21 +143,21 @@ pub(super) struct Descriptor {
     pub(super) single: bool,
 }
 
-/// The content of a group. The number of a write stands for its data; 0 stands for zeroes.
+/// The single block that makes up a group's content. Data is represented by the number of the write; 0 means zeroes.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Block {
     pub(super) version: (Generation, u64),
     pub(super) write: usize,
 }
 
-/// A copy of a group on a device.
+/// One device's replica of a group.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Replica {
     pub(super) config: Config,
     pub(super) block: Block,
 }
 
-/// What a device has of a volume. It is also one page of the device's listing.
+/// Everything that a device stores for one volume. Also serves as one page of the device's report during a recovery.
 #[derive(Clone, Default)]
 pub(super) struct Held {
     pub(super) sealed: Generation,
@@ -165,7 +165,7 @@ pub(super) struct Held {
     pub(super) copies: BTreeMap<usize, Replica>,
 }
 
-/// A node with one device.
+/// A storage node with its single device.
 #[derive(Default)]
 pub(super) struct Device {
     pub(super) is_off: bool,
@@ -176,7 +176,7 @@ pub(super) struct Device {
     pub(super) given_up_by: Incarnation,
 }
 
-/// What a node forgets when it loses its power.
+/// A node's volatile state, which is lost on power failure.
 #[derive(Default)]
 pub(super) struct Memory {
     pub(super) incarnation: Incarnation,
@@ -187,7 +187,7 @@ pub(super) struct Memory {
     pub(super) unneeded: Vec<(VolumeId, usize, Config, Incarnation)>,
 }
 
-/// What a holder knows of a group.
+/// A holder's state for one group of its volume.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Coordinated {
     pub(super) config: Config,
@@ -205,7 +205,7 @@ pub(super) struct Coordinated {
     pub(super) is_writing: bool,
 }
 
-/// The right to write a volume, and what its holder knows.
+/// An attachment (the right to write a volume), together with its holder's state.
 #[derive(Clone)]
 pub(super) struct Attachment {
     pub(super) id: VolumeId,
@@ -229,7 +229,7 @@ pub(super) struct Client {
     pub(super) attachment: Option<Attachment>,
 }
 
-/// What meta knows of a group.
+/// The metadata servers' record of one group.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Group {
     pub(super) config: Config,
@@ -241,7 +241,7 @@ pub(super) struct Group {
     pub(super) newer: Devices,
 }
 
-/// What meta knows of a volume.
+/// The metadata servers' record of one volume.
 #[derive(Clone, Default)]
 pub(super) struct Volume {
     pub(super) descriptor: Option<Descriptor>,
@@ -259,7 +259,7 @@ pub(super) struct Volume {
     pub(super) is_served: bool,
 }
 
-/// The state machine of meta.
+/// The replicated state of the metadata servers.
 #[derive(Clone, Default)]
 pub(super) struct State {
     pub(super) volumes: BTreeMap<VolumeId, Volume>,
@@ -279,7 +279,7 @@ pub(super) struct State {
     pub(super) heard: Devices,
 }
 
-/// The metadata servers of one incarnation.
+/// One incarnation of the metadata cluster. Each recovery creates a new one.
 #[derive(Default)]
 pub(super) struct Cluster {
     pub(super) incarnation: Incarnation,
@@ -292,7 +292,7 @@ pub(super) struct Cluster {
     pub(super) is_superseded: bool,
 }
 
-/// Everything.
+/// The complete state of the recovery model.
 #[derive(Default)]
 pub(super) struct World {
     without: Option<Rule>,

@@ -1,4 +1,5 @@
-//! A hypervisor's side of vhost-user, in memory: what QEMU says to start a disk with two rings.
+//! An in-memory vhost-user front end (the hypervisor's side), which sends the messages that QEMU sends to start a disk
+//! with two virtqueues.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,11 +21,11 @@ pub const PLAIN_FEATURES: u64 = 1 << 32 | 1 << 30;
 /// Where the guest's memory is in the hypervisor's process.
 const HOST_ADDRESS: u64 = 0x7f00_0000_0000;
 
-/// Shared memory.
+/// Simulated shared memory.
 #[derive(Clone, Default)]
 pub struct Ram(pub Rc<RefCell<Vec<u8>>>);
 
-/// Where the parts of a ring are in the guest's memory.
+/// Addresses of a virtqueue's three parts in guest memory.
 #[derive(Clone, Copy)]
 pub struct Places {
     /// The table of descriptors.

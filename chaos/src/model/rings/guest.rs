@@ -1,4 +1,5 @@
-//! The guest's driver, the judge of its answers, and the copying of its memory.
+//! The guest in the virtqueue model: its virtio driver, the checks on its responses, and the copying of its memory
+//! during a migration.
 
 use std::collections::BTreeSet;
 

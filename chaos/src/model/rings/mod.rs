@@ -1,15 +1,17 @@
-//! The rings of vhost-user-blk, under an export that dies between any two accesses to shared memory.
+//! Model of vhost-user-blk virtqueues (*rings*) with an export that may crash between any two accesses to shared
+//! memory.
 //!
-//! The model runs production's [device](cairn_export::vhost::protocol::Device). Around it, it plays the hypervisor (`front_end`),
-//! the guest (`guest`), and the export's driver (`world`). The guest and the hypervisor's copying also take their steps
-//! between any two accesses of the export. Reordering by the processor is not modelled.
+//! The model runs the production [device](cairn_export::vhost::protocol::Device). Around it, it simulates the
+//! hypervisor (`front_end`), the guest (`guest`), and the export code that drives the device (`world`). The guest and
+//! the hypervisor's migration copy also run between any two accesses of the export. Memory reordering by the processor
+//! is not modelled.
 //!
-//! These must not happen:
-//! - a request gets no answer, two answers, or a wrong one;
-//! - a request is carried out after its answer;
-//! - the target of a migration lacks something that the export has written.
+//! These must never happen:
+//! - a request gets no response, two responses, or a wrong one;
+//! - a request is executed after its response;
+//! - the target of a migration lacks data that the export has written.
 //!
-//! To leave a rule out, the model drops what the export writes or signals for it.
+//! To disable a rule, the model drops the writes or signals with which the export implements it.
 
 pub mod front_end;
 mod guest;
@@ -18,7 +20,7 @@ mod world;
 pub use self::guest::descriptor;
 use self::world::World;
 
-/// A rule that can be left out.
+/// A rule of virtqueue handling that the model can disable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rule {
     /// Requests are marked.

@@ -1,4 +1,4 @@
-//! The export around its device, and the steps of a walk.
+//! The simulated export that drives the production device in the virtqueue model, and the steps of a random walk.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,7 +17,8 @@ const STEPS: usize = 400;
 /// Turns in which an export must come to rest.
 const TURNS_MAX: usize = 200;
 
-/// All that the export's accesses meet.
+/// State that is involved in every shared memory access of the export: the concurrently running guest, and the
+/// countdown to a crash.
 struct Machine {
     guest: RefCell<Guest>,
     rng: RefCell<Rng>,
@@ -33,7 +34,7 @@ enum Part {
     Log,
 }
 
-/// Shared memory as the export sees it.
+/// The export's mapping of the simulated shared memory.
 struct View {
     ram: Ram,
     part: Part,

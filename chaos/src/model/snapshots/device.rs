@@ -1,4 +1,4 @@
-//! A device: one index page in each layer that was written.
+//! A device in the snapshot model. It stores one index page for each layer that has been written.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use super::table::{GENERATION, HOLE, Layer, ORIGIN, Table, Version};
 
 pub(super) const BLOCKS: usize = 2;
 pub(super) type Page = [Version; BLOCKS];
-/// The generation of a holder, and the number of its table.
+/// Version of a view table: the generation of the holder that sent it, and that holder's table number.
 pub(super) type Stamp = (u32, u32);
 
 #[derive(Default)]

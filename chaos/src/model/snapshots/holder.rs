@@ -1,4 +1,4 @@
-//! The holder, its connections, and what devices do with its messages.
+//! The holder in the snapshot model, its connections, and the handling of its messages by the devices.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -61,7 +61,7 @@ impl Member {
     }
 }
 
-/// A snapshot that is not known to be committed.
+/// A snapshot attempt that is not yet known to be committed.
 #[derive(Clone)]
 pub(super) struct Attempt {
     pub(super) generation: u32,

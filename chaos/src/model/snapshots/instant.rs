@@ -1,7 +1,7 @@
-//! Snapshots of several volumes at one instant, in all orders of events.
+//! Checks, over all event orders, that snapshots of several volumes capture a single instant.
 //!
-//! A guest makes each write only when it knows of the one before: by its acknowledgement, or by a read. So the
-//! snapshots must not have a write without the one before it.
+//! The guest issues each write only after it has observed the previous one, through its acknowledgement or through a
+//! read. The snapshots must therefore never contain a write without its predecessor.
 
 use std::collections::{BTreeSet, VecDeque};
 

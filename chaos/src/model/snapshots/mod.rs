@@ -1,11 +1,12 @@
-//! Snapshots, rollbacks and the end of a clone's origin (`proto/RULES.md`, V8 to V17).
+//! Model of snapshots, rollbacks, and the end of a clone's dependency on its origin (`proto/RULES.md`, V8 to V17).
 //!
-//! The world is one group with one index page of two blocks, `x` and `y`, on the devices `a`, `b` and `c`. Two devices
-//! acknowledge a write. Tables, writes, lists, copies and fetches are messages. A device may read them late, from a
-//! connection that has ended. The main model proves take-overs and changes of members, so each is one step here.
+//! The model has one group with one index page of two blocks, `x` and `y`, on the devices `a`, `b` and `c`. The write
+//! quorum is two. View tables, writes, lists, copies and fetches are messages, which a device may process late, from a
+//! connection that has already closed. The main model verifies take-overs and membership changes, so each is a single
+//! step here.
 //!
-//! Reading order: `table`, `device`, `holder`, `world` (meta and the acts), `promises`, [`rules`]. `instant` is a small
-//! model of its own for snapshots of several volumes.
+//! Reading order: `table`, `device`, `holder`, `world` (metadata servers and transitions), `promises`, [`rules`].
+//! `instant` is a separate small model for consistent snapshots of several volumes.
 
 mod device;
 mod holder;
@@ -25,7 +26,7 @@ const STORIES_MAX: u64 = 4;
 /// A walk changes its stories in at most so many places.
 const CHANGES_MAX: u64 = 40;
 
-/// A story that breaks a promise.
+/// A scenario that violates an invariant of the snapshot model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Found {
     /// The acts, in the words of [`rules`].

@@ -1,4 +1,4 @@
-//! What must be true after each act. An onlooker makes every read that the rules allow.
+//! Invariants of the snapshot model, checked after every step. An observer performs every read that the rules allow.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,10 @@ use super::rules::Rule;
 use super::table::{HOLE, Layer, ORIGIN, Table, Version};
 use super::world::{DEVICES, Role, World};
 
-/// The versions that a read of each block may return.
+/// For each block, the versions that a read is allowed to return.
 pub(super) type Allowed = [Vec<Version>; BLOCKS];
 
-/// What the onlooker knows.
+/// The observer's record of which content the volume and each snapshot may return.
 pub(super) struct Watch {
     pub(super) head: Allowed,
     pub(super) snapshots: BTreeMap<Layer, Allowed>,

@@ -1,6 +1,7 @@
-//! The rules as switches. Each has a story that breaks a promise without the rule, and none with it.
+//! A switch for each snapshot rule. Each rule has a scenario (*story*) that violates an invariant without the rule and
+//! passes with it.
 
-/// What is known of a rule.
+/// Description of a snapshot rule, with the scenario that shows why it is needed.
 pub struct About {
     /// The switch.
     pub rule: Rule,
@@ -14,7 +15,7 @@ pub struct About {
 
 macro_rules! rules {
     ($($rule:ident = $name:literal, $left_out:literal, $story:literal;)*) => {
-        /// A part of a rule that can be left out.
+        /// A part of a snapshot rule that the model can disable.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Rule {
             $(#[doc = concat!("Without it ", $left_out, ".")] $rule,)*

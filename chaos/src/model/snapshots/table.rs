@@ -1,10 +1,12 @@
-//! A volume's views, and which layers belong to them.
+//! The view table in the snapshot model: a volume's views (its writable head and its snapshots), and the layers that
+//! belong to each.
 
 use std::collections::BTreeMap;
 
-/// The number of a layer or a view.
+/// Number of a layer (the data written between two snapshots), or of a view.
 pub(super) type Layer = usize;
-/// Generation times [`GENERATION`], plus the write's number. A version stands for its content.
+/// Version of a write: its generation times [`GENERATION`], plus its sequence number. A version also represents the
+/// written content.
 pub(super) type Version = u32;
 
 pub(super) const GENERATION: Version = 1000;

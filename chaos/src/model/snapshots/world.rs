@@ -1,4 +1,5 @@
-//! Meta, and all that can happen. An act that is not possible at its time does nothing.
+//! The metadata servers and all transitions of the snapshot model. A step that is not possible in the current state
+//! does nothing.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -80,7 +81,7 @@ verbs! {
     EndOrigin = "end-origin" "",
 }
 
-/// A verb and its object.
+/// One step of the snapshot model: an action and its argument.
 #[derive(Clone, Copy)]
 pub(super) struct Act(Verb, usize);
 

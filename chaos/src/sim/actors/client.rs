@@ -1,4 +1,5 @@
-//! A client: production's core, with a driver that keeps its connections, asks meta, and opens volumes.
+//! A simulated client: the production client core, with a driver that manages its connections, calls the metadata
+//! servers, and opens volumes.
 
 mod guests;
 mod snapshots;
@@ -32,7 +33,7 @@ use crate::sim::network::{Delivery, Link, Side};
 use crate::sim::process::Process;
 use crate::sim::wire;
 
-/// What is wanted of a client.
+/// A command from the simulator to a simulated client.
 #[derive(Clone, Debug)]
 pub enum Wish {
     /// Serve a volume.
@@ -55,7 +56,7 @@ pub enum Wish {
     Submit(VolumeHandle, OpId, VolumeOp),
 }
 
-/// What a client process needs to start.
+/// Parameters for starting a simulated client process.
 #[derive(Clone, Debug)]
 pub struct ClientSetup {
     /// For the core.
@@ -73,15 +74,15 @@ pub struct ClientSetup {
 /// How often an attachment is asked for anew when somebody else was faster, as production's client does.
 const ATTACH_TRIES: u32 = 4;
 
-/// A question for an attachment. First it is looked which generation was granted last; then the next one is asked for,
-/// which is granted only if there was none since.
+/// An attach request in progress. The client first reads the last granted generation, then requests the next one, which
+/// is granted only if there has been no other grant since.
 struct Attaching {
     request: MetaRequest,
     tries: u32,
     has_looked: bool,
 }
 
-/// A client process.
+/// A simulated client process.
 pub struct ClientActor {
     core: ClientCore,
     ignores_limits: bool,
@@ -615,7 +616,7 @@ fn guest_of(volume: &Volume) -> Option<ClientId> {
     holder.map(|holder| holder.client)
 }
 
-/// A message as the trace has it.
+/// Formats a protocol message for the trace.
 struct Words<'a>(&'a Message);
 
 impl std::fmt::Display for Words<'_> {

@@ -1,6 +1,8 @@
-//! Which metadata servers a process follows. In production `MetaClient` and the service's `Succession` do this.
+//! Tracks which incarnation of the metadata cluster a simulated process follows. In production, `MetaClient` and the
+//! service's `Succession` do this.
 //!
-//! Each message carries the highest card that its sender knows. The first incarnation of a world has no card.
+//! Every message carries the highest incarnation card (the signed announcement of a recovery) that its sender knows.
+//! The first incarnation has no card.
 
 use std::rc::Rc;
 
@@ -12,7 +14,7 @@ use crate::sim::msg::{Answer, Msg};
 use crate::sim::network::Delivery;
 use crate::sim::process::Process;
 
-/// What a process knows of incarnations, until it ends.
+/// A process's knowledge of metadata cluster incarnations, which is lost when the process exits.
 #[derive(Default)]
 pub struct Following {
     /// The highest card that it has heard of.

@@ -1,5 +1,5 @@
-//! What meta's service does about healing while its member leads: it notes what nodes and holders say, and lets
-//! production's [`heal::decide()`] say what is to be done. (The gRPC service that does this is not simulated.)
+//! Simulates the healing logic of the metadata leader's service: collects the reports of nodes and holders, and lets
+//! the production [`heal::decide()`] choose what to do. The gRPC service that does this in production is not simulated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use cairn_proto::time::Time;
 
 use crate::sim::msg::{Answer, Heartbeat, Request};
 
-/// What a leader has heard, and what it does about it.
+/// The metadata leader's healing state: the reports that it has received, and its proposals in flight.
 pub struct Healing {
     pub(super) view: View,
     settings: HealSettings,

@@ -1,9 +1,10 @@
-//! A hostile holder and a hostile node beside the honest guests (rules T1 to T4).
+//! Simulates a compromised holder and a compromised node that attack devices while honest guests are running (rules T1
+//! to T4).
 //!
-//! The holder has the key and the capability of each client, and all that meta has signed for it. It leaves the head
-//! alone, which it may overwrite, so the guests' histories must stay right. The node sends the same with its own
-//! key, and asks meta for volumes. A device must refuse most of them. The rest must change no snapshot: the checkers of
-//! snapshots see to that.
+//! The holder has every client's key and capability, and everything that the metadata servers have signed for that
+//! client. It does not write to the head, which it would be entitled to overwrite, so the guests' histories must remain
+//! correct. The node sends the same messages with its own key, and also requests volumes from the metadata servers. A
+//! device must reject most of these attacks. The rest must not change any snapshot, which the snapshot checkers verify.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,7 @@ use crate::sim::process::Process;
 /// The principal of the hostile node. Meta gives it no task.
 pub(super) const INTRUDER: &str = "intruder";
 
-/// What the attackers know of one device.
+/// The attackers' state for one device: captured messages and attacks in flight.
 pub(super) struct Hostile {
     rng: Rng,
     loot: BTreeMap<Holder, Loot>,
@@ -34,14 +35,14 @@ pub(super) struct Hostile {
     pub(super) open: BTreeMap<ConnId, Attack>,
 }
 
-/// The last messages of an honest holder.
+/// The most recent messages of an honest holder, captured as material for attacks.
 struct Loot {
     capability: Capability,
     join: Option<Join>,
     views: Option<Views>,
 }
 
-/// A message on a connection of its own.
+/// One attack: a hostile message, sent on a connection of its own.
 #[derive(Clone, Debug)]
 pub(super) struct Attack {
     pub(super) remote: Remote,

@@ -1,8 +1,9 @@
-//! What the hostile node and the hostile holder tell meta (rules T2 and T3). Their calls change as they reach a leader.
+//! False reports from the compromised node and holder to the metadata servers (rules T2 and T3). Their requests are
+//! altered as they reach the leader.
 //!
-//! The node serves its device honestly, because it could forge its own replicas anyway. The holder asks to admit each
-//! joiner at once. The leader judges that, and has the devices compare their indexes. But it proposes nothing: the
-//! joiner may lack writes to the head, which no rule protects.
+//! The node serves its device honestly, because it could forge its own replicas anyway. The holder asks for every
+//! joining member to be admitted immediately. The leader evaluates that request and has the devices compare their
+//! indexes, but proposes nothing, because the joiner may lack writes to the head, which no rule protects.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,7 @@ use crate::sim::process::Process;
 /// So many calls to one run of a server are false. Then the cluster must come to rest.
 const LIES_MAX: u32 = 60;
 
-/// The liars, and the truth that the checks need.
+/// State of the lying node and holder, and the ground truth needed to check the leader's decisions.
 pub struct Lies {
     rng: Rng,
     node: Process,
@@ -32,7 +33,7 @@ pub struct Lies {
     owed: BTreeMap<(GroupId, DeviceId), Version>,
 }
 
-/// How far a device has called a replica frozen.
+/// The last and the highest version up to which a device has reported a replica as frozen.
 #[derive(Default)]
 struct Said {
     last: Version,

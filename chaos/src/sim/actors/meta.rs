@@ -1,6 +1,5 @@
-//! A metadata server: production's Raft node and state machine over a log store in memory. The gRPC service above it is
-//! not simulated; this file does what it does: commands are proposed, questions answered after a read that is
-//! linearizable.
+//! A simulated metadata server: the production Raft node and state machine on an in-memory log store. The gRPC service
+//! is not simulated, so this file takes its place: it proposes commands, and answers queries after a linearizable read.
 
 mod orders;
 mod upgrade;
@@ -31,7 +30,7 @@ use crate::sim::msg::{Answer, Msg, Placed, Request};
 use crate::sim::network::Delivery;
 use crate::sim::process::Process;
 
-/// What a metadata server needs to start.
+/// Parameters for starting a simulated metadata server.
 pub struct MetaSetup {
     /// Which one, from 0 on; its id in the group is one more.
     pub index: u8,
@@ -59,14 +58,14 @@ pub struct MetaSetup {
     pub lies: Option<Lies>,
 }
 
-/// Who asked, and what, to be answered under a ticket.
+/// A pending request and its sender, kept until the request's ticket completes.
 struct Asked {
     from: Process,
     id: u64,
     request: Request,
 }
 
-/// A metadata server process.
+/// A simulated metadata server process.
 pub struct MetaActor {
     node: MetaNode<MemoryLogStore>,
     cluster: ClusterId,

@@ -1,5 +1,5 @@
-//! The processes: each links one production state machine to the simulated bus, disk and clock. What is specific to a
-//! component's interface stands in its file here and nowhere else.
+//! The simulated processes. Each connects one production state machine to the simulated network, disk and clock. All
+//! code that depends on a component's interface is in that component's file here.
 
 pub mod client;
 pub mod following;
@@ -23,7 +23,7 @@ use super::network::{Delivery, Network};
 use super::process::Process;
 use super::trace::Trace;
 
-/// Where a process acts on its world.
+/// The environment that a simulated process uses while it handles an event: clocks, network, output queue and trace.
 pub struct Ctx<'a> {
     /// World time.
     pub world: Time,
@@ -58,7 +58,7 @@ impl Ctx<'_> {
     }
 }
 
-/// What happens to a process.
+/// An event delivered to a simulated process.
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant, reason = "most inputs are of the large kind")]
 pub enum Input {
@@ -74,7 +74,7 @@ pub enum Input {
     Order(usize, meta::Order),
 }
 
-/// What a process wants besides sending.
+/// A request or notification from a simulated process to the simulator, other than a network message.
 #[derive(Debug)]
 pub enum Output {
     /// For its device.
@@ -130,7 +130,7 @@ pub enum Output {
     Broken(String),
 }
 
-/// A process that runs.
+/// A running simulated process.
 pub enum Actor {
     /// A client.
     Client(Box<client::ClientActor>),

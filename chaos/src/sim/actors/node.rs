@@ -1,5 +1,5 @@
-//! A storage node: production's store and replica host over a simulated device, and what its process does at the
-//! control plane: open the device, register, stay.
+//! A simulated storage node: the production store and replica host on a simulated disk, plus the node's control plane
+//! work of opening the device, registering, and sending heartbeats.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +42,7 @@ use crate::sim::{keys, wire};
 /// After so many heartbeats it says what it holds.
 const INVENTORY_BEATS: u64 = 4;
 
-/// What a node process needs to start.
+/// Parameters for starting a simulated storage node.
 #[derive(Clone, Debug)]
 pub struct NodeSetup {
     /// Which one.
@@ -71,7 +71,7 @@ pub struct NodeSetup {
     pub hostile: Option<u64>,
 }
 
-/// What a node starts from.
+/// The store implementation with which a simulated node starts.
 pub enum StoreChoice {
     /// Production's store, which opens the device.
     Production(StoreLimits),
@@ -87,7 +87,7 @@ enum Stage {
     Dead,
 }
 
-/// A replica host on either store.
+/// Common interface of a replica host, whether it runs on the production store or the model store.
 trait Host: Any {
     fn handle(&mut self, now: Time, event: HostEvent);
     fn handle_timeout(&mut self, now: Time);
@@ -132,7 +132,7 @@ impl<S: ReplicaStore + 'static> Host for DeviceHost<S> {
     }
 }
 
-/// A storage node process.
+/// A simulated storage node process.
 pub struct NodeActor {
     setup: NodeSetup,
     stage: Stage,

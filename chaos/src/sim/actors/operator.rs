@@ -1,4 +1,4 @@
-//! Who sets the cluster up: waits for the nodes, creates the volumes.
+//! The simulated operator, which waits for the nodes and creates the volumes, and later grows volumes and drains nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::sim::options::VolumeOptions;
 /// The pause before the operator tries again.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What the operator is told.
+/// A command from the simulator to the simulated operator.
 #[derive(Clone, Debug)]
 pub enum Wish {
     /// Create these volumes, while these devices count as silent.
@@ -32,7 +32,7 @@ pub enum Wish {
     Try(Box<Command>),
 }
 
-/// A volume that was created.
+/// A volume that the simulated operator has created.
 #[derive(Clone, Debug)]
 pub struct Created {
     /// Its id.
@@ -41,7 +41,7 @@ pub struct Created {
     pub volume: Volume,
 }
 
-/// The operator.
+/// The simulated operator process, which sends administrative requests to the metadata servers.
 pub struct OperatorActor {
     caller: Caller,
     spread: Spread,

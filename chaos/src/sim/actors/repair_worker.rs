@@ -1,5 +1,5 @@
-//! The repair worker of a node: production's core and production's plan, and what surrounds them: it asks meta what it
-//! is to take care of (in production that comes with the answers to the node's heartbeats).
+//! A node's simulated repair worker: the production client core and repair plan, plus a driver that polls the metadata
+//! servers for volumes to repair. In production these tasks arrive in the responses to the node's heartbeats.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Numbers of its own calls have this bit, those of its client have not.
 const OWN_CALL: u64 = 1 << 31;
 
-/// A repair worker process.
+/// A simulated repair worker process, which attaches volumes that no client holds in order to repair them.
 pub struct RepairWorkerActor {
     client: ClientActor,
     /// Of which node.

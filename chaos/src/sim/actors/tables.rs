@@ -1,7 +1,8 @@
-//! Watches a device's frames for rule V16. A copy that crosses a merge does harm only in a very rare order of events,
-//! so the simulator also demands that the device refuses it.
+//! Monitors a device's frames to check rule V16 directly. A copy that crosses a layer merge does harm only in a very
+//! rare order of events, so the simulator also requires that the device rejects it.
 //!
-//! It watches rule G2 too. A device refuses a write below the cut, and the next attachment hides that the guest waited.
+//! Rule G2 is checked here too, because its violation would otherwise go unnoticed: a device rejects a write below the
+//! cut, and the next attachment hides that the guest had to wait.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use cairn_storage_node::host::ConnId;
 
 type Stamp = (Generation, TableNumber);
 
-/// What one run of a node has been sent, and has answered.
+/// The view tables that a node has received and acknowledged since it last started.
 #[derive(Default)]
 pub(super) struct TableWatch {
     /// The newest table of each volume that the device has answered.

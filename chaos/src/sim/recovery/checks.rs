@@ -1,7 +1,8 @@
-//! What must be true around a recovery, beside all that every seed checks.
+//! Invariants for metadata recovery, in addition to those that every seed checks.
 //!
-//! A broken rule loses data only if the metadata is lost at one short moment. So these checks look at what each
-//! recovery rests on: what devices hold when a write is acknowledged, and after they were listed.
+//! A violated rule loses data only if the metadata is lost within a short window. These checks therefore test the
+//! preconditions of any recovery directly: what the devices hold when a write is acknowledged, and after they have been
+//! listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,10 +19,10 @@ use crate::sim::actors::Actor;
 use crate::sim::process::Process;
 use crate::sim::world::World;
 
-/// An in-sync set, and how many of its members acknowledge a write.
+/// A group's in-sync devices, and the number of them that must acknowledge a write.
 type Writers = (Vec<DeviceId>, usize);
 
-/// A holder holds back acknowledgements for a snapshot of several volumes (rule V9).
+/// A period in which a holder delays write acknowledgements for a snapshot of several volumes (rule V9).
 struct Hold {
     /// Of the attempt.
     number: Layer,

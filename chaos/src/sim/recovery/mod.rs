@@ -1,8 +1,13 @@
-//! Seeds in which all metadata is lost under load, beside the seed's other faults.
+//! Seeds in which all metadata is lost under load, in addition to the seed's other faults.
 //!
-//! One round: a backup; volumes are made and grown; some nodes lose their power; the metadata is lost and recovered;
-//! the old servers may return; the operator finishes; volumes are made and grown; the nodes return; the operator
-//! adopts. `checks` has the promises that only these seeds need. No loss of data is ever excused.
+//! Each round has these steps:
+//! 1. The metadata is backed up, and volumes are created and grown.
+//! 2. Some nodes lose power.
+//! 3. The metadata is lost and recovered. The old servers may come back.
+//! 4. The operator finishes the recovery, and volumes are created and grown.
+//! 5. The nodes return, and the operator adopts what they hold.
+//!
+//! `checks` has the invariants specific to these seeds. Data loss is never excused.
 
 mod checks;
 
@@ -42,7 +47,7 @@ const UNDRAIN_AFTER: Duration = Duration::from_secs(20);
 /// Volumes of a seed at the most.
 const VOLUMES_MAX: usize = 4;
 
-/// The recoveries of a world.
+/// State of the metadata recoveries in one simulation.
 pub(super) struct Recoveries {
     rng: Rng,
     /// The cards of the current metadata servers, and of those before them.

@@ -1,4 +1,5 @@
-//! Makes the moment busy at which a holder gets a new table. Paced guests and random faults would seldom meet it.
+//! Concentrates load and faults on the moment at which a holder receives a new view table, as when a snapshot is taken.
+//! Paced guests and random faults would rarely hit that window.
 
 use std::time::Duration;
 

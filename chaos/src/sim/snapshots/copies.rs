@@ -1,4 +1,4 @@
-//! What devices keep of snapshots, and how a seed with snapshots ends.
+//! Checks the snapshot data that the devices store, and runs the final phase of a seed with snapshots.
 
 use std::time::Duration;
 

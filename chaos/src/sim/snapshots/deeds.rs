@@ -1,4 +1,5 @@
-//! What users do with snapshots, at random.
+//! The random actions of simulated users: taking, reading, deleting, rolling back to and cloning snapshots, and
+//! flattening clones.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ const FLATTEN_BYTES_MAX: u64 = 5 * CHUNK_BYTES;
 /// For so long at most a volume is left without a guest.
 const REST: Duration = Duration::from_millis(2500);
 
-/// Returns `None` if the deed is not possible now.
+/// One kind of user action on snapshots. Returns `None` if the action is not possible in the current state.
 type Deed = fn(&mut World) -> Option<Result<(), Broken>>;
 
 /// Each deed, in how many mixed seeds of a thousand it is done at all, and its weight for each [`Focus`].

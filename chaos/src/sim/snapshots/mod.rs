@@ -1,7 +1,8 @@
-//! Seeds in which users work with snapshots, clones and rollbacks, beside the seed's load and faults.
+//! Seeds in which simulated users work with snapshots, clones and rollbacks, in addition to the seed's load and faults.
 //!
-//! `deeds` draws what users do. This file repeats each order until the leader answers, and watches what meta commits.
-//! `readers` reads snapshots through clients. `replicas` looks at the devices, and has the end of such a seed.
+//! `deeds` picks the users' actions at random. This file retries each request until the leader responds, and tracks
+//! what the metadata servers commit. `readers` reads snapshots through clients. `copies` inspects the devices and runs
+//! the final checks of such a seed.
 
 mod closing;
 mod copies;
@@ -36,7 +37,7 @@ use crate::checker::history::{Broken, Op};
 /// How often open orders are repeated.
 const REPEAT: Duration = Duration::from_millis(250);
 
-/// An entry of the schedule about snapshots.
+/// A scheduled event of the snapshot workload.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Turn {
     Deed,
@@ -47,7 +48,7 @@ pub(super) enum Turn {
     Cut(Process),
 }
 
-/// What a user has asked of meta.
+/// A user's snapshot-related request to the metadata servers.
 struct Request {
     order: Order,
     asked: Asked,
@@ -56,7 +57,7 @@ struct Request {
     sources: Vec<usize>,
 }
 
-/// A snapshot that meta has committed.
+/// A snapshot that the metadata servers have committed.
 struct Taken {
     request: RequestId,
     volume: VolumeId,
@@ -81,7 +82,7 @@ impl Taken {
     }
 }
 
-/// Those who work with snapshots in a world.
+/// State of the simulated users who work with snapshots.
 pub(super) struct Users {
     rng: Rng,
     weights: Vec<u32>,

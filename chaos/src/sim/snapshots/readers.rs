@@ -1,4 +1,4 @@
-//! Clients that open a snapshot, read all that it may have, list its changes, and close it.
+//! Simulated clients that open a snapshot, read every block that it may contain, list its changes, and close it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,5 @@
-//! The credentials of a cluster. Each node, export and mover is a principal of its own, with the name of its part.
+//! Creates the credentials of a test cluster. Each node, export and mover is a separate principal, named after its
+//! `Part`.
 
 use std::error::Error;
 use std::fs::File;

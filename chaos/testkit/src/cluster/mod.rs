@@ -1,7 +1,8 @@
-//! A cluster of real processes, each started by its own command line: metadata servers, storage nodes, exports. What
-//! `cairn dev` starts behaves alike; here every process can be pointed elsewhere, and started alone and in any order.
+//! A test cluster of real processes (metadata servers, storage nodes and exports), each started with its own command
+//! line. It behaves like a `cairn dev` cluster, but every process can be reconfigured and started individually, in any
+//! order.
 //!
-//! Processes end with the thread that started them, however it ends.
+//! A process is killed when the thread that started it exits, for whatever reason.
 
 mod credentials;
 mod recovery;
@@ -36,7 +37,7 @@ const BEFORE_PORT: u16 = 7403;
 /// Told to a `cairn` that is to end with the process that holds its standard input.
 const PARENT_VARIABLE: &str = "CAIRN_DEV_CHILD";
 
-/// One process of the cluster.
+/// Identifies one process of a test cluster, by kind and number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Part {
     /// A metadata server, from 1.
@@ -60,7 +61,7 @@ impl fmt::Display for Part {
     }
 }
 
-/// What to start.
+/// Options for creating a test cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
     /// The `cairn` program.
@@ -79,12 +80,12 @@ pub struct ClusterOptions {
     pub env: Vec<(String, String)>,
 }
 
-/// Something about the cluster itself can't be done.
+/// Error from setting up or controlling a test cluster.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ClusterError(pub String);
 
-/// What a command against the cluster gave.
+/// Exit code and output of a `cairn` command run against the test cluster.
 #[derive(Clone, Debug)]
 pub struct Said {
     /// Its exit code; `None` if it was ended by the bound.
@@ -102,7 +103,7 @@ impl Said {
     }
 }
 
-/// A cluster, running or not. Dropping it kills everything and leaves the directory.
+/// A test cluster, running or stopped. Dropping it kills all processes but keeps the directory.
 #[derive(Debug)]
 pub struct Cluster {
     options: ClusterOptions,
@@ -124,7 +125,7 @@ pub struct Cluster {
     ways: Option<Ways>,
 }
 
-/// Network namespaces of parts.
+/// The virtual network of a test cluster, and the network namespace of each process.
 #[derive(Debug)]
 struct Ways {
     network: Network,

@@ -1,4 +1,4 @@
-//! Metadata servers that lose their directories.
+//! Starts metadata servers that have lost their data directories, for recovery tests.
 
 use std::error::Error;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Processes of several versions in one cluster.
+//! Runs processes of different program versions in one test cluster.
 
 use std::fs::File;
 use std::path::Path;

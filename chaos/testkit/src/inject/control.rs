@@ -1,5 +1,5 @@
-//! Commands to an injector that runs as a process of its own: lines of text over a Unix socket, each with one line for
-//! an answer, `ok`, `ok WORDS` or `error: WORDS`.
+//! The control protocol for an injector that runs as a separate process. Each command is a line of text over a Unix
+//! socket, and gets a one-line response: `ok`, `ok TEXT` or `error: TEXT`.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -13,13 +13,14 @@ use std::{fmt, fs};
 use super::limits::{ANSWER_BOUND, COMMAND_BYTES_MAX, CONTROLLERS_MAX};
 use crate::wait::wait_until;
 
-/// What obeys: a command without its newline in; words for the answer, or why not, out. Without newlines.
+/// Callback that executes one control command and returns the response text or an error message. Neither the command
+/// nor the result contains a newline.
 pub type Handler = dyn Fn(&str) -> Result<String, String> + Send + Sync;
 
 /// How long a silent controller keeps one of the few connections.
 const IDLE_BOUND: Duration = Duration::from_secs(600);
 
-/// A control socket that is served by threads of its own until it is dropped, which removes it.
+/// A control socket, served by background threads. Dropping the value stops them and removes the socket.
 pub struct Control {
     path: PathBuf,
     stop: Arc<AtomicBool>,

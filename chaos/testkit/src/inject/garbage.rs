@@ -1,6 +1,6 @@
-//! Unauthenticated peers at every port: seeded garbage, wrong protocols, oversized and truncated frames, connections
-//! that trickle or do nothing, and port scans, at listening TCP and Unix sockets, while the memory of their owners is
-//! watched.
+//! Attacks listening TCP and Unix sockets with misbehaving unauthenticated peers: seeded garbage, wrong protocols,
+//! oversized and truncated frames, slow or idle connections, and port scans. Monitors the memory of the listening
+//! processes meanwhile.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,7 +26,7 @@ const TRICKLE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a server may take for its part of a handshake.
 pub const HANDSHAKE_BOUND: Duration = Duration::from_secs(2);
 
-/// A listening socket.
+/// Address of a listening socket to attack.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Port {
     /// By its address.
@@ -61,7 +61,7 @@ impl FromStr for Port {
     }
 }
 
-/// What an unauthenticated peer does.
+/// The way in which a simulated peer misbehaves.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Manner {
     /// Connects and goes away at once.
@@ -115,7 +115,7 @@ impl fmt::Display for Manner {
     }
 }
 
-/// What is to be done.
+/// Targets, duration and seed of a garbage injection run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// Where.
@@ -135,7 +135,7 @@ pub struct Plan {
     pub beginnings: Vec<Vec<u8>>,
 }
 
-/// What one process's memory did meanwhile.
+/// Resident memory of one process before, during and after garbage injection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Memory {
     /// Its process id.
@@ -170,7 +170,7 @@ impl Memory {
     }
 }
 
-/// What happened.
+/// Statistics of a garbage injection run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// Connections by manner.
@@ -279,7 +279,7 @@ impl Write for Stream {
     }
 }
 
-/// A connection that trickles or says nothing.
+/// A long-lived attack connection that sends bytes very slowly or not at all.
 struct Lingering {
     stream: Stream,
     trickles: bool,

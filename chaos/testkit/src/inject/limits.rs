@@ -1,4 +1,4 @@
-//! Bounds of the injectors: whatever they inject into, they stay small themselves.
+//! Limits that keep the resource use of the fault injectors bounded, whatever traffic they handle.
 
 use std::time::Duration;
 

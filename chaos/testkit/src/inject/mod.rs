@@ -1,15 +1,15 @@
-//! What goes wrong around real processes, from outside of them: the product has no hooks for it.
+//! Fault injectors that act on real processes from outside. The product has no hooks for them.
 //!
-//! | what | injects |
+//! | module | injects |
 //! |---|---|
-//! | [`proxy`] | faults of a TCP connection, between a process and whoever connects to it |
-//! | [`shim`] | faults of a device, between a process and a file |
-//! | [`netns`] | cuts between processes in network namespaces |
-//! | [`garbage`] | unauthenticated peers at listening sockets |
+//! | [`proxy`] | TCP faults, between a process and its clients |
+//! | [`shim`] | device faults, between a process and a file |
+//! | [`netns`] | partitions between processes in network namespaces |
+//! | [`garbage`] | misbehaving unauthenticated peers at listening sockets |
 //!
-//! Reading order: [`control`] (commands by line over a Unix socket, to injectors that run as processes of their own),
-//! then any injector. An injector is told what to do by method calls or by lines of the same meaning, counts what it
-//! did, and leaves nothing behind when it is dropped.
+//! Reading order: [`control`] (line-based commands over a Unix socket, for injectors that run as separate processes),
+//! then any injector. An injector is controlled by method calls or by equivalent text commands, counts what it did, and
+//! cleans up when it is dropped.
 
 pub mod control;
 pub mod garbage;

@@ -1,12 +1,12 @@
-//! Network namespaces: each process in a network of its own, all joined by a bridge, and ways between them that are
-//! cut. Needs root and `ip` (package iproute2).
+//! Network partitions using namespaces. Each process runs in its own network namespace, and a bridge joins them.
+//! Requires root and `ip` (package iproute2).
 //!
-//! A way is cut at its end, by a routing rule of the receiver that drops what comes from the sender: nobody is told,
-//! connections stay, and what TCP sends again arrives when the way is open. That needs neither netem nor a firewall in
-//! the kernel.
+//! A link is cut at the receiver, by a routing rule that drops the sender's packets. Neither side is notified,
+//! connections stay open, and TCP retransmissions arrive once the link is restored. This needs neither netem nor a
+//! firewall in the kernel.
 //!
-//! Names begin with `cz` and the process id of their owner. What an owner that died left is removed by [`sweep`], which
-//! every new network calls.
+//! Names begin with `cz` and the owner's process id. [`sweep`], which runs for every new network, removes what dead
+//! owners have left behind.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -74,7 +74,8 @@ fn ip<const N: usize>(args: [&str; N]) -> io::Result<String> {
     Err(io::Error::other(format!("ip {}: {words}", args.join(" "))))
 }
 
-/// A bridge with namespaces; all of it goes when it is dropped. Processes in it are their owner's, who ends them first.
+/// A bridge and its network namespaces, all removed when the value is dropped. The caller must first stop the processes
+/// running in them.
 #[derive(Debug)]
 pub struct Network {
     /// What its names begin with.
@@ -87,7 +88,7 @@ pub struct Network {
     isolated: BTreeSet<u8>,
 }
 
-/// A namespace of a network.
+/// Identifies one network namespace of a `Network`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Namespace(u8);
 

@@ -1,7 +1,8 @@
-//! Linux 6.12 in QEMU, for tests of kernel drivers. Its root is the host's, read-only, so it runs the host's programs.
-//! Only `/run` and `/mnt` are its own. Its TCP connections to loopback addresses reach the host.
+//! Runs Linux 6.12 in QEMU, for tests of kernel drivers. The guest mounts the host's root file system read-only, so it
+//! can run the host's programs. Only `/run` and `/mnt` are private to the guest. Its TCP connections to loopback
+//! addresses reach the host.
 //!
-//! The guest caches files: a file of the host must not change after the guest has looked for it.
+//! The guest caches files, so a host file must not change after the guest has looked it up.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -50,7 +51,7 @@ pub fn available() -> bool {
         && (rustix::process::geteuid().is_root() || tools::skip("needs root"))
 }
 
-/// A running guest. When its owner panics, the end of its console is shown.
+/// A running Linux guest in QEMU. If the test panics, the end of its console output is printed.
 pub struct Linux {
     qemu: Guarded,
     _virtiofsd: Guarded,

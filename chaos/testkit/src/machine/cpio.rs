@@ -1,9 +1,9 @@
-//! The archive that a kernel unpacks as its first file system: cpio, "new ASCII" format
-//! (Linux, `Documentation/driver-api/early-userspace/buffer-format.rst`).
+//! Builds an initramfs: a cpio archive in the "new ASCII" format (Linux,
+//! `Documentation/driver-api/early-userspace/buffer-format.rst`).
 
 use std::collections::BTreeSet;
 
-/// An archive in the making.
+/// Builder of a cpio archive.
 pub(crate) struct Cpio {
     out: Vec<u8>,
     inode: u32,

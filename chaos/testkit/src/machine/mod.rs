@@ -1,5 +1,6 @@
-//! An unmodified guest in QEMU: a distribution's kernel, an archive with busybox and e2fsprogs as its only file system,
-//! and a disk over NBD or vhost-user-blk. A scenario is a shell script; what it says comes back over the serial line.
+//! Runs an unmodified guest in QEMU: a distribution kernel, an initramfs with busybox and e2fsprogs as its only file
+//! system, and a disk over NBD or vhost-user-blk. A test scenario is a shell script, whose output is returned over the
+//! serial console.
 
 mod cpio;
 mod monitor;
@@ -58,7 +59,7 @@ end 0
 /// The start of a `drive` that is the path of a vhost-user socket.
 pub const VHOST_USER: &str = "vhost-user:";
 
-/// What a scenario gave.
+/// Output and exit status of a script that ran in a QEMU guest.
 #[derive(Debug)]
 pub struct Outcome {
     /// What it said, line by line.
@@ -93,7 +94,7 @@ pub(crate) fn files() -> PathBuf {
     std::env::var_os(GUEST_DIR).map_or_else(default_files, PathBuf::from)
 }
 
-/// What guests are made of.
+/// The files, kernel modules and programs from which QEMU guests are built.
 pub struct Guest {
     files: PathBuf,
     modules: Vec<&'static str>,
@@ -251,7 +252,7 @@ fn default_files() -> PathBuf {
     beside.unwrap_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/guest"))
 }
 
-/// A guest that was booted. Dropping it is a power-off.
+/// A booted QEMU guest. Dropping it powers the guest off.
 #[derive(Debug)]
 pub struct Machine {
     qemu: Guarded,

@@ -1,4 +1,4 @@
-//! QEMU's monitor (QMP).
+//! A client for QEMU's monitor protocol (QMP).
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
@@ -12,7 +12,7 @@ use crate::wait::wait_until;
 /// How long QEMU may take to start, or for a step of a migration.
 const BOUND: Duration = Duration::from_secs(90);
 
-/// A connection to QEMU's monitor. Each method panics when QEMU refuses, or does not answer in time.
+/// A connection to QEMU's monitor. Each method panics if QEMU returns an error or does not respond in time.
 #[derive(Debug)]
 pub struct Monitor(BufReader<UnixStream>);
 

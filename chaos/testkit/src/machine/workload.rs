@@ -1,4 +1,4 @@
-//! A guest that writes and compares files for ever.
+//! A QEMU guest that writes and verifies files in an endless loop.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ while true; do
 done
 "#;
 
-/// A guest at work, or a QEMU that waits for one.
+/// A QEMU process that runs the file workload, or waits for an incoming migration of it.
 pub struct Vm {
     /// Its QEMU.
     pub machine: Machine,

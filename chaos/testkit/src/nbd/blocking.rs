@@ -1,4 +1,4 @@
-//! One request at a time, for tests: whatever goes wrong is a panic.
+//! Blocking NBD helpers for tests, which issue one request at a time and panic on unexpected failures.
 
 use std::io;
 use std::time::Duration;

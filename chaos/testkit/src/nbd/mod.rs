@@ -1,7 +1,8 @@
-//! An NBD client of our own with many requests under way on one connection: fixed newstyle, simple replies.
+//! An NBD client for tests, with many requests in flight on one connection. It uses fixed newstyle negotiation and
+//! simple replies.
 //!
-//! A connection belongs to one thread. [`Connection::submit`] sends a request, [`Connection::poll`] gives one answer,
-//! in whatever order they come.
+//! A connection belongs to one thread. [`Connection::submit`] sends a request, and [`Connection::poll`] returns one
+//! reply. Replies may arrive in any order.
 
 mod blocking;
 
@@ -54,7 +55,7 @@ const CMD_FLAG_FUA: u16 = 1;
 /// The command flag that asks for zeroes to stay allocated.
 const CMD_FLAG_NO_HOLE: u16 = 1 << 1;
 
-/// What a request does.
+/// An NBD command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Command {
     /// Read.
@@ -91,7 +92,7 @@ impl Command {
     }
 }
 
-/// The answer to one request.
+/// The server's reply to one NBD request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reply {
     /// What [`Connection::submit`] gave.
@@ -102,7 +103,7 @@ pub struct Reply {
     pub data: Vec<u8>,
 }
 
-/// A connection to one export.
+/// An NBD client connection to one export.
 #[derive(Debug)]
 pub struct Connection {
     stream: UnixStream,

@@ -1,4 +1,5 @@
-//! `cairn access`. Key pairs are generated here: a private key never reaches a metadata server.
+//! `cairn access`: creates, lists, rotates and revokes credentials. Key pairs are generated locally, so a private key
+//! never reaches a metadata server.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -263,7 +264,8 @@ impl Asker {
         self.deliver(issued, key, &args.to, group)
     }
 
-    /// Checks the destination before the cluster changes. Returns the id of its group.
+    /// Checks that the new credential can be written to `to`, before anything changes in the cluster. Returns the Unix
+    /// group id for `--group`, if given.
     fn prepare(&self, name: &str, to: &Destination) -> Result<Option<u32>, Failure> {
         let group = to.group.as_deref().map(group_id).transpose().map_err(Failure::usage)?;
         let writable = |dir: &Path| {
@@ -276,7 +278,7 @@ impl Asker {
         }
         if let Some(path) = &to.out {
             writable(&path.with_file_name("."))?;
-            // Any other file could be the only copy of a key.
+            // Overwrite only an older file of the same credential: any other file could be the only copy of a key.
             let is_same = |old: Credential| old.name == name && old.cluster == self.own.cluster;
             if path.exists() && !Credential::load(path).is_ok_and(is_same) {
                 let what = format!("{} exists, and is not the credential `{name}`", path.display());
@@ -447,7 +449,8 @@ fn advice(principal: &Principal) -> String {
     }
 }
 
-/// A shell makes the file of `> FILE` readable for everybody.
+/// Sets stdout to mode 0600 if it is a regular file with loose permissions, because shell redirection (`> FILE`)
+/// usually creates a world-readable file.
 fn make_output_private() {
     let out = std::io::stdout();
     let is_open_file = |mode| FileType::from_raw_mode(mode).is_file() && mode & 0o037 != 0;

@@ -1,4 +1,5 @@
-//! `cairn attach` and `cairn detach`.
+//! `cairn attach` and `cairn detach`: make this host's export create or remove a vhost-user socket or a block device
+//! for a volume.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -79,7 +80,7 @@ fn target(text: &str) -> Result<String, String> {
 }
 
 const DEFAULT_DIR: &str = "/run/cairn";
-/// Without it QEMU does not share the guest's memory with the export.
+/// Libvirt XML that a domain needs so that QEMU shares the guest's memory with the export process.
 const MEMORY_XML: &str = "<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>";
 
 pub(crate) fn attach(global: &Global, args: &Attach) -> Result<(), Failure> {
@@ -107,11 +108,12 @@ pub(crate) fn attach(global: &Global, args: &Attach) -> Result<(), Failure> {
     })
 }
 
-/// Has the export of this host make the socket of a new volume now, so that the next command can hot-plug it.
+/// Makes this host's export create the vhost-user socket of a new volume immediately, so that the next command can
+/// hot-plug it. Does nothing unless the export is configured for libvirt.
 pub(super) async fn hasten_socket(global: &Global, volume: &str) {
     let export = command_config(global).ok().and_then(|config| config.export);
     if let Some(dir) = export.filter(|export| export.libvirt).and_then(|export| export.dir) {
-        // If this fails, the export hears of the volume within a second.
+        // Errors can be ignored: the export discovers the new volume by itself within a second.
         let _ = cairn_export::attach(&dir, volume).await;
     }
 }
@@ -138,7 +140,7 @@ impl Attachment {
 
 pub(super) fn export_dir(global: &Global, attachment: &Attachment) -> Result<PathBuf, Failure> {
     let config = command_config(global)?;
-    // `cairn dev` has its configuration in the export's directory.
+    // `cairn dev` keeps its configuration file in the export's directory.
     let beside = config.path.as_deref().and_then(Path::parent);
     let beside = beside
         .filter(|dir| dir.join(CONTROL_SOCKET).exists())

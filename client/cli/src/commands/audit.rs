@@ -1,4 +1,5 @@
-//! `cairn audit`. It reads files, and needs no cluster.
+//! `cairn audit`: verifies the hash chain of a metadata server's audit log. Reads local files only and needs no running
+//! cluster.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,5 @@
-//! `cairn balance`, and the lines about space that other commands share.
+//! `cairn balance`: shows, pauses and resumes the rebalancing of replicas across devices. Also provides the free-space
+//! output that other commands share.
 
 use cairn_api::Json;
 use cairn_api::admin::*;
@@ -74,7 +75,8 @@ fn describe(balance: &Balance) -> String {
     }
 }
 
-/// Adds the writable space of each pool, and what balancing does there.
+/// Adds rows to `table` with each pool's writable space and rebalancing status. The status of a balanced pool is shown
+/// only if `if_balanced_too` is set.
 pub(super) fn add_rows(table: &mut Table, pools: &[Pool], if_balanced_too: bool) {
     for pool in pools {
         let medium = match pools.len() {
@@ -99,7 +101,8 @@ pub(super) fn add_rows(table: &mut Table, pools: &[Pool], if_balanced_too: bool)
     }
 }
 
-/// Tells people on standard error if the devices could not hold all volumes.
+/// Prints a note or warning to stderr if `volume` could not be filled completely should all volumes fill up. Prints
+/// nothing with `--json`.
 pub(crate) fn tell_coverage(global: &Global, volume: &Volume) {
     let Some(coverage) = volume
         .coverage

@@ -1,4 +1,4 @@
-//! What `cairn attach` and `cairn detach` do for block devices.
+//! Implements `cairn attach` and `cairn detach` for kernel block devices, as opposed to vhost-user sockets.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::args::Global;
 use crate::context::command_config;
 use crate::output::{self, Table};
 
-/// That of `cairn-block.service`.
+/// Runtime directory of the export that `cairn-block.service` runs.
 pub(crate) const SERVICE_DIR: &str = "/run/cairn-block";
 const FOR_SOCKETS: [&str; 3] = ["vhost_user", "libvirt", "guest"];
 
@@ -72,7 +72,8 @@ pub(super) fn list(global: &Global, attachment: &Attachment) -> Result<(), Failu
     })
 }
 
-/// Returns false if the name has no device, and may be that of a socket.
+/// Detaches the block device given by path or volume name. Returns `false` if the volume has no block device, so the
+/// caller can try a vhost-user socket instead.
 pub(super) fn detach(global: &Global, args: &Detach) -> Result<bool, Failure> {
     let (dir, name) = (locate(global, &args.attachment)?, &args.name);
     let fail = |error| failure(&format!("detach `{name}`"), &dir, error);
@@ -97,7 +98,8 @@ pub(super) fn detach(global: &Global, args: &Detach) -> Result<bool, Failure> {
     output::show(global.json, &record, || format!("removed {}\n", path.display())).map(|()| true)
 }
 
-/// The directory of the export that is set up for block devices.
+/// Returns the directory of the export that serves block devices: the configured export if it has `block_devices` set,
+/// otherwise `SERVICE_DIR` if that exists.
 pub(crate) fn configured_dir(config: &Config) -> Option<PathBuf> {
     let own = config.export.as_ref().filter(|it| it.block_devices);
     own.and_then(|it| it.dir.clone())

@@ -1,4 +1,4 @@
-//! `cairn completion` and `cairn man`.
+//! `cairn completion` and `cairn man`: generate shell completion scripts and man pages.
 
 use cairn_ops::Failure;
 use clap::CommandFactory as _;

@@ -1,4 +1,4 @@
-//! `cairn events`.
+//! `cairn events`: prints the cluster's event log, and optionally follows it.
 
 use cairn_api::{Json, MetaClient, admin};
 use cairn_ops::Failure;
@@ -60,7 +60,7 @@ pub(crate) fn run(global: &Global, args: &Events) -> Result<(), Failure> {
     })
 }
 
-/// Goes on for ever, over changes of the leader too.
+/// Polls for events after id `last` and prints them indefinitely, continuing across leader changes and outages.
 async fn follow(global: &Global, meta: &MetaClient, args: &Events, mut last: u64) -> Result<(), Failure> {
     let mut is_cut_off = false;
     loop {
@@ -98,7 +98,8 @@ async fn follow(global: &Global, meta: &MetaClient, args: &Events, mut last: u64
     }
 }
 
-/// One line for each, for programs too: who follows can't wait for the end of a document.
+/// Prints one line per event. With `--json` each line is a separate JSON document, so that a program can parse the
+/// stream as it arrives.
 fn show_lines(global: &Global, events: &[admin::Event]) -> Result<(), Failure> {
     let json = |event: &admin::Event| {
         let text = serde_json::to_string(&Json(event)).expect("what is printed has string keys only");

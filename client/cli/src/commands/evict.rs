@@ -1,4 +1,4 @@
-//! `cairn volume evict`.
+//! `cairn volume evict`: permanently revokes the current guest's access to a volume, so that another guest can start.
 
 use cairn_api::admin::{EvictVolumeRequest, VolumeSelector};
 use cairn_api::{Json, MetaClient};

@@ -1,4 +1,6 @@
-//! `cairn explain`. Commands that take nodes or devices away print what `explain stop` says first.
+//! `cairn explain`: reports what would become unavailable if nodes stopped (`stop`), what repairs are waiting for
+//! (`heal`) and why I/O is slow (`slow`). Commands that take nodes or devices out of service first print the `explain
+//! stop` report as a preview.
 
 use cairn_api::load::latency_text;
 use cairn_api::{ClientError, Json, MetaClient, admin};
@@ -63,7 +65,7 @@ fn slow(global: &Global, volume: Option<&str>) -> Result<(), Failure> {
     })
 }
 
-/// The names of the stages, in the order of [`stages_us`].
+/// Column headings for the stages of I/O latency, in the order returned by [`stages_us`].
 pub(super) const STAGES: [&str; 6] = ["LIMIT", "CLIENT", "NETWORK", "QUEUE", "DEVICE", "FLUSH"];
 
 pub(super) fn stages_us(stages: Option<admin::Stages>) -> [u64; 6] {
@@ -120,7 +122,8 @@ fn heal(global: &Global, volume: Option<&str>) -> Result<(), Failure> {
 }
 
 fn describe_heal(answer: &admin::ExplainHealResponse) -> String {
-    // A large volume has the same answer for many groups.
+    // Merge replicas that differ only in their group number: a large volume often has the same explanation for many
+    // groups.
     let mut alike: Vec<(admin::ReplicaExplanation, Vec<String>)> = Vec::new();
     for replica in &answer.replicas {
         let common = admin::ReplicaExplanation {
@@ -192,7 +195,7 @@ fn stop(global: &Global, nodes: &[String], more: bool) -> Result<(), Failure> {
         .hint("Stop fewer nodes, or wait until `cairn status` shows no problem and no maintenance."))
 }
 
-/// The question about these nodes.
+/// Builds an `ExplainStopRequest` that asks what would become unavailable if the nodes `node_ids` stopped.
 pub(super) fn of_nodes(node_ids: Vec<u64>) -> admin::ExplainStopRequest {
     admin::ExplainStopRequest {
         node_ids,
@@ -200,7 +203,8 @@ pub(super) fn of_nodes(node_ids: Vec<u64>) -> admin::ExplainStopRequest {
     }
 }
 
-/// Tells people on standard error what would stop. With `--json` that stream has only the failure.
+/// Prints to stderr what would become unavailable if the nodes or device in `request` stopped. Does nothing with
+/// `--json`, where stderr is reserved for the error.
 pub(super) fn preview(global: &Global, request: admin::ExplainStopRequest) -> Result<(), Failure> {
     match global.json {
         true => Ok(()),
@@ -208,10 +212,11 @@ pub(super) fn preview(global: &Global, request: admin::ExplainStopRequest) -> Re
     }
 }
 
-/// The same for the nodes of a principal, if it has any.
+/// Prints to stderr what would become unavailable if the storage nodes that use the credential `name` stopped. Prints
+/// nothing if there are no such nodes.
 pub(super) async fn preview_principal(meta: &MetaClient, name: &str) -> Result<(), ClientError> {
     let nodes = match meta.all_nodes().await {
-        // The command itself is refused too, and its refusal names the right role.
+        // Skip the preview: the actual command will be denied too, with an error that names the required role.
         Err(error) if error.is_about_access() => return Ok(()),
         nodes => nodes?.nodes,
     };

@@ -1,4 +1,5 @@
-//! `cairn export`: the processes that serve volumes to guests.
+//! `cairn export`: lists exports (the processes that serve volumes to guests) and removes them from the cluster's
+//! records.
 
 use cairn_api::Json;
 use cairn_api::admin::{Export, RemoveExportRequest, State};

@@ -1,4 +1,4 @@
-//! How volumes are, and what is being repaired: parts of `cairn status` and `cairn volume show`.
+//! Formats volume health and repair progress for `cairn status` and `cairn volume show`.
 
 use cairn_api::admin::*;
 use cairn_proto::units::ByteSize;
@@ -6,22 +6,22 @@ use cairn_proto::units::ByteSize;
 use super::ago;
 use crate::output::{Table, count};
 
-/// `up`, `down` and so on.
+/// Returns the lowercase name of `state`, such as `up` or `down`.
 pub(super) fn state(state: State) -> String {
     format!("{state:?}").to_lowercase()
 }
 
-/// `healthy`, `degraded` and so on.
+/// Returns the lowercase name of `health`, such as `healthy` or `degraded`.
 pub(super) fn name(health: Health) -> String {
     format!("{health:?}").to_lowercase()
 }
 
-/// A duration that has not passed yet.
+/// Formats a remaining time of `ms` milliseconds, such as `5 s` or `3 min`, after rounding up to whole seconds.
 pub(super) fn until(ms: u64) -> String {
     ago(ms.next_multiple_of(1000))
 }
 
-/// What is done about a replica.
+/// Describes the current state of a replica's repair, for the STATE column.
 fn activity(repair: &Repair) -> String {
     match (repair.state(), repair.remaining_ms) {
         (RepairState::AwaitingReturn, Some(0)) => "down, is rebuilt elsewhere now".to_string(),
@@ -32,7 +32,8 @@ fn activity(repair: &Repair) -> String {
     }
 }
 
-/// The repairs of volumes and their moves, each under its title; empty if there is none.
+/// Renders a "repairs" table and a "moves" table for `volumes`, each with at most `lines_max` rows. Empty tables are
+/// omitted.
 pub(super) fn tables(volumes: &[VolumeHealth], lines_max: usize) -> String {
     let both = [("repairs", false), ("moves", true)].map(|(title, moving)| (title, table(volumes, moving, lines_max)));
     let titled = both
@@ -91,7 +92,7 @@ fn table(volumes: &[VolumeHealth], moving: bool, lines_max: usize) -> String {
     }
 }
 
-/// The state of a volume, and the reasons.
+/// Formats a volume's health state and the reasons for it as one line.
 pub(super) fn describe(health: &VolumeHealth) -> String {
     let groups = |number: u32| count(number.into(), "group");
     let mut parts = Vec::from_iter(health.wait.iter().map(|wait| wait.message.clone()));

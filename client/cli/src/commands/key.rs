@@ -1,4 +1,4 @@
-//! `cairn key`: key-encryption keys.
+//! `cairn key`: generates key-encryption keys (KEKs).
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -35,7 +35,8 @@ pub(crate) fn run(global: &Global, KeyCommand::Create { file }: &KeyCommand) -> 
     })
 }
 
-/// Generates a key into a new file. It never replaces a file: that would lose the volumes of the old key.
+/// Generates a key-encryption key and writes it to a new file at `path`. Never overwrites a file, because losing the
+/// old key would make its volumes unreadable.
 pub(crate) fn create(path: &Path) -> Result<(), Failure> {
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::AlreadyExists => Failure::new(Kind::Exists, format!("{} exists already", path.display()))
@@ -47,7 +48,7 @@ pub(crate) fn create(path: &Path) -> Result<(), Failure> {
     filled.inspect_err(|_| drop(fs::remove_file(path))).map_err(failed)
 }
 
-/// Writes a key, and makes the file and its name durable.
+/// Writes a new random key to `file`, then fsyncs the file and its parent directory.
 fn fill(mut file: File, path: &Path) -> io::Result<()> {
     file.write_all(Kek(cairn_trust::random()).to_hex().as_bytes())?;
     file.sync_all()?;

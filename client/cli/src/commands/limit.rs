@@ -1,4 +1,5 @@
-//! `cairn volume limit`, and the same options for defaults.
+//! `cairn volume limit`: shows and sets a volume's QoS limits (IOPS, bandwidth, burst, weight). Profiles and tenants
+//! reuse these options for their default limits.
 
 use cairn_api::admin::*;
 use cairn_api::{Json, MetaClient};
@@ -50,7 +51,7 @@ pub(crate) struct LimitArgs {
 }
 
 impl LimitArgs {
-    /// `None` if no option is given.
+    /// Returns the limit changes given on the command line, or `None` if no limit option was given.
     pub(super) fn changes(&self) -> Option<Limits> {
         let changes = Limits {
             iops: self.iops,
@@ -78,12 +79,13 @@ fn burst(text: &str) -> Result<Burst, &'static str> {
         .ok_or("write a rate and whole seconds, as 10000:30s, or 0 for no burst")
 }
 
-/// Limits for people.
+/// Formats QoS limits as human-readable text.
 pub(super) fn text(limits: Option<Limits>) -> String {
     Qos::from(limits.unwrap_or_default()).to_string()
 }
 
-/// The limits that count for a volume, and which of them are its own.
+/// Formats the effective QoS limits of `volume`. If inherited defaults contribute, also shows the limits set on the
+/// volume itself.
 pub(super) fn of_volume(volume: &Volume) -> String {
     match volume.limits == volume.own_limits {
         true => text(volume.limits),

@@ -1,4 +1,5 @@
-//! `cairn meta`. A metadata server is added by starting it with `--join`.
+//! `cairn meta`: initialises a cluster, lists and removes metadata servers, and dispatches backup and recovery. There
+//! is no add command: a new server is started with `--join`.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -116,7 +117,8 @@ impl Server {
         })
     }
 
-    /// Writes the credential with a new cluster key, and then the server's directory.
+    /// Saves `credential`, which holds the new cluster key, to `path` and then initialises the server's data directory.
+    /// Fails if `path` already exists.
     pub(super) fn store(&self, bootstrap: Bootstrap, credential: &Credential, path: &Path) -> Result<(), Failure> {
         if path.symlink_metadata().is_ok() {
             let what = format!("{} exists already, and may hold the key of a cluster", path.display());
@@ -131,7 +133,7 @@ impl Server {
             .save(path)
             .map_err(|error| Failure::unwritable(path, &error))?;
         if let Err(error) = bootstrap.store(&self.dir) {
-            // The key opens nothing, and its file would make the next attempt fail.
+            // No cluster uses this key, and a leftover file would make a retry fail.
             let _ = std::fs::remove_file(path);
             return Err(failure(error));
         }
@@ -241,7 +243,7 @@ fn question(status: &ClusterStatus, member: &Member) -> String {
     )
 }
 
-/// How many of so many servers may be down while the others still decide.
+/// Returns how many of `servers` metadata servers can be down while the rest still form a majority.
 fn may_fail(servers: u64) -> u64 {
     servers.saturating_sub(1) / 2
 }

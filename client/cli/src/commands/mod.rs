@@ -1,5 +1,6 @@
-//! The commands that ask the cluster, or change it. Each noun has a file with its arguments, its calls and its tables.
-//! With `--json` a command prints the message of the admin API.
+//! Administration commands that query or change the cluster, and helpers shared between them. Each top-level command
+//! (`volume`, `node`, …) has a file with its arguments, API calls and output tables. With `--json`, a command prints
+//! the admin API's response message.
 
 pub(crate) mod access;
 pub(crate) mod attach;
@@ -46,7 +47,7 @@ use cairn_proto::units::{ByteSize, utc};
 use crate::args::Global;
 use crate::context::meta_client;
 
-/// Runs one command to its end, on this thread.
+/// Runs the `command` future to completion on a new single-threaded Tokio runtime.
 pub(crate) fn block_on<F: Future>(command: F) -> F::Output {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -55,7 +56,8 @@ pub(crate) fn block_on<F: Future>(command: F) -> F::Output {
         .block_on(command)
 }
 
-/// Calls the metadata servers. `doing` completes "can't …" in the failure.
+/// Runs `ask` against the metadata servers and blocks until it finishes. `doing` names the action for the error message
+/// "can't …".
 fn call<T>(
     global: &Global,
     doing: &str,
@@ -65,7 +67,8 @@ fn call<T>(
     block_on(ask(&meta)).map_err(|error| Failure::of_meta(doing, &meta.endpoints(), &error))
 }
 
-/// Makes a destructive call. Unless `yes` answers in advance, it first makes sure that meta would not refuse, and asks.
+/// Runs the destructive request `ask` after user confirmation. Unless `yes` is set, first checks with a dry run that
+/// the metadata servers would accept the request, and then prompts the user with `question`.
 async fn confirmed<T>(
     meta: &MetaClient,
     doing: &str,
@@ -84,7 +87,7 @@ async fn confirmed<T>(
         .map_err(failed)
 }
 
-/// The same for a command without a runtime.
+/// Blocking version of `confirmed`: prompts the user for confirmation, then runs the destructive request `ask`.
 fn call_confirmed<T>(
     global: &Global,
     doing: &str,
@@ -94,7 +97,7 @@ fn call_confirmed<T>(
     block_on(confirmed(&meta_client(global)?, doing, question, ask))
 }
 
-/// `5 s`, `3 min`, `2 h`, `4 d`: how long ago something was.
+/// Formats an age of `ms` milliseconds in a single coarse unit, such as `5 s`, `3 min`, `2 h` or `4 d`.
 fn ago(ms: u64) -> String {
     match ms / 1000 {
         s @ 0..120 => format!("{s} s"),
@@ -104,24 +107,24 @@ fn ago(ms: u64) -> String {
     }
 }
 
-/// Milliseconds between a point in time and now; 0 for the future.
+/// Returns the milliseconds elapsed since the timestamp `unix_ms`, or 0 if it is in the future.
 pub(crate) fn since(unix_ms: u64) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     (now.as_millis() as u64).saturating_sub(unix_ms)
 }
 
-/// A size that the nodes may not have reported yet.
+/// Formats a size in bytes, or `?` if the storage nodes have not reported it yet (`None`).
 fn size_if_known(bytes: Option<u64>) -> String {
     bytes.map_or("?".into(), |bytes| ByteSize(bytes).to_string())
 }
 
-/// `KEY=VALUE`.
+/// Parses a label argument of the form `KEY=VALUE`.
 pub(crate) fn label(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("write KEY=VALUE, as tier=gold")?;
     Ok((key.to_string(), value.to_string()))
 }
 
-/// `a=1,b=2`, or a dash.
+/// Formats labels as `a=1,b=2`, or `-` if there are none.
 fn labels(labels: &std::collections::BTreeMap<String, String>) -> String {
     let pairs = Vec::from_iter(labels.iter().map(|(key, value)| format!("{key}={value}")));
     if pairs.is_empty() {
@@ -135,7 +138,7 @@ fn or_dash(text: &Option<String>) -> &str {
     text.as_deref().unwrap_or("-")
 }
 
-/// `31 %`; of nothing it is nothing.
+/// Formats `part` as a percentage of `whole`, such as `31 %`. Returns `0 %` if `whole` is 0.
 fn percent(part: u64, whole: u64) -> String {
     let percent = (u128::from(part) * 100).checked_div(u128::from(whole)).unwrap_or(0);
     format!("{percent} %")

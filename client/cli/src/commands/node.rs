@@ -1,4 +1,4 @@
-//! `cairn node`.
+//! `cairn node`: lists, shows, labels, scrubs, drains and removes storage nodes, and puts them into maintenance.
 
 use cairn_api::admin::*;
 use cairn_api::{Json, MetaClient};
@@ -139,14 +139,14 @@ pub(crate) fn run(global: &Global, command: &NodeCommand) -> Result<(), Failure>
     }
 }
 
-/// All nodes, by name.
+/// Fetches all storage nodes, sorted by name.
 pub(super) fn all(global: &Global) -> Result<ListNodesResponse, Failure> {
     let mut all = call(global, "list the nodes", MetaClient::all_nodes)?;
     all.nodes.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(all)
 }
 
-/// By name; by number where no node has that name.
+/// Finds the node named `wanted`, falling back to matching `wanted` as a numeric node id.
 pub(super) fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Failure> {
     let by_name = nodes.iter().find(|node| node.name == wanted);
     let by_id = || nodes.iter().find(|node| wanted.parse() == Ok(node.id));
@@ -156,7 +156,7 @@ pub(super) fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Fail
     })
 }
 
-/// The devices that have not failed, and were not formatted anew.
+/// Iterates over the devices of `node` that have neither failed nor been superseded by reformatting.
 fn in_use(node: &Node) -> impl Iterator<Item = &Device> {
     node.devices
         .iter()
@@ -190,7 +190,8 @@ fn scrub(global: &Global, node: &Node, wanted: &[String]) -> Result<(), Failure>
     })
 }
 
-/// The UUIDs of the devices that begin so; of all that are in use if none is named.
+/// Returns the UUIDs of the in-use devices of `node` that match the UUID prefixes in `wanted`, or of all in-use devices
+/// if `wanted` is empty. Each prefix must match exactly one device.
 fn to_scrub(node: &Node, wanted: &[String]) -> Result<Vec<String>, Failure> {
     let (name, uuids) = (&node.name, || in_use(node).map(|device| device.uuid.clone()));
     for wanted in wanted {
@@ -291,7 +292,7 @@ pub(super) fn device_state(device: &Device) -> String {
     health::state(device.state()) + if device.draining { ", draining" } else { "" }
 }
 
-/// `ROOM/RACK/HOST`, without the levels that are not set.
+/// Formats a location as `ROOM/RACK/HOST`, omitting levels that are not set.
 pub(super) fn location(location: &Option<Location>) -> String {
     let levels = location.iter().flat_map(|it| [it.room.as_str(), &it.rack, &it.host]);
     Vec::from_iter(levels.filter(|level| !level.is_empty())).join("/")
@@ -345,7 +346,8 @@ fn describe(node: &Node) -> String {
                 WriteCache::Volatile => "volatile",
                 WriteCache::None => "none",
                 WriteCache::VolatileByOperator => "volatile, as told",
-                // Worth a look: nothing is flushed, because somebody said so.
+                // In capitals to draw attention: flushes are skipped only because the operator declared that there is
+                // no volatile cache.
                 WriteCache::NoneByOperator => "NONE, as told",
             },
             &device.scrub.map_or("?".into(), scrub_progress),

@@ -1,4 +1,4 @@
-//! `cairn health`, and the problems in `cairn status`.
+//! `cairn health`: lists, mutes and unmutes cluster problems. Also formats the problem list for `cairn status`.
 
 use cairn_api::admin::{MuteProblemRequest, Problem, Problems, UnmuteProblemRequest};
 use cairn_api::{Code, Json, ProblemCode};
@@ -37,7 +37,8 @@ pub(crate) enum HealthCommand {
     },
 }
 
-/// The leader judges the code: it may know more of them than this binary.
+/// Parses `CODE` or `CODE:SUBJECT`. Validating the code is left to the metadata leader, which may know more problem
+/// codes than this binary.
 fn parse(text: &str) -> Result<(String, String), &'static str> {
     match text.split_once(':') {
         None => Ok((text.into(), String::new())),
@@ -86,7 +87,7 @@ fn list(global: &Global) -> Result<(), Failure> {
             notices: status.notices,
             mutes: status.mutes,
         }),
-        // The servers of another cluster tell this credential nothing.
+        // Servers of another cluster give this credential no status, so report the mismatch itself as the problem.
         Err(error) if error.code == Code::ForeignCluster => Ok(Problems {
             problems: vec![Problem::new(ProblemCode::WrongCluster, error.to_string())],
             ..Problems::default()
@@ -122,7 +123,7 @@ fn severity(problem: &Problem) -> &'static str {
     problem.mute.as_ref().map_or(problem.severity().as_str(), |_| "muted")
 }
 
-/// The problems and the notices, as `cairn status` prints them.
+/// Formats `problems` and `notices` as titled lists for `cairn status`.
 pub(super) fn lines(problems: &[Problem], notices: &[Problem]) -> String {
     let line = |it: &Problem| {
         let note = match (&it.mute, it.since_unix_ms) {

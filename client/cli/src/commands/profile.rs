@@ -1,4 +1,5 @@
-//! `cairn profile`.
+//! `cairn profile`: manages profiles, which are named sets of placement rules, replication settings and QoS limits for
+//! volumes.
 
 use cairn_api::Json;
 use cairn_api::admin::*;

@@ -1,4 +1,4 @@
-//! How far a long command is, on standard error: a bar on a terminal, and a line now and then in a log.
+//! Progress reporting on stderr for long-running commands: a progress bar on a terminal, otherwise a periodic log line.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use crate::limits::PROGRESS_INTERVAL_LOG;
 use crate::output;
 use crate::serve::StopSignals;
 
-/// Shows how jobs go, and cancels them at SIGINT or SIGTERM.
+/// `Observer` that shows the progress of long-running operations on stderr, and cancels them on SIGINT or SIGTERM.
 pub(crate) struct Terminal;
 
 impl Observer for Terminal {

@@ -1,4 +1,5 @@
-//! Exports in other formats than raw and qcow2: `qemu-img convert` talks to an NBD server in this process.
+//! Exports volumes to image formats other than raw and qcow2, by running `qemu-img convert` against an NBD server in
+//! this process.
 
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal as _};
@@ -13,7 +14,7 @@ use cairn_ops::{Failure, Ops};
 use tempfile::TempDir;
 use tokio::process::Command;
 
-/// Fills the file, and reads it back.
+/// Writes the volume to the image `file` with `qemu-img convert`, then verifies the image with `qemu-img compare`.
 pub(super) async fn export(
     ops: &Ops,
     job: &Export,
@@ -27,7 +28,7 @@ pub(super) async fn export(
         .join(job.output.file_name().unwrap_or_default());
     let linked = std::os::unix::fs::symlink(file, &alias);
     linked.map_err(|error| Failure::unwritable(&alias, &error))?;
-    // Without the option, a VHD gets the next size that cylinders and heads can give.
+    // Without `force_size`, a VHD's size is rounded up to fit a cylinder/head/sector geometry.
     let exact: &[&str] = if format == Format::Vhd {
         &["-o", "force_size=on"]
     } else {
@@ -48,10 +49,10 @@ pub(super) async fn export(
     done
 }
 
-/// An NBD server that only this user reaches.
+/// Temporary read-only NBD server on a Unix socket that only the current user can access.
 struct PrivateServer {
     server: ExportServer,
-    /// The volume, for `qemu-img`.
+    /// NBD address of the volume, in the syntax that `qemu-img` accepts as a file name.
     name: String,
     dir: TempDir,
 }

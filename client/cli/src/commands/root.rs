@@ -1,4 +1,5 @@
-//! `cairn access rotate-root` and `cairn access refresh`. The new cluster key is generated here, and never travels.
+//! `cairn access rotate-root` and `cairn access refresh`: replace the cluster's root key and update credential files
+//! accordingly. The new cluster key is generated locally and never sent over the network.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -40,7 +41,7 @@ pub(crate) struct RotateRoot {
     pub(crate) without: Vec<String>,
 }
 
-/// How far the replacement is, in one line.
+/// Returns a one-line status of the root key rotation: the current step and what it is waiting for.
 pub(super) fn progress(rotation: &admin::RootRotation) -> String {
     let next = match &rotation.missing[..] {
         [] => "`cairn access rotate-root --finish`".to_string(),
@@ -60,7 +61,8 @@ impl Asker {
         }
     }
 
-    /// The files are written first: the cluster must not wait for a key that nobody has.
+    /// Starts a root key rotation. Writes the metadata servers' new credential files to `dir` before announcing the new
+    /// root, so that the cluster never waits for a key that was not saved.
     async fn begin_root(&self, dir: &Path) -> Result<(), Failure> {
         let failed = || self.failed("replace the root".to_string());
         let all = self.meta.all_principals().await.map_err(failed())?;
@@ -147,7 +149,7 @@ impl Asker {
             );
         }
         loop {
-            // The caller's own file is waited for too.
+            // The rotation also waits for the caller's own credential file to be updated.
             self.refresh_file().await?;
             let request = admin::FinishRootRotationRequest {
                 without: without.to_vec(),
@@ -183,7 +185,8 @@ impl Asker {
         })
     }
 
-    /// Brings the caller's file to the cluster's step, and tells meta. Returns whether the file has changed.
+    /// Updates the caller's credential file to the current step of the root key rotation, and reports this to the
+    /// metadata servers. Returns whether the file changed.
     async fn refresh_file(&self) -> Result<bool, Failure> {
         let (identity, failed) = (self.meta.identity(), || {
             self.failed("refresh the credential".to_string())

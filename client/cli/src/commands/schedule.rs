@@ -1,4 +1,4 @@
-//! `cairn schedule`.
+//! `cairn schedule`: sets, lists and removes schedules for periodic snapshots and backups.
 
 use std::time::Duration;
 
@@ -125,7 +125,8 @@ fn find(global: &Global, name: &str, volume: Option<&str>) -> Result<Option<Sche
         .find(|it| it.name == name && it.volume.is_some() == volume.is_some()))
 }
 
-/// Whoever changes a schedule and forgets `--to` must not end its backups unawares.
+/// Fails if the existing schedule `name` makes backups. This keeps a user who edits the schedule and forgets `--to`
+/// from accidentally disabling its backups.
 fn check_makes_no_backups(global: &Global, name: &str, volume: Option<&str>) -> Result<(), Failure> {
     find(global, name, volume)?
         .and_then(|it| it.store)
@@ -140,7 +141,8 @@ fn check_makes_no_backups(global: &Global, name: &str, volume: Option<&str>) -> 
         })
 }
 
-/// Changes the schedules of a volume, or else those of labels and of the metadata.
+/// Sets and removes schedules on `volume`. If `volume` is `None` or names the metadata, changes the cluster-wide
+/// schedules (for labels and metadata backups) instead.
 fn change(global: &Global, volume: Option<&str>, set: Vec<Schedule>, remove: Vec<String>) -> Result<(), Failure> {
     let volume = volume.filter(|name| *name != cairn_api::names::METADATA);
     call(global, "change the schedule", async |meta| match volume {

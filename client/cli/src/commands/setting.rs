@@ -1,4 +1,4 @@
-//! `cairn setting`.
+//! `cairn setting`: lists and changes cluster-wide settings.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `cairn snapshot`.
+//! `cairn snapshot`: creates, lists, locks, publishes, rolls back to and deletes snapshots.
 
 use cairn_api::{Json, MetaClient, admin};
 use cairn_cli::config::Span;
@@ -15,7 +15,7 @@ use crate::args::Global;
 use crate::context;
 use crate::output::{self, Table};
 
-/// A test runs the indented lines in this order.
+/// Help text of `cairn snapshot`. A test runs the indented example commands in order.
 pub(crate) const SNAPSHOT_HELP: &str = "\
 A snapshot keeps a volume as it is at one instant, as a power cut would leave it. The guest goes on meanwhile.
 It is called VOLUME@NAME, and takes space only for what is overwritten later. Exports serve it as a read-only disk.

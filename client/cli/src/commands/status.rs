@@ -1,4 +1,4 @@
-//! `cairn status`.
+//! `cairn status`: prints a summary of the cluster's health, capacity, problems, repairs and clients.
 
 use std::time::Instant;
 
@@ -45,7 +45,8 @@ pub(crate) fn run(global: &Global, args: &Status) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Asks until the leader knows how the cluster is. After [`KNOWN_BOUND`] it returns the last answer.
+/// Polls the cluster status until its health is no longer `Unknown`. After [`KNOWN_BOUND`], returns the last response
+/// regardless.
 pub(super) async fn known(meta: &MetaClient) -> Result<ClusterStatus, ClientError> {
     let end = Instant::now() + KNOWN_BOUND;
     loop {
@@ -136,7 +137,8 @@ fn summary(status: &ClusterStatus) -> Table {
     table
 }
 
-/// How the volumes are, in a line. The answer lists only some of them, and counts the groups of all.
+/// Summarises volume health in one line. The status may list only some of the unhealthy volumes, but its group counts
+/// cover all volumes.
 fn volumes(status: &ClusterStatus) -> String {
     let mut text = status.volumes.to_string();
     let is_complete = status.unhealthy.len() as u64 == status.volumes_unhealthy;

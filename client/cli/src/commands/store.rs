@@ -1,4 +1,4 @@
-//! `cairn store`: the places of backups.
+//! `cairn store`: initialises, lists, forgets and rekeys backup stores, the locations where backups are kept.
 
 use cairn_api::Json;
 use cairn_api::admin::{ForgetStoreRequest, ListStoresRequest, Stores};

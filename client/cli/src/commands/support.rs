@@ -1,4 +1,5 @@
-//! `cairn support-bundle`. The cluster may be broken, so what can't be had is noted, and the rest is collected.
+//! `cairn support-bundle`: collects the cluster's status, logs and metrics into a `.tar.gz` file. The cluster may be
+//! broken, so unavailable items are recorded as missing and collection continues.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -35,7 +36,7 @@ pub(crate) struct SupportBundle {
     only: Vec<String>,
 }
 
-/// What the command prints. The bundle has it too.
+/// Summary of a support bundle, printed by the command and also stored in the bundle as `bundle.json`.
 #[derive(Default, Serialize)]
 struct Summary {
     file: String,
@@ -43,7 +44,7 @@ struct Summary {
     unix_ms: u64,
     processes: BTreeSet<String>,
     missing: Vec<String>,
-    /// A name in `--only` that no node or export has.
+    /// First name given in `--only` that matches no node, export or mover.
     #[serde(skip)]
     unknown: Option<String>,
 }
@@ -122,7 +123,8 @@ impl Bundle<'_> {
         Ok(self.summary)
     }
 
-    /// Adds what the leader knows. [`Json`] leaves keys out. Returns the processes to ask.
+    /// Adds the metadata leader's lists (events, volumes, nodes, …) to the bundle; [`Json`] omits secret keys. Returns
+    /// the processes to collect diagnostics from.
     async fn add_lists(&mut self, meta: &MetaClient, only: &[String]) -> io::Result<Vec<String>> {
         macro_rules! add {
             ($name:literal, $call:expr) => {{
@@ -159,7 +161,7 @@ impl Bundle<'_> {
         let nodes = nodes.iter().map(|it| ("node", &it.name, it.state()));
         let all = nodes.chain(exports.iter().map(|it| ("export", &it.name, it.state())));
         let all = all.chain(movers.iter().map(|name| ("mover", name, State::Up)));
-        // A list that did not come proves nothing.
+        // A name can be called unknown only if all the lists were fetched.
         if self.summary.missing.len() == missed {
             let is_unknown = |name: &&String| !all.clone().any(|(_, known, _)| known == *name);
             self.summary.unknown = only.iter().find(is_unknown).cloned();
@@ -215,7 +217,8 @@ impl Bundle<'_> {
         self.add(&format!("{name}.json"), &(serde_json::to_string_pretty(value)? + "\n"))
     }
 
-    /// A host chooses its name and its texts. Neither may lead out of its directory, or steer a terminal.
+    /// Adds a file to the archive. Remote hosts control parts of `path` and `text`, so both are sanitised against path
+    /// traversal and terminal escape sequences.
     fn add(&mut self, path: &str, text: &str) -> io::Result<()> {
         let (text, mut header) = (FreeText(text).escaped(), tar::Header::new_gnu());
         header.set_size(text.len() as u64);

@@ -1,4 +1,4 @@
-//! `cairn tenant`.
+//! `cairn tenant`: manages tenants, with their quotas and default QoS limits.
 
 use std::str::FromStr;
 
@@ -61,7 +61,7 @@ pub(crate) struct SetTenant {
     limits: LimitArgs,
 }
 
-/// A figure, or `none`.
+/// Value of a quota option on the command line: an amount, or `none` (parsed as `None`) to remove the quota.
 #[derive(Clone, Copy, Debug)]
 struct Quota<T>(Option<T>);
 

@@ -1,4 +1,4 @@
-//! `cairn top`.
+//! `cairn top`: shows the I/O load of the busiest volumes and devices, as a live terminal display or a single printout.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Instant;
@@ -46,10 +46,10 @@ enum Sort {
     Latency,
 }
 
-/// The answers of one moment.
+/// One sample of the volume and device load, fetched from the metadata servers.
 struct View {
     volumes: admin::ListVolumeLoadsResponse,
-    /// `None` if the credential may not see devices.
+    /// Load per device, or `None` if the credential is not allowed to list devices.
     devices: Option<admin::ListDeviceLoadsResponse>,
     at: Instant,
 }
@@ -118,7 +118,8 @@ fn print(global: &Global, view: &View) -> Result<(), Failure> {
     })
 }
 
-/// Keys work also while a call waits for meta.
+/// Runs the interactive display until the user quits. Key presses are handled even while a request to the metadata
+/// servers is in flight.
 async fn live(terminal: &mut DefaultTerminal, meta: &MetaClient, top: &Top, mut view: View) -> io::Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
     let (mut sort, mut error) = (top.sort, None);
@@ -205,7 +206,7 @@ impl View {
         format!("reads: {read}   writes: {write}")
     }
 
-    /// With their titles.
+    /// Renders the volume table and, if available, the device table, as `(title, table)` pairs.
     fn tables(&self) -> Vec<(String, String)> {
         let title = |total: u32, one| format!("{} with I/O", count(total.into(), one));
         let volumes = (

@@ -1,4 +1,4 @@
-//! `cairn volume copy`, `import` and `export`.
+//! `cairn volume copy`, `import` and `export`: copy data between volumes, and between volumes and image files.
 
 use std::path::PathBuf;
 
@@ -233,7 +233,8 @@ pub(super) async fn export(global: &Global, ops: &Ops, args: &ExportVolume) -> R
     print_exported(global, &job, &done, serde_json::json!({}))
 }
 
-/// `more` has further keys for the JSON.
+/// Prints the result of an image export, to stderr if the image itself goes to stdout. `more` holds extra keys for the
+/// JSON output.
 pub(super) fn print_exported(
     global: &Global,
     args: &Export,

@@ -1,4 +1,5 @@
-//! `cairn volume delete` and `cairn trash`.
+//! `cairn volume delete` and `cairn trash`: move volumes to the trash or delete them immediately, and list, restore and
+//! purge trashed volumes.
 
 use cairn_api::admin::VolumeSelector;
 use cairn_api::names::former_name;
@@ -94,7 +95,8 @@ pub(crate) fn run(global: &Global, command: &TrashCommand) -> Result<(), Failure
                         return Ok(());
                     }
                 }
-                // The refusal for a locked volume comes last, so that it holds up no other one.
+                // `purge` works backwards through the list. Order it so that locked volumes, which will be refused,
+                // come last and do not block the others.
                 trash.sort_by_key(|volume| volume.locked_until_unix_ms.is_none());
                 purge(global, meta, &trash, *yes).await
             }
@@ -105,7 +107,8 @@ pub(crate) fn run(global: &Global, command: &TrashCommand) -> Result<(), Failure
 
 pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> Result<(), Failure> {
     let meta = &ops.meta;
-    // Nobody should confirm what does not exist, and the size may remind of something.
+    // Look the volume up first, so that the user is not asked to confirm a nonexistent volume and the prompt can show
+    // its size.
     let (name, volume) = (
         &args.name,
         look_up_settled(ops, "delete", &args.name, Obstacle::Holder.unless(args.force)).await?,
@@ -116,7 +119,7 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
         false if args.when_unused => format!("Delete volume {name} ({size}), and keep its snapshots?"),
         false => format!("Put volume {name} ({size}) into the trash?"),
     };
-    // By id: a volume that took the name in the meantime is not the one that was confirmed.
+    // Select by id, so that another volume that has taken the name since the prompt is not deleted.
     let (selector, force) = (|| VolumeSelector::id(volume.id), args.force);
     let doing = format!("delete volume `{name}`");
     let answer = confirmed(meta, &doing, (&question, args.yes), async |meta| match args.now {
@@ -157,7 +160,8 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
     output::show(global.json, &Json(&volume), || text)
 }
 
-/// When the leader purges a volume. A lock holds it back.
+/// Returns the time (Unix ms) at which the metadata leader will purge the trashed `volume`, or `None` if no purge is
+/// scheduled. A snapshot lock postpones the purge.
 fn kept_until(volume: &admin::Volume) -> Option<u64> {
     Some(volume.purge_unix_ms?.max(volume.locked_until_unix_ms()))
 }
@@ -246,7 +250,7 @@ async fn purge(global: &Global, meta: &MetaClient, volumes: &[admin::Volume], ye
         _ => format!("{} volumes", volumes.len()),
     };
     let question = format!("Delete {what} with all data and snapshots, for good?");
-    // A clone has a higher id than its origin, and must go first.
+    // Go in reverse id order: a clone has a higher id than its origin and must be purged first.
     for (done, volume) in (0..).zip(volumes.iter().rev()) {
         let doing = format!("purge volume `{}`", volume.name);
         let answer = confirmed(meta, &doing, (&question, yes || done > 0), async |meta| {

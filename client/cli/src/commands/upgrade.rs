@@ -1,4 +1,5 @@
-//! `cairn upgrade`.
+//! `cairn upgrade`: shows the versions of all processes, coordinates rolling restarts, and finishes an upgrade by
+//! raising the cluster's feature level.
 
 use cairn_api::admin::*;
 use cairn_api::{ClientError, Code, Json, MetaClient};
@@ -109,7 +110,7 @@ async fn wait(meta: &MetaClient, args: &Wait, is_quiet: bool) -> Result<Restart,
         token: u64::from_le_bytes(*cairn_trust::random()).max(1),
         allow_pause: args.allow_pause,
     };
-    // The host before may have had the leader.
+    // Leader errors are retried too, because the previously restarted host may have run the metadata leader.
     let may_pass = |code| matches!(code, WouldStop | Busy | NotLeader | NotReady | Timeout | Unreachable);
     let (began, mut said) = (Instant::now(), String::new());
     loop {
@@ -126,7 +127,8 @@ async fn wait(meta: &MetaClient, args: &Wait, is_quiet: bool) -> Result<Restart,
     }
 }
 
-/// In the best order for restarts: a leader that goes last hands over only once.
+/// Renders the processes in the recommended restart order. The leader is the last of the metadata servers, so that
+/// leadership changes only once.
 fn table(processes: &[UpgradeProcess]) -> String {
     let kinds = ["meta/", "node/", "export/", "mover/", "client/"];
     let mut processes = Vec::from_iter(processes);

@@ -1,4 +1,5 @@
-//! `cairn volume`.
+//! `cairn volume`: argument definitions and dispatch for all volume subcommands. Implements create, list, show, resize,
+//! rename, set, clone, flatten and rekey.
 
 use std::str::FromStr;
 
@@ -172,7 +173,8 @@ pub(crate) struct Encrypt {
 }
 
 impl Encrypt {
-    /// The key-encryption key of the new volume; `None` for no encryption. `inherited` is that of a copy's source.
+    /// Returns the name of the key-encryption key for a new volume, or `None` for no encryption. `inherited` is the
+    /// source volume's key when copying, used unless `--kek` is given.
     pub(crate) fn kek(&self, inherited: Option<String>) -> Option<String> {
         let default = self.encrypt.then(|| DEFAULT_KEK.to_string());
         self.kek.clone().or(inherited).or(default)
@@ -198,7 +200,7 @@ pub(crate) struct ResizeVolume {
     pub(crate) force: bool,
 }
 
-/// How far a volume grows.
+/// Size argument of `cairn volume resize`: an absolute size, or an increment written with a leading `+`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Growth {
     To(ByteSize),
@@ -374,7 +376,7 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
     })
 }
 
-/// Whether a volume is encrypted, in words.
+/// Describes for the user whether `volume` is encrypted, and under which key.
 pub(super) fn encryption(volume: &Volume) -> String {
     match &volume.key {
         Some(key) => format!("encrypted under the key `{}`", key.kek),
@@ -436,7 +438,7 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
     )
 }
 
-/// Asks page by page, and keeps only what will be shown.
+/// Fetches the volume list page by page, keeping in memory only the volumes that will be shown.
 async fn listed(meta: &MetaClient, args: &ListVolumes) -> Result<ListVolumesResponse, ClientError> {
     let limit = args.limit.map_or(usize::MAX, |limit| limit as usize);
     let mut request = ListVolumesRequest {
@@ -497,7 +499,7 @@ fn table(volumes: &[Volume]) -> String {
     }
     let mut table = Table::new(&["NAME", "SIZE", "DATA", "REPLICAS", "KEY", "USED BY"]).right(&[1, 2, 3]);
     for volume in volumes {
-        // An export serves many guests, so the guest's name tells more.
+        // Prefer the guest's name to the client's address, because one export serves many guests.
         let guest = volume.guest.as_ref().map(guest_words);
         let client = volume.attachment.as_ref().map(|it| it.address.as_str());
         table.row([
@@ -650,7 +652,7 @@ fn groups_table(placement: &Placement, health: &VolumeHealth) -> String {
 
 async fn resize(global: &Global, ops: &Ops, args: &ResizeVolume) -> Result<(), Failure> {
     let before = look_up_settled(ops, "resize", &args.name, Obstacle::Import).await?;
-    // Meta gets the new size in both cases, so a request that is sent twice adds once.
+    // Always send the absolute size, so that a retried request is idempotent.
     let size_bytes = match args.size {
         Growth::To(size) => size.0,
         Growth::By(more) => before.size_bytes.saturating_add(more.0),
@@ -714,7 +716,8 @@ async fn share(global: &Global, ops: &Ops, args: &SetVolume) -> Result<(), Failu
     let volume = update(&ops.meta, &args.name, request).await?;
     let now = if volume.shared { "shared" } else { "for one guest" };
     let outcome = match before.guest.filter(|_| args.force && volume.guest.is_none()) {
-        // The guest may have said goodbye meanwhile. Only meta's event tells whether it has lost the disk.
+        // The guest may have shut down cleanly in the meantime. Only the event log shows whether it was evicted, so the
+        // wording is neutral.
         Some(former) => format!("now; {} no longer has the disk", former.description),
         None if before.shared == volume.shared => "already: nothing has changed".to_string(),
         None => "now".to_string(),

@@ -1,4 +1,5 @@
-//! The credentials of a cluster on this machine. It is created at the first start, and never again.
+//! Creates and loads the credentials of a `cairn dev` cluster. The cluster and its credentials are created once, on the
+//! first start.
 
 use std::path::Path;
 
@@ -10,7 +11,8 @@ use super::layout::{Layout, Part};
 use super::memory::Memory;
 use crate::serve::meta::failure;
 
-/// The principal with all rights. Commands and metadata servers use its file.
+/// Name of the development cluster's principal that has all rights. Administration commands and the metadata servers
+/// use its credential file.
 pub(crate) const OPERATOR: &str = "operator";
 
 pub(super) const PRINCIPALS: [(&str, &[Role]); 4] = [
@@ -20,7 +22,7 @@ pub(super) const PRINCIPALS: [(&str, &[Role]); 4] = [
     ("mover", &[Role::Mover]),
 ];
 
-/// The principal that runs a part.
+/// Returns the name of the principal whose credential the process `part` runs with.
 pub(crate) fn principal(part: Part) -> &'static str {
     match part {
         Part::Meta(_) => OPERATOR,
@@ -28,7 +30,8 @@ pub(crate) fn principal(part: Part) -> &'static str {
     }
 }
 
-/// Founds the cluster if the directory is new. Returns the operator's credential, with today's addresses.
+/// Creates the cluster if the directory is new, or begins metadata recovery if `recover` is set. Returns the operator
+/// credential, updated with the current metadata server addresses.
 pub(crate) fn prepare(layout: &Layout, memory: &Memory, recover: bool) -> Result<Credential, Failure> {
     let has_data = |part: &Part| std::fs::read_dir(layout.data(*part)).is_ok_and(|mut files| files.next().is_some());
     let used: Vec<Part> = memory.parts().into_iter().filter(has_data).collect();
@@ -55,7 +58,8 @@ pub(crate) fn prepare(layout: &Layout, memory: &Memory, recover: bool) -> Result
     Ok(operator)
 }
 
-/// The metadata is stored last, so a start that is cut short founds the cluster anew.
+/// Creates a new cluster: writes the credential files, then the first metadata server's data. The metadata is written
+/// last, so that an interrupted attempt is redone from scratch on the next start.
 fn found(layout: &Layout, addresses: &[String]) -> Result<(), Failure> {
     let hosts = ["localhost", "127.0.0.1", "::1"].map(String::from);
     let mut bootstrap = Bootstrap::new(1, &addresses[0]).map_err(failure)?;

@@ -1,5 +1,6 @@
-//! `cairn dev --nodes N` while the cluster runs. The second command leaves a request in the directory. The first one
-//! starts the nodes, so they end with it.
+//! Adds storage nodes to a running development cluster (`cairn dev --nodes N`). The second `cairn dev` writes a request
+//! file into the cluster's directory. The running instance starts the nodes as its own children, so that they exit with
+//! it.
 
 use std::fs;
 use std::time::Instant;
@@ -29,7 +30,8 @@ struct Request {
     node_memory_bytes: u64,
 }
 
-/// Has the running cluster add the missing nodes, and waits until they are up. Returns `occupied` if none is missing.
+/// Requests more storage nodes from the `cairn dev` that is already running, and waits until they are up. Returns the
+/// error `occupied` if there are no nodes to add.
 pub(super) fn request(layout: &Layout, args: &Dev, occupied: Failure) -> Result<(), Failure> {
     let memory = Memory::load(&layout.state())?;
     let (before, nodes) = (memory.counts().1, counts(&memory, args)?.1);
@@ -67,13 +69,13 @@ pub(super) fn request(layout: &Layout, args: &Dev, occupied: Failure) -> Result<
     })
 }
 
-/// Removes the request, if there is one.
+/// Deletes the file that requests more storage nodes, if it exists.
 pub(super) fn withdraw(layout: &Layout) {
     let _ = fs::remove_file(layout.growth());
 }
 
 impl Cluster<'_> {
-    /// Starts the nodes that another command has requested, if any.
+    /// Starts the additional storage nodes that another `cairn dev` invocation has requested, if any.
     pub(super) fn grow(&mut self) -> Result<(), Failure> {
         let text = fs::read_to_string(self.layout.growth()).unwrap_or_default();
         let Ok(request) = toml::from_str::<Request>(&text) else {

@@ -1,4 +1,4 @@
-//! Where everything of a cluster on this machine lies.
+//! Directory layout of a `cairn dev` cluster: the paths of its data, configuration files, logs and sockets.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -13,29 +13,30 @@ use cairn_proto::shell::quote_path;
 
 use crate::limits::SOCKET_DIR_BYTES_MAX;
 
-/// The directory of a cluster unless told otherwise, below the working directory.
+/// Default directory of a development cluster, relative to the working directory.
 const DEFAULT_DIR: &str = "cairn-data";
 
-/// One process of the cluster.
+/// Identifies one child process of a development cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Part {
-    /// A metadata server, counted from 1.
+    /// A metadata server, numbered from 1.
     Meta(u32),
-    /// A storage node, counted from 1.
+    /// A storage node, numbered from 1.
     Node(u32),
-    /// The export of all volumes.
+    /// The export process, which serves all volumes to guests.
     Export,
-    /// The mover of backups.
+    /// The mover process, which runs backup jobs.
     Mover,
 }
 
 impl Part {
-    /// Whether it has a directory and a port.
+    /// Returns true for metadata servers and storage nodes, the processes that have a data directory and a listening
+    /// port.
     pub(crate) fn is_server(self) -> bool {
         matches!(self, Part::Meta(_) | Part::Node(_))
     }
 
-    /// The command that runs it.
+    /// Returns the `cairn serve` subcommand that runs this process.
     pub(crate) fn command(self) -> &'static str {
         match self {
             Part::Meta(_) => "meta",
@@ -72,7 +73,7 @@ impl std::str::FromStr for Part {
             "node" => Part::Node(number),
             _ => return Err(()),
         };
-        // `node-01` and `node-0` are nobody's names.
+        // Accept only canonical names: reject `node-01` and `node-0`.
         if number > 0 && part.to_string() == text {
             Ok(part)
         } else {
@@ -81,7 +82,7 @@ impl std::str::FromStr for Part {
     }
 }
 
-/// Paths within the directory of a cluster.
+/// Computes the paths of the files in a development cluster's directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
     dir: PathBuf,
@@ -89,7 +90,8 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// For a directory that need not exist yet. Symbolic links in its path stay as they are.
+    /// Creates the layout for `dir` (default `DEFAULT_DIR`), which need not exist yet. The path is made absolute
+    /// without resolving symbolic links.
     pub(crate) fn new(dir: Option<&Path>) -> Result<Layout, Failure> {
         let dir = dir.unwrap_or(Path::new(DEFAULT_DIR));
         let absolute = std::path::absolute(dir)
@@ -107,7 +109,8 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Makes the directories, for this user alone: the cluster key, the sockets and the guests' data lie there.
+    /// Creates the cluster's directories with access for the current user only, because they hold the cluster key, the
+    /// sockets and guest data.
     pub(crate) fn create(&self) -> Result<(), Failure> {
         for dir in [
             self.dir.clone(),
@@ -127,9 +130,10 @@ impl Layout {
         Ok(())
     }
 
-    /// Lets the users of the sockets pass through their directory. Secrets and subdirectories stay closed to them.
+    /// Grants search (execute) permission on the socket directory to the users whom `access` allows to use the sockets.
+    /// Secrets and subdirectories remain inaccessible to them.
     pub(crate) fn open_way_to_socket(&self, access: SocketAccess) -> Result<(), Failure> {
-        // Whoever may write to the socket may search the directory.
+        // Turn the socket's group and other write bits into the matching search bits for the directory.
         let search = (access.mode & 0o022) >> 1;
         if search == 0 {
             return Ok(());
@@ -149,87 +153,90 @@ impl Layout {
         })
     }
 
-    /// The export's directory, which has the NBD, control and vhost-user sockets.
+    /// Returns the export's directory, which contains the NBD, control and vhost-user sockets.
     pub(crate) fn socket_dir(&self) -> &Path {
         &self.socket_dir
     }
 
-    /// The directory of the sockets, if they are not in the cluster's directory because its path is too long.
+    /// Returns the socket directory if it differs from the cluster's directory, which happens when that path is too
+    /// long for Unix sockets.
     pub(crate) fn separate_socket_dir(&self) -> Option<&Path> {
         Some(self.socket_dir()).filter(|dir| *dir != self.dir)
     }
 
-    /// The directory itself.
+    /// Returns the absolute path of the cluster's directory.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// What other commands need to reach the cluster.
+    /// Returns the path of the configuration file that other `cairn` commands use to reach this cluster.
     pub(crate) fn config(&self) -> PathBuf {
         self.sub("cairn.toml")
     }
 
-    /// The NBD socket.
+    /// Returns the path of the export's NBD socket.
     pub(crate) fn socket(&self) -> PathBuf {
         self.socket_dir.join("nbd.sock")
     }
 
-    /// The credential file of a principal.
+    /// Returns the path of the credential file of the principal `name`.
     pub(crate) fn credential(&self, name: &str) -> PathBuf {
         self.sub(&format!("{name}.cairn"))
     }
 
-    /// What is remembered from one start to the next.
+    /// Returns the path of the file that persists the cluster's processes and ports across restarts.
     pub(crate) fn state(&self) -> PathBuf {
         self.sub("dev.toml")
     }
 
-    /// A request for more nodes, while the cluster runs.
+    /// Returns the path of the file through which a second `cairn dev` requests more storage nodes from the running
+    /// one.
     pub(crate) fn growth(&self) -> PathBuf {
         self.sub("run").join("grow.toml")
     }
 
-    /// The key-encryption keys of encrypted volumes.
+    /// Returns the directory that holds the key-encryption keys for encrypted volumes.
     pub(crate) fn keks(&self) -> PathBuf {
         self.sub("keys")
     }
 
-    /// Where the store of backups is.
+    /// Returns the `file://` URL of the cluster's backup store.
     pub(crate) fn store_url(&self) -> String {
         format!("file://{}", percent_encoded(self.sub("backups").as_os_str()))
     }
 
-    /// Locked while a `cairn dev` uses the directory.
+    /// Returns the path of the lock file that `cairn dev` holds while it uses the directory.
     pub(crate) fn lock(&self) -> PathBuf {
         self.sub("dev.lock")
     }
 
-    /// Where a part keeps its data: a metadata server's log, a node's devices.
+    /// Returns the data directory of the process `part`, which holds a metadata server's Raft log or a storage node's
+    /// device files.
     pub(crate) fn data(&self, part: Part) -> PathBuf {
         self.sub(&part.to_string())
     }
 
-    /// Configuration files of the parts.
+    /// Returns the directory that holds the child processes' configuration files.
     pub(crate) fn part_configs(&self) -> PathBuf {
         self.sub("conf")
     }
 
-    /// The configuration file of a part.
+    /// Returns the path of the configuration file of the process `part`.
     pub(crate) fn part_config(&self, part: Part) -> PathBuf {
         self.part_configs().join(format!("{part}.toml"))
     }
 
-    /// The file with a part's process id.
+    /// Returns the path of the PID file of the process `part`.
     pub(crate) fn pid_file(&self, part: Part) -> PathBuf {
         self.sub("run").join(format!("{part}.pid"))
     }
 
-    /// A part's log.
+    /// Returns the path of the log file of the process `part`.
     pub(crate) fn log(&self, part: Part) -> PathBuf {
         self.sub("log").join(format!("{part}.log"))
     }
 
-    /// Where a volume is, for NBD clients.
+    /// Returns the URI at which NBD clients reach `volume`.
     pub(crate) fn uri(&self, volume: &str) -> String {
         format!(
             "nbd+unix:///{volume}?socket={}",
@@ -242,8 +249,8 @@ impl Layout {
     }
 }
 
-/// Chooses the directory of a cluster's sockets: its own, unless that path is too long for a socket. The substitute is
-/// derived from the path, so that the URIs of volumes stay the same across restarts.
+/// Chooses the directory for a cluster's sockets: `dir` itself, or a directory in `/tmp` if `dir` is too long for a
+/// Unix socket path. The fallback name is derived from `dir`, so that volume URIs stay the same across restarts.
 fn socket_dir_for(dir: &Path) -> PathBuf {
     if dir.as_os_str().len() <= SOCKET_DIR_BYTES_MAX {
         return dir.to_path_buf();
@@ -251,7 +258,7 @@ fn socket_dir_for(dir: &Path) -> PathBuf {
     let user = rustix::process::geteuid().as_raw();
     let normalized = PathBuf::from_iter(dir.components());
     let checksum = crc32fast::hash(normalized.as_os_str().as_bytes());
-    // Not `$TMPDIR`: it may be as long, and may differ between two starts.
+    // Avoid `$TMPDIR`: it may be too long as well, and may differ between starts.
     format!("/tmp/cairn-{user}-{checksum:08x}").into()
 }
 
@@ -269,8 +276,9 @@ fn percent_encoded(path: &OsStr) -> String {
     text
 }
 
-/// Refuses a directory that somebody else has made or can change: 1. Another user makes /tmp/cairn, with a link
-/// `operator.cairn` in it. 2. The cluster key is written to that user's file, or a file of this user is replaced.
+/// Rejects a directory that is a symbolic link, or that another user owns or can write to. This prevents the following
+/// attack: 1. Another user creates /tmp/cairn, containing a link named `operator.cairn`. 2. The cluster key is written
+/// to that user's file, or a file of the current user is overwritten.
 fn check_private(dir: &Path) -> Result<(), Failure> {
     let found = fs::symlink_metadata(dir)
         .map_err(|error| Failure::failed(format!("can't look at the directory {}: {error}", dir.display())))?;

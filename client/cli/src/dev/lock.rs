@@ -1,4 +1,4 @@
-//! One `cairn dev` per directory, and none of an earlier one's processes.
+//! Ensures that only one `cairn dev` runs per directory, and stops processes left over from an earlier run.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read as _, Seek as _, Write as _};
@@ -12,10 +12,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::layout::{Layout, Part};
 use crate::limits::{KILL_BOUND, STOP_BOUND};
 
-/// How often it is looked whether a process has ended.
+/// Polling interval while waiting for leftover processes to exit.
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Held while the directory is in use; the kernel lets go of it when this process ends, however it ends.
+/// Exclusive `flock` on a development cluster's directory. The kernel releases the lock when this process exits, even
+/// after a crash.
 #[derive(Debug)]
 pub(crate) struct DirLock {
     _file: File,
@@ -24,7 +25,7 @@ pub(crate) struct DirLock {
 }
 
 impl DirLock {
-    /// Refuses while another `cairn dev` has the directory.
+    /// Locks the cluster's directory. Fails with `Kind::Occupied` if another `cairn dev` holds the lock.
     pub(crate) fn acquire(layout: &Layout) -> Result<DirLock, Failure> {
         let path = layout.lock();
         let what = |error| {
@@ -44,7 +45,7 @@ impl DirLock {
                 return Err(what(error.into()));
             }
             let mut owner = String::new();
-            // Whose it is, is told only if it can be read.
+            // Best effort: the owner's PID is only used in the error message.
             let _ = file.read_to_string(&mut owner);
             let owner = match owner.trim() {
                 "" => String::new(),
@@ -69,7 +70,7 @@ impl DirLock {
     }
 }
 
-/// Running processes of this directory, by whomever they were started.
+/// Scans `/proc` for running processes of this cluster, regardless of who started them. Returns each with its PID.
 pub(crate) fn running(layout: &Layout) -> Vec<(Part, u32)> {
     let own = std::process::id();
     let Ok(entries) = fs::read_dir("/proc") else {
@@ -84,7 +85,8 @@ pub(crate) fn running(layout: &Layout) -> Vec<(Part, u32)> {
     running
 }
 
-/// Which part of this cluster a process is: one whose command line is `cairn serve ROLE --config DIR/conf/PART.toml`.
+/// Returns which of this cluster's processes `pid` is, if any, by matching its command line against `cairn serve ROLE
+/// --config DIR/conf/PART.toml`.
 fn part_of(layout: &Layout, pid: u32) -> Option<Part> {
     let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     let args: Vec<&str> = line
@@ -95,19 +97,20 @@ fn part_of(layout: &Layout, pid: u32) -> Option<Part> {
     let part: Part = file.file_stem()?.to_str()?.parse().ok()?;
     let is_ours = args.get(1..3) == Some(&["serve", part.command()])
         && file.file_name() == layout.part_config(part).file_name()
-        // The same directory, also by another path.
+        // Compare canonical paths, since the same directory may be reached by different paths.
         && fs::canonicalize(file.parent()?).ok()? == fs::canonicalize(layout.part_configs()).ok()?;
     is_ours.then_some(part)
 }
 
-/// Sends a signal; that the process has ended already is no failure.
+/// Sends `signal` to `pid`. Ignores errors, such as the process having already exited.
 pub(crate) fn send(pid: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
         let _ = kill_process(pid, signal);
     }
 }
 
-/// Stops what an earlier `cairn dev` has left running: asks first, then kills. Gives what there was.
+/// Stops the processes left running by an earlier `cairn dev`, with SIGTERM and then SIGKILL. Returns the processes
+/// that were found.
 pub(crate) fn stop_leftovers(layout: &Layout) -> Result<Vec<(Part, u32)>, Failure> {
     let found = running(layout);
     for (_, pid) in &found {

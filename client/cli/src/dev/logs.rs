@@ -1,4 +1,4 @@
-//! The logs of the parts, shown here.
+//! Reads the log files of the `cairn dev` child processes, to show their last lines or follow them live.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use super::layout::{Layout, Part};
 use crate::limits::{LOG_TAIL_BYTES, LOG_TAIL_LINES};
 
-/// Bytes of one log that are shown in one go at the most; the rest follows.
+/// Maximum number of bytes read from one log file per poll. The remainder is read by later polls.
 const READ_BYTES_MAX: u64 = 64 << 10;
 
-/// The last lines of a log, indented.
+/// Returns the last `LOG_TAIL_LINES` lines of the log file at `path`, indented. Empty if the file is unreadable.
 pub(crate) fn tail(path: &Path) -> String {
     let read = || -> io::Result<Vec<u8>> {
         let mut file = File::open(path)?;
@@ -27,14 +27,14 @@ pub(crate) fn tail(path: &Path) -> String {
     last.iter().map(|line| format!("    {line}\n")).collect()
 }
 
-/// Shows what is added to the logs from now on.
+/// Follows the log files of the child processes, like `tail -f`.
 #[derive(Debug)]
 pub(crate) struct Follower {
     logs: Vec<(Part, PathBuf, u64)>,
 }
 
 impl Follower {
-    /// Begins at the present end of each log.
+    /// Starts following the log files of `parts` at their current ends.
     pub(crate) fn new(layout: &Layout, parts: &[Part]) -> Follower {
         let log = |part: &Part| {
             let path = layout.log(*part);
@@ -46,14 +46,14 @@ impl Follower {
         }
     }
 
-    /// The whole lines that were added since the last call, each with its part's name.
+    /// Returns the complete lines appended to the logs since the last call, each prefixed with its process's name.
     pub(crate) fn read(&mut self) -> String {
         let mut text = String::new();
         for (part, path, offset) in &mut self.logs {
             // A log that can't be read now may be readable later.
             let Ok(bytes) = read_from(path, offset) else { continue };
             let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-            // A line longer than what is read in one go is shown in pieces.
+            // A line longer than `READ_BYTES_MAX` is printed in pieces.
             let whole = if bytes.len() as u64 == READ_BYTES_MAX && whole == 0 {
                 bytes.len()
             } else {
@@ -71,7 +71,7 @@ impl Follower {
 fn read_from(path: &Path, offset: &mut u64) -> io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
     if file.metadata()?.len() < *offset {
-        // It was put aside, and a new one begun.
+        // The log was rotated, so start at the beginning of the new file.
         *offset = 0;
     }
     file.seek(SeekFrom::Start(*offset))?;

@@ -1,4 +1,4 @@
-//! What a cluster's directory remembers from one start to the next: how many parts there are, and their ports.
+//! State that `cairn dev` persists across restarts: which processes the cluster has, and their ports.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,14 +15,14 @@ use crate::limits::{KILL_BOUND, POLL_INTERVAL, PORT_ATTEMPTS_MAX, PORTS};
 
 const VERSION: u32 = 1;
 
-/// The contents of `DIR/dev.toml`.
+/// Persistent state of a development cluster (its processes and their ports), stored in `DIR/dev.toml`.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Memory {
     version: u32,
-    /// Whether it has been ready for use once. A start that failed before has to be made good.
+    /// Whether the cluster has ever become ready. If not, the next start must complete the initial setup.
     was_ready: bool,
-    /// By name of the part.
+    /// Ports of each process, keyed by process name such as `meta-1`.
     parts: BTreeMap<String, Ports>,
 }
 
@@ -30,21 +30,21 @@ pub(crate) struct Memory {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Ports {
-    /// Where it serves; none for the export and the mover.
+    /// Port on which the process serves requests. `None` for the export and the mover.
     #[serde(skip_serializing_if = "Option::is_none")]
     listen: Option<u16>,
-    /// Where it shows its metrics.
+    /// Port of the process's metrics endpoint.
     metrics: u16,
 }
 
 impl Memory {
-    /// Where the metadata servers listen.
+    /// Returns the listen addresses of the metadata servers.
     pub(crate) fn meta_addresses(&self) -> Vec<String> {
         let metas = (1..=self.counts().0).filter_map(|k| self.listen(Part::Meta(k)));
         metas.map(|address| address.to_string()).collect()
     }
 
-    /// What a directory remembers; nothing for a new one.
+    /// Loads the persisted state from `path`. Returns an empty state if the file does not exist.
     pub(crate) fn load(path: &Path) -> Result<Memory, Failure> {
         let text = match fs::read_to_string(path) {
             Ok(text) => text,
@@ -72,29 +72,29 @@ impl Memory {
         Ok(memory)
     }
 
-    /// Written whole or not at all.
+    /// Atomically writes the state to `path`.
     pub(crate) fn store(&self, path: &Path) -> Result<(), Failure> {
         let text = toml::to_string(self).expect("ports and names can be written as TOML");
         whole_file::write(path, 0o644, &text)
             .map_err(|error| Failure::failed(format!("can't write {}: {error}", path.display())))
     }
 
-    /// Whether nothing was ever started here.
+    /// Returns true if no cluster has ever been started in this directory.
     pub(crate) fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }
 
-    /// Whether the cluster has been ready for use once.
+    /// Returns whether the cluster has ever become ready for use.
     pub(crate) fn was_ready(&self) -> bool {
         self.was_ready
     }
 
-    /// The cluster is ready for use.
+    /// Records that the cluster has become ready for use.
     pub(crate) fn set_ready(&mut self) {
         self.was_ready = true;
     }
 
-    /// How many metadata servers and storage nodes there are.
+    /// Returns the number of metadata servers and the number of storage nodes.
     pub(crate) fn counts(&self) -> (u32, u32) {
         let count = |command: &str| {
             let parts = self.parts.keys().filter_map(|name| name.parse::<Part>().ok());
@@ -103,28 +103,29 @@ impl Memory {
         (count("meta"), count("node"))
     }
 
-    /// All parts of the cluster, metadata servers first, the mover last.
+    /// Returns all processes of the cluster, sorted with the metadata servers first and the mover last.
     pub(crate) fn parts(&self) -> Vec<Part> {
         let mut parts: Vec<Part> = self.parts.keys().filter_map(|name| name.parse().ok()).collect();
         parts.sort();
         parts
     }
 
-    /// Where a part serves.
+    /// Returns the listen address of the process `part`. `None` for the export, the mover and unknown processes.
     pub(crate) fn listen(&self, part: Part) -> Option<SocketAddr> {
         self.parts.get(&part.to_string())?.listen.map(loopback)
     }
 
-    /// Where a part shows its metrics.
+    /// Returns the address of the metrics endpoint of the process `part`.
     pub(crate) fn metrics(&self, part: Part) -> Option<SocketAddr> {
         self.parts.get(&part.to_string()).map(|ports| loopback(ports.metrics))
     }
 
-    /// Gives every part the ports that it has had before, or free ones. A metadata server's address is known to the others
-    /// and written in their logs: it can't be another one. Gives the parts whose ports had to be changed.
+    /// Assigns each process its previous ports if they are still free, otherwise new ones. A metadata server's listen
+    /// port cannot change, because the other servers have its address in their Raft logs. Returns the processes whose
+    /// ports changed.
     ///
     /// # Errors
-    /// A metadata server's port is taken, or no port is free.
+    /// A metadata server's port is in use, or no port is free.
     pub(crate) fn assign(&mut self, metas: u32, nodes: u32) -> Result<Vec<Part>, Failure> {
         let parts = (1..=metas)
             .map(Part::Meta)
@@ -153,7 +154,7 @@ impl Memory {
         Ok(changed)
     }
 
-    /// Adds nodes with free ports until there are so many. Returns the new ones.
+    /// Adds storage nodes, with free ports, until there are `nodes` in total. Returns the added nodes.
     pub(crate) fn add_nodes(&mut self, nodes: u32) -> Result<Vec<Part>, Failure> {
         let mut chooser = Chooser::new(self.parts.values());
         let added: Vec<Part> = (self.counts().1 + 1..=nodes).map(Part::Node).collect();
@@ -175,8 +176,8 @@ fn is_free(port: u16) -> bool {
     TcpListener::bind(loopback(port)).is_ok()
 }
 
-/// One that was killed while it waited for its disk keeps its port until the disk has answered, and shows no command
-/// line any more by which it could be told from others.
+/// Waits up to `KILL_BOUND` for `port` to become free. A process killed during disk I/O keeps its port until the I/O
+/// completes, and by then has no command line by which it could be recognised as a leftover.
 fn wait_until_free(part: Part, port: u16) -> Result<u16, Failure> {
     let end = Instant::now() + KILL_BOUND;
     while !is_free(port) {
@@ -198,8 +199,8 @@ fn taken(part: Part, port: u16) -> Failure {
     ))
 }
 
-/// Chooses ports that are free and not yet chosen. It stays below the range from which the kernel takes the ports of
-/// outgoing connections: those would be taken by somebody at the next start.
+/// Picks free ports that are not yet assigned. Stays below the kernel's ephemeral port range, where an outgoing
+/// connection could occupy a port by the next start.
 struct Chooser {
     chosen: Vec<u16>,
     next: u16,
@@ -211,7 +212,7 @@ impl Chooser {
             .flat_map(|ports| ports.listen.into_iter().chain([ports.metrics]))
             .collect();
         let mut random = [0; 2];
-        // Without randomness the first port is tried first, which is as good.
+        // If no randomness is available, starting at the first port works just as well.
         let _ = getrandom::fill(&mut random);
         let drawn = PORTS.start + u16::from_le_bytes(random) % (PORTS.end - PORTS.start);
         let wished = std::env::var("CAIRN_FIRST_PORT")

@@ -1,10 +1,11 @@
-//! `cairn dev`: a whole cluster on this machine, each part of it a process of this program.
+//! `cairn dev`: runs a complete cluster on the local machine. Each *part* (metadata server, storage node, export or
+//! mover) is a child process running this same binary.
 //!
-//! Standard output carries the lines that programs rely on (`ready …`, `cluster ready`), standard error everything
-//! else.
+//! Stdout carries only the lines that scripts rely on (`ready …`, `cluster ready`). Everything else goes to stderr.
 //!
-//! Reading order: `layout` (the directory), `memory` (ports that stay the same), `lock` (one at a time), `parts` (the
-//! processes), `ready` and `probe` (until volumes can be used), `logs`, `grow` (more nodes while it runs).
+//! Suggested reading order: `layout` (directory structure), `memory` (ports kept across restarts), `lock` (one instance
+//! per directory), `parts` (child processes), `ready` and `probe` (waiting until volumes are usable), `logs`, `grow`
+//! (adding nodes at run time).
 
 pub(crate) mod args;
 mod credentials;
@@ -47,14 +48,14 @@ use crate::output::{self, count};
 use crate::serve::export::socket_access;
 use crate::serve::{StopSignals, console, refuse_canary};
 
-/// Metadata servers and storage nodes of a new cluster.
+/// Default number of metadata servers and of storage nodes in a new development cluster.
 const COUNTS: (u32, u32) = (3, 3);
-/// The size of a new device file.
+/// Default size of a newly created device file.
 const DEVICE_SIZE: ByteSize = ByteSize(8 << 30);
-/// The store of backups, which is a directory.
+/// Name of the development cluster's backup store, which is a local directory.
 const STORE: &str = "local";
 
-/// Talk, which goes to standard error.
+/// Prints a formatted status message to stderr, prefixed with `cairn dev:`.
 macro_rules! say {
     ($($words:tt)*) => {
         $crate::output::say(format_args!("cairn dev: {}", format_args!($($words)*)))
@@ -62,7 +63,8 @@ macro_rules! say {
 }
 use say;
 
-/// Whether this is the operator's credential of a `cairn dev`. All its processes can read that file anyway.
+/// Returns whether `credential` is the path of the operator credential of a `cairn dev` cluster. All processes of such
+/// a cluster can read that file anyway.
 pub(crate) fn owns(credential: &std::path::Path) -> bool {
     let path = std::path::absolute(credential).unwrap_or_default();
     Layout::new(path.parent()).is_ok_and(|it| it.credential(credentials::OPERATOR) == path && it.lock().exists())
@@ -72,7 +74,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     refuse_canary()?;
     let layout = Layout::new(args.dir.as_deref())?;
     if !layout.state().exists() {
-        // A start that is refused leaves no directory.
+        // Validate `--memory` before creating anything, so that a rejected start leaves no directory behind.
         node_memory(args.memory, of_host(), args.nodes.unwrap_or(COUNTS.1))?;
     }
     layout.create()?;
@@ -101,7 +103,8 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     if memory.was_ready() && args.device_size.is_some() {
         say!("--device-size is for new devices only; those that exist stay as they are");
     }
-    // Only for a new cluster: a key that its user has destroyed must not come back as another one.
+    // Create the key only for a new cluster: a key that the user has deleted must not be replaced by a different key
+    // with the same name.
     let kek = layout.keks().join(format!("{}.kek", cairn_ops::volumes::DEFAULT_KEK));
     if !memory.was_ready() && !kek.exists() {
         crate::commands::key::create(&kek)?;
@@ -117,7 +120,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     };
     write_configs(&layout, &memory, &memory.parts(), &wishes)?;
     Parts::forget(&layout, &memory.parts());
-    // All on this thread: the processes die with the thread that started them.
+    // Everything runs on this thread, because the child processes are killed when the thread that spawned them exits.
     block_on(async {
         let signals = StopSignals::listen()?;
         if !memory.was_ready() {
@@ -141,7 +144,8 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     })
 }
 
-/// Only for a new cluster: an empty store must not hide that the old one is gone (BK9).
+/// Creates the backup store and its key. Call only for a new cluster, so that a fresh empty store cannot mask the loss
+/// of the old one (BK9).
 async fn create_store(layout: &Layout) -> Result<(), Failure> {
     let config = Config::load(&layout.config())?;
     let settings = config.store(STORE)?;
@@ -159,12 +163,14 @@ async fn create_store(layout: &Layout) -> Result<(), Failure> {
     }
 }
 
-/// Whether TCP clients may do without TLS. On loopback they may, so that there is nothing to set up.
+/// Returns whether NBD clients may connect over TCP without TLS. Always allowed on a loopback address, so that local
+/// use needs no setup.
 fn is_plain_tcp(args: &Dev) -> bool {
     args.plain_tcp || args.nbd_tcp.is_some_and(|address| address.ip().is_loopback())
 }
 
-/// Divides --memory among the nodes. The default shrinks to a quarter of a small host, or of its cgroup's limit.
+/// Returns the memory budget of each storage node: `requested` (`--memory`) divided by `nodes`. The default total is
+/// capped at a quarter of `host`, the host's memory or cgroup limit.
 fn node_memory(requested: Option<ByteSize>, host: Option<ByteSize>, nodes: u32) -> Result<ByteSize, Failure> {
     let least = ByteSize(DEVICE_MEMORY_MIN.0 * u64::from(nodes));
     let default = host.map_or(DEV_MEMORY.0, |host| DEV_MEMORY.0.min(host.0 / 4));
@@ -179,7 +185,8 @@ fn node_memory(requested: Option<ByteSize>, host: Option<ByteSize>, nodes: u32) 
     Ok(ByteSize((all.0 / u64::from(nodes)) >> 20 << 20))
 }
 
-/// How many metadata servers and storage nodes there are to be. A cluster can get more nodes; what it has it needs.
+/// Returns the number of metadata servers and of storage nodes to run. An existing cluster can gain nodes, but cannot
+/// lose nodes or change its number of metadata servers.
 fn counts(memory: &Memory, args: &Dev) -> Result<(u32, u32), Failure> {
     if memory.is_empty() {
         return Ok((args.metas.unwrap_or(COUNTS.0), args.nodes.unwrap_or(COUNTS.1)));
@@ -204,7 +211,8 @@ fn counts(memory: &Memory, args: &Dev) -> Result<(u32, u32), Failure> {
     }
 }
 
-/// The running cluster.
+/// Supervisor of a running development cluster: starts the child processes, reacts to their exits and to signals, and
+/// stops them.
 struct Cluster<'a> {
     layout: &'a Layout,
     memory: &'a mut Memory,
@@ -213,14 +221,14 @@ struct Cluster<'a> {
     meta: MetaClient,
     signals: StopSignals,
     parts: Parts,
-    /// How long each part waits before its next restart.
+    /// Backoff delay to apply before each process's next restart, with `--supervise`.
     pauses: BTreeMap<Part, Duration>,
-    /// When parts are started again.
+    /// Pending restarts: the time at which each exited process is due to be started again.
     restarts: Vec<(Instant, Part)>,
 }
 
 impl Cluster<'_> {
-    /// From the start of the processes to the signal that ends them.
+    /// Starts all processes, waits until the cluster is ready, and then supervises them until a stop signal arrives.
     async fn run(&mut self) -> Result<(), Failure> {
         let parts = self.memory.parts();
         let (metas, nodes) = self.memory.counts();
@@ -272,7 +280,8 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Waits until the volumes can be used; gives their names, or nothing when a signal came first.
+    /// Waits until the cluster's volumes are usable and returns their names. Returns `None` if a stop signal arrives
+    /// first.
     async fn start(&mut self) -> Result<Option<Vec<String>>, Failure> {
         let progress = Progress::default();
         let layout = self.layout;
@@ -320,7 +329,8 @@ impl Cluster<'_> {
                         let what = format!("the cluster is not ready after {bound} s: it waits for {missing}");
                         return Err(Failure::failed(what).hint(format!("The logs in {} may tell why.", logs.display())));
                     }
-                    // There is data in it: whoever wants to save or repair it needs what does run.
+                    // Keep running: the cluster holds data, and saving or repairing that data needs the processes that
+                    // did start.
                     say!(
                         "the cluster is not ready after {bound} s and stays as it is: it waits for {missing}. The logs in \
                          {} may tell why; Ctrl-C stops it.",
@@ -331,7 +341,9 @@ impl Cluster<'_> {
         }
     }
 
-    /// A process has ended that should not have. During the start `progress` is given: what can't come up then ends it.
+    /// Handles the unexpected exit of a child process: schedules a restart with `--supervise`, otherwise prints how to
+    /// restart it. `progress` is `Some` during startup, where an exit that keeps the cluster from becoming ready is an
+    /// error.
     fn mourn(&mut self, ended: &Ended, progress: Option<&Progress>) -> Result<(), Failure> {
         let part = ended.part;
         say!("{part} (process {}) {}", ended.pid, ended.how());
@@ -372,7 +384,7 @@ impl Cluster<'_> {
             .map(|(_, part)| *part)
             .collect();
         self.restarts.retain(|(at, _)| *at > now);
-        // Somebody else may have been quicker.
+        // The user may already have restarted the process by hand.
         let running = lock::running(self.layout);
         for part in due {
             if !running.iter().any(|(other, _)| *other == part) {
@@ -383,11 +395,11 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// The last line that programs rely on, then a few for people.
+    /// Prints `cluster ready` to stdout for scripts, then usage hints to stderr.
     fn announce(&self, volumes: &[String]) -> Result<(), Failure> {
         output::print("cluster ready\n")?;
         let mut err = std::io::stderr().lock();
-        // Whether anybody listens does not matter.
+        // Ignore write errors: stderr may be closed.
         let _ = err.write_all(self.advice(volumes).as_bytes());
         Ok(())
     }
@@ -428,7 +440,8 @@ impl Cluster<'_> {
         text
     }
 
-    /// Stops every process. A second signal kills them at once.
+    /// Stops all child processes gracefully, or kills them immediately on a second signal. Fails if a process did not
+    /// stop in time and had to be killed.
     async fn stop(&mut self) -> Result<(), Failure> {
         let killed = tokio::select! {
             killed = self.parts.stop() => killed,
@@ -455,20 +468,20 @@ impl Cluster<'_> {
     }
 }
 
-/// Shows the logs as they grow.
+/// Spawns a task that copies new lines from the log files of `parts` to stderr.
 fn follow(layout: &Layout, parts: &[Part]) -> JoinHandle<()> {
     let mut follower = logs::Follower::new(layout, parts);
     tokio::spawn(async move {
         loop {
             let text = follower.read();
-            // Whether anybody listens does not matter.
+            // Ignore write errors: stderr may be closed.
             let _ = std::io::stderr().lock().write_all(text.as_bytes());
             tokio::time::sleep(LOG_FOLLOW_INTERVAL).await;
         }
     })
 }
 
-/// Waits until the first part is due to be started again; for ever when none is.
+/// Sleeps until the earliest of `restarts` is due. Never completes if `restarts` is empty.
 async fn next_restart(restarts: &[(Instant, Part)]) {
     match restarts.iter().map(|(at, _)| *at).min() {
         Some(at) => tokio::time::sleep_until(at.into()).await,

@@ -1,4 +1,5 @@
-//! The processes of the cluster: their configuration, their start, their end.
+//! Child processes of a `cairn dev` cluster: writes their configuration files, starts them, waits for their exits and
+//! stops them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -28,29 +29,30 @@ use crate::limits::{KILL_BOUND, LOG_BYTES_MAX, POLL_INTERVAL, STOP_BOUND};
 use crate::serve::PARENT_VARIABLE;
 use crate::serve::args::Socket;
 
-/// The file of a node's device, within the node's directory.
+/// Name of a storage node's device file, inside the node's data directory.
 const DEVICE_FILE: &str = "device-1";
 
-/// What the parts are told beside their ports.
+/// Settings other than ports that `cairn dev` writes into the configuration files of its child processes.
 #[derive(Clone, Debug)]
 pub(crate) struct Wishes {
-    /// The size of device files that do not exist yet.
+    /// Size of newly created device files. Existing files keep their size.
     pub(crate) device_size: ByteSize,
-    /// The `memory` of each node.
+    /// Memory budget of each storage node, written as its `memory` setting.
     pub(crate) node_memory: ByteSize,
-    /// Where NBD is served over TCP.
+    /// TCP address on which the export serves NBD, or `None` for no TCP listener.
     pub(crate) nbd_tcp: Option<SocketAddr>,
-    /// Whether its clients may do without TLS.
+    /// Whether NBD clients may connect over TCP without TLS.
     pub(crate) plain_tcp: bool,
-    /// Who can connect to the Unix socket.
+    /// Group and file mode of the export's Unix socket, which determine who can connect.
     pub(crate) socket: Socket,
-    /// How many threads the export has.
+    /// Number of export threads, or `None` for the default.
     pub(crate) export_threads: Option<usize>,
-    /// What is logged.
+    /// Log filter for the child processes, such as `info`. `None` for the default.
     pub(crate) log: Option<String>,
 }
 
-/// Writes the configuration of these parts. The one for other commands goes with the export's.
+/// Writes the configuration file of each process in `parts`. If `parts` includes the export, also writes the
+/// `cairn.toml` that administration commands use.
 pub(crate) fn write_configs(layout: &Layout, memory: &Memory, parts: &[Part], wishes: &Wishes) -> Result<(), Failure> {
     let store = StoreSection {
         url: layout.store_url(),
@@ -69,7 +71,7 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, parts: &[Part], wi
     for &part in parts {
         let data = layout.data(part);
         if part.is_server() {
-            // What guests write is nobody else's business.
+            // Mode 0700 keeps guest data private.
             fs::DirBuilder::new()
                 .recursive(true)
                 .mode(0o700)
@@ -141,18 +143,18 @@ fn write(path: &Path, config: &Config) -> Result<(), Failure> {
     fs::write(path, text).map_err(|error| Failure::unwritable(path, &error))
 }
 
-/// A process that has ended.
+/// Exit report of a child process.
 #[derive(Debug)]
 pub(crate) struct Ended {
     pub(crate) part: Part,
     pub(crate) pid: u32,
     pub(crate) status: io::Result<ExitStatus>,
-    /// When it was started.
+    /// Time at which the process was started.
     pub(crate) since: Instant,
 }
 
 impl Ended {
-    /// How it ended, in words.
+    /// Describes how the process exited, such as "was killed by signal 9".
     pub(crate) fn how(&self) -> String {
         use std::os::unix::process::ExitStatusExt as _;
         match &self.status {
@@ -167,7 +169,7 @@ impl Ended {
     }
 }
 
-/// The processes that were started here.
+/// The set of child processes started by this `cairn dev`.
 #[derive(Debug)]
 pub(crate) struct Parts {
     layout: Layout,
@@ -188,7 +190,7 @@ impl Parts {
         })
     }
 
-    /// The command that starts a part again by hand.
+    /// Returns the shell command with which the user can restart the process `part` by hand.
     pub(crate) fn command_line(&self, part: Part) -> String {
         let config = self.layout.part_config(part);
         format!(
@@ -199,7 +201,8 @@ impl Parts {
         )
     }
 
-    /// Starts a part. Its output goes to the end of its log.
+    /// Spawns the process `part`, appending its stdout and stderr to its log file. Rotates the log first if it exceeds
+    /// `LOG_BYTES_MAX`.
     pub(crate) fn start(&mut self, part: Part) -> Result<(), Failure> {
         let log = self.layout.log(part);
         let what = |error: io::Error| Failure::failed(format!("can't start {part}: {error}"));
@@ -212,12 +215,13 @@ impl Parts {
             .arg("--config")
             .arg(self.layout.part_config(part))
             .env(PARENT_VARIABLE, "1")
-            // These are about some cluster, and perhaps about another one.
+            // These variables may refer to a different cluster.
             .env_remove(CONFIG_VARIABLE)
             .env_remove(CREDENTIAL_VARIABLE)
-            // Ctrl-C on the terminal is for this process, which stops the others in order.
+            // Use a separate process group, so that Ctrl-C reaches only this process, which then stops the children in
+            // order.
             .process_group(0)
-            // While the other end of this pipe is open, this process lives.
+            // The child detects the death of this process by the closing of this pipe.
             .stdin(Stdio::piped())
             .stdout(output.try_clone().map_err(what)?)
             .stderr(output)
@@ -240,7 +244,7 @@ impl Parts {
         Ok(())
     }
 
-    /// The next process that ends. Waits for ever when none runs.
+    /// Waits for the next child process to exit. Never completes if none is running.
     pub(crate) async fn next_end(&mut self) -> Ended {
         loop {
             match self.children.join_next().await {
@@ -250,16 +254,16 @@ impl Parts {
                     }
                     return ended;
                 }
-                // A task that only waits for a process does not panic, and nobody aborts it.
+                // Cannot happen: the task only waits for the child, so it does not panic, and it is never aborted.
                 Some(Err(_)) => (),
                 None => std::future::pending().await,
             }
         }
     }
 
-    /// Stops all processes of the directory in good order: mover and export first, so that they detach their volumes,
-    /// then the nodes, then the metadata servers. Also those that somebody has started again by hand. What has not
-    /// ended in time is killed; gives what that was.
+    /// Gracefully stops all processes of this cluster, including any restarted by hand. Stops the mover and export
+    /// first, so that they can detach their volumes, then the storage nodes, then the metadata servers. Returns the
+    /// processes that did not exit in time and were killed.
     pub(crate) async fn stop(&self) -> Vec<Part> {
         let mut killed = Vec::new();
         for command in ["mover", "export", "node", "meta"] {
@@ -283,7 +287,7 @@ impl Parts {
         killed
     }
 
-    /// Kills all processes of the directory at once.
+    /// Sends SIGKILL to all processes of this cluster and waits up to `KILL_BOUND` for them to exit.
     pub(crate) async fn kill(&self) {
         let running = || lock::running(&self.layout);
         for (_, pid) in running() {
@@ -292,16 +296,16 @@ impl Parts {
         wait_for_none(running, KILL_BOUND).await;
     }
 
-    /// Removes the files of processes that do not run any more.
+    /// Removes the PID files of `parts`, which must no longer be running.
     pub(crate) fn forget(layout: &Layout, parts: &[Part]) {
         for part in parts {
-            // One that is not there is as good.
+            // A missing file is fine.
             let _ = fs::remove_file(layout.pid_file(*part));
         }
     }
 }
 
-/// Waits until nothing is left; gives what is left at the bound.
+/// Polls `look` until it lists no processes or `bound` has elapsed. Returns the processes that are still running.
 async fn wait_for_none(look: impl Fn() -> Vec<(Part, u32)>, bound: std::time::Duration) -> Vec<(Part, u32)> {
     let end = Instant::now() + bound;
     loop {

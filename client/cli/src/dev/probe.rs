@@ -1,4 +1,4 @@
-//! Whether a volume can be used: a read through NBD, as a client would do it.
+//! Minimal NBD client that checks whether a volume is usable by reading from it, as a real client would.
 
 use std::path::Path;
 use std::{fmt, io};
@@ -6,7 +6,7 @@ use std::{fmt, io};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-// Numbers of the NBD protocol, from `doc/proto.md` of the NBD project.
+// NBD protocol constants, from `doc/proto.md` of the NBD project.
 const MAGIC: u64 = 0x4e42_444d_4147_4943;
 const OPTION_MAGIC: u64 = 0x4948_4156_454f_5054;
 const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
@@ -18,21 +18,21 @@ const REPLY_ACK: u32 = 1;
 const REPLY_ERROR: u32 = 1 << 31;
 const COMMAND_READ: u16 = 0;
 const COMMAND_DISCONNECT: u16 = 2;
-/// What is read: the first sector, which every volume has.
+/// Size of the test read: the first sector, which every volume has.
 const READ_BYTES: u32 = 512;
-/// Bytes of an answer in the handshake at the most.
+/// Maximum accepted payload size of an option reply during the NBD handshake, in bytes.
 const ANSWER_BYTES_MAX: u32 = 64 << 10;
 
-/// Why a volume can't be read.
+/// Reason why the test read of a volume over NBD failed.
 #[derive(Debug)]
 pub(crate) enum ProbeError {
-    /// The export does not answer, or the connection ended.
+    /// Connecting to the export failed, or the connection was lost.
     Io(io::Error),
-    /// What answers does not speak the protocol.
+    /// The peer's response is not valid NBD.
     Protocol(&'static str),
-    /// The export refuses the volume, in its words.
+    /// The export refused to open the volume. Holds the export's error message.
     Refused(String),
-    /// The read ended with this error number.
+    /// The read failed with this NBD error number.
     Read(u32),
 }
 
@@ -53,8 +53,8 @@ impl From<io::Error> for ProbeError {
     }
 }
 
-/// Reads the first block of a volume. It ends when the volume answers, which may take as long as the cluster needs: the
-/// caller bounds it.
+/// Reads the first sector of `volume` through the NBD socket `socket`. Waits for as long as the cluster needs to serve
+/// the read, so the caller must apply a timeout.
 pub(crate) async fn read_first_block(socket: &Path, volume: &str) -> Result<(), ProbeError> {
     let mut stream = UnixStream::connect(socket).await?;
     if stream.read_u64().await? != MAGIC || stream.read_u64().await? != OPTION_MAGIC {
@@ -80,12 +80,12 @@ pub(crate) async fn read_first_block(socket: &Path, volume: &str) -> Result<(), 
     let mut block = vec![0; READ_BYTES as usize];
     stream.read_exact(&mut block).await?;
     request[6..8].copy_from_slice(&COMMAND_DISCONNECT.to_be_bytes());
-    // The volume has answered: how the connection ends does not matter any more.
+    // The read has succeeded, so a failed disconnect does not matter.
     let _ = stream.write_all(&request).await;
     Ok(())
 }
 
-/// Chooses the export and waits until it is granted.
+/// Selects `volume` with `NBD_OPT_GO` and waits for the server to accept or refuse it.
 async fn choose(stream: &mut UnixStream, volume: &str) -> Result<(), ProbeError> {
     let mut hello = Vec::new();
     hello.extend(FLAGS_FIXED_NEWSTYLE_NO_ZEROES.to_be_bytes());
@@ -111,7 +111,7 @@ async fn choose(stream: &mut UnixStream, volume: &str) -> Result<(), ProbeError>
             error if error & REPLY_ERROR != 0 => {
                 return Err(ProbeError::Refused(String::from_utf8_lossy(&words).into_owned()));
             }
-            // A piece of information.
+            // Ignore informational replies.
             _ => (),
         }
     }

@@ -1,4 +1,5 @@
-//! From started processes to volumes that can be used.
+//! Startup sequence of `cairn dev` after the processes are spawned: waits for a metadata leader and the storage nodes,
+//! creates the requested volumes, and waits until each volume can be read.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -22,12 +23,13 @@ use crate::dev::args::VolumeSpec;
 use crate::limits::{MOVER_START_BOUND, POLL_INTERVAL, PROBES_MAX};
 use crate::output::{self, count};
 
-/// The volume of a new cluster for which none was asked.
+/// Name and size of the volume created in a new cluster if the user requested none.
 const FIRST_VOLUME: (&str, ByteSize) = ("demo", ByteSize(1 << 30));
-/// Replicas of a volume, if there are as many nodes.
+/// Number of replicas of volumes created by `cairn dev`, reduced if there are fewer storage nodes.
 const COPIES: u32 = 3;
 
-/// How far the start has come: for those who give up, and for those who look after the processes meanwhile.
+/// Startup progress shared between the startup sequence and the process supervisor: what startup is waiting for, and
+/// which processes have died.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     waiting_for: RefCell<String>,
@@ -35,12 +37,12 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// What is waited for.
+    /// Returns a description of what startup is currently waiting for.
     pub(crate) fn waiting_for(&self) -> String {
         self.waiting_for.borrow().clone()
     }
 
-    /// A part has died and will not come back by itself: it is not waited for.
+    /// Records that the process `part` has died and will not be restarted, so that startup stops waiting for it.
     pub(crate) fn without(&self, part: Part) {
         self.dead.borrow_mut().insert(part);
     }
@@ -49,7 +51,7 @@ impl Progress {
         *self.waiting_for.borrow_mut() = what.into();
     }
 
-    /// What has died, in words; empty when nothing has.
+    /// Returns a message suffix that lists the dead processes, or an empty string if there are none.
     pub(crate) fn losses(&self) -> String {
         let names: Vec<String> = self.dead.borrow().iter().map(Part::to_string).collect();
         match names.len() {
@@ -59,7 +61,7 @@ impl Progress {
         }
     }
 
-    /// How many parts have died that are run by this command.
+    /// Returns the number of dead processes whose `cairn serve` subcommand is `command`, such as `meta` or `node`.
     pub(crate) fn dead(&self, command: &str) -> u32 {
         self.dead
             .borrow()
@@ -73,16 +75,16 @@ impl Progress {
     }
 }
 
-/// What is to be brought up.
+/// Parameters for bringing a development cluster up to the point where its volumes are usable.
 #[derive(Debug)]
 pub(crate) struct Start<'a> {
     pub(crate) layout: &'a Layout,
     pub(crate) meta: MetaClient,
     pub(crate) metas: u32,
     pub(crate) nodes: u32,
-    /// Whether the cluster was never started before.
+    /// True if the cluster has never been ready before.
     pub(crate) is_new: bool,
-    /// Whether its metadata was just made anew.
+    /// True if the cluster's metadata was just rebuilt by `--recover`.
     pub(crate) is_recovered: bool,
     pub(crate) volumes: &'a [VolumeSpec],
     pub(crate) rebuild_after: Option<Span>,
@@ -91,13 +93,13 @@ pub(crate) struct Start<'a> {
 }
 
 impl Start<'_> {
-    /// Waits until every volume can be used; gives their names. It has no bound of its own.
+    /// Waits until every volume is usable and returns the volume names. Has no timeout; the caller must apply one.
     pub(crate) async fn bring_up(&self) -> Result<Vec<String>, Failure> {
         self.wait_for_leader().await;
         self.wait_for_nodes().await?;
         let settings = Some(admin::Settings {
             rebuild_after_ms: self.rebuild_after.map(|span| span.as_ms()),
-            // A trial has large volumes on small files.
+            // Allow overcommit: a development cluster typically has large volumes on small device files.
             refuse_overcommit: Some(false),
             ..Default::default()
         });
@@ -111,9 +113,10 @@ impl Start<'_> {
             existing: watch::Sender::new(existing),
             last_error: Arc::default(),
         };
-        // There may be no room for a new one, for as long as a node is broken: the others are of use all the same.
+        // Probe and create concurrently: a new volume may not fit while a node is down, and must not hold up the
+        // existing volumes.
         let (ready, ()) = tokio::try_join!(self.probe(all, &volumes), self.create_all(&missing, &volumes))?;
-        // The volumes are of use without it.
+        // The volumes are usable without the mover, so a timeout is only a warning.
         if tokio::time::timeout(MOVER_START_BOUND, self.wait_for_mover())
             .await
             .is_err()
@@ -160,7 +163,8 @@ impl Start<'_> {
         }
     }
 
-    /// Whether all metadata servers have the state, so that any of them may die.
+    /// Returns whether all metadata servers have joined and replicated the committed log, so that any one of them may
+    /// fail.
     fn have_joined(&self, status: &cairn_api::admin::ClusterStatus) -> bool {
         let joined = status
             .members
@@ -181,7 +185,8 @@ impl Start<'_> {
                 .await?
                 .nodes
                 .into_iter()
-                // After a restart a broken node must not hold up the volumes that can do without it.
+                // `Unknown` counts as alive, so that after a restart a broken node does not hold up volumes that can do
+                // without it.
                 .filter(|node| {
                     node.devices
                         .iter()
@@ -204,7 +209,7 @@ impl Start<'_> {
         }
     }
 
-    /// The names of the volumes that there are, and what was asked for beside them.
+    /// Returns the names of the existing volumes, and the requested volumes that do not exist yet.
     async fn look_for_volumes(&self) -> Result<(BTreeSet<String>, Vec<VolumeSpec>), Failure> {
         self.progress.wait_for("the list of volumes");
         let tell = |error: &ClientError| self.progress.wait_for(format!("the list of volumes: {error}"));
@@ -256,7 +261,7 @@ impl Start<'_> {
             .persist(&doing, || self.meta.create_volume(request.clone()), tell)
             .await
         {
-            // An attempt without an answer had made it.
+            // An earlier attempt created the volume, but its response was lost.
             Err(failure) if failure.kind == Kind::Exists => (),
             other => drop(other?),
         }
@@ -273,7 +278,8 @@ impl Start<'_> {
         Ok(())
     }
 
-    /// Repeats a call until it succeeds, as long as what it says may pass by itself, which is told.
+    /// Retries `call` for as long as it fails with a transient error, reporting each such error to `tell`. Any other
+    /// error is returned.
     async fn persist<T, F>(&self, doing: &str, call: impl Fn() -> F, tell: impl Fn(&ClientError)) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, ClientError>>,
@@ -300,9 +306,9 @@ impl Start<'_> {
         }
     }
 
-    /// Waits until each volume exists and has answered a read, and says so of each at once: one that waits for a lost
-    /// node, or for room, does not hold back the others. Gives those that are ready: all but what was deleted in the
-    /// meantime.
+    /// Waits until each volume in `all` exists and serves a read, and prints its `ready` line immediately. Volumes are
+    /// probed concurrently, so one that waits for a lost node or for free space does not delay the others. Returns the
+    /// ready volumes, which excludes any that were deleted in the meantime or whose key is missing.
     async fn probe(&self, all: BTreeSet<String>, volumes: &Volumes) -> Result<Vec<String>, Failure> {
         let mut probes = JoinSet::new();
         let permits = Arc::new(Semaphore::new(PROBES_MAX));
@@ -311,7 +317,7 @@ impl Start<'_> {
             let (permits, last_error) = (permits.clone(), volumes.last_error.clone());
             let mut existing = volumes.existing.subscribe();
             probes.spawn(async move {
-                // An error means that it can't be made, which ends the start.
+                // An error means that the volume could not be created, which aborts startup anyway.
                 let _ = existing.wait_for(|existing| existing.contains(&volume)).await;
                 let _permit = permits.acquire().await;
                 let exists = until_it_answers(&socket, &meta, &volume, &last_error).await;
@@ -346,21 +352,22 @@ impl Start<'_> {
     }
 }
 
-/// The volumes while they come up.
+/// State shared between volume creation and volume probing during startup.
 struct Volumes {
-    /// Those that have been made.
+    /// Names of the volumes that exist so far.
     existing: watch::Sender<BTreeSet<String>>,
     last_error: Arc<Mutex<String>>,
 }
 
-/// Notes why a volume can't be used yet.
+/// Records in `last_error` why `volume` is not usable yet, for progress messages.
 fn note(last_error: &Mutex<String>, volume: &str, error: &dyn Display) {
     if let Ok(mut last) = last_error.lock() {
         *last = format!(" (volume {volume}: {error})");
     }
 }
 
-/// Whether the volume has answered; if not, it was deleted, or its key is missing.
+/// Retries a test read of `volume` until it succeeds, then returns true. Returns false if the volume was deleted or its
+/// encryption key is unavailable.
 async fn until_it_answers(socket: &Path, meta: &MetaClient, volume: &str, last_error: &Mutex<String>) -> bool {
     while let Err(error) = read_first_block(socket, volume).await {
         note(last_error, volume, &error);
@@ -381,7 +388,7 @@ async fn until_it_answers(socket: &Path, meta: &MetaClient, volume: &str, last_e
     true
 }
 
-/// `1 node is`, `2 nodes are`.
+/// Formats a count with its noun and verb, such as `1 node is` or `2 nodes are`.
 fn are(number: usize, one: &str) -> String {
     format!(
         "{} {}",

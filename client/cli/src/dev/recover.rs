@@ -1,4 +1,4 @@
-//! `cairn dev --recover`: new metadata from the devices, and from what is left of the old.
+//! `cairn dev --recover`: rebuilds the cluster's metadata from the storage devices and any surviving metadata.
 
 use std::fs;
 
@@ -18,7 +18,8 @@ use crate::limits::RECOVERY_POLL_INTERVAL;
 use crate::output::count;
 use crate::serve::meta::failure;
 
-/// Makes the directory of meta-1 anew. The old directories are kept in another place.
+/// Starts metadata recovery by creating a new data directory for `meta-1`. The old metadata directories are moved to
+/// `before-recovery-*`.
 pub(super) fn begin(layout: &Layout, memory: &Memory) -> Result<(), Failure> {
     let operator = Credential::load(layout.credential(OPERATOR))?;
     let key = operator.cluster_key.clone();
@@ -30,7 +31,8 @@ pub(super) fn begin(layout: &Layout, memory: &Memory) -> Result<(), Failure> {
     let mut survivors = Vec::new();
     for part in &old {
         match Backup::of_survivor(&layout.data(*part)) {
-            // It is sound, and a recovery without it would lose what only it has.
+            // The data is intact but needs another program version. Recovering without it would lose whatever exists
+            // only there.
             Err(error) if error.needs_other_version() => return Err(failure(error)),
             read => survivors.extend(read),
         }
@@ -64,7 +66,8 @@ pub(super) fn begin(layout: &Layout, memory: &Memory) -> Result<(), Failure> {
     bootstrap.store(&layout.data(Part::Meta(1))).map_err(failure)
 }
 
-/// Ends only if the metadata turns out to be an old copy.
+/// Polls the cluster status and completes only if the metadata turns out to be an outdated copy. Returns that problem
+/// as a failure.
 pub(super) async fn found_behind(meta: MetaClient) -> Failure {
     loop {
         tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
@@ -75,7 +78,8 @@ pub(super) async fn found_behind(meta: MetaClient) -> Failure {
     }
 }
 
-/// Finishes the recovery, if one is under way, once all nodes have reported. It never gives a device up.
+/// Finishes a metadata recovery that is in progress, once all storage nodes have reported. Never declares a missing
+/// device lost; waits for it instead.
 pub(super) async fn finish(layout: &Layout, meta: &MetaClient, nodes: u32, progress: &Progress) {
     let command = format!("cairn --config {} meta recover status", quote_path(layout.config()));
     progress.wait_for(format!(

@@ -1,4 +1,4 @@
-//! Gives each volume of the cluster its vhost-user socket, so that nobody has to run `cairn attach`.
+//! Creates a vhost-user socket for every volume of a `cairn dev` cluster, so that the user need not run `cairn attach`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -14,12 +14,13 @@ use super::layout::Layout;
 use super::say;
 use crate::limits::{SOCKETS_PAUSE, SOCKETS_PAUSE_FACTOR};
 
-/// The sockets that `cairn dev` has asked the export for.
+/// Tracks the vhost-user sockets that `cairn dev` has requested from the export.
 pub(super) struct Sockets<'a> {
     dir: &'a Path,
     credential: PathBuf,
     meta: MetaClient,
-    /// The id of the last volume that had each name; `None` until a list has shown it.
+    /// Maps each requested socket name to the id of the volume that last had this name. `None` until the name has
+    /// appeared in a volume listing.
     asked: BTreeMap<String, Option<u64>>,
 }
 
@@ -33,7 +34,8 @@ impl Sockets<'_> {
         }
     }
 
-    /// Asks for the sockets that are missing. If the export is down, the next call does.
+    /// Requests a socket from the export for each of `names` that has none yet. If the export is down, the rest is left
+    /// to the next call.
     pub(super) async fn attach_all(&mut self, names: impl Iterator<Item = &str>) {
         for name in names {
             if self.asked.contains_key(name) {
@@ -48,7 +50,8 @@ impl Sockets<'_> {
         }
     }
 
-    /// Follows the list of volumes. A renamed volume keeps its old socket too, because its guest may connect again.
+    /// Polls the volume list forever, adding and removing sockets to match. A renamed volume also keeps its old socket,
+    /// because its guest may reconnect.
     pub(super) async fn follow(mut self) -> Infallible {
         loop {
             let began = Instant::now();

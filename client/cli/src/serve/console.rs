@@ -1,4 +1,5 @@
-//! `cairn console`, `cairn serve console`, and the console of `cairn dev`.
+//! Starts the web console: for one local user (`cairn console` and `cairn dev`), or for a team over TLS (`cairn serve
+//! console`).
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -93,7 +94,8 @@ pub(crate) fn run_team(global: &Global, args: &TeamConsole) -> Result<(), Failur
     })
 }
 
-/// Serves a console until the runtime ends. `announce` shows each one-time address.
+/// Serves the web console on a loopback `port` in a background task, and returns the bound address. `announce` is
+/// called with each new single-use sign-in URL.
 pub(crate) async fn start_on_loopback(
     port: u16,
     announce: fn(&str),
@@ -135,7 +137,7 @@ async fn start(
             .parent()
             .filter(|_| crate::dev::owns(&credential))
             .map(dev_note),
-        // This very binary, also after an upgrade has replaced its file.
+        // Refers to the running binary, even after an upgrade has replaced the file on disk.
         program: "/proc/self/exe".into(),
         options: vec!["--credential".into(), credential.into()],
     };

@@ -1,4 +1,5 @@
-//! The credential file of a running process: a new key is taken from it, new addresses and roots are written to it.
+//! Keeps a running server in sync with its credential file: picks up a rotated key from the file, and writes new
+//! metadata server addresses and root keys back to it.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -12,8 +13,8 @@ use tokio::sync::watch;
 use crate::context::Found;
 use crate::limits::CREDENTIAL_INTERVAL;
 
-/// The client of a node, an export or a mover, which needs one of these roles. They parse what others send, so none may
-/// have the cluster key in its memory.
+/// Creates the metadata client of a storage node, export or mover. Fails if the credential has none of `roles`, or if
+/// it contains the cluster key: these processes parse input from other hosts, so that key must not be in their memory.
 pub(super) fn client(found: &Found, roles: &[Role], doing: &str) -> Result<MetaClient, Failure> {
     let client = MetaClient::of(&found.credential);
     let own = client.identity().key().claims.roles;
@@ -32,7 +33,7 @@ pub(super) fn client(found: &Found, roles: &[Role], doing: &str) -> Result<MetaC
     )
 }
 
-/// Takes a new key from the credential file, until the process ends.
+/// Spawns a thread that periodically re-reads the credential file and switches `meta` to a rotated key.
 pub(super) fn follow(found: Found, meta: MetaClient, service: &'static str) {
     let mut follower = Follower::new(found, meta);
     std::thread::spawn(move || {
@@ -43,17 +44,17 @@ pub(super) fn follow(found: Found, meta: MetaClient, service: &'static str) {
     });
 }
 
-/// Keeps a client and its credential file in step. It reads the file on SIGHUP and every few seconds.
+/// Keeps a metadata client and its credential file in sync. Re-reads the file on SIGHUP and every few seconds.
 ///
-/// *Why not only on SIGHUP:* 1. A node and an export share a file. 2. The operator rotates it, and signals only the
-/// node. 3. An hour later the old key is revoked, and the export's guests get errors.
+/// Relying on SIGHUP alone would allow this failure: 1. A node and an export share a file. 2. The operator rotates it
+/// and signals only the node. 3. An hour later the old key is revoked, and the export's guests get errors.
 pub(super) struct Follower {
-    /// As the file was read last.
+    /// The credential as last read from its file.
     found: Found,
     client: MetaClient,
-    /// The client's addresses at the last step.
+    /// Metadata server addresses that `client` had at the previous `step`, used to detect changes.
     told: Vec<String>,
-    /// What was logged last, so that it is not logged at each step.
+    /// Most recently logged warning, kept so that the same warning is not logged on every `step`.
     complaint: Option<String>,
     progress: RootProgress,
     files: watch::Sender<Credential>,
@@ -73,17 +74,18 @@ impl Follower {
         }
     }
 
-    /// Tells the file each time that it has other roots.
+    /// Returns a channel that receives the credential whenever the root keys in its file change.
     pub(super) fn files(&self) -> watch::Receiver<Credential> {
         self.files.subscribe()
     }
 
-    /// Who the process is.
+    /// Returns the identity (key, certificate and trusted roots) with which this process authenticates.
     pub(super) fn identity(&self) -> &cairn_trust::Identity {
         self.client.identity()
     }
 
-    /// Writes the roots and the certificate of the process to the file, if they are a step further.
+    /// Writes the process's current root keys and certificate to the credential file, if they are further along in a
+    /// root rotation than the file is.
     fn follow_root(&self, file: &mut Credential) -> Result<(), String> {
         let key = self.client.identity().key();
         if file.roots != self.files.borrow().roots {
@@ -100,12 +102,13 @@ impl Follower {
         Ok(())
     }
 
-    /// The file.
+    /// Returns the path of the credential file.
     pub(super) fn path(&self) -> &Path {
         &self.found.path
     }
 
-    /// Takes the addresses that flags, configuration and file give now.
+    /// Applies the metadata server addresses from a reloaded configuration. Ignores `found` if it is for another
+    /// cluster or newly contains the cluster key.
     pub(super) fn reconfigure(&mut self, found: Found) {
         self.complaint = None;
         if found.credential.cluster == self.client.identity().cluster() && !self.gains_cluster_key(&found.credential) {
@@ -118,7 +121,7 @@ impl Follower {
         file.cluster_key.is_some() && self.found.credential.cluster_key.is_none()
     }
 
-    /// Gives the client the addresses that the operator has changed.
+    /// Passes the metadata server addresses in `credential` to the client, if the operator has changed them.
     fn take_addresses(&mut self, credential: &Credential) {
         if credential.meta != self.found.credential.meta && !credential.meta.is_empty() {
             tracing::info!("the metadata servers are listed at {}", credential.meta.join(", "));
@@ -127,7 +130,8 @@ impl Follower {
         }
     }
 
-    /// Reads the file once. It may block.
+    /// Synchronises once with the credential file, and caches the metadata server addresses under `state_dir`. Performs
+    /// blocking file I/O; errors are only logged.
     pub(super) fn step(&mut self, state_dir: Option<&Path>, service: &str) {
         let unkept = state_dir.and_then(|dir| {
             let error = crate::members::remember(dir, service, &self.client).err()?;

@@ -1,4 +1,4 @@
-//! `cairn csi`.
+//! `cairn csi`: runs the Container Storage Interface (CSI) plugin on a Unix socket.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
@@ -69,7 +69,7 @@ pub(crate) fn run(global: &Global, args: &Csi) -> Result<(), Failure> {
         let listener = listen(&args.endpoint)?;
         tracing::info!("serving CSI on unix://{}", args.endpoint.display());
         super::systemd::ready();
-        // Open calls are not awaited: each may be cut off and repeated (C1).
+        // In-flight calls are not awaited, because any call may safely be interrupted and retried (C1).
         let result = tokio::select! {
             result = plugin.serve(listener) => result,
             () = shutdown_requested(shutdown) => Ok(()),
@@ -90,7 +90,8 @@ fn socket_path(text: &str) -> Result<PathBuf, &'static str> {
     }
 }
 
-/// Whoever can connect acts with the plugin's rights. So only its user and its group can.
+/// Binds the CSI socket at `path` with mode 0660. Access is limited to the plugin's user and group, because any client
+/// that connects acts with the plugin's rights.
 fn listen(path: &Path) -> Result<UnixListener, Failure> {
     remove_if_dead(path);
     let listener = UnixSocket::new_stream().and_then(|socket| {
@@ -107,12 +108,12 @@ fn listen(path: &Path) -> Result<UnixListener, Failure> {
     })
 }
 
-/// Removes a socket on which nobody listens.
+/// Removes `path` if it is a stale Unix socket that no process listens on.
 fn remove_if_dead(path: &Path) {
     let is_socket = path.symlink_metadata().is_ok_and(|it| it.file_type().is_socket());
     let refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
     if is_socket && std::os::unix::net::UnixStream::connect(path).is_err_and(refused) {
-        // If it stays, the next `bind` says so.
+        // If removal fails, the next `bind` reports the error.
         let _ = std::fs::remove_file(path);
     }
 }

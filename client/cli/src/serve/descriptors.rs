@@ -1,9 +1,9 @@
-//! How many files and connections a process may have open.
+//! Raises the process's limit on open file descriptors.
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-/// Raises the limit to the most that this process may ask for. What it is given is usually 1024, for the sake of programs that call
-/// `select`; a node takes a descriptor for each connection.
+/// Raises the soft limit on open file descriptors to the hard limit. The soft limit is usually 1024, for compatibility
+/// with `select`, but a storage node needs one descriptor per connection.
 pub(super) fn raise_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     let given = limit.current;

@@ -1,4 +1,5 @@
-//! A server's part of a support bundle. It comes from memory and `/proc`, never from a file that may have a secret.
+//! Collects a server's contribution to a support bundle. The data comes from memory and `/proc`, never from files that
+//! could contain secrets.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _};
@@ -14,13 +15,13 @@ use tokio::sync::watch;
 
 use crate::limits::{DIAGNOSTICS_UNPACKED_BYTES_MAX, RECENT_LOG_BYTES_MAX};
 
-/// The target of log lines that may quote the configuration file. They stay out of support bundles.
+/// Log target for messages that may quote the configuration file. Such messages are excluded from support bundles.
 pub(super) const PRIVATE_LOG: &str = "cairn::config";
 
 static LOG: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
 static CONFIG: Mutex<String> = Mutex::new(String::new());
 
-/// What a server tells of itself.
+/// One server's contribution to a support bundle: process information, redacted configuration, recent log and metrics.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Diagnostics {
@@ -31,7 +32,7 @@ pub(crate) struct Diagnostics {
 }
 
 impl Diagnostics {
-    /// Those of this process, packed.
+    /// Collects the diagnostics of this process as gzip-compressed JSON.
     pub(crate) fn collect() -> Vec<u8> {
         let log = String::from_utf8_lossy(lock(&LOG).make_contiguous()).into_owned();
         let config = lock(&CONFIG).clone();
@@ -44,7 +45,8 @@ impl Diagnostics {
         .pack()
     }
 
-    /// Halves the longest text until all fits into one request.
+    /// Serialises the diagnostics as gzip-compressed JSON, repeatedly halving the longest text until the result fits in
+    /// one request.
     fn pack(mut self) -> Vec<u8> {
         loop {
             let (json, mut packed) = (serde_json::to_vec(&self).expect("it has only text"), Vec::new());
@@ -72,7 +74,8 @@ impl Diagnostics {
     }
 }
 
-/// The environment is left out: a key command may get its token there.
+/// Describes this process and its host: version, command line and selected `/proc` files. Omits the environment, which
+/// may contain a token for a key command.
 fn process() -> String {
     let args = Vec::from_iter(std::env::args_os().map(|arg| arg.to_string_lossy().into_owned())).join(" ");
     let mut text = format!(
@@ -95,7 +98,8 @@ fn process() -> String {
     text
 }
 
-/// Notes the configuration that was read last. The arguments of a key command may have a token, and so may a URL.
+/// Stores the most recently loaded configuration for support bundles. Redacts key commands and store URLs, which may
+/// contain tokens.
 pub(super) fn note_config(config: &Config) {
     let mut config = config.clone();
     for key in config.keys.values_mut().filter(|key| !key.command.is_empty()) {
@@ -108,7 +112,8 @@ pub(super) fn note_config(config: &Config) {
     *lock(&CONFIG) = toml::to_string(&config).unwrap_or_default();
 }
 
-/// Answers the leader's requests for the process of this name, until the runtime ends.
+/// Spawns a task that sends this process's diagnostics whenever the metadata leader requests them for the process name
+/// in `name`.
 pub(super) fn answer_as(meta: MetaClient, name: watch::Receiver<String>) {
     let mut wanted = meta.wanted_diagnostics();
     tokio::spawn(async move {
@@ -127,17 +132,18 @@ pub(super) fn answer_as(meta: MetaClient, name: watch::Receiver<String>) {
                 Ok(_) => tracing::info!("sent diagnostics for a support bundle"),
                 Err(error) => tracing::warn!("can't send diagnostics for a support bundle: {error}"),
             }
-            // The leader has repeated its request meanwhile.
+            // Discard repeats of the request that arrived while the response was being prepared.
             wanted.mark_unchanged();
         }
     });
 }
 
-/// Keeps the last lines of the log.
+/// Log writer that keeps the most recent `RECENT_LOG_BYTES_MAX` bytes of log lines in memory, for support bundles.
 pub(super) struct RecentLog;
 
 impl RecentLog {
-    /// Libraries may print what they send and receive at the levels `debug` and `trace`.
+    /// Returns whether a log line may go into support bundles. Excludes `PRIVATE_LOG`, and the `debug` and `trace`
+    /// levels, at which libraries may log the data that they send and receive.
     pub(super) fn keeps(line: &tracing::Metadata<'_>) -> bool {
         *line.level() <= tracing::Level::INFO && line.target() != PRIVATE_LOG
     }

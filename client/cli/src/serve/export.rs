@@ -1,4 +1,4 @@
-//! `cairn serve export`: flags and configuration become an export.
+//! `cairn serve export`: builds the export's configuration from flags and the configuration file, and runs the export.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -53,9 +53,10 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
     if let Some(old) = args.replace.filter(|_| !replace::is_child()) {
         return replace::run(old);
     }
-    // It names the old process until that has nothing left.
+    // Defer writing the PID file: it must name the old process until the take-over is complete.
     let pid_file = settings.pid_file.take_if(|_| export.takes_over);
-    // Rule B6. All threads inherit it, and I/O can wait for each of them.
+    // Rule B6. Set before any thread is spawned so that all inherit the flag, because block device I/O can depend on
+    // any of them.
     let flusher = export
         .block_devices
         .then(|| rustix::process::configure_io_flusher_behavior(true));
@@ -134,7 +135,8 @@ async fn serve(
     Ok(())
 }
 
-/// Tells the leader each second that this export runs. No guest depends on the answer.
+/// Sends a heartbeat report for this export to the metadata leader every second. Guest I/O does not depend on the
+/// response.
 async fn report(meta: MetaClient, server: &ExportServer) -> Infallible {
     let mut request = ReportExportRequest {
         host: super::host_name(),
@@ -177,7 +179,7 @@ fn start_failure(error: ExportError) -> Failure {
     Failure::new(kind, error.to_string())
 }
 
-/// The permissions of the Unix socket. A group without a mode may use the socket.
+/// Resolves the group and file mode of the export's Unix socket. If a group is given without a mode, the mode is 0660.
 pub(crate) fn socket_access(socket: &Socket) -> Result<SocketAccess, Failure> {
     let group = socket
         .group
@@ -249,14 +251,14 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         args.volumes.clone()
     };
     let only = (!volumes.is_empty()).then(|| volumes.iter().cloned().collect());
-    // A single volume need not be named by its clients.
+    // If only one volume is exported, NBD clients need not name it.
     let default_export = volumes.first().filter(|_| volumes.len() == 1).cloned();
     Ok(ExportConfig {
         listen,
         dir,
         block_devices,
         libvirt: section.libvirt.then(|| Libvirt {
-            // systemd sets it.
+            // systemd sets this variable.
             state_dir: std::env::var_os("STATE_DIRECTORY").map(Into::into),
             helper_socket: section
                 .helper_socket

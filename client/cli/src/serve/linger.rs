@@ -1,4 +1,4 @@
-//! `cairn serve linger`.
+//! `cairn serve linger`: delays a host's shutdown until no guest depends on its storage node or metadata server.
 
 use std::time::Instant;
 
@@ -49,7 +49,8 @@ pub(crate) fn run(global: &Global, args: &Linger) -> Result<(), Failure> {
     };
     let message = match answer.map_err(|error| Failure::of_meta("ask who needs this host", &meta.endpoints(), &error)) {
         Ok(()) => "no guest needs this host",
-        // A majority of the metadata servers stays until the last guest has ended.
+        // A majority of the metadata servers stays up until the last guest has stopped, so having no leader means that
+        // no guest is left.
         Err(failure) if failure.kind == Kind::Unreachable => "no leader answers: the cluster has stopped",
         Err(failure) => return Err(failure),
     };

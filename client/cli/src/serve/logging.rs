@@ -1,4 +1,5 @@
-//! Where logs go.
+//! Logging setup for server processes: output to a file, the systemd journal or stderr, with a filter that can be
+//! changed at run time.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
@@ -21,7 +22,7 @@ use super::diagnostics::RecentLog;
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 static FILE: OnceLock<(PathBuf, Mutex<File>)> = OnceLock::new();
 
-/// Reads a filter such as `info,cairn_meta=debug`.
+/// Parses a log filter such as `info,cairn_meta=debug`.
 pub(super) fn parse_filter(filter: &str) -> Result<Targets, Failure> {
     filter.parse().map_err(|error| {
         Failure::usage(format!("`{filter}` is no filter for logs: {error}"))
@@ -29,14 +30,14 @@ pub(super) fn parse_filter(filter: &str) -> Result<Targets, Failure> {
     })
 }
 
-/// Replaces the filter of [`init`].
+/// Replaces the log filter that [`init`] installed.
 pub(super) fn set_filter(filter: Targets) {
     if let Some(Err(error)) = FILTER.get().map(|handle| handle.reload(filter)) {
         tracing::error!("can't change the filter for logs: {error}");
     }
 }
 
-/// Opens the log file anew, if there is one. After a failure logs go on to the old file.
+/// Reopens the log file, if there is one, to support log rotation. On failure, logging continues to the old file.
 pub(super) fn reopen() -> Result<(), Failure> {
     if let Some((path, file)) = FILE.get() {
         let opened = open(path)?;
@@ -56,7 +57,8 @@ fn open(path: &Path) -> Result<File, Failure> {
         })
 }
 
-/// What a peer has said must not steer a terminal, or pose as a line of the log.
+/// Log field formatter that escapes control characters, so that text from a peer cannot control a terminal or forge a
+/// log line.
 struct EscapedFields;
 
 impl<'w> FormatFields<'w> for EscapedFields {
@@ -68,12 +70,13 @@ impl<'w> FormatFields<'w> for EscapedFields {
     }
 }
 
-/// Logs what the filter lets pass, to the end of a file or to standard error. Panics are logged too.
+/// Installs the global logger, which appends messages that match `filter` to `file`, or writes them to stderr if `file`
+/// is `None`. Panics are logged too.
 pub(crate) fn init(filter: &str, file: Option<&Path>) -> Result<(), Failure> {
     let (filter, handle) = reload::Layer::new(parse_filter(filter)?);
     FILTER.get_or_init(|| handle);
     let journal = super::systemd::Journal::connected().filter(|_| file.is_none());
-    // The journal has a time and a priority for each line.
+    // The journal records a timestamp and a priority for each line itself.
     let is_plain = journal.is_none();
     let timer: fn(&mut Writer<'_>) -> std::fmt::Result = if is_plain {
         |out| SystemTime.format_time(out)
@@ -89,8 +92,8 @@ pub(crate) fn init(filter: &str, file: Option<&Path>) -> Result<(), Failure> {
         None => journal.map_or_else(|| BoxMakeWriter::new(io::stderr), BoxMakeWriter::new),
     };
     let lines = tracing_subscriber::fmt::layer()
-        // What can't be written, as on a full disk, is lost. To say so on standard error would panic where that is what
-        // fails, and the panic would be logged.
+        // Silently drop lines that cannot be written, as on a full disk. Reporting the error on stderr would panic if
+        // stderr is what fails, and that panic would be logged in turn.
         .log_internal_errors(false)
         .fmt_fields(EscapedFields)
         .with_ansi(file.is_none() && io::stderr().is_terminal())

@@ -1,4 +1,5 @@
-//! `cairn serve meta`: flags and configuration become a metadata server.
+//! `cairn serve meta`: builds the metadata server's configuration from flags and the configuration file, and runs the
+//! server.
 
 use cairn_cli::config::Config;
 use cairn_http::MetricsError;
@@ -41,7 +42,7 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
         reloader.spawn();
         super::check_level(&client).await?;
         tokio::spawn(super::systemd::ready_with_thread());
-        // Commands on this host use the same file, so it must list all servers.
+        // Commands on this host use the same file, so keep its list of metadata servers complete.
         if keeps_addresses {
             let client = client.clone();
             tokio::spawn(async move { client.watch().await });
@@ -53,10 +54,10 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
     })
 }
 
-/// Keeps the kernel from giving this process memory in pages of 2 MiB, which the allocator asks for. They make access
-/// to much memory faster; this process uses a little in many places, and would take three times as much.
+/// Disables transparent huge pages (2 MiB), which the allocator would otherwise request. This process uses small
+/// amounts of memory in many places, so huge pages would triple its memory use.
 fn use_small_pages() {
-    // A kernel that knows no large pages gives none.
+    // An error means that the kernel has no huge page support, which is fine.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 

@@ -1,7 +1,7 @@
-//! Running one part of a cluster in this process: what all parts have in common.
+//! `cairn serve`: runs one server of a cluster (metadata server, storage node, export, mover, …) in this process.
 //!
-//! One file per part translates flags and configuration into what the part's library wants. The rest (logs, metrics,
-//! the process id file, signals) is here.
+//! Each kind of server has a file that translates flags and configuration into its library's settings. This file has
+//! what they share: logging, metrics, the PID file and signal handling.
 
 pub(crate) mod args;
 pub(crate) mod console;
@@ -39,19 +39,19 @@ use tokio::sync::watch;
 use crate::limits::{BUSY_POLL_MAX, SHUTDOWN_BOUND, WORKER_THREADS};
 use crate::serve::args::Process;
 
-/// What is logged unless told otherwise.
+/// Log filter used when none is configured.
 const DEFAULT_LOG: &str = "info";
 
-/// Becomes `true` when the process is to end. It never goes back.
+/// Shutdown signal for a server: becomes `true` when the process should exit, and never reverts.
 pub(crate) type Shutdown = watch::Receiver<bool>;
 
-/// Waits until the process is to end.
+/// Waits until shutdown of the process is requested.
 pub(crate) async fn shutdown_requested(mut shutdown: Shutdown) {
-    // An error means that whoever could ask has gone: then the process ends as well.
+    // An error means that the sender was dropped, which also counts as a shutdown request.
     let _ = shutdown.wait_for(|stop| *stop).await;
 }
 
-/// What flags and configuration say about the process, the flags first.
+/// Process-level settings common to all servers, merged from flags and the configuration file. Flags take precedence.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Settings {
     pub(crate) log: String,
@@ -79,15 +79,15 @@ impl Settings {
         }
     }
 
-    /// Where metrics are served, if anywhere. Reads the token.
+    /// Returns the HTTP endpoint for metrics, or `None` if none is configured. Reads the access token file.
     fn http_port(&self) -> Result<Option<HttpPort>, Failure> {
         let port = |address| HttpPort::new(address, self.http_token_file.as_deref());
         Ok(self.metrics.map(port).transpose()?)
     }
 }
 
-/// Runs a part until it ends, or until SIGINT or SIGTERM has asked it to and it has. A second signal, or the bound on a
-/// shutdown, ends it at once.
+/// Sets up logging, metrics and the runtime, and runs the server future `part` to completion. SIGINT or SIGTERM
+/// requests a graceful shutdown; a second signal or the expiry of `SHUTDOWN_BOUND` aborts the server immediately.
 pub(crate) fn run<F, T>(name: &'static str, settings: &Settings, part: F) -> Result<(), Failure>
 where
     F: FnOnce(Shutdown) -> T,
@@ -140,7 +140,7 @@ where
             ))),
         }
     });
-    // Tasks that still hang on something do not hold the process up.
+    // Do not wait for tasks that are still blocked, so that they cannot delay the exit.
     runtime.shutdown_background();
     match &result {
         Ok(()) => tracing::info!("cairn {name} has ended"),
@@ -149,7 +149,8 @@ where
     result
 }
 
-/// A setting that a process can't do without.
+/// Unwraps a mandatory setting. If it is missing, returns a usage error that names the `flag` and the configuration
+/// `key` that set it.
 pub(crate) fn required<T>(value: Option<T>, what: &str, flag: &str, key: &str) -> Result<T, Failure> {
     value.ok_or_else(|| {
         Failure::usage(format!("{what} is not given"))
@@ -157,7 +158,7 @@ pub(crate) fn required<T>(value: Option<T>, what: &str, flag: &str, key: &str) -
     })
 }
 
-/// Refuses to serve a cluster for which this program is too old or too new. Call it before anything is opened.
+/// Fails if this binary is too old or too new for the cluster's feature level. Call it before opening any data.
 async fn check_level(meta: &cairn_api::MetaClient) -> Result<(), Failure> {
     let checked = meta.check_level().await;
     checked.map_err(|error| Failure::new(Kind::Refused, error.to_string()))
@@ -170,7 +171,8 @@ fn metrics_failure(error: MetricsError) -> Failure {
     }
 }
 
-/// A build with planted bugs serves only with the one that the environment names, or with none if it says so.
+/// In a test build with planted bugs (feature `canary`), fails unless the environment explicitly selects one bug or
+/// none.
 pub(crate) fn refuse_canary() -> Result<(), Failure> {
     planted::choose().map_err(|words| {
         Failure::new(Kind::Refused, words).hint("Build without the feature `canary` to serve volumes.")

@@ -1,4 +1,5 @@
-//! `cairn serve mover`: flags and configuration become a mover.
+//! `cairn serve mover`: builds the configuration of the mover (the process that runs backup jobs) from flags and the
+//! configuration file, and runs it.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +50,8 @@ pub(crate) fn run(global: &'static Global, args: &'static args::Mover) -> Result
     })
 }
 
-/// It asks no store: one that is away must not keep the mover from the others.
+/// Returns the settings of all configured backup stores. Does not contact them, so that one unreachable store cannot
+/// block the use of the others.
 fn stores_of(config: &Config) -> Result<BTreeMap<String, cairn_stores::Settings>, Failure> {
     if config.stores.len() > STORES_MAX {
         return Err(Failure::usage(format!("a mover has at most {STORES_MAX} stores")).hint("Remove some."));

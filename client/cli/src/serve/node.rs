@@ -1,4 +1,5 @@
-//! `cairn serve node`: flags and configuration become a storage node.
+//! `cairn serve node`: builds the storage node's configuration from flags and the configuration file, and runs the
+//! node.
 
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ pub(crate) fn run(global: &'static Global, args: &'static super::args::Node) -> 
     let node = node_config(meta.clone(), args, &config, &settings)?;
     let (tell, changes) = watch::channel(node.clone());
     if args.process.check {
-        // Only the running node knows which devices are new, so all must exist.
+        // Only the running node knows which devices are new, so `--check` treats all as new and requires all to exist.
         tell.send_modify(|running| running.devices.clear());
     }
     let reloader = Reloader {
@@ -58,7 +59,8 @@ pub(crate) fn run(global: &'static Global, args: &'static super::args::Node) -> 
     })
 }
 
-/// Serves the devices, and repairs what meta says. What serves data does not depend on the latter.
+/// Runs the storage node, together with a repair worker that repairs the volumes that the metadata servers assign to
+/// it. Serving data does not depend on the repair worker.
 async fn serve(
     mut config: NodeConfig,
     changes: watch::Receiver<NodeConfig>,
@@ -179,7 +181,8 @@ fn node_config(
     })
 }
 
-/// A rate in bytes a second, as the file says it.
+/// Validates the configured rate `told` for the setting `key` and returns it in bytes per second, or `usual` if unset.
+/// The rate must be 0 or at least `RATE_MIN`.
 fn rate(key: &str, told: Option<ByteSize>, usual: u64) -> Result<u64, Failure> {
     match told {
         Some(ByteSize(rate)) if rate > 0 && rate < RATE_MIN.0 => Err(Failure::usage(format!(

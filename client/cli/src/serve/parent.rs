@@ -1,4 +1,4 @@
-//! Ending with the process that started this one.
+//! Makes a server that was started by `cairn dev` exit when `cairn dev` dies.
 
 use std::io;
 
@@ -7,13 +7,13 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-/// Set by `cairn dev` for the processes that it starts. When it dies without having been able to stop them, they must not
-/// stay behind unnoticed.
+/// Environment variable that `cairn dev` sets for its child processes, so that they exit instead of lingering unnoticed
+/// if it dies without stopping them.
 pub(crate) const PARENT_VARIABLE: &str = "CAIRN_DEV_CHILD";
 
-/// Asks the kernel to kill this process when its parent dies, if the parent is a `cairn dev`: it gives its processes a
-/// pipe as standard input, and holds the other end. One that somebody has started again by hand, with the same
-/// environment, has none; it belongs to nobody and goes on.
+/// Asks the kernel to kill this process when its parent dies, if the parent is `cairn dev`. That parent is recognised
+/// by `PARENT_VARIABLE` and by stdin being a pipe, whose other end it holds. A process restarted by hand with the same
+/// environment has no such pipe and keeps running.
 pub(crate) fn follow() -> Result<(), Failure> {
     if std::env::var_os(PARENT_VARIABLE).is_none() {
         return Ok(());
@@ -26,7 +26,7 @@ pub(crate) fn follow() -> Result<(), Failure> {
         return Ok(());
     }
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(what)?;
-    // A parent that died before the kernel was asked has closed its end of the pipe before.
+    // Close the race: a parent that died before the death signal was set has already closed its end of the pipe.
     let mut ends = [PollFd::new(&stdin, PollFlags::IN)];
     poll(&mut ends, Some(&Timespec::default())).map_err(what)?;
     if ends[0].revents().contains(PollFlags::HUP) {

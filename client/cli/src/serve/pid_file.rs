@@ -1,4 +1,4 @@
-//! The file that holds a running process's id.
+//! PID file of a server process.
 
 use std::fs;
 use std::io::Write as _;
@@ -6,14 +6,15 @@ use std::path::{Path, PathBuf};
 
 use cairn_ops::{Failure, Kind};
 
-/// Written at the start, removed at an orderly end.
+/// Guard for a PID file, which is written at startup and removed when the guard is dropped at a clean exit.
 #[derive(Debug)]
 pub(crate) struct PidFile {
     path: PathBuf,
 }
 
 impl PidFile {
-    /// Refuses while another process with this one's command line has the file.
+    /// Writes this process's id to `path`. Fails if the file names another running process with an identical command
+    /// line.
     pub(crate) fn create(path: &Path) -> Result<PidFile, Failure> {
         let own = std::process::id();
         if let Some(other) = read(path).filter(|other| *other != own) {
@@ -29,7 +30,7 @@ impl PidFile {
         PidFile::replace(path)
     }
 
-    /// Takes the file from whoever has it.
+    /// Writes this process's id to `path`, even if the file names another running process.
     pub(crate) fn replace(path: &Path) -> Result<PidFile, Failure> {
         let own = std::process::id();
         let file = cairn_trust::whole_file::no_follow()
@@ -50,19 +51,19 @@ impl PidFile {
 
 impl Drop for PidFile {
     fn drop(&mut self) {
-        // A process that was started in the meantime has its own id there.
+        // Leave the file alone if a newer process has written its own id to it.
         if read(&self.path) == Some(std::process::id()) {
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-/// The process id in a file; `None` when there is none.
+/// Reads the process id from the PID file at `path`. Returns `None` if the file is missing or invalid.
 pub(crate) fn read(path: &Path) -> Option<u32> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
-/// The arguments of a process, each ended by a zero byte; `None` when it does not run (any more).
+/// Returns the NUL-terminated command-line arguments of process `pid`, or `None` if it is not running.
 fn command_line(pid: u32) -> Option<Vec<u8>> {
     fs::read(format!("/proc/{pid}/cmdline"))
         .ok()

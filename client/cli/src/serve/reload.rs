@@ -1,6 +1,6 @@
-//! SIGHUP: a server opens its log file anew, and reads its configuration, token and credential again.
+//! SIGHUP handling for servers: reopens the log file, and reloads the configuration, HTTP token and credential.
 //!
-//! All is read and checked before anything is changed, so a configuration with an error changes nothing.
+//! Everything is read and validated before anything is applied, so an invalid configuration changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::context;
 use crate::limits::CREDENTIAL_INTERVAL;
 use crate::serve::args::Process;
 
-/// The keys that take effect without a restart.
+/// Configuration keys whose changes take effect on SIGHUP, without a restart.
 pub(crate) const LIVE_KEYS: [&str; 9] = [
     "cluster.meta",
     "process.log",
@@ -29,15 +29,17 @@ pub(crate) const LIVE_KEYS: [&str; 9] = [
     "node.compaction_rate",
 ];
 
-/// Checks the section of one kind of server, and applies what it can. If it fails, it has changed nothing.
+/// Reload callback of one kind of server: validates the server's configuration section and applies the settings that
+/// can change at run time. On failure it has changed nothing.
 type Part = Box<dyn Fn(&Config, &Settings) -> Result<(), Failure> + Send>;
 
-/// What a server was started with, and what it can change.
+/// Reloads a server's configuration on SIGHUP. Holds the flags and configuration from startup, and handles to the
+/// settings that can change at run time.
 pub(super) struct Reloader {
     pub(super) global: &'static Global,
     pub(super) flags: &'static Process,
     pub(super) started: Config,
-    /// The name of the server's own section.
+    /// Name of this server's section in the configuration file, such as `node` or `meta`.
     pub(super) section: &'static str,
     pub(super) http: Option<HttpPort>,
     pub(super) credential: Follower,
@@ -45,7 +47,7 @@ pub(super) struct Reloader {
 }
 
 impl Reloader {
-    /// Obeys SIGHUP and follows the credential file, until the runtime ends.
+    /// Spawns a task that reloads the configuration on SIGHUP and periodically synchronises with the credential file.
     pub(super) fn spawn(mut self) {
         diagnostics::note_config(&self.started);
         let mut hangup = signal(SignalKind::hangup()).expect("the process listens for this signal already");
@@ -56,7 +58,7 @@ impl Reloader {
                     waited = tokio::time::timeout(CREDENTIAL_INTERVAL, hangup.recv()) => waited.is_ok(),
                     _ = key.changed() => false,
                 };
-                // A disk that hangs must not hold up heartbeats.
+                // Run on a blocking thread, so that a hung disk cannot delay heartbeats.
                 let Ok(next) = tokio::task::spawn_blocking(move || self.step(is_hangup)).await else {
                     return;
                 };
@@ -65,14 +67,14 @@ impl Reloader {
         });
     }
 
-    /// Fails if SIGHUP would refuse the files as they are now.
+    /// Implements `--check`: fails if a SIGHUP reload would reject the current configuration files.
     pub(super) fn check(mut self) -> Result<(), Failure> {
         self.reload()
     }
 
     fn step(mut self, is_hangup: bool) -> Reloader {
         if is_hangup {
-            // The log is rotated whatever the configuration says.
+            // Reopen the log first, so that log rotation works even if the configuration is invalid.
             if let Err(failure) = logging::reopen() {
                 tracing::error!("SIGHUP: logs stay in the old file: {}", failure.what);
             }
@@ -119,7 +121,8 @@ impl Reloader {
     }
 }
 
-/// The changed keys that the server with this section takes only at its start.
+/// Returns the configuration keys that differ between `old` and `new` but take effect only after a restart of the
+/// server that uses `section`.
 fn needing_restart(section: &str, old: &Config, new: &Config) -> BTreeSet<String> {
     let (old, new) = (values(section, old), values(section, new));
     let waits = |key: &&String| old.get(*key) != new.get(*key) && !LIVE_KEYS.contains(&key.as_str());
@@ -127,7 +130,7 @@ fn needing_restart(section: &str, old: &Config, new: &Config) -> BTreeSet<String
 }
 
 fn values(own: &str, config: &Config) -> BTreeMap<String, toml::Value> {
-    // Only a path that is not Unicode has no such form.
+    // Conversion to TOML fails only for a path that is not valid Unicode.
     let mut file = toml::Table::try_from(config).unwrap_or_default();
     let mut values = BTreeMap::new();
     for section in ["cluster", "process", own] {

@@ -1,4 +1,5 @@
-//! `cairn serve export --replace PID`: a take-over as one step of `systemctl reload`.
+//! `cairn serve export --replace PID`: starts a new export process and waits until it has taken over from the old one.
+//! Run as a step of `systemctl reload`.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -11,15 +12,17 @@ use cairn_ops::Failure;
 
 use crate::limits::{REPLACE_BOUND, REPLACE_WATCHDOG};
 
-/// Set for the new export. It writes one byte to its standard output when it has taken everything over.
+/// Environment variable that marks the new export process started by `--replace`. That process writes one byte to
+/// stdout when its take-over has finished.
 const CHILD_VARIABLE: &str = "CAIRN_REPLACES";
 
 pub(super) fn is_child() -> bool {
     env::var_os(CHILD_VARIABLE).is_some()
 }
 
-/// The file in which the service names its program, and what it holds if that process runs this program. `/proc` does
-/// not tell: a process with keys is not dumpable.
+/// Returns the path of the file that records which binary the service runs, and the contents that it would have if
+/// `process` ran the current binary. `/proc` cannot be used for this, because a process that holds keys is not
+/// dumpable.
 fn program_note(process: u32) -> Option<(PathBuf, String)> {
     let dir = env::split_paths(&env::var_os("RUNTIME_DIRECTORY")?).next()?;
     let program = fs::metadata("/proc/self/exe").ok()?;
@@ -29,30 +32,32 @@ fn program_note(process: u32) -> Option<(PathBuf, String)> {
     ))
 }
 
-/// If this fails, the next reload makes a needless take-over.
+/// Records which binary this process runs, so that a reload with an unchanged binary can be skipped. If writing fails,
+/// the next reload merely performs an unnecessary take-over.
 pub(super) fn note_program() {
     if let Some((file, text)) = program_note(std::process::id()) {
         let _ = fs::write(file, text);
     }
 }
 
-/// Ends the wait of [`run`], if that has started this process.
+/// Reports the outcome of the take-over to the waiting [`run`] call, if that started this process.
 pub(super) fn tell(is_complete: bool) {
     if is_child() {
-        // It may have given up.
+        // The waiting process may already have timed out and exited.
         let _ = io::stdout()
             .write_all(&[is_complete.into()])
             .and_then(|()| io::stdout().flush());
     }
 }
 
-/// Starts this command once more, as an export that stays, and waits for its take-over.
+/// Runs this command line again as a long-lived background export, and waits until that has taken over from process
+/// `old`. Does nothing if `old` already runs the current binary.
 pub(super) fn run(old: u32) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::failed(format!("can't replace process {old}: {error}"));
     if program_note(old).is_some_and(|(file, text)| fs::read_to_string(file).is_ok_and(|it| it == text)) {
         return Ok(());
     }
-    // The shell ends at once. So the export becomes a child of systemd, which then sees how it ends.
+    // The shell exits immediately, so the export is reparented to systemd, which can then observe its exit status.
     let mut shell = Command::new("/bin/sh")
         .args(["-c", r#""$0" "$@" &"#])
         .arg(env::current_exe().map_err(failed)?)

@@ -1,10 +1,10 @@
-//! The signals that ask a process to stop.
+//! Handling of the signals that ask a process to stop.
 
 use cairn_ops::Failure;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// SIGINT, SIGTERM and SIGHUP, from the moment on at which this exists: made before anything is started that has to be
-/// stopped in order.
+/// Listeners for SIGINT, SIGTERM and SIGHUP. Signals are caught from the moment this value is created, so create it
+/// before starting anything that needs a graceful shutdown.
 #[derive(Debug)]
 pub(crate) struct StopSignals {
     interrupt: Signal,
@@ -13,7 +13,7 @@ pub(crate) struct StopSignals {
 }
 
 impl StopSignals {
-    /// Must be called within a tokio runtime.
+    /// Installs the signal handlers. Must be called within a Tokio runtime.
     pub(crate) fn listen() -> Result<StopSignals, Failure> {
         let listen = |kind| signal(kind).map_err(|error| Failure::failed(format!("can't listen for signals: {error}")));
         Ok(StopSignals {
@@ -23,7 +23,8 @@ impl StopSignals {
         })
     }
 
-    /// Waits for SIGINT or SIGTERM. A server takes SIGHUP as the request to read its configuration again.
+    /// Waits for SIGINT or SIGTERM and returns the signal's name. Ignores SIGHUP, which servers treat as a request to
+    /// reload their configuration.
     pub(crate) async fn next_but_hangup(&mut self) -> &'static str {
         tokio::select! {
             _ = self.interrupt.recv() => "SIGINT",
@@ -31,7 +32,8 @@ impl StopSignals {
         }
     }
 
-    /// Waits for the next one; gives its name. Nothing is lost when the wait is given up.
+    /// Waits for SIGINT, SIGTERM or SIGHUP and returns the signal's name. Cancel-safe: no signal is lost if the future
+    /// is dropped.
     pub(crate) async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.interrupt.recv() => "SIGINT",

@@ -1,4 +1,5 @@
-//! What a server tells systemd. Without systemd all of this does nothing.
+//! systemd integration for servers: readiness and watchdog notifications, and logging to the journal. Does nothing when
+//! not run by systemd.
 
 use std::io::{self, Write};
 
@@ -15,7 +16,8 @@ fn notify(state: NotifyState<'_>) {
     }
 }
 
-/// The sockets are there. It does not mean that a leader answers: else the first host could not finish its boot.
+/// Notifies systemd that the server's sockets are listening, and starts the watchdog task. Readiness does not require a
+/// metadata leader; otherwise the first host of a cluster could not finish booting.
 pub(super) fn ready() {
     notify(NotifyState::Ready);
     let Some(timeout) = sd_notify::watchdog_enabled() else {
@@ -31,12 +33,13 @@ pub(super) fn ready() {
     });
 }
 
-/// This process is the service from now on.
+/// Notifies systemd that this process is now the service's main process.
 pub(super) fn become_main() {
     notify(NotifyState::MainPid(std::process::id()));
 }
 
-/// For a server that starts its thread last.
+/// Waits until a watchdog-monitored thread has started, then notifies systemd of readiness. For a server that starts
+/// that thread as its last step.
 pub(super) async fn ready_with_thread() {
     while !pulse::has_begun() {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -44,11 +47,13 @@ pub(super) async fn ready_with_thread() {
     ready();
 }
 
-/// Standard error, if that is the journal. Each line gets a priority, as in sd-daemon(3).
+/// Writer for stderr when that is connected to the systemd journal. Prefixes each line with a priority, as described in
+/// sd-daemon(3).
 pub(crate) struct Journal(Level);
 
 impl Journal {
-    /// For errors. `None` also if the variable was only inherited.
+    /// Returns a writer with error priority if stderr is connected to the journal. Returns `None` otherwise, including
+    /// when `JOURNAL_STREAM` was merely inherited.
     pub(crate) fn connected() -> Option<Journal> {
         let (named, own) = (
             std::env::var("JOURNAL_STREAM").ok()?,
@@ -57,7 +62,7 @@ impl Journal {
         (named == format!("{}:{}", own.st_dev, own.st_ino)).then_some(Journal(Level::ERROR))
     }
 
-    /// The text with the priority before each line.
+    /// Returns `text` with the journal priority prefixed to each line.
     pub(crate) fn lines(&self, text: &str) -> String {
         let priority = match self.0 {
             Level::ERROR => 3,

@@ -1,4 +1,4 @@
-//! What can be wrong with a host that has block devices.
+//! `cairn doctor` checks for a host that exports volumes as kernel block devices.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use super::checks::{Finding, Report, wrong};
 const UDEV_DIRS: [&str; 4] = ["/etc", "/run", "/usr/local/lib", "/usr/lib"];
 
 pub(super) async fn check(dir: &Path, has_systemd: bool, report: &mut Report) {
-    // The directory outlasts a service that was switched off.
+    // The runtime directory remains after the service has been disabled.
     let (listed, unit) = (
         block::list(dir).await,
         "/etc/systemd/system/multi-user.target.wants/cairn-block.service",

@@ -1,4 +1,5 @@
-//! What can be wrong with a host. No check changes anything.
+//! Local host checks for `cairn setup` and `cairn doctor`: systemd units, files, devices, memory, disk space and ports.
+//! No check changes anything.
 
 use std::fs::{self, Metadata};
 use std::io::ErrorKind;
@@ -22,7 +23,7 @@ use super::plan::{Plan, Port, has};
 use crate::limits::{INDEX_MIN_PER_TIB, NODE_MEMORY_BESIDE, STATE_FREE_MIN, STORE_CHECK_BOUND};
 use crate::output::{Table, count};
 
-/// What is well, or what is wrong and its cure.
+/// Result of one check: a description of what is fine, or a failure whose hint says how to fix the problem.
 pub(super) type Finding = Result<String, Failure>;
 
 pub(super) fn wrong(what: impl Into<String>, cure: impl Into<String>) -> Finding {
@@ -85,7 +86,8 @@ impl Report {
     }
 }
 
-/// `should_run`: the host is set up, so a service that does not run is wrong too.
+/// Runs all checks and reports those not named in `skip`. `should_run` means that the host is already set up, so a
+/// service that is not running is a failure too.
 pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> Report {
     let mut report = Report::default();
     if plan.host.has_systemd {
@@ -120,7 +122,8 @@ pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> R
         }
     }
     report.add("space", space(&plan.meta_dir()));
-    // They stand in for the servers while the leader connects.
+    // These listeners stand in for the servers that are not yet running, while the leader tests whether it can reach
+    // them.
     let mut listeners = Vec::new();
     for port in plan.ports() {
         report.add("port", listen(plan, &port, (!should_run).then_some(&mut listeners)));
@@ -134,7 +137,8 @@ pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> R
     report
 }
 
-/// The engine that a node would get if it ran with this command's restrictions. The cluster reports the one in use.
+/// Reports the I/O engine that a storage node would get under this command's restrictions. The engine actually in use
+/// is reported separately, by the cluster.
 fn io_engine(setting: IoEngineSetting) -> Finding {
     let choice = setting.probe().map_err(|error| Failure::failed(error.to_string()))?;
     Ok(match (choice.engine, choice.fallback) {
@@ -176,7 +180,8 @@ fn unit(plan: &Plan, service: Service, should_run: bool) -> Finding {
     }
 }
 
-/// Whether the service's user has these bits of `rwx`, as the owner or by one of these groups.
+/// Returns whether the user of `service` owns `file`, or has the `rwx` permission `bits` on it through `group` or the
+/// service's own group.
 fn may(service: Service, group: &str, bits: u32, file: &Metadata) -> bool {
     let is_member = [group, &service.unit()]
         .iter()
@@ -218,7 +223,7 @@ fn files(plan: &Plan, service: Service, should_run: bool) -> Finding {
     Ok(String::new())
 }
 
-/// Whether the store opens, and the mover's user may read the secrets for it.
+/// Checks that the backup store `name` can be opened, and that the mover's user can read its key and secret files.
 async fn store(plan: &Plan, name: &str) -> Finding {
     let config = Config::load(&plan.host.config())?;
     let settings = config.store(name)?;
@@ -340,7 +345,8 @@ fn listen(plan: &Plan, Port { service, address, .. }: &Port, keep: Option<&mut V
     let is_own = || has(&plan.before, *service) && (!plan.host.has_systemd || plan.host.runs(*service));
     match (TcpListener::bind(address), keep) {
         (Ok(listener), Some(keep)) => {
-            // A server that is set up may be starting just now, and this command may have to ask it.
+            // Do not hold the port of an already configured server: it may be starting right now, and this command may
+            // need to query it.
             keep.extend((!has(&plan.before, *service)).then_some(listener));
             Ok(format!("{address} is free"))
         }

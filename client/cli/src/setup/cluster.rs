@@ -1,4 +1,5 @@
-//! The checks that ask the cluster.
+//! Host checks for `cairn setup` and `cairn doctor` that query the cluster: clock skew, credentials, reachability and
+//! name conflicts.
 
 use std::net::ToSocketAddrs as _;
 use std::time::Instant;
@@ -31,15 +32,16 @@ async fn ask(meta: &MetaClient, plan: &Plan, wants_member_id: bool) -> Result<Ch
     meta.check_host(request).await.map_err(failed(meta))
 }
 
-/// Also gives a new metadata server its id.
+/// Runs the checks that query the cluster and adds their results to `report`. If this host adds a new metadata server,
+/// also stores that server's id in `plan`.
 pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool) -> Result<(), Failure> {
     let Some(meta) = plan.client() else { return Ok(()) };
-    // The cluster may have no leader until this host's own server runs.
+    // Skip the checks if this host's own metadata server is stopped: the cluster may have no leader until it runs.
     let has_all = plan.services().all(|service| plan.credentials.contains_key(&service));
     if !should_run && has_all && plan.has_metadata() && !plan.host.is("active", Service::Meta) {
         return Ok(());
     }
-    // The first call finds the leader, so that the second is quick enough to compare clocks.
+    // The first request finds the leader, so that the second is fast enough to compare clocks.
     let is_new_member = !should_run && plan.config.meta.is_some() && !plan.has_metadata();
     let seen = ask(&meta, plan, is_new_member).await?;
     let (before, theirs, after) = (since(0), ask(&meta, plan, false).await?.unix_ms, since(0));
@@ -91,7 +93,8 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
     Ok(())
 }
 
-/// The cluster has read its clock between two readings of this host's.
+/// Checks the clock skew between this host and the cluster. The cluster's time `theirs_ms` was read between the local
+/// times `before_ms` and `after_ms`.
 fn clock(before_ms: u64, theirs_ms: u64, after_ms: u64) -> Finding {
     let (off_ms, way) = match before_ms.checked_sub(theirs_ms) {
         Some(off_ms) => (off_ms, "ahead of"),
@@ -124,7 +127,7 @@ async fn credential(meta: &MetaClient, plan: &Plan, service: Service) -> Finding
         plan.host.credential(service).display()
     );
     if service == Service::Meta {
-        // The cluster key works even if its file is revoked.
+        // Check the list of principals, because the cluster key still authenticates even if its credential is revoked.
         let all = meta.all_principals().await.map_err(failed(meta))?.principals;
         if !all.iter().any(|other| other.name == name) {
             return wrong(format!("`{name}` is revoked"), cure);
@@ -191,7 +194,8 @@ async fn presence(meta: &MetaClient, plan: &Plan) -> Finding {
     }
 }
 
-/// Waits until the cluster hears all that was started.
+/// Waits up to `SETUP_BOUND` until the cluster reports this host's metadata server and devices as up. Returns
+/// immediately without systemd.
 pub(super) async fn await_host(plan: &Plan) -> Result<(), Failure> {
     let Some(meta) = plan.client().filter(|_| plan.host.has_systemd) else {
         return Ok(());

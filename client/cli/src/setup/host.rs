@@ -1,4 +1,4 @@
-//! The files, users and units of a host. `client/deploy/systemd/` names the same.
+//! Paths, users and systemd units of a Cairn host. The names must match those in `client/deploy/systemd/`.
 
 use std::fmt;
 use std::fs::File;
@@ -12,7 +12,7 @@ use rustix::fs::FlockOperation;
 
 use crate::args::Global;
 
-/// In the order in which they start.
+/// A Cairn service that can run on a host. The variants are in start order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Service {
     Meta,
@@ -28,12 +28,12 @@ impl Service {
         [Role::Meta, Role::Node, Role::Hypervisor, Role::Mover][self as usize]
     }
 
-    /// The name of its unit, user and group.
+    /// Returns the name of the service's systemd unit, which is also the name of its Unix user and group.
     pub(super) fn unit(self) -> String {
         format!("cairn-{self}")
     }
 
-    /// How to find out why it fails.
+    /// Returns a hint that tells the user how to view the service's log.
     pub(super) fn see_log(self) -> String {
         format!("`journalctl -e -u cairn-{self}` says why.")
     }
@@ -67,7 +67,8 @@ impl Host {
         })
     }
 
-    /// Keeps a second `setup` out. It locks a directory that is there, so that a refused run leaves nothing.
+    /// Takes a lock that prevents a concurrent `cairn setup`. Locks an existing directory, so that a rejected run
+    /// leaves no file behind.
     pub(super) fn lock(&self) -> Result<File, Failure> {
         let path = self.root.join(if self.has_systemd { "var/lib" } else { "" });
         let dir = File::open(&path).map_err(|error| Failure::unwritable(&path, &error))?;
@@ -95,17 +96,19 @@ impl Host {
         self.etc().join(format!("{service}.cairn"))
     }
 
-    /// A credential of a new cluster, until the metadata is durable.
+    /// Returns the temporary path at which a new cluster's credential for `service` is kept until the metadata is
+    /// durable.
     pub(super) fn staged_credential(&self, service: Service) -> PathBuf {
         self.etc().join(format!(".{service}.staged-credential"))
     }
 
-    /// A key, until it has its certificate.
+    /// Returns the temporary path at which a new private key for `service` is kept until its certificate has been
+    /// issued.
     pub(super) fn staged_key(&self, service: Service) -> PathBuf {
         self.etc().join(format!(".{service}.staged-key"))
     }
 
-    /// Writes a secret that this group may read.
+    /// Atomically writes the secret `text` to `path`, readable only by the owner and, on a systemd host, by `group`.
     pub(super) fn write_secret(&self, path: &Path, group: &str, text: &str) -> Result<(), Failure> {
         let group = self
             .has_systemd
@@ -116,12 +119,13 @@ impl Host {
         whole_file::write_for(path, mode, (None, group), text).map_err(|error| Failure::unwritable(path, &error))
     }
 
-    /// Whether the unit has a process. It may still be starting.
+    /// Returns whether the service's systemd unit has a main process, which may still be starting.
     pub(super) fn runs(&self, service: Service) -> bool {
         systemctl(&["show", "--value", "--property=MainPID"], service).is_ok_and(|id| id.trim() != "0")
     }
 
-    /// Whether the unit is `active`, `enabled` or `failed`.
+    /// Returns whether the service's systemd unit is in `state`: `active`, `enabled` or `failed`. Always false without
+    /// systemd.
     pub(super) fn is(&self, state: &str, service: Service) -> bool {
         self.has_systemd && systemctl(&[&format!("is-{state}")], service).is_ok()
     }

@@ -1,7 +1,8 @@
-//! `cairn setup` and `cairn doctor`.
+//! `cairn setup`, which configures this host to found or join a cluster, and `cairn doctor`, which checks a configured
+//! host.
 //!
-//! `host` is what stands on this host, and `plan` what should. `checks` and `cluster` look for what is wrong with that.
-//! Only `steps` changes anything, and only after all checks have passed.
+//! `host` describes what exists on this host, and `plan` what should exist. `checks` and `cluster` look for problems
+//! with the plan. Only `steps` changes anything, and only after all checks have passed.
 
 mod block;
 mod checks;

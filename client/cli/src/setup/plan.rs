@@ -1,4 +1,5 @@
-//! What a host should have: what it has, and what the command line adds. Nothing is ever taken away.
+//! The desired state of a host for `cairn setup`: its existing configuration plus what the command line adds. Setup
+//! never removes anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,25 +19,27 @@ use crate::context::client_of;
 use crate::limits::{HOST_NAME_BYTES_MAX, KNOWN_BOUND};
 use crate::serve::host_name;
 
-/// Addresses for documentation: only a default route leads there.
+/// Addresses reserved for documentation, which only the default route matches. Used to find this host's outgoing IP
+/// address.
 const FAR_AWAY: [&str; 2] = ["192.0.2.1:9", "[2001:db8::1]:9"];
 
 pub(super) struct Plan {
     pub(super) host: Host,
-    /// As the file has it, with relative paths.
+    /// The configuration as read from the file before any changes, with relative paths left unresolved.
     pub(super) before: Config,
     pub(super) config: Config,
-    /// Those that are installed, staged or given. The cluster key makes those of the other services.
+    /// Credential of each service, whether installed, staged or given on the command line. Missing ones can be issued
+    /// with the cluster key.
     pub(super) credentials: BTreeMap<Service, Credential>,
     wanted: BTreeSet<Service>,
-    /// There is no cluster yet.
+    /// True if this run creates a new cluster.
     pub(super) founds: bool,
     pub(super) name: String,
-    /// How many devices of its node the cluster hears, if it has said so.
+    /// Number of this host's devices that the cluster reports as up, or `None` if the cluster has not been queried.
     pub(super) devices_up: Option<usize>,
 }
 
-/// Where a service listens.
+/// An address on which a service listens.
 pub(super) struct Port {
     pub(super) service: Service,
     pub(super) address: SocketAddr,
@@ -62,7 +65,7 @@ fn roles_of(credential: &Credential) -> Roles {
 }
 
 impl Plan {
-    /// What the host has.
+    /// Creates a plan from the configuration and credentials that already exist on `host`.
     pub(super) fn of(host: Host) -> Result<Plan, Failure> {
         let config = match fs::read_to_string(host.config()) {
             Ok(text) => Config::parse(&host.config(), &text)?,
@@ -101,7 +104,8 @@ impl Plan {
         Ok(plan)
     }
 
-    /// For `setup new`.
+    /// Extends the plan for `cairn setup new`: creates a cluster, with a metadata server and the services for `roles`
+    /// on this host.
     pub(super) fn found(&mut self, roles: &[Role]) -> Result<(), Failure> {
         for role in roles.iter().chain(&[Role::Meta]) {
             let service = Service::ALL.into_iter().find(|service| service.role() == *role);
@@ -131,10 +135,11 @@ impl Plan {
         Ok(())
     }
 
-    /// For `setup join`.
+    /// Extends the plan for `cairn setup join`: adds the services that the credential `files` allow. A nonempty `meta`
+    /// overrides their metadata server addresses.
     pub(super) fn join(&mut self, files: &[PathBuf], meta: &[String]) -> Result<(), Failure> {
         let mut given = files.iter().map(Credential::load).collect::<Result<Vec<_>, _>>()?;
-        // Each service gets the file with the fewest rights.
+        // Each service gets the least privileged credential that has its role.
         given.sort_by_key(|file| roles_of(file).iter().count());
         if given.is_empty() && self.wanted.is_empty() {
             return Err(Failure::usage("no credential is given")
@@ -171,7 +176,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Adds the sections and devices that the configuration lacks.
+    /// Adds the missing service sections and devices to the planned configuration.
     pub(super) fn configure(&mut self, options: &Options) -> Result<(), Failure> {
         self.take_name(options.name.as_deref())?;
         let ip = self.address(options.address)?;
@@ -339,7 +344,8 @@ impl Plan {
             .collect()
     }
 
-    /// How others reach the metadata server or the node.
+    /// Returns the address at which other hosts reach this host's metadata server or storage node. `None` for other
+    /// services.
     pub(super) fn advertised(&self, service: Service) -> Option<String> {
         let (told, listen) = match service {
             Service::Meta => self.config.meta.as_ref().map(|it| (&it.advertise, it.listen))?,
@@ -367,7 +373,7 @@ impl Plan {
         Bootstrap::is_stored(&self.meta_dir())
     }
 
-    /// The name of the service's credential, also of one that is still to be made.
+    /// Returns the name of the credential of `service`, or the name that it will get if it does not exist yet.
     pub(super) fn principal(&self, service: Service) -> String {
         match self.credentials.get(&service) {
             Some(own) => own.name.clone(),
@@ -376,12 +382,14 @@ impl Plan {
         }
     }
 
-    /// A client with the host's strongest credential.
+    /// Returns a metadata client that uses the host's most privileged credential, or `None` if the host has no
+    /// credential.
     pub(super) fn client(&self) -> Option<MetaClient> {
         Some(client_of(&self.addressed(self.credentials.values().next()?)).with_deadline(KNOWN_BOUND))
     }
 
-    /// With the addresses that a server would try.
+    /// Returns a copy of `credential` with the metadata server addresses that a server on this host would use,
+    /// including cached and configured ones.
     pub(super) fn addressed(&self, credential: &Credential) -> Credential {
         let mut credential = credential.clone();
         crate::members::recall(&self.host.state(), &mut credential);
@@ -392,7 +400,7 @@ impl Plan {
     }
 }
 
-/// Asks the kernel for the route. Nothing is sent.
+/// Returns the local IP address that the kernel would use to reach `peer`. No packet is sent.
 fn source_towards(peer: SocketAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind(if peer.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
     socket.connect(peer).ok()?;
@@ -411,10 +419,11 @@ fn is_same(one: &Path, other: &Path) -> bool {
     one == other || id(one).is_some_and(|one| Some(one) == id(other))
 }
 
-/// The kernel may number disks anew at each boot, and a node formats any blank disk at its path.
+/// Returns the `/dev/disk/by-id` link for the disk at `path`, if there is one. A stable name matters because the kernel
+/// may renumber disks at each boot, and a storage node formats any blank disk at its configured path.
 fn stable_path(path: &Path, by_id: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-    // A link, as in /dev/mapper or /dev/disk/by-path, is the operator's own choice of a stable name.
+    // A symbolic link, as in /dev/mapper or /dev/disk/by-path, is a stable name chosen by the operator, so keep it.
     if path.is_symlink() {
         return path;
     }

@@ -1,4 +1,5 @@
-//! What `setup` changes. The next run finds out from the host alone which steps are still missing.
+//! The changes that `cairn setup` makes to a host, as a list of steps. The missing steps are derived from the host's
+//! current state alone, so an interrupted run can simply be repeated.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,18 +28,18 @@ pub(super) enum Step {
 
 pub(super) fn missing(plan: &Plan) -> Vec<Step> {
     let host = &plan.host;
-    // systemd makes the directories of its services.
+    // With systemd, the services' state directories are created by systemd.
     let own = plan
         .services()
         .filter(|_| !host.has_systemd)
         .map(|service| host.state().join(service.to_string()));
     let dirs = [host.etc(), host.state()].into_iter().chain(own);
     let mut steps = Vec::from_iter(dirs.filter(|dir| !dir.is_dir()).map(Step::Directory));
-    // A write that was cut off leaves such a file, which may have a key.
+    // An interrupted write leaves a `.new-*` temporary file, which may contain a key.
     let files = host.etc().read_dir().into_iter().flatten().flatten();
     let halves = files.filter(|file| file.file_name().to_string_lossy().starts_with(".new-"));
     steps.extend(halves.map(|file| Step::Remove(file.path())));
-    // Staged credentials without metadata were never in use.
+    // Staged credentials whose metadata was never stored were never used, so they are safe to remove.
     let staged = Service::ALL.into_iter().map(|service| host.staged_credential(service));
     steps.extend(
         staged
@@ -100,7 +101,7 @@ impl Step {
     pub(super) async fn take(&self, plan: &mut Plan) -> Result<(), Failure> {
         match self {
             Step::Directory(dir) => {
-                // The services must get through, whatever root's umask is.
+                // The services must be able to traverse the directory, regardless of root's umask.
                 let mask = if plan.host.has_systemd { 0o022 } else { 0o077 };
                 rustix::process::umask(rustix::fs::Mode::from_raw_mode(mask));
                 let made = fs::create_dir_all(dir);
@@ -130,8 +131,9 @@ impl Step {
     }
 }
 
-/// Stages the credentials, and then stores the metadata. So metadata always has its key, and an installed key without
-/// metadata means a loss, which no new cluster may cover up.
+/// Creates a new cluster: first stages the credentials, then stores the metadata. With this order, stored metadata
+/// always has its key, and an installed key without metadata indicates data loss, which creating a new cluster must not
+/// hide.
 fn found(plan: &mut Plan) -> Result<(), Failure> {
     let id = plan.config.meta.as_ref().and_then(|meta| meta.id).unwrap_or(1);
     let mut bootstrap = Bootstrap::new(id, &plan.advertised(Service::Meta).unwrap_or_default()).map_err(failure)?;
@@ -146,7 +148,7 @@ fn found(plan: &mut Plan) -> Result<(), Failure> {
     }
     let dir = plan.meta_dir();
     if plan.host.has_systemd && dir.exists() {
-        // systemd gives the files to the service only if it finds that the directory is not the service's.
+        // systemd recursively chowns the files to the service's user only if the directory itself has another owner.
         std::os::unix::fs::chown(&dir, Some(0), Some(0)).map_err(unwritable(&dir))?;
     }
     bootstrap.store(&dir).map_err(failure)
@@ -166,7 +168,8 @@ async fn install(plan: &mut Plan, service: Service) -> Result<(), Failure> {
     remove(&host.staged_credential(service)).and(remove(&host.staged_key(service)))
 }
 
-/// Makes a credential without the cluster key. Its key is durable first, so that the next run can repeat the call.
+/// Requests a new credential for `service`, one without the cluster key. Persists the private key first, so that a
+/// later run can repeat the same request.
 async fn issue(plan: &Plan, service: Service) -> Result<Credential, Failure> {
     let path = plan.host.staged_key(service);
     if !path.exists() {

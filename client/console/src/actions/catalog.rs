@@ -1,24 +1,26 @@
-//! Every action, and the command that it stands for.
+//! Catalog of all console actions, each with its form fields and the `cairn` command that it runs.
 
 use cairn_ops::{Failure, Kind};
 
 use crate::params::Params;
 
-/// The key of a field, its label, and an example.
+/// A form field, as `(key, label, example value)`.
 type Field = (&'static str, &'static str, &'static str);
 
 pub(super) struct Action {
     pub(super) id: &'static str,
     pub(super) label: &'static str,
     pub(super) about: &'static str,
-    /// The call that the roles must allow.
+    /// Name of the admin API call that the credential must be allowed to make for this action.
     pub(super) call: &'static str,
-    /// `{on}` is the subject, and `{KEY}` a field. An option whose field is empty is left out.
+    /// Template of the command's arguments. `{on}` stands for the action's subject (such as a volume or node), and
+    /// `{KEY}` for a form field. An option whose field is empty is omitted.
     command: &'static str,
     pub(super) fields: &'static [Field],
-    /// The page that follows. It shows the field `name` if there is one, else the subject.
+    /// Page to redirect to after success. That page shows the object named in the form field `name` if there is one,
+    /// otherwise the action's subject.
     pub(super) then: &'static str,
-    /// It first shows what would stop, and asks for the subject's name.
+    /// If true, the form previews what would become unavailable and requires typing the subject's name to confirm.
     pub(super) is_dangerous: bool,
 }
 
@@ -142,7 +144,8 @@ impl Action {
         !self.command.contains(&format!("={{{key}}}"))
     }
 
-    /// The arguments of `cairn`. A value stays within its word.
+    /// Expands the command template into arguments for `cairn`, looking up each placeholder with `value`. A value is
+    /// never split into several arguments.
     pub(super) fn words(&self, value: impl Fn(&str) -> String) -> Vec<String> {
         let word = |pattern: &str| {
             let parts = pattern.split(['{', '}']).enumerate();
@@ -154,9 +157,10 @@ impl Action {
         self.command.split(' ').filter_map(word).collect()
     }
 
-    /// The arguments for a form that was sent.
+    /// Validates the submitted `form` and returns the arguments for `cairn`.
     pub(super) fn arguments(&self, form: &Params) -> Result<Vec<String>, Failure> {
-        // 1. Somebody names a volume `--credential=FILE`. 2. The command takes that for an option.
+        // Prevent option injection: 1. A user names a volume `--credential=FILE`. 2. The command parses that name as an
+        // option.
         let mut values = self.fields.iter().map(|it| it.0).chain(["on"]).map(|key| form.get(key));
         if let Some(value) = values.find(|value| value.starts_with('-')) {
             return Err(Failure::usage(format!("`{value}` begins with a dash: leave that out")));
@@ -169,7 +173,8 @@ impl Action {
     }
 }
 
-/// For each action the call that it needs, and arguments of `cairn` as it makes them. A test of the binary parses them.
+/// Returns, for each console action, the admin API call that it needs and example `cairn` arguments. A test of the
+/// `cairn` binary checks that these arguments parse.
 pub fn examples() -> Vec<(&'static str, Vec<String>)> {
     let example = |action: &Action, key: &str| match (action.fields.iter().find(|it| it.0 == key), action.id) {
         (Some(field), _) => field.2,

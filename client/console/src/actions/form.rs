@@ -1,4 +1,4 @@
-//! The button and the form of an action.
+//! Renders the button and the form of a console action.
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
@@ -13,7 +13,8 @@ use crate::source::Visit;
 use crate::text;
 use crate::widgets::*;
 
-/// The button of an action on a subject, if the roles allow it.
+/// Renders the button for the action `id` on the subject `on`, or nothing if the credential's roles do not allow the
+/// action.
 pub(crate) fn button(visit: &Visit<'_>, id: &str, on: &str) -> Markup {
     let action = Action::find(id).expect("pages name only actions of the catalog");
     html! { @if visit.may(action.call) {
@@ -30,7 +31,8 @@ pub(crate) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
 pub(super) async fn render(visit: &Visit<'_>, action: &Action, refusal: Option<Failure>) -> Page {
     let (sent, on) = (&visit.params, visit.params.get("on"));
     let title = format!("{} {on}", action.label);
-    // The script asks for the form at each key, only for the command.
+    // The browser script re-fetches the form on every keystroke only to update the displayed command, so skip the
+    // preview then.
     let preview = match action.is_dangerous && sent.get("typing").is_empty() {
         true => Some(preview(visit, action, on).await.unwrap_or_else(|why| failure(&why))),
         false => None,
@@ -88,7 +90,7 @@ async fn preview(visit: &Visit<'_>, action: &Action, on: &str) -> Result<Markup,
             } });
         }
     }
-    // Never an old answer: somebody may switch a host off on its word.
+    // Bypass the cache: an operator may power off a host based on this response.
     let meta = visit.console.config.meta.clone().with_deadline(LONG_WAIT);
     let answer = meta.explain_stop(request).await;
     let answer = answer.map_err(|error| Failure::of_meta("find out what would stop", &meta.endpoints(), &error))?;

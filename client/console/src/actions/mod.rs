@@ -1,4 +1,5 @@
-//! Actions. Each runs the command that its form shows, so the two can't differ in checks, effect or words.
+//! Console actions that change the cluster. Each action runs the `cairn` command shown in its form, so the console and
+//! the command line have identical checks, effects and messages.
 
 mod catalog;
 mod form;
@@ -24,7 +25,8 @@ use crate::params::link;
 use crate::source::Visit;
 use crate::{Config, lock};
 
-/// Runs commands, and keeps what the last ones have printed.
+/// Runs the `cairn` commands of console actions, with limited concurrency, and keeps the output of the most recent
+/// ones.
 pub(crate) struct Runner {
     turns: Semaphore,
     outcomes: Mutex<VecDeque<(u64, Instant, Markup)>>,
@@ -44,7 +46,8 @@ impl Runner {
         }
     }
 
-    /// What the command with this number has printed, for a while.
+    /// Returns the banner with the output of the command whose outcome id is `number`. Empty if the id is unknown or
+    /// older than `OUTCOME_LIFETIME`.
     pub(crate) fn outcome(&self, number: &str) -> Markup {
         let outcomes = lock(&self.outcomes);
         let found = outcomes
@@ -53,7 +56,8 @@ impl Runner {
         found.map(|it| it.2.clone()).unwrap_or_default()
     }
 
-    /// Returns the number of the outcome.
+    /// Runs `cairn` with the arguments `words`. On success, stores its output and returns the id with which `outcome`
+    /// retrieves it.
     async fn run(&self, config: &Config, words: &[String]) -> Result<u64, Failure> {
         let _turn = self
             .turns
@@ -93,7 +97,8 @@ impl Runner {
     }
 }
 
-/// Carries out a form. The roles are not checked here: the metadata servers refuse, and their audit log notes it.
+/// Handles a submitted action form by running its command. Roles are not checked here: the metadata servers reject
+/// unauthorised requests and record them in the audit log.
 pub(crate) async fn submit(visit: &Visit<'_>) -> Response {
     let (console, sent) = (visit.console, &visit.params);
     let action = match Action::find(sent.get("what")) {
@@ -110,7 +115,7 @@ pub(crate) async fn submit(visit: &Visit<'_>) -> Response {
             ) {
                 ("", _) => sent.get("on").to_string(),
                 (name, [tenant]) if !name.contains('/') => format!("{tenant}/{name}"),
-                // A clone stays with the tenant of its source.
+                // A clone belongs to the same tenant as its source.
                 (name, _) => match sent.get("on").split_once('/') {
                     Some((tenant, _)) if !name.contains('/') => format!("{tenant}/{name}"),
                     _ => name.to_string(),

@@ -1,4 +1,5 @@
-//! Stores, jobs, and the last backup of each volume. No page reads a store: each request there costs money.
+//! The backups page: backup stores, jobs and the latest backup of each volume. No page reads from a store, because
+//! every request to a store costs money.
 
 use cairn_api::admin::*;
 use cairn_api::names::METADATA;
@@ -48,7 +49,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Backups", "Backups", body))
 }
 
-/// The card on the page of a volume.
+/// Renders the "Backups" card for a volume's page.
 pub(super) fn of_volume(series: &Known<ListSeriesResponse>) -> Markup {
     html! { @if let Ok(answer) = series {
         @let rows = html! { @for it in &answer.series { tr { (series_cells(it)) } } };
@@ -69,7 +70,7 @@ fn series_cells(it: &Series) -> Markup {
     }
 }
 
-/// Those that run, the next ones, and the last that have ended.
+/// Renders the table of backup jobs: running jobs, the next queued ones and the most recently finished ones.
 fn jobs(visit: &Visit<'_>, open: &[Job], recent: &[Job]) -> Markup {
     let with = |state| open.iter().rev().filter(move |it| it.state() == state);
     let has_ended = |it: &&Job| it.ended_unix_ms.is_some() && open.iter().all(|open| open.id != it.id);

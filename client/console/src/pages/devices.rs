@@ -1,4 +1,4 @@
-//! The grid of devices, one node, and one device.
+//! The device grid page, and the detail pages for one storage node and for one device.
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
@@ -14,7 +14,7 @@ use crate::source::Visit;
 use crate::text::{self, bytes, count};
 use crate::widgets::*;
 
-/// Where the second, third and fourth shade of a tile begin.
+/// Space usage thresholds, in percent, at which a device tile gets its second, third and fourth colour shade.
 const SHADES_PERCENT: [u64; 3] = [20, 40, 60];
 const SHADES_US: [u64; 3] = [500, 2000, 10_000];
 
@@ -25,7 +25,8 @@ pub(crate) fn find_node<'a>(all: &'a ListNodesResponse, name: &str) -> Result<&'
         .ok_or_else(|| not_found("node", name))
 }
 
-/// By the start of its UUID. Of several formats of a disk it finds the present one.
+/// Finds a device by a UUID prefix of at least 8 characters. If the disk was formatted several times, prefers the
+/// current record.
 pub(crate) fn find_device<'a>(all: &'a ListNodesResponse, start: &str) -> Result<&'a Device, Failure> {
     let found = all
         .nodes
@@ -41,7 +42,7 @@ fn is_present(device: &Device) -> bool {
     !matches!(device.state(), State::Replaced | State::Removed)
 }
 
-/// Room, rack and host.
+/// Returns the location of `node` as room, rack and host. Levels that are not set are empty.
 fn place(node: &Node) -> [&str; 3] {
     node.location
         .as_ref()

@@ -1,4 +1,4 @@
-//! What has happened, the newest first.
+//! The events page, which lists the cluster's event log newest first, and the "Recent events" card.
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
@@ -55,7 +55,8 @@ pub(super) fn recent(events: &Known<ListEventsResponse>, volume: &str) -> Markup
     )
 }
 
-/// A message without what stands in parentheses: mostly ids, which the page of all events has.
+/// Shortens an event message by removing text in parentheses. That text is mostly ids, which the full events page still
+/// shows.
 fn gist(message: &str) -> String {
     let mut depth = 0usize;
     let is_outside = |c: &char| {

@@ -1,4 +1,4 @@
-//! The exports, and their guests.
+//! The exports page: the processes that serve volumes, and the guests that they serve.
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
@@ -33,7 +33,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Exports", "Exports", body))
 }
 
-/// Without the name of its export.
+/// Returns the guest's description without the trailing name of its export.
 fn guest(it: &ExportGuest) -> &str {
     it.guest().split(" at cairn ").next().unwrap_or_default()
 }

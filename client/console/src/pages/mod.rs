@@ -1,4 +1,5 @@
-//! The pages. Each asks for all that it needs at once, and bounds each of its lists.
+//! The console's pages, and routing by page name. Each page fetches its data concurrently and limits the length of
+//! every list.
 
 mod backups;
 mod devices;

@@ -1,4 +1,4 @@
-//! The first page: is all well, and if not, what is wrong?
+//! The overview (start) page: whether the cluster is healthy, its current problems, and key figures.
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
@@ -16,7 +16,8 @@ use crate::widgets::*;
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     let status = visit.status.clone()?;
 
-    // The nodes are fetched so that their page has something to show if the metadata servers go away.
+    // The node list is fetched only to fill the cache, so that the devices page has data if the metadata servers become
+    // unreachable.
     let (volumes, history, loads, slow, balance, recent, exports, _) = tokio::join!(
         visit.volumes(""),
         visit.history("", ""),
@@ -73,7 +74,8 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Overview", "Overview", body))
 }
 
-/// They are no fault of the cluster, but their guests can't write.
+/// Returns the unmuted `tenant-full` notices. They are not cluster faults, but are shown as problems because the
+/// tenants' guests cannot write.
 fn full_tenants(status: &ClusterStatus) -> impl Iterator<Item = &Problem> {
     status
         .notices
@@ -81,7 +83,8 @@ fn full_tenants(status: &ClusterStatus) -> impl Iterator<Item = &Problem> {
         .filter(|it| it.code == "tenant-full" && it.mute.is_none())
 }
 
-/// The tone and the sentence on top. It promises that a host may fail only if `volumes` has all of them.
+/// Returns the colour class and the headline sentence of the overview page. States that one host may fail only if
+/// `volumes` is `Some`, meaning that the list of volumes is complete.
 fn verdict(status: &ClusterStatus, volumes: Option<&[Row]>, slow: u64) -> (&'static str, String) {
     let are = |value: u64| format!("{} {}", count(value, "volume"), if value == 1 { "is" } else { "are" });
     let in_state = |state| status.unhealthy.iter().filter(|it| it.state() == state).count() as u64;

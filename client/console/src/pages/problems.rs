@@ -1,4 +1,4 @@
-//! Problems, what makes volumes slow, and the runbook.
+//! Pages for cluster problems, the causes of slow volumes, and the runbook.
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
@@ -42,14 +42,14 @@ pub(super) fn list(problems: &[Problem], most: usize) -> Markup {
     }
 }
 
-/// The problems of one node or device.
+/// Renders a card with the problems and notices whose subject (such as a node or device) is in `subjects`.
 pub(super) fn about(visit: &Visit<'_>, subjects: &[&str]) -> Markup {
     let all = visit.status.iter().flat_map(|it| it.problems.iter().chain(&it.notices));
     let own = Vec::from_iter(all.filter(|it| subjects.contains(&it.subject.as_str())).cloned());
     html! { div.stack { @if !own.is_empty() { (card("Problems", "", list(&own, ROWS_MAX))) } } }
 }
 
-/// Whether something else than its own limit slows the volume.
+/// Returns whether `volume` is slowed by anything other than its own QoS limit.
 pub(super) fn is_hindered(volume: &SlowVolume) -> bool {
     volume.causes.iter().any(|it| it.kind() != SlowCauseKind::Limit)
 }
@@ -101,7 +101,7 @@ pub(super) async fn all(visit: &Visit<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Problems", "Problems", body))
 }
 
-/// One problem with its section of the runbook. It needs no metadata server.
+/// Renders the page for one problem, with its runbook section. Works even if no metadata server is reachable.
 pub(super) async fn one(visit: &Visit<'_>) -> Result<Page, Failure> {
     let (code, subject) = (visit.params.get("code"), visit.params.get("subject"));
     let (nodes, heal) = tokio::join!(visit.nodes(), visit.explain_heal(""));

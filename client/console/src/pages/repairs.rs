@@ -1,4 +1,4 @@
-//! Rebuilds, moves and drains: how far they are, and what they wait for.
+//! Cards that show the progress of replica rebuilds, moves and drains, and what they are waiting for.
 
 use cairn_api::admin::*;
 use maud::{Markup, html};
@@ -16,7 +16,7 @@ fn row(what: Markup, doing: &str, percent: Option<u64>, left: Option<String>) ->
     } }
 }
 
-/// One row for all repairs of a volume. The one that is furthest on speaks for them.
+/// Renders one table row that summarises all repairs of `volume`. The row shows the state of the most advanced repair.
 fn of_volume(volume: &VolumeHealth) -> Markup {
     let Some(first) = volume.repairs.iter().max_by_key(|it| (it.state, it.remaining_ms)) else {
         return html! {};
@@ -88,7 +88,7 @@ pub(super) fn under_way(status: &ClusterStatus, balance: Option<&Balance>) -> Ma
 }
 
 pub(super) fn reasons(heal: &Known<ExplainHealResponse>) -> Markup {
-    // Many groups have the same answer.
+    // Merge replicas with the same device and reason, because many groups have the same explanation.
     let mut alike: Vec<(&ReplicaExplanation, u64)> = Vec::new();
     for it in heal.iter().flat_map(|it| &it.replicas) {
         match alike

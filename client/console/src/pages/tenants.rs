@@ -1,4 +1,4 @@
-//! Tenants, with their quotas and default limits.
+//! The tenants page, with each tenant's usage, quotas and default QoS limits.
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;

@@ -1,4 +1,4 @@
-//! One volume.
+//! The detail page of one volume: health, load, snapshots and clones, backups and replicas.
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
@@ -120,7 +120,7 @@ fn details(volume: &Volume) -> Markup {
     } }
 }
 
-/// A row for each device and role, those that need attention first.
+/// Renders a volume's replicas with one row per device and role. Rows that need attention come first.
 fn replicas(placement: &Placement) -> Markup {
     let mut devices = BTreeMap::new();
     for group in &placement.groups {

@@ -1,4 +1,4 @@
-//! The list of volumes, and the trash.
+//! The volume list page and the trash page.
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
@@ -85,7 +85,8 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
 }
 
 fn row(volume: &Row, status: &ClusterStatus, load: Option<IoLoad>) -> Markup {
-    // The status names only some of the volumes that are not healthy.
+    // The status may list only some of the unhealthy volumes, so an unlisted volume is known to be healthy only if the
+    // list is complete.
     let names_all = status.volumes_unhealthy <= status.unhealthy.len() as u64 && status.state() != Health::Unknown;
     let listed = status
         .unhealthy

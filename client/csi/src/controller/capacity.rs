@@ -1,4 +1,5 @@
-//! `GetCapacity`. Volumes are thin, so the largest new one may exceed the space that is available.
+//! The CSI `GetCapacity` call. Volumes are thin-provisioned, so the maximum size of a new volume may exceed the
+//! available space.
 
 use cairn_api::admin;
 use cairn_proto::limits::{BLOCK_BYTES, VOLUME_BYTES_MAX};
@@ -11,12 +12,12 @@ use crate::errors::{missing, of_meta};
 use crate::turns::Call;
 use crate::v1::*;
 
-/// In bytes of one replica.
+/// Capacity available for new volumes, in logical bytes (counting one replica).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 struct Room {
-    /// What can still be written.
+    /// Bytes that can still be written.
     writable: u64,
-    /// What can still be promised to new volumes.
+    /// Bytes that can still be provisioned to new volumes, within the overcommit limit and tenant quota.
     unpromised: u64,
 }
 
@@ -27,7 +28,7 @@ impl Controller {
         mut request: GetCapacityRequest,
     ) -> Result<GetCapacityResponse, Status> {
         let class = parameters::of_volume(&request.parameters, &Default::default())?;
-        // Kubernetes asks with a capability that has no mode.
+        // Kubernetes sends a capability without an access mode; ignore such entries.
         let capabilities = &mut request.volume_capabilities;
         capabilities.retain(|it| it.access_mode.is_none_or(|it| it.mode != Mode::Unknown as i32));
         let floor = if capabilities.is_empty() {
@@ -71,7 +72,7 @@ impl Controller {
         }
         let settings = status.settings.unwrap_or_default();
         let pools = status.pools.iter().filter(|it| medium.is_none() || it.medium == medium);
-        // A volume lies in one pool.
+        // A volume is placed within a single pool, so report the pool with the most space.
         let room = pools
             .map(|it| Room::of(it, replicas, &settings))
             .max()

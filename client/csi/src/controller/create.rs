@@ -1,5 +1,5 @@
-//! `CreateVolume`. A volume gets its labels in the command that creates it. So a repeated call knows it, and no call
-//! takes over a volume that somebody else has made.
+//! The CSI `CreateVolume` call. The command that creates a volume also sets identifying labels on it. A retried call
+//! recognises the volume by these labels, and no call adopts a volume that was created by other means.
 
 use cairn_api::admin::{self, VolumeSelector};
 use cairn_api::names::full_name;
@@ -19,17 +19,17 @@ use crate::turns::{Call, Turn};
 use crate::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
 use crate::v1::*;
 
-/// The caller's name for the volume.
+/// Key of the volume label that stores the name given in the CSI request.
 const NAME_LABEL: &str = "csi/name";
-/// The id of the snapshot or volume that it was made of.
+/// Key of the volume label that stores the CSI id of the snapshot or volume that the volume was created from.
 const SOURCE_LABEL: &str = "csi/source";
 
-/// What a request asks for.
+/// A parsed and validated CSI `CreateVolume` request.
 struct Wanted {
-    /// Without a size.
+    /// Admin API request that creates the volume, with the size not yet filled in.
     volume: admin::CreateVolumeRequest,
     sizes: Sizes,
-    /// The size that its file system needs.
+    /// Minimum volume size required by the requested file system, in bytes.
     floor: u64,
     source: Option<Source>,
 }
@@ -108,7 +108,8 @@ impl Controller {
         })
     }
 
-    /// One attempt. `None` asks for another.
+    /// Makes one attempt to find or create the requested volume. Returns `None` if the outcome is uncertain and the
+    /// caller should retry.
     async fn find_or_make(&self, call: Call, turn: &Turn, wanted: &Wanted) -> Result<Option<admin::Volume>, Status> {
         let found = self
             .admitted()
@@ -139,7 +140,7 @@ impl Controller {
                 let source = self.volume(handle).await?;
                 let clone = wanted.clone_of(&source.name, source.size_bytes)?;
                 match self.clone_present_state(&turns, source.id, clone).await {
-                    // Another instance of the plugin has taken the snapshot for a leftover.
+                    // Another plugin instance deleted the temporary snapshot as a leftover, so retry.
                     Err(error) if error.code == Code::SnapshotNotFound => Ok(None),
                     result => if_sure(result),
                 }
@@ -167,7 +168,7 @@ impl Controller {
             Err(error) if error.code == Code::SnapshotNotFound => {}
             result => return result,
         }
-        // What an earlier call has left may lack writes from before this call.
+        // Delete any snapshot left by an earlier call: it may lack writes made before this call.
         let snapshots = vec![named(names::CLONE_SNAPSHOT)];
         match self.discard(snapshots.clone()).await {
             Err(error) if error.code != Code::SnapshotNotFound => return Err(error),
@@ -186,7 +187,8 @@ impl Controller {
             .await
     }
 
-    /// Each restore of a restored volume adds an origin, and CSI has no call that flattens.
+    /// Starts flattening `clone` if its chain of origin snapshots has reached `FLATTEN_AT_ORIGINS`. Each restore of a
+    /// restored volume lengthens the chain, and CSI has no call to flatten.
     async fn bound_origins(&self, clone: &admin::Volume) -> Result<(), ClientError> {
         let mut origin = clone.origin.clone();
         for _ in 1..FLATTEN_AT_ORIGINS {
@@ -197,7 +199,7 @@ impl Controller {
                 .get_volume(VolumeSelector::id(next.volume_id).into())
                 .await
             {
-                // A public snapshot of another tenant.
+                // The origin is a public snapshot of another tenant, whose volume is not visible.
                 Err(error) if error.code == Code::VolumeNotFound => None,
                 found => found?.origin,
             };
@@ -213,7 +215,7 @@ impl Controller {
     }
 }
 
-/// Reads a required list of capabilities, and returns the size that they need.
+/// Validates the mandatory list of `capabilities`, and returns the minimum volume size that they need, in bytes.
 pub(super) fn floor_of(capabilities: &[VolumeCapability]) -> Result<u64, Unfit> {
     if capabilities.is_empty() {
         return Err(Unfit::Lacks("volume_capabilities"));
@@ -237,7 +239,7 @@ impl Wanted {
     }
 
     fn clone_of(&self, source: &str, size_bytes: u64) -> Result<admin::CreateVolumeRequest, Status> {
-        // The clone would get the source's tenant, and a repeated call would not find it under its name.
+        // The clone would inherit the source's tenant, so a retried call would not find it under the expected name.
         if let Some((tenant, _)) = source.split_once('/').filter(|_| self.volume.tenant.is_empty()) {
             let words = format!("the source belongs to tenant `{tenant}`: use a class with the parameter `tenant`");
             return Err(Status::invalid_argument(words));

@@ -1,4 +1,4 @@
-//! Group snapshots: snapshots of several volumes at one instant.
+//! CSI group snapshots: snapshots of several volumes taken at the same instant.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,8 @@ use crate::limits::GROUP_VOLUMES_MAX;
 use crate::turns::Call;
 use crate::v1::*;
 
-/// Each member has the id of the request here, also the only member of a group.
+/// Key of the snapshot label that marks the members of a group snapshot, even if there is only one. The value is the id
+/// of the request that created the group.
 const GROUP_LABEL: &str = "csi/group";
 
 impl Controller {
@@ -95,8 +96,9 @@ impl Controller {
         })
     }
 
-    /// The members that exist. The caller must list these, and no other snapshot that exists. So it can still delete
-    /// a group of which an operator has deleted a part.
+    /// Returns the existing member snapshots of `group`. `listed` must contain all of them and no other existing
+    /// snapshot. Ids of deleted snapshots are allowed, so that a group can still be deleted after an operator has
+    /// deleted part of it.
     async fn members(&self, group: GroupHandle, listed: &[String]) -> Result<Vec<admin::Snapshot>, Status> {
         self.check_cluster(group.cluster)?;
         let mut members = self.taken_by(&group.request.to_string()).await?;

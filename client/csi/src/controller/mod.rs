@@ -1,4 +1,5 @@
-//! The services Controller and GroupController. They keep no state: each call asks the metadata servers (rule C1).
+//! The CSI Controller and GroupController services. They are stateless: every call queries the metadata servers (rule
+//! C1).
 
 mod capacity;
 mod create;
@@ -23,18 +24,20 @@ use crate::limits::{PAGE_MAX, REQUESTS_MAX};
 use crate::turns::{Call, Turn, Turns};
 use crate::v1::*;
 
-/// Clones share their connections and their turns.
+/// Implements the CSI Controller and GroupController services. Clones of this value share the metadata connections and
+/// the per-volume locks.
 #[derive(Clone)]
 pub(crate) struct Controller {
     meta: MetaClient,
-    /// A connection carries only so many calls. Snapshots may wait for a minute, so they have their own (C10).
+    /// Separate client for snapshot requests, which may wait for a minute. A connection carries a limited number of
+    /// concurrent requests, so they would otherwise block other calls (C10).
     slow_meta: MetaClient,
     cluster: ClusterId,
     turns: Turns,
     requests: Arc<Semaphore>,
 }
 
-/// The client, for one request.
+/// The metadata client together with a permit for one in-flight request.
 struct Admitted<'a> {
     meta: &'a MetaClient,
     _permit: SemaphorePermit<'a>,
@@ -48,7 +51,7 @@ impl Deref for Admitted<'_> {
     }
 }
 
-/// Implements each call by the method behind its `=`.
+/// Implements a gRPC service for `Controller`, forwarding each listed call to the handler method named after its `=`.
 macro_rules! service {
     ($service:path { $($method:ident($request:ident) -> $response:ident = $handler:ident;)* }) => {
         #[tonic::async_trait]
@@ -126,7 +129,8 @@ impl Controller {
         })
     }
 
-    /// Does work that changes something, in the turn of `key`.
+    /// Runs the mutating operation `work` while holding the lock (`Turn`) for `key`, so that calls for one volume are
+    /// serialised.
     async fn change<T, F>(
         &self,
         call: Call,
@@ -144,7 +148,8 @@ impl Controller {
         answer.await.map(Response::into_inner)
     }
 
-    /// Takes the turn of a volume from which the work of `own` makes something.
+    /// Acquires the lock of the volume `source`, from which the operation holding the lock `own` creates a clone or
+    /// snapshot.
     async fn source_turn(&self, call: Call, own: &Turn, source: VolumeHandle) -> Result<Turn, Status> {
         own.waits_for(format!("another call on volume `{source}`"));
         let turn = self.turns.take(call, &source.to_string()).await?;
@@ -152,8 +157,9 @@ impl Controller {
         Ok(turn)
     }
 
-    /// Requests queue here, before their timeout begins. *Why:* 1. Hundreds queue on the connection. 2. The last ones
-    /// time out there, and are sent again. 3. The leader gets more work, the slower it is.
+    /// Waits for one of the `REQUESTS_MAX` permits for metadata requests, so that requests queue here before their
+    /// timeout starts. This prevents a retry storm: 1. Hundreds of requests queue on the connection. 2. The last ones
+    /// time out there and are sent again. 3. The slower the leader is, the more work it gets.
     async fn admitted(&self) -> Admitted<'_> {
         let _permit = self.requests.acquire().await.expect("nobody closes the semaphore");
         Admitted {
@@ -173,7 +179,8 @@ impl Controller {
         }
     }
 
-    /// Another cluster has other volumes under the same numbers.
+    /// Returns `NOT_FOUND` if `cluster` is not the plugin's cluster, because another cluster uses the same volume
+    /// numbers for different volumes.
     fn check_cluster(&self, cluster: ClusterId) -> Result<(), Status> {
         if cluster == self.cluster {
             return Ok(());
@@ -189,7 +196,8 @@ impl Controller {
         Ok(VolumeSelector::id(handle.volume.0))
     }
 
-    /// The tenant for the volumes of a class that names this one; empty for none.
+    /// Returns the tenant for new volumes: `named`, from the storage class, or the credential's only tenant if `named`
+    /// is empty. An empty result means no tenant.
     fn tenant(&self, named: &str) -> String {
         match &self.meta.identity().key().claims.tenants[..] {
             [only] if named.is_empty() => only.clone(),
@@ -198,7 +206,7 @@ impl Controller {
     }
 }
 
-/// `None` for `NOT_FOUND`.
+/// Converts a `NOT_FOUND` error into `Ok(None)`.
 fn if_found<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
     match result {
         Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
@@ -206,7 +214,8 @@ fn if_found<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
     }
 }
 
-/// `None` if the caller shall look again: the change may be made, by this request or by that of a killed plugin.
+/// Returns `Ok(None)` if the outcome of a change is uncertain and the caller must check again. The change may already
+/// have been applied, by this request or by one from a killed plugin instance.
 fn if_sure<T>(result: Result<T, ClientError>) -> Result<Option<T>, Status> {
     match result {
         Err(error) if error.outcome_unknown || error.code == Code::NameTaken => Ok(None),

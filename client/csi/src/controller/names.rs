@@ -1,4 +1,4 @@
-//! Cairn's names for those of a caller (rule C8).
+//! Maps the names in CSI requests to valid Cairn volume and snapshot names (rule C8).
 
 use cairn_proto::ids::ClientId;
 use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
@@ -8,12 +8,13 @@ use tonic::Status;
 use crate::errors::required;
 use crate::limits::NAME_BYTES_MAX;
 
-/// Cairn takes a volume with such a name for the leftover of a job.
+/// Substrings that a volume name must not contain, because Cairn treats such a volume as the leftover of a copy, import
+/// or restore.
 const RESERVED: [&str; 3] = [".copying", ".importing-", ".restoring"];
-/// The snapshot from which a volume is about to be cloned. No caller's snapshot gets this name.
+/// Name of the temporary snapshot from which a volume is cloned. A snapshot requested through CSI never gets this name.
 pub(super) const CLONE_SNAPSHOT: &str = "csi.copying";
 
-/// Refuses what the specification forbids in a name.
+/// Rejects a name that the CSI specification forbids: empty, too long or containing control characters.
 pub(super) fn check(name: &str) -> Result<(), Status> {
     let is_banned = |it: char| it.is_control() && !matches!(it, '\t' | '\n' | '\r');
     if required("name", name)?.len() <= NAME_BYTES_MAX && !name.contains(is_banned) {
@@ -24,7 +25,8 @@ pub(super) fn check(name: &str) -> Result<(), Status> {
     )))
 }
 
-/// `prefix` and the name itself, if Cairn takes that. Otherwise the name is cleaned, and gets its hash.
+/// Returns `prefix` followed by `name`, if that is a valid Cairn name. Otherwise `name` is sanitised, truncated and
+/// suffixed with its hash.
 pub(super) fn clean(prefix: &str, name: &str) -> String {
     let room = VOLUME_NAME_BYTES_MAX.saturating_sub(prefix.len());
     let is_plain = |it: char| it.is_ascii_alphanumeric();
@@ -37,7 +39,8 @@ pub(super) fn clean(prefix: &str, name: &str) -> String {
     format!("{prefix}{words:.*}{hash:016x}", room.saturating_sub(16))
 }
 
-/// The id under which the metadata servers take the snapshots of this name, and find them among all volumes.
+/// Derives a deterministic request id from a CSI snapshot `name`. The metadata servers record this id with the
+/// snapshots, so a retried call can find them across all volumes.
 pub(super) fn request_id(tenants: &[String], noun: &str, name: &str) -> String {
     let text = format!("csi/{}/{noun}/{name}", tenants.join(","));
     ClientId(hash(&text).to_be_bytes()).to_string()

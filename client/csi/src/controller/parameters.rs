@@ -1,4 +1,4 @@
-//! The parameters of a storage class, and sizes. Pure.
+//! Parses storage class parameters and capacity ranges. Pure functions without I/O.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use crate::v1::CapacityRange;
 
 pub(super) type Texts = BTreeMap<String, String>;
 
-/// Kubernetes adds parameters with this prefix.
+/// Prefix of the parameters that Kubernetes adds to a request.
 const KUBERNETES: &str = "csi.storage.k8s.io/";
 
-/// The request for a volume of this class, without name and size.
+/// Converts storage class `parameters` into an admin API request to create a volume, with name and size left empty.
 pub(super) fn of_volume(parameters: &Texts, mutable: &Texts) -> Result<admin::CreateVolumeRequest, Status> {
     if !mutable.is_empty() {
         return Err(Status::invalid_argument(
@@ -28,7 +28,7 @@ pub(super) fn of_volume(parameters: &Texts, mutable: &Texts) -> Result<admin::Cr
     for (key, value) in parameters.iter().filter(|(key, _)| !key.starts_with(KUBERNETES)) {
         let wrong = |say: &str| Status::invalid_argument(format!("parameter `{key}` is `{value:.64}`: say {say}"));
         match (key.as_str(), value.as_str()) {
-            // An empty `kek` from a template must not switch encryption off.
+            // Reject empty names: an empty `kek` from a template must not silently disable encryption.
             ("profile" | "tenant" | "kek", "") => return Err(wrong("a name, or leave it out")),
             ("profile", name) => class.profile = name.into(),
             ("tenant", name) => class.tenant = name.into(),
@@ -61,7 +61,7 @@ pub(super) fn of_volume(parameters: &Texts, mutable: &Texts) -> Result<admin::Cr
     Ok(class)
 }
 
-/// The labels for a snapshot of this class.
+/// Validates the `parameters` of a snapshot class, and returns the labels to set on the snapshot.
 pub(super) fn of_snapshot(parameters: &Texts) -> Result<Texts, Status> {
     match parameters.keys().find(|key| !key.starts_with(KUBERNETES)) {
         Some(key) => Err(unknown(key, "snapshots have no parameters")),
@@ -73,7 +73,8 @@ fn unknown(key: &str, known: &str) -> Status {
     Status::invalid_argument(format!("parameter `{key:.64}` is unknown: {known}"))
 }
 
-/// They tell an operator whose a volume or a snapshot is.
+/// Derives labels from the Kubernetes namespace and object name in `parameters`, so that an operator can see who owns a
+/// volume or snapshot.
 fn labels(parameters: &Texts) -> Texts {
     let known = parameters.iter().filter_map(|(key, value)| {
         let label = match key.strip_prefix(KUBERNETES)?.split_once('/')? {
@@ -86,7 +87,8 @@ fn labels(parameters: &Texts) -> Texts {
     known.collect()
 }
 
-/// A parameter of the class that the volume does not fulfil.
+/// Returns the name of the first storage class parameter that `volume` does not satisfy, or `None` if it matches
+/// `class`.
 pub(super) fn difference(class: &admin::CreateVolumeRequest, volume: &admin::Volume) -> Option<&'static str> {
     fn differs<T: Default + PartialEq>(asked: T, has: T) -> bool {
         asked != T::default() && asked != has
@@ -105,10 +107,10 @@ pub(super) fn difference(class: &admin::CreateVolumeRequest, volume: &admin::Vol
     all.into_iter().find_map(|(key, differs)| differs.then_some(key))
 }
 
-/// The sizes that a caller accepts.
+/// Range of volume sizes that a CSI request accepts, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sizes {
-    /// 0 if it leaves the choice to the plugin.
+    /// Minimum size in bytes, or 0 if the caller leaves the choice to the plugin.
     pub(super) required: u64,
     limit: u64,
 }
@@ -126,7 +128,8 @@ impl Sizes {
         Sizes { required, limit }.admitting(required, "the request")
     }
 
-    /// The same, if they go up to the size that something needs.
+    /// Returns `self` if the size limit allows `bytes`, rounded up to whole blocks. Otherwise returns `OUT_OF_RANGE`,
+    /// naming `what` as needing that size.
     pub(super) fn admitting(self, bytes: u64, what: &str) -> Result<Sizes, Status> {
         let (bytes, limit) = (rounded(bytes), self.limit);
         if bytes <= limit {
@@ -137,7 +140,8 @@ impl Sizes {
         )))
     }
 
-    /// The smallest one from `floor` on, which they must admit. Without a required size, the one next to `default`.
+    /// Picks the volume size: the required size, or `default` capped at the limit if none is required. The result is
+    /// raised to `floor`, which must be within the limit, and rounded up to whole blocks.
     pub(super) fn choose(self, floor: u64, default: u64) -> u64 {
         let largest = self.limit - self.limit % BLOCK_BYTES as u64;
         let asked = if self.required == 0 {

@@ -1,4 +1,4 @@
-//! The calls about snapshots.
+//! The CSI calls that create, delete and list snapshots.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
@@ -17,10 +17,10 @@ use crate::limits::{ATTEMPTS_MAX, PAGES_SEARCHED_MAX, SNAPSHOT_WAIT};
 use crate::turns::{Call, Turn};
 use crate::v1::*;
 
-/// Snapshots of one instant, as a caller asks for them.
+/// A parsed CSI request to snapshot one or more volumes at the same instant.
 pub(super) struct Wanted {
     pub(super) name: String,
-    /// It follows from the name.
+    /// Idempotency key for the metadata servers, derived from `name`.
     pub(super) request_id: String,
     pub(super) volumes: BTreeSet<VolumeHandle>,
     pub(super) labels: Texts,
@@ -62,7 +62,7 @@ impl Controller {
                 )));
             }
             let (mut turns, mut snapshots) = (vec![turn.clone()], Vec::new());
-            // In the order of their ids, so that two groups never wait for each other.
+            // Lock the volumes in id order, so that two group snapshots cannot deadlock.
             for handle in wanted.volumes {
                 turns.push(this.source_turn(call, &turn, handle).await?);
                 this.record(handle).await?;
@@ -72,7 +72,7 @@ impl Controller {
                     layer: None,
                 });
             }
-            // Also if they exist: the request then waits until their devices have confirmed them.
+            // Send the request even if the snapshots exist: it then waits until their devices have confirmed them.
             let request = admin::CreateSnapshotsRequest {
                 snapshots,
                 id: wanted.request_id,
@@ -84,7 +84,8 @@ impl Controller {
         taken.await
     }
 
-    /// Takes snapshots, and tells the turns what that waits for.
+    /// Creates the snapshots in `request` and waits up to `SNAPSHOT_WAIT` for them. Records the current wait reason in
+    /// each of `turns`, for error messages.
     pub(super) async fn take(
         &self,
         turns: &[Turn],
@@ -153,7 +154,7 @@ impl Controller {
         Err(unsure())
     }
 
-    /// One attempt at a deletion. Clones keep their origin (C7).
+    /// Makes one attempt to delete `snapshots`. A snapshot that still has clones is kept until they are gone (C7).
     pub(super) async fn discard(&self, snapshots: Vec<admin::SnapshotSelector>) -> Result<(), ClientError> {
         let request = admin::DeleteSnapshotsRequest {
             snapshots,
@@ -170,7 +171,7 @@ impl Controller {
     }
 
     async fn snapshots_of(&self, handle: VolumeHandle) -> Result<Vec<admin::Snapshot>, Status> {
-        // The volume of a public snapshot may be out of sight.
+        // The volume of a public snapshot may not be visible to this credential.
         let volume = if_found(self.record(handle).await)?;
         if volume
             .as_ref()
@@ -184,7 +185,7 @@ impl Controller {
         }
     }
 
-    /// The token is the id of the last snapshot that was looked at. It stays valid for ever.
+    /// Implements CSI `ListSnapshots`. The pagination token is the id of the last snapshot examined, and never expires.
     pub(super) async fn show_snapshots(
         &self,
         _: Call,
@@ -214,7 +215,7 @@ impl Controller {
         })
     }
 
-    /// The snapshots that pass the filters of a request.
+    /// Returns the snapshots that match the `snapshot_id` and `source_volume_id` filters of `request`.
     async fn matching(&self, request: &ListSnapshotsRequest) -> Result<Vec<admin::Snapshot>, Status> {
         let volume = || VolumeHandle::parse("source_volume_id", &request.source_volume_id);
         if request.snapshot_id.is_empty() {
@@ -227,7 +228,8 @@ impl Controller {
         Ok(vec![self.snapshot(handle).await?])
     }
 
-    /// Looks for `count` snapshots among all volumes. If it stops before the end, it also returns where.
+    /// Scans all volumes for `count` usable snapshots, starting after `after`. Also returns the position at which to
+    /// continue, or `None` if the end was reached.
     async fn search(
         &self,
         mut after: Option<SnapshotHandle>,

@@ -1,4 +1,4 @@
-//! The calls about volumes that exist.
+//! The CSI calls on existing volumes: delete, expand, get, list and validate.
 
 use cairn_api::names::former_name;
 use cairn_api::{Code, ProblemCode, admin};
@@ -16,10 +16,10 @@ use crate::turns::Call;
 use crate::v1::*;
 
 impl Controller {
-    /// The record of a volume, which may be in the trash.
+    /// Fetches the metadata record of a volume, even if the volume is in the trash.
     ///
-    /// The metadata servers never deny an id that they have not given out (rule M3), but CSI demands `NOT_FOUND`. So
-    /// the plugin says that, unless the cluster may have lost metadata.
+    /// The metadata servers never report an id that they have not issued as nonexistent (rule M3), but CSI requires
+    /// `NOT_FOUND`. The plugin therefore returns `NOT_FOUND` itself, unless the cluster may have lost metadata.
     pub(super) async fn record(&self, handle: VolumeHandle) -> Result<admin::Volume, Status> {
         let request = admin::GetVolumeRequest::from(self.select(handle)?);
         let meta = self.admitted().await;
@@ -30,7 +30,7 @@ impl Controller {
         if may_lack_volumes(&meta.status().await.map_err(of_meta)?) {
             return Err(of_meta(doubt));
         }
-        // A recovery may have ended between the two answers.
+        // Query again, because a recovery may have finished between the two responses.
         meta.get_volume(request).await.map_err(|error| match error.code {
             Code::Recovering => Status::not_found(format!("there is no volume `{handle}`: see `cairn volume list`")),
             _ => of_meta(error),
@@ -98,7 +98,7 @@ impl Controller {
         });
         Ok(ControllerExpandVolumeResponse {
             capacity_bytes: grown.await?.size_bytes as i64,
-            // A raw device grows by itself.
+            // A raw block device grows without a call to the node.
             node_expansion_required: capability.is_none_or(|it| it.mount.is_some()),
         })
     }
@@ -117,7 +117,8 @@ impl Controller {
         })
     }
 
-    /// The token is the id of the last volume. It stays valid while the trash has that volume.
+    /// Implements CSI `ListVolumes`. The pagination token is the id of the last volume returned, and stays valid until
+    /// that volume is purged from the trash.
     pub(super) async fn list(&self, _: Call, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
         let mut page = admin::ListVolumesRequest {
             limit: page_size(request.max_entries)? as u32,

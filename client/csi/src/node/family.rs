@@ -1,4 +1,5 @@
-//! Asks Kubernetes' API server to which run of a KubeVirt VM a pod belongs (C5).
+//! Queries the Kubernetes API server for a pod's *family*: the run of a KubeVirt VM, across all its live migrations, to
+//! which the pod belongs (C5).
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -17,14 +18,16 @@ use tonic::Status;
 use crate::limits::{API_SERVER_TIME_MAX, POD_BYTES_MAX};
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// The UID of the `VirtualMachineInstance`. It stays through migrations, and changes when the VM starts anew.
+/// Pod label that holds the UID of the KubeVirt `VirtualMachineInstance`. The UID stays the same across migrations, and
+/// changes when the VM is restarted.
 const LABEL: &str = "kubevirt.io/created-by";
 
 type Fallible<T> = Result<T, Box<dyn Error>>;
 
-/// The family of the pod that the kubelet names in a publish.
+/// Returns the family (the id of one run of a KubeVirt VM) of the pod named in a publish call's `context`, or `None` if
+/// the pod is not a VM.
 ///
-/// A failure must not count as "no family": the VM would start, and could never migrate.
+/// A failed lookup is an error and not `None`, because the VM would otherwise start but never be able to migrate.
 pub(super) async fn of_pod(context: &BTreeMap<String, String>) -> Result<Option<String>, Status> {
     let fields = ["namespace", "name", "uid"].map(|it| context.get(&format!("csi.storage.k8s.io/pod.{it}")));
     let [Some(namespace), Some(name), Some(uid)] = fields else {
@@ -40,7 +43,7 @@ pub(super) async fn of_pod(context: &BTreeMap<String, String>) -> Result<Option<
 
 async fn find(namespace: &str, name: &str, uid: &str) -> Fallible<Option<String>> {
     let mut pod = metadata(namespace, name, uid).await?;
-    // A disk that is hot-plugged has a pod of its own, which the VM's pod owns.
+    // A hot-plugged disk has its own pod, which is owned by the VM's pod.
     let mut owners = pod["ownerReferences"].as_array().into_iter().flatten();
     if pod["labels"][LABEL].is_null()
         && let Some(owner) = owners.find(|it| it["kind"] == "Pod")
@@ -55,7 +58,7 @@ async fn find(namespace: &str, name: &str, uid: &str) -> Fallible<Option<String>
 }
 
 async fn metadata(namespace: &str, name: &str, uid: &str) -> Fallible<Value> {
-    // Whoever makes a pod chooses the names of its owners, and they become a part of the path.
+    // Validate the names: a pod's creator chooses its owner references, and they become part of the URL path.
     let is_name = |text: &str| text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-.".contains(&it));
     if !is_name(namespace) || !is_name(name) {
         return Err(format!("`{name:.64}` is no name of a pod").into());
@@ -71,7 +74,7 @@ async fn get(path: &str) -> Fallible<Value> {
     let variable = |name: &str| std::env::var(name).map_err(|_| format!("{name} is not set: run the plugin in a pod"));
     let host = variable("KUBERNETES_SERVICE_HOST")?;
     let port: u16 = variable("KUBERNETES_SERVICE_PORT")?.parse()?;
-    // The kubelet replaces the token from time to time.
+    // Read the files on every request, because the kubelet rotates the token.
     let read = |name: &str| {
         let path = format!("{SERVICE_ACCOUNT}/{name}");
         std::fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))

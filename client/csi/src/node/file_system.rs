@@ -1,4 +1,4 @@
-//! Recognises, checks and grows ext4 and XFS.
+//! Detects, checks and grows ext4 and XFS file systems.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -18,7 +18,8 @@ use crate::capability::FileSystem;
 use crate::limits::TOOL_MESSAGE_CHARS_MAX;
 use crate::turns::Turn;
 
-/// Makes the device ready for a mount, and returns the file system that it has. Rule C2.
+/// Prepares an attached device for mounting and returns its file system type. Formats the volume only if it has no data
+/// or an earlier format was interrupted (rule C2).
 pub(super) fn prepare(volume: &Volume, attached: &Attached, wanted: Option<FileSystem>) -> Result<FileSystem, Status> {
     let (device, name, turn) = (&attached.device, &attached.device.name, &volume.turn);
     let file = lock(turn, &device.path)?;
@@ -44,7 +45,7 @@ pub(super) fn prepare(volume: &Volume, attached: &Attached, wanted: Option<FileS
             "has {found}, so it is not formatted with {wanted}: ask for {found}"
         ));
     }
-    // ext4 does not grow while it remembers an error. XFS checks its log when it is mounted.
+    // Run `e2fsck`, because ext4 cannot grow while it has a recorded error. XFS checks its log at mount time.
     let is_unused = || {
         File::options()
             .read(true)
@@ -65,7 +66,7 @@ fn recognise(first: &Block) -> Option<FileSystem> {
     (first[1080..1082] == 0xef53_u16.to_le_bytes()).then_some(FileSystem::Ext4)
 }
 
-/// Lets a mounted file system fill its device. The kernel journals that, so it may be interrupted.
+/// Grows a mounted file system to fill its device. The kernel journals the change, so it is safe to interrupt.
 pub(super) fn grow(turn: &Turn, mount: &Entry) -> Result<(), Status> {
     let (tool, argument) = match mount.file_system {
         Some(FileSystem::Ext4) => ("resize2fs", &mount.device),
@@ -75,13 +76,15 @@ pub(super) fn grow(turn: &Turn, mount: &Entry) -> Result<(), Status> {
     run(turn, &lock(turn, &mount.device)?, Command::new(tool).arg(argument))
 }
 
-/// The mount table does not show each failure. But ext4 and XFS refuse to read an attribute once they have shut down.
+/// Returns whether the mounted file system has failed. The mount table does not show every failure, so this also reads
+/// an extended attribute, which ext4 and XFS refuse once they have shut down.
 pub(super) fn has_failed(mount: &Entry) -> bool {
     let read = || rustix::fs::getxattr(&mount.path, "trusted.cairn", &mut [0_u8; 1]);
     mount.file_system.is_some() && (mount.has_stopped || read() == Err(Errno::IO))
 }
 
-/// Opens a device. A tool inherits the lock, so the next call waits for one that has outlived a killed plugin.
+/// Opens `device` and takes an exclusive `flock` on it. External tools inherit the lock, so the next call waits for a
+/// tool that has outlived a killed plugin.
 fn lock(turn: &Turn, device: &Path) -> Result<File, Status> {
     turn.waits_for(format!("a program that has locked {}", device.display()));
     let file = File::open(device).map_err(cannot(format!("open {}", device.display())))?;
@@ -90,7 +93,7 @@ fn lock(turn: &Turn, device: &Path) -> Result<File, Status> {
     Ok(file)
 }
 
-/// Runs a tool to its end, with `file` as its standard input.
+/// Runs the external tool `command` to completion, with `file` as its standard input.
 pub(super) fn run(turn: &Turn, file: &File, command: &mut Command) -> Result<(), Status> {
     let tool = command.get_program().to_string_lossy().into_owned();
     turn.waits_for(&tool);

@@ -1,11 +1,12 @@
-//! Gives an empty volume a file system, all or nothing (C1, C2).
+//! Atomically formats an empty volume with a file system (C1, C2).
 //!
-//! `mkfs` must not write to the volume itself:
-//! 1. It writes a part, and then the plugin's container or the node dies.
-//! 2. The volume has data and no file system. By C2 nobody may format it, and its pod waits for ever.
+//! `mkfs` must not write to the volume directly, because of this failure:
+//! 1. It writes part of the file system, and then the plugin's container or the node dies.
+//! 2. The volume has data but no file system. C2 forbids formatting it, so its pod waits forever.
 //!
-//! So `mkfs` writes to a sparse file in memory. The volume gets a mark in its first block, then all other blocks, and
-//! last the first block, which has the superblock. A volume with its mark has nothing but such blocks.
+//! Instead, `mkfs` writes to a sparse file in memory. The plugin then writes a marker to the volume's first block,
+//! copies all other blocks, and finally overwrites the marker with the real first block, which holds the superblock. A
+//! volume that still has its marker contains only blocks from an unfinished format.
 
 use std::fs::File;
 use std::io;
@@ -29,10 +30,11 @@ const BLOCK_BYTES: usize = 4096;
 pub(super) type Block = [u8; BLOCK_BYTES];
 pub(super) const ZEROS: Block = [0; BLOCK_BYTES];
 
-/// The blocks that are not zero, with their offsets, in order.
+/// A file system image, as its nonzero blocks with their byte offsets, in ascending order.
 type Image = Vec<(u64, Block)>;
 
-/// It names the volume, so a copy of it on another volume means nothing.
+/// Returns the marker block that identifies an unfinished format of volume `id`. The marker includes the id, so a copy
+/// of it on another volume is not recognised.
 pub(super) fn mark(id: VolumeHandle) -> Block {
     let (mut block, text) = (ZEROS, format!("cairn csi is formatting volume {id}\n"));
     block[..text.len()].copy_from_slice(text.as_bytes());
@@ -79,11 +81,11 @@ pub(super) fn format(
     let written = write(&[(0, mark(volume.id))]).and_then(|()| write(rest));
     if let Err(error) = written {
         drop(file);
-        // The mark goes last. If this fails too, the next stage finds it.
+        // Discard the marker last. If this cleanup fails too, the next stage call finds the marker.
         let _ = discard("--offset").and_then(|()| discard("--length"));
         return Err(cannot(what)(error));
     }
-    // Whether or not this write lands, the volume is in order.
+    // The volume is consistent whether or not this write succeeds: it has either the marker or a complete file system.
     write(first).map_err(cannot(what))
 }
 

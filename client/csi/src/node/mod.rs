@@ -1,4 +1,4 @@
-//! The Node service. It checks a request here, and does the work in `volume`. It keeps no state (C1).
+//! The CSI Node service. This file validates requests, and `volume` does the work. The service is stateless (C1).
 
 mod family;
 mod file_system;
@@ -22,7 +22,7 @@ use crate::turns::{Call, Turn, Turns};
 use crate::v1::node_service_capability::{Rpc, Type, rpc};
 use crate::v1::*;
 
-/// Mounts volumes on one host. It needs the host's export, and no credential.
+/// The CSI Node service, which mounts volumes on one host. Needs the host's export process, but no credential.
 pub struct Node {
     name: String,
     export_dir: PathBuf,
@@ -31,7 +31,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// `name` is the host's name in Kubernetes or Nomad.
+    /// Creates the Node service. `name` is the host's name in Kubernetes or Nomad, `export_dir` is the directory of the
+    /// host's export, and `driver` is the kernel block driver to use.
     pub fn new(name: String, export_dir: PathBuf, driver: Driver) -> Node {
         Node {
             name,
@@ -161,7 +162,7 @@ impl node_server::Node for Node {
         let (call, request) = Call::of("NodeGetVolumeStats", request);
         let path = PathBuf::from(required("volume_path", &request.volume_path)?);
         let id = VolumeHandle::parse("volume_id", &request.volume_id)?;
-        // Not the volume's turn: the condition matters most while another call hangs.
+        // Use a separate lock from the volume's other calls: the volume condition matters most while one of them hangs.
         let turn = self.turns.take(call, &format!("{id}, statistics")).await?;
         on_thread(self.volume(id, turn), move |volume| {
             volume.statistics(&path).map(Response::new)
@@ -184,7 +185,8 @@ impl node_server::Node for Node {
     }
 }
 
-/// A system call on a disk that waits blocks its thread. In a pool, such calls would hold up other volumes (C10).
+/// Runs the blocking `work` on a new thread. A system call on a stalled disk blocks its thread, so with a thread pool
+/// such calls would delay other volumes (C10).
 async fn on_thread<T: Send + 'static>(
     volume: Volume,
     work: impl FnOnce(Volume) -> Result<T, Status> + Send + 'static,
@@ -211,7 +213,7 @@ fn absolute(field: &str, text: &str) -> Result<PathBuf, Status> {
     Ok(path.into())
 }
 
-/// `INTERNAL`, for `map_err`.
+/// Returns a closure for `map_err` that turns an error into an `INTERNAL` status with the message "can't `what`".
 fn cannot<E: Display>(what: impl Display) -> impl FnOnce(E) -> Status {
     move |error| Status::internal(format!("can't {what}: {error}"))
 }

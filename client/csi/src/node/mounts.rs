@@ -1,4 +1,5 @@
-//! The mount table, and the system calls that change it. Each change is one call, so a kill leaves no half of it.
+//! Reads the mount table, and mounts and unmounts. Each change is a single system call, so killing the plugin cannot
+//! leave one half done.
 
 use std::ffi::{CString, OsString};
 use std::io;
@@ -13,10 +14,10 @@ use tonic::Status;
 use super::cannot;
 use crate::capability::FileSystem;
 
-/// The mounts of this process, oldest first. Reading them touches no disk (C10).
+/// The mount table of this process, oldest mount first. Reading it does not access any disk (C10).
 pub(super) struct Table(Vec<Entry>);
 
-/// A line of `/proc/self/mountinfo`: see proc(5).
+/// One mount, parsed from a line of `/proc/self/mountinfo`; see proc(5).
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     id: String,
@@ -24,15 +25,15 @@ pub(super) struct Entry {
     major_minor: String,
     root: PathBuf,
     pub(super) path: PathBuf,
-    /// The device of the file system, or the raw device that is bound here.
+    /// Device that holds the mounted file system, or the raw device that is bind-mounted at `path`.
     pub(super) device: PathBuf,
     pub(super) file_system: Option<FileSystem>,
     pub(super) is_read_only: bool,
-    /// The file system has stopped writing after an error.
+    /// True if the file system has stopped accepting writes after an error.
     pub(super) has_stopped: bool,
 }
 
-/// Mount options, divided as the kernel wants them.
+/// Mount options, split into the flags and the file-system-specific data that mount(2) takes.
 #[derive(PartialEq, Debug)]
 pub(super) struct Options {
     flags: MountFlags,
@@ -49,7 +50,8 @@ impl Table {
         Table(text.lines().filter_map(Entry::parse).collect())
     }
 
-    /// The mount on top at this path. Links are followed only up to its parent: the mount itself may be dead.
+    /// Returns the topmost mount at `path`. Resolves symbolic links only in the parent directory, because the mount
+    /// itself may be unresponsive.
     pub(super) fn at(&self, path: &Path) -> Option<&Entry> {
         let path = path.parent()?.canonicalize().ok()?.join(path.file_name()?);
         self.0.iter().rfind(|it| it.path == path)
@@ -59,7 +61,8 @@ impl Table {
         self.0.iter().filter(move |it| it.device == device)
     }
 
-    /// Whether both are on the same directory. A mount appears twice if a directory above it is bound elsewhere.
+    /// Returns whether two mounts are on the same underlying directory. A mount appears twice in the table if a parent
+    /// directory is bind-mounted elsewhere.
     pub(super) fn is_same_place(&self, one: &Entry, other: &Entry) -> bool {
         let place = |entry: &Entry| {
             let parent = self.0.iter().find(|it| it.id == entry.parent)?;
@@ -101,7 +104,8 @@ impl Entry {
     }
 }
 
-/// The kernel writes white space and `\` as `\` and three octal digits.
+/// Decodes a path from `mountinfo`, in which the kernel escapes whitespace and `\` as `\` followed by three octal
+/// digits.
 fn unescape(text: &str) -> PathBuf {
     let mut parts = text.split('\\');
     let mut bytes = Vec::from(parts.next().unwrap_or_default());
@@ -126,7 +130,7 @@ impl Options {
                 "strictatime" => flags |= MountFlags::STRICTATIME,
                 "nosymfollow" => flags |= MountFlags::NOSYMFOLLOW,
                 "" | "defaults" | "rw" | "dev" | "exec" | "suid" | "atime" | "diratime" | "relatime" => {}
-                // These are for fstab.
+                // These options have meaning only in fstab.
                 "_netdev" | "auto" | "noauto" | "nofail" | "nouser" => {}
                 _ => data.push(option.into()),
             }
@@ -139,7 +143,7 @@ impl Options {
     }
 
     pub(super) fn mount(&self, device: &Path, path: &Path, file_system: FileSystem) -> io::Result<()> {
-        // A clone has the UUID of its origin (C9).
+        // A clone has the same XFS UUID as its origin, so `nouuid` is needed to mount both (C9).
         let own = (file_system == FileSystem::Xfs).then_some("nouuid");
         let data = Vec::from_iter(self.data.iter().map(String::as_str).chain(own)).join(",");
         Ok(rustix::mount::mount(
@@ -151,8 +155,8 @@ impl Options {
         )?)
     }
 
-    /// The mount has its options before it appears. A remount would come too late for a kill, and would not spread from
-    /// the plugin's container to the host.
+    /// Bind-mounts `source` at `target`, applying the options before the mount becomes visible. A separate remount
+    /// could be missed if the plugin is killed, and would not propagate from the plugin's container to the host.
     #[allow(unsafe_code, reason = "rustix lacks mount_setattr")]
     pub(super) fn bind(&self, source: &Path, target: &Path) -> io::Result<()> {
         let mut set = MountAttrFlags::empty();

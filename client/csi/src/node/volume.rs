@@ -1,5 +1,6 @@
-//! The node's work on one volume. Each call looks at the export's devices and at the mount table, and does what is
-//! missing. So it may be killed anywhere, and repeated (C1).
+//! The Node service's operations on one volume: stage, publish, expand, statistics and their reverses. Each call
+//! inspects the export's devices and the mount table, and does only what is missing, so it can be killed at any point
+//! and retried (C1).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,11 +22,14 @@ use crate::turns::Turn;
 use crate::v1::volume_usage::Unit;
 use crate::v1::{CapacityRange, NodeExpandVolumeResponse, NodeGetVolumeStatsResponse, VolumeCondition, VolumeUsage};
 
-/// The labels of the plugin's devices. It touches no others. They differ so that no pod writes below a file system.
+/// Label of the block devices that the plugin attaches for file systems; `RAW` labels those for raw block volumes. The
+/// plugin touches no other devices. The labels differ so that no pod gets raw write access underneath a mounted file
+/// system.
 const MOUNTED: &str = "csi";
 const RAW: &str = "csi-raw";
 
-/// A volume whose turn it is. All methods block.
+/// A volume on this host, together with the lock (`Turn`) that permits working on it. All methods block the calling
+/// thread.
 pub(super) struct Volume {
     pub(super) id: VolumeHandle,
     pub(super) turn: Turn,
@@ -34,11 +38,11 @@ pub(super) struct Volume {
     pub(super) runtime: Handle,
 }
 
-/// What is mounted at a path.
+/// Classification of the mount at a path, relative to the volume being worked on.
 enum Found {
     Nothing,
     Own(Entry, Box<Device>),
-    /// An operator has removed its device with `cairn detach --force`.
+    /// A mount whose block device no longer exists, because an operator removed it with `cairn detach --force`.
     Orphan(Entry),
     Foreign(Entry),
 }
@@ -100,7 +104,8 @@ impl Volume {
         };
         self.tidy_after(source.and_then(|source| {
             self.check_other_targets(staging, capability.mode)?;
-            // Only now: a container that restarts must find the dead mount rather than a directory of the host.
+            // Unmount the dead mount as late as possible: a restarting container must find it rather than a plain
+            // directory of the host.
             dead.map_or(Ok(()), |it| it.unmount(UnmountFlags::DETACH))?;
             let made = match capability.mount {
                 Some(_) => fs::create_dir_all(target),
@@ -190,7 +195,8 @@ impl Volume {
         })
     }
 
-    /// Sees to a living file system at `staging` (C4). Also returns whether the mount is new.
+    /// Ensures that a working file system is mounted at `staging`, replacing a failed mount (C4). Returns the mount,
+    /// and whether it was newly created.
     fn mount(&self, staging: &Path, capability: &Capability, mount: &Mount) -> Result<(Entry, bool), Status> {
         let options = Options::parse(&mount.flags, capability.is_read_only());
         match self.find(staging)? {
@@ -198,7 +204,8 @@ impl Volume {
             Found::Foreign(entry) => return Err(occupied(&entry)),
             Found::Own(entry, device) if self.is_alive(&entry, &device) => return Ok((entry, false)),
             Found::Own(entry, device) => {
-                // Old pods keep the dead file system. It must never write again beside the new one.
+                // Old pods keep the failed file system. Retire its device so that it can never write alongside the new
+                // mount.
                 self.ask("to retire the device", block::retire(&self.export_dir, &device.path))
                     .map_err(refusal)?;
                 entry.unmount(UnmountFlags::DETACH)?;
@@ -224,7 +231,8 @@ impl Volume {
         Ok((entry.ok_or_else(|| self.not_at(staging))?, true))
     }
 
-    /// Rule C9. A file system that can't grow must not keep its pod from its data. `expand` reports that failure.
+    /// Grows the file system to fill its device (rule C9). A failure is only logged, so that the pod can still access
+    /// its data; `expand` reports such failures.
     fn try_to_grow(&self, entry: &Entry) {
         if !entry.is_read_only
             && let Err(status) = file_system::grow(&self.turn, entry)
@@ -233,7 +241,8 @@ impl Volume {
         }
     }
 
-    /// Rules C5 and C6. The export gives equal requests the same device.
+    /// Attaches the volume as a raw block device and returns the device's path (rules C5 and C6). The export returns
+    /// the same device for identical requests.
     fn raw_device(
         &self,
         mode: Mode,
@@ -248,7 +257,8 @@ impl Volume {
         Ok(self.attach(RAW, is_read_only, family)?.device.path)
     }
 
-    /// The specification allows a second target only in the modes for several users.
+    /// Fails if the volume is already published at another target and `mode` allows only one. The CSI specification
+    /// permits several targets only in the multi-user access modes.
     fn check_other_targets(&self, staging: &Path, mode: Mode) -> Result<(), Status> {
         if !matches!(
             mode,
@@ -269,11 +279,13 @@ impl Volume {
         )))
     }
 
-    /// Returns whether the path is free now. The mount of another volume stays.
+    /// Unmounts this volume from `path`, and returns whether nothing is mounted there now. Leaves another volume's
+    /// mount in place.
     fn unmount(&self, path: &Path) -> Result<bool, Status> {
         match self.find(path)? {
             Found::Nothing => Ok(true),
-            // But a raw target only has a number. After `cairn detach --force`, another volume may have got that.
+            // A raw target is identified only by its device number, which another volume may have received after `cairn
+            // detach --force`, so raw mounts are still unmounted.
             Found::Foreign(entry) if entry.file_system.is_some() || !self.is_of_driver(&entry) => Ok(false),
             Found::Own(entry, _) | Found::Orphan(entry) | Found::Foreign(entry) => {
                 self.turn.waits_for(format!(
@@ -285,7 +297,8 @@ impl Volume {
         }
     }
 
-    /// Rule C3. After a final error no unstage comes, so an error is final only if no device stays behind.
+    /// Removes the volume's unused devices and returns `result` (rule C3). If a device cannot be removed, an error in
+    /// `result` becomes the retryable `UNAVAILABLE`, because no unstage call follows a final error.
     fn tidy_after(&self, result: Result<(), Status>) -> Result<(), Status> {
         let Err(left) = self.remove_unused_devices() else {
             return result;
@@ -300,7 +313,7 @@ impl Volume {
 
     fn remove_unused_devices(&self) -> Result<(), Status> {
         let devices = match self.ask("to list its devices", block::list(&self.export_dir)) {
-            // None has run since the boot.
+            // No export has run since boot, so there are no devices.
             Err(AttachError::NoExport(error)) if error.kind() == ErrorKind::NotFound => return Ok(()),
             listed => listed.map_err(refusal)?,
         };
@@ -308,7 +321,7 @@ impl Volume {
         let unused = devices
             .iter()
             .filter(|it| self.owns(it) && table.of(&it.path).next().is_none());
-        // One that is stuck must not keep the others.
+        // Try all devices before returning an error, so that one stuck device does not block the others.
         Vec::from_iter(unused.map(|it| self.detach(it))).into_iter().collect()
     }
 

@@ -1,4 +1,5 @@
-//! What programs ask of the export in `dir`. If a caller goes, its new device goes too.
+//! Client functions that manage block devices by sending control requests to the export whose sockets are in `dir`. If
+//! a caller disconnects while its device is being created, the new device is removed.
 
 use std::path::Path;
 
@@ -13,7 +14,8 @@ use super::{Attach, Attached, Device, kernel};
 use crate::control::{AttachError, exchange};
 use crate::limits::{BLOCK_CALL_DEADLINE, BLOCK_STEP_DEADLINE, CONTROL_DEADLINE};
 
-/// A request on the control socket. It names a device by its guest, because the kernel reuses paths.
+/// A block device request on the control socket. Devices are identified by guest name, because the kernel reuses `/dev`
+/// paths.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Call {
@@ -33,21 +35,22 @@ async fn send<T: DeserializeOwned>(dir: &Path, call: Call) -> Result<T, AttachEr
     exchange(dir, json!({ "block": call }), "block", deadline).await
 }
 
-/// Makes a device. If there is one for the same request that is not lost, returns that one, with the volume's size.
+/// Creates a block device. Idempotent: if a device for an identical request exists and is not lost, returns that
+/// device, grown to the volume's current size.
 ///
 /// # Errors
-/// Another guest has the disk, there is no such disk, the cluster does not answer, or this host can't make devices.
-/// No new device stays then.
+/// Another guest is using the volume, the volume or snapshot does not exist, the cluster does not respond, or this host
+/// cannot create block devices. No new device is left behind.
 pub async fn attach(dir: &Path, request: &Attach) -> Result<Attached, AttachError> {
     let attached: Attached = send(dir, Call::Attach(request.clone())).await?;
     scan(&attached.device).await;
     Ok(attached)
 }
 
-/// Lists the devices. That needs neither the cluster nor the export.
+/// Lists the block devices. Works without the cluster, and falls back to the record files if the export is not running.
 ///
 /// # Errors
-/// No export has made devices in `dir`, or the caller may not see them.
+/// No export has created devices in `dir`, or the caller lacks permission to list them.
 pub async fn list(dir: &Path) -> Result<Vec<Device>, AttachError> {
     send(dir, Call::List).await.or_else(|error| {
         let records = Records::of(dir).load().map_err(|_| error)?;
@@ -56,28 +59,29 @@ pub async fn list(dir: &Path) -> Result<Vec<Device>, AttachError> {
     })
 }
 
-/// Gives a device the size that its volume has now.
+/// Resizes a block device to the current size of its volume.
 ///
 /// # Errors
-/// There is no such device, it is lost, or the cluster does not answer.
+/// The device does not exist or is lost, or the cluster does not respond.
 pub async fn grow(dir: &Path, device: &Path) -> Result<Device, AttachError> {
     let device: Device = send(dir, Call::Grow(find(dir, device).await?.guest)).await?;
     scan(&device).await;
     Ok(device)
 }
 
-/// Gives the disk up. The device stays until it is detached, and all its requests fail.
+/// Releases the volume of a block device. The device remains until it is detached, and all its I/O fails.
 ///
 /// # Errors
-/// There is no such device, or no export answers.
+/// The device does not exist, or the export does not respond.
 pub async fn retire(dir: &Path, device: &Path) -> Result<Device, AttachError> {
     send(dir, Call::Retire(find(dir, device).await?.guest)).await
 }
 
-/// Removes a device, and gives its disk up (B5). The caller needs `CAP_SYS_ADMIN`, and the host's `/dev`.
+/// Removes a block device and releases its volume (B5). The caller needs `CAP_SYS_ADMIN` and access to the host's
+/// `/dev`.
 ///
 /// # Errors
-/// There is no such device. Without `force`: it is in use, or no export answers.
+/// The device does not exist. Without `force`, also if the device is in use or the export does not respond.
 pub async fn detach(dir: &Path, device: &Path, force: bool) -> Result<Device, AttachError> {
     let device = match find(dir, device).await {
         Ok(device) => device,
@@ -100,7 +104,8 @@ async fn find(dir: &Path, path: &Path) -> Result<Device, AttachError> {
     found.ok_or(AttachError::NotAttached)
 }
 
-/// The record stays, so that the next export says the goodbye.
+/// Removes a block device while the export is unavailable. Its record file is kept, so that the next export notifies
+/// the metadata servers that the guest has left.
 async fn remove_without_export(dir: &Path, path: &Path, error: AttachError) -> Result<Device, AttachError> {
     let records = Records::of(dir);
     let mut all = records.load().map_err(|_| error)?.into_iter();
@@ -112,8 +117,8 @@ async fn remove_without_export(dir: &Path, path: &Path, error: AttachError) -> R
     Ok(record.device)
 }
 
-/// The first open after a resize reads the partition table. Without udev that could be the open of a detach, which
-/// would then need the cluster.
+/// Opens the block device once, because the first open after a resize reads the partition table. Without udev, that
+/// first open could otherwise happen during a detach, which would then depend on the cluster.
 async fn scan(device: &Device) {
     let _ = apart(device, |it| {
         std::fs::File::open(&it.path).map(drop).map_err(AttachError::from)
@@ -121,7 +126,8 @@ async fn scan(device: &Device) {
     .await;
 }
 
-/// Uses a thread that nobody joins, because the kernel may keep it for as long as the device's requests wait.
+/// Runs `work` on a detached thread, with a timeout, because the kernel may block the thread for as long as the device
+/// has pending I/O.
 async fn apart(device: &Device, work: fn(&Device) -> Result<(), AttachError>) -> Result<(), AttachError> {
     let (device, (reply, result)) = (device.clone(), oneshot::channel());
     std::thread::Builder::new().spawn(move || reply.send(work(&device)))?;

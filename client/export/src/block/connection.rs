@@ -1,5 +1,5 @@
-//! The frontend of one device. It holds the disk for as long as the device exists, and serves one socket of the kernel
-//! after the other. A [`Handle`] steers it from the tokio runtime.
+//! The frontend that serves the I/O of one block device. It keeps the volume open for the lifetime of the device and
+//! serves the kernel's NBD sockets, one at a time. Tasks on the tokio runtime control it through a [`Handle`].
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,52 +28,60 @@ use crate::nbd::protocol::{
 use crate::shared::Shared;
 use crate::takeover::{Client, Disk, Member};
 
-/// Of the export's own operation.
+/// Tag of an operation that the export submits itself, as opposed to a request from the kernel.
 const OWN_TAG: Tag = Tag(usize::MAX);
 const WAITS_FOR_META: &str = "the metadata servers have not answered yet";
 
 type Reply = oneshot::Sender<Result<VolumeReply, VolumeError>>;
 
 pub(super) enum Order {
-    /// Opens a disk. Nothing is taken yet. A take-over has described it already.
+    /// Opens a volume or snapshot without claiming it. During a take-over its description is already known and is
+    /// passed in.
     Open(String, Lookup, Option<Box<VolumeDescription>>),
-    /// Becomes its guest, as soon as it is open.
+    /// Claims the volume for this block device as soon as the volume is open.
     Begin(BlockDevice),
-    /// Serves a socket. Tells when all its operations have ended, and whether the kernel has removed the device.
-    /// The bytes were read from it already.
+    /// Serves a kernel socket. The fields are the socket, bytes already read from it, the read-only flag, and a channel
+    /// that fires once the socket has closed and all its operations have finished. The channel carries whether the
+    /// kernel removed the device.
     Serve(UnixStream, Vec<u8>, bool, oneshot::Sender<bool>),
     Submit(VolumeOp, Reply),
-    /// Fails all requests from now on, for this reason.
+    /// Fails all current and future requests, and records the given reason.
     Fail(String),
-    /// Gives the disk up, after [`Order::Fail`]. Tells when meta knows.
+    /// Releases the volume; must follow [`Order::Fail`]. The channel fires once the metadata servers have recorded the
+    /// release.
     Goodbye(VolumeId, GuestName, oneshot::Sender<()>),
 }
 
-/// What a connection tells of itself.
+/// Status that a block device's connection publishes to its `Handle`.
 #[derive(Clone)]
 pub(super) struct Status {
     address: Option<Address>,
-    /// The open disk, and its name.
+    /// Id and name of the volume or snapshot, once it is open.
     pub(super) disk: Option<(DiskId, String)>,
-    /// How to report that the disk can't be opened.
+    /// Constructor of the error to report if the volume cannot be opened. `None` if there is no error, or only a
+    /// transient one.
     pub(super) refusal: Option<fn(String) -> AttachError>,
     pub(super) state: State,
     pub(super) reason: String,
-    /// Of the disk, in bytes.
+    /// Size of the volume in bytes.
     pub(super) size: u64,
-    /// Whether it has a socket, on which no request waits or some were just answered.
+    /// Whether I/O is making progress: a kernel socket is connected, and it is either idle or completed a request since
+    /// the last tick.
     pub(super) is_flowing: bool,
 }
 
-/// The connection ends with its handle, without a goodbye.
+/// Controls a block device's connection from the tokio runtime. Dropping the handle closes the connection without
+/// telling the metadata servers that the guest has left.
 pub(super) struct Handle {
-    /// Not messages, which get lost while a frontend moves to its volume's thread. Each call sends only a few.
+    /// Commands for the connection. Frontend messages are not used, because they are lost while a frontend moves to its
+    /// volume's thread. The channel can be unbounded because each control call sends only a few commands.
     orders: mpsc::UnboundedSender<Order>,
     pub(super) status: watch::Receiver<Status>,
 }
 
 impl Handle {
-    /// `disk` is that of a recorded device, which may never be opened.
+    /// Starts a new connection. For a device restored from its record file, `disk` registers its volume for take-overs
+    /// up front, because that volume may never be opened.
     pub(super) fn start(export: &Arc<Shared>, disk: Option<Disk>) -> Handle {
         let member = export.members.add();
         if let Some(disk) = disk {
@@ -121,7 +129,7 @@ impl Handle {
     }
 }
 
-/// Starts the connections that it is sent.
+/// A frontend that receives new block device connections as messages and starts them on its I/O thread.
 pub(crate) struct Port(pub(crate) Arc<Shared>);
 
 impl Frontend for Port {
@@ -161,15 +169,15 @@ struct Connection {
     own_reply: Option<Reply>,
 }
 
-/// One socket of the kernel.
+/// State of one NBD socket to the kernel.
 struct Link {
     stream: Stream,
     readiness: Readiness,
     transmission: Transmission,
-    /// Nothing is read or written any more.
+    /// Whether the socket has failed or closed. A broken socket is no longer read or written.
     is_broken: bool,
     is_removed: bool,
-    /// Since the last tick.
+    /// Whether a request has completed since the last tick.
     has_answered: bool,
     ended: oneshot::Sender<bool>,
 }
@@ -188,7 +196,7 @@ impl Frontend for Connection {
                 self.member.leave(cx);
                 return Flow::Close;
             }
-            // Orders wait after `open`, for the frontend may be about to move.
+            // Do not process commands after `open`, because the frontend may be about to move to another thread.
             if let Event::Described(answer) = event {
                 self.described(cx, self.member.screen(cx, answer));
                 return Flow::Wait;
@@ -212,7 +220,8 @@ impl Frontend for Connection {
         if let Some(reply) = self.own_reply.take_if(|_| tag == OWN_TAG) {
             let _ = reply.send(result);
         } else if let Some(link) = &mut self.link {
-            // B4. Any error would reach the file system. Without an answer the kernel repeats the request.
+            // B4: on shutdown, drop the socket instead of replying. An error would reach the file system, whereas the
+            // kernel retries an unanswered request.
             link.is_broken |= matches!(result, Err(VolumeError::Shutdown));
             link.has_answered = true;
             link.transmission.complete(RequestToken(tag.0), result);
@@ -231,7 +240,7 @@ impl Frontend for Connection {
 }
 
 impl Connection {
-    /// Returns whether the connection goes on.
+    /// Handles `event` and any queued commands. Returns false if the connection should close.
     fn act(&mut self, cx: &mut Context<'_>, event: Event) -> bool {
         match event {
             Event::Close(_) => return false,
@@ -314,7 +323,8 @@ impl Connection {
         });
     }
 
-    /// A device that exists waits for all that can be mended, such as a missing key (B3).
+    /// Handles the result of a volume lookup. Errors that can be fixed, such as a missing key, are retried so that the
+    /// I/O of an existing device waits instead of failing (B3).
     fn described(&mut self, cx: &mut Context<'_>, answer: Result<Box<VolumeDescription>, OpenError>) {
         let error = match answer {
             _ if self.stage != Stage::Opening => return,
@@ -349,7 +359,7 @@ impl Connection {
         self.tell(State::Lost, why);
         (self.stage, self.own_reply) = (Stage::Failed { is_in_session }, None);
         self.own_ops.clear();
-        // Their results may wait for a quorum for ever.
+        // Fail the in-flight requests now, because they might otherwise wait for a quorum forever.
         if let Some(Link { transmission, .. }) = &mut self.link {
             for token in Vec::from_iter(transmission.tokens()) {
                 transmission.complete(token, Err(VolumeError::Fenced));
@@ -357,7 +367,7 @@ impl Connection {
         }
     }
 
-    /// Tells the take-over when the last open request is answered.
+    /// Notifies the take-over that this connection is quiescent, once its last in-flight request has been answered.
     fn come_to_rest(&mut self, cx: &Context<'_>) {
         let Some((link, guest)) = self.link.as_mut().zip(self.guest.as_ref()) else {
             return self.member.rest(cx);
@@ -394,8 +404,10 @@ impl Connection {
                 self.fail("it is detached".to_string());
             }
         }
-        // The next socket waits for the operations of this one. 1. The kernel repeats w1 there, and gets its answer.
-        // 2. It writes w2 to the same block. 3. The first w1 overwrites w2.
+        // Accept a new socket only after all operations of the old one have finished. Otherwise:
+        // 1. The kernel resends write w1 on the new socket and gets a response.
+        // 2. The kernel writes w2 to the same block.
+        // 3. The original w1 completes and overwrites w2.
         if let Some(link) = self.link.take_if(|it| it.is_broken && it.transmission.in_flight() == 0) {
             cx.unwatch(0);
             cx.hold(0);
@@ -415,7 +427,7 @@ impl Connection {
 
 impl Link {
     fn new(socket: UnixStream, unread: &[u8], read_only: bool, ended: oneshot::Sender<bool>) -> Link {
-        // The volume checks each request against the size that it has then.
+        // No size limit is needed here: the volume layer checks each request against the volume's current size.
         let size = u64::MAX;
         let negotiated = Negotiated {
             export: String::new(),
@@ -434,13 +446,13 @@ impl Link {
         }
     }
 
-    /// Any end of the socket is an error.
+    /// Reads requests from the socket and writes replies to it. Returns an error if the socket closes for any reason.
     fn drive(&mut self, cx: &mut Context<'_>, stage: Stage, may_read: bool) -> io::Result<()> {
         for round in 0..=ROUNDS_MAX {
             self.take_requests(cx, stage)?;
             while self.readiness.writable && !self.transmission.outbox().is_empty() {
                 self.readiness.writable = self.stream.write_from(self.transmission.outbox(), cx.calls())?;
-                // What was written makes room for more.
+                // Sending replies frees capacity for more requests.
                 self.take_requests(cx, stage)?;
             }
             let may_read = may_read && round < ROUNDS_MAX && self.readiness.readable;

@@ -1,4 +1,4 @@
-//! All block devices of an export, and its answers to [`Call`]s.
+//! Tracks all block devices of an export and handles each [`Call`] from the control socket.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -37,14 +37,14 @@ pub(crate) struct Devices {
 #[derive(Default)]
 struct Table {
     by_guest: BTreeMap<String, Arc<Keeper>>,
-    /// Those that are not taken up yet.
+    /// Records of devices that this process has found but does not serve yet.
     awaited: Vec<Record>,
-    /// Attaches of one disk take turns.
+    /// Per-disk locks that serialize attach requests.
     turns: BTreeMap<DiskId, Weak<tokio::sync::Mutex<()>>>,
 }
 
 impl Devices {
-    /// Takes up the recorded devices under their old names (B1).
+    /// Loads the device records in `dir` and resumes serving those devices under their previous guest names (B1).
     pub(crate) fn start(export: Arc<Shared>, dir: &Path, cluster: ClusterId) -> io::Result<Arc<Devices>> {
         let records = Records::of(dir);
         let found = make_own_dir(&records.0, 0o700).and_then(|()| records.load());
@@ -79,7 +79,7 @@ impl Devices {
         Ok(devices)
     }
 
-    /// Finds the recorded devices that this process does not serve.
+    /// Reloads the record files and remembers the devices that this process does not serve yet.
     pub(crate) fn find_records(&self) -> io::Result<()> {
         let (mut found, mut table) = (self.records.load()?, self.table());
         table.by_guest.retain(|_, it| it.handle.status.has_changed().is_ok());
@@ -88,7 +88,8 @@ impl Devices {
         Ok(())
     }
 
-    /// Takes up the found devices of some volumes, with the sockets that the old process has sent.
+    /// Starts serving the recorded devices whose volume id satisfies `is_given`. `parcels` holds their kernel sockets,
+    /// if the old process has passed them in a take-over.
     pub(crate) fn take_up(
         self: &Arc<Self>,
         is_given: impl Fn(u64) -> bool,
@@ -127,9 +128,9 @@ impl Devices {
         }
     }
 
-    /// A take-over has failed. Takes up the devices that the new process had.
+    /// Resumes service after a failed take-over, including the devices that had already moved to the new process.
     pub(crate) async fn serve_on(self: &Arc<Self>) {
-        // A resize that has kept `end` waiting may still run.
+        // A resize that blocked `end` may still be running, so take the write lock only if necessary.
         if *self.is_ending.read().await {
             *self.is_ending.write().await = false;
         }
@@ -139,7 +140,7 @@ impl Devices {
         }
     }
 
-    /// Waits for the resizes that run, and lets no more begin.
+    /// Waits for the resizes in progress and prevents new ones from starting.
     pub(crate) async fn end(&self) {
         *self.is_ending.write().await = true;
     }
@@ -188,7 +189,8 @@ impl Devices {
         let record = self.new_record(request, disk, name.clone(), handle.now().size);
         if let Some(keeper) = self.keepers().into_iter().find(|it| is_like(it, &record)) {
             match attach_again(&keeper, &record.device).await {
-                // It has just learnt that it is lost, and so is the attachment that `handle` shares with it.
+                // The existing device has just turned out to be lost, and so has the attachment that `handle` shares
+                // with it. Reopen the volume.
                 Err(AttachError::Held(_)) => (handle, ..) = self.open(name, record.lookup()).await?,
                 result => return result,
             }
@@ -206,7 +208,8 @@ impl Devices {
                 let (device, is_new) = (keeper.device(), true);
                 tracing::info!(volume = device.name, "attached as {}", device.path.display());
                 self.keep(keeper.clone(), Some(hangup));
-                // Nobody would know of the device, and it would hold the disk for ever.
+                // If the caller has disconnected, no program would know about the device, and it would hold the volume
+                // forever.
                 if matches!(recv(caller, &mut [0u8; 1], RecvFlags::DONTWAIT), Ok((0, _))) {
                     keeper.remove().await?;
                 }
@@ -225,7 +228,8 @@ impl Devices {
         }
     }
 
-    /// Refuses what it can before the disk is taken from anybody. Returns how to find the disk.
+    /// Validates `request` as far as possible before the volume is taken from any other guest. Returns the name and
+    /// lookup key of the volume.
     async fn check(&self, request: &Attach) -> Result<(String, Lookup), AttachError> {
         let is_bad = |family: &String| family.is_empty() || family.len() > BLOCK_LABEL_BYTES_MAX;
         if request.label.len() > BLOCK_LABEL_BYTES_MAX || request.family.as_ref().is_some_and(is_bad) {
@@ -248,7 +252,8 @@ impl Devices {
         }
     }
 
-    /// All users of the disk in this export learn its size from that.
+    /// Opens a volume or snapshot on a new connection. As a side effect, all its users in this export learn its current
+    /// size.
     async fn open(&self, name: String, lookup: Lookup) -> Result<(Handle, DiskId, String), AttachError> {
         let handle = Handle::start(&self.export, None);
         handle.send(Order::Open(name, lookup, None));
@@ -307,7 +312,7 @@ impl Devices {
         self.table().by_guest.insert(guest.clone(), keeper.clone());
         tokio::spawn(async move {
             keeper.run(hangup).await;
-            // While the export ends, its devices are still listed.
+            // `run` also returns during shutdown, when the device must remain listed.
             if keeper.record().is_removed {
                 devices.table().by_guest.remove(&guest);
             }
@@ -333,7 +338,7 @@ impl Devices {
     }
 }
 
-/// Whether a device will do in the place of a new one.
+/// Returns whether the existing device of `keeper` can be reused for the request described by `new`.
 fn is_like(keeper: &Keeper, new: &Record) -> bool {
     let key = |it: &Record| {
         let Device {
@@ -352,7 +357,7 @@ fn is_like(keeper: &Keeper, new: &Record) -> bool {
 async fn attach_again(keeper: &Keeper, wanted: &Device) -> Result<Attached, AttachError> {
     keeper.note(|record| record.device.name.clone_from(&wanted.name))?;
     if wanted.driver == Driver::Nbd {
-        // A detach may have been killed halfway.
+        // An interrupted detach may have left the device marked for removal on last close.
         if !keeper.in_kernel(kernel::nbd::keep).await? {
             keeper.remove().await?;
         }

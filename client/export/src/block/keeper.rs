@@ -1,4 +1,4 @@
-//! The life of one device: it keeps the record, the connection and the kernel in step.
+//! Lifecycle of one block device. Keeps its record file, its connection and the kernel's device consistent.
 
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -19,16 +19,16 @@ use crate::AttachError;
 use crate::limits::{BLOCK_GOODBYE_DEADLINE, BLOCK_RETRY_PAUSE, BLOCK_STEP_DEADLINE};
 use crate::shared::Counted;
 
-/// Tells the end of a socket: see [`Order::Serve`].
+/// Receiver that fires when a kernel socket has closed. See [`Order::Serve`].
 pub(super) type Hangup = oneshot::Receiver<bool>;
 
 pub(super) struct Keeper {
     pub(super) handle: Handle,
     records: Records,
     record: Mutex<Record>,
-    /// Whether the export ends. Each resize holds it for reading.
+    /// Whether the export is shutting down. Each resize holds the read lock, so shutdown waits for it.
     is_ending: Arc<RwLock<bool>>,
-    /// One change of the kernel's device at a time.
+    /// Serializes changes to the kernel's device.
     turn: Arc<tokio::sync::Mutex<()>>,
     goodbye: OnceCell<()>,
 }
@@ -49,7 +49,7 @@ impl Keeper {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The device as it is now.
+    /// Returns the current description and state of the block device.
     pub(super) fn device(&self) -> Device {
         let (record, status) = (self.record().clone(), self.handle.now());
         let mut device = record.waiting(&status.reason);
@@ -59,7 +59,7 @@ impl Keeper {
         device
     }
 
-    /// Changes the record, unless the device is being removed.
+    /// Applies `change` to the device's record and saves it. Does nothing if the device is being removed.
     pub(super) fn note(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
         let mut record = self.record();
         if record.is_removed {
@@ -79,7 +79,8 @@ impl Keeper {
         }));
     }
 
-    /// B1: the record, then the grant, then the device. Also returns whether the disk has data.
+    /// Creates the block device in the order of B1: write the record, claim the volume, create the kernel device. Also
+    /// returns whether the volume contains data.
     pub(super) async fn create(&self, plug: Plug) -> Result<(Hangup, bool), AttachError> {
         self.note(|_| ())?;
         self.begin(plug);
@@ -91,7 +92,8 @@ impl Keeper {
         Ok((hangup, has_data))
     }
 
-    /// Waits until the device is served, and meets a condition.
+    /// Waits until the device is being served and its status satisfies `is_met`. Fails if the device is lost, or on
+    /// timeout.
     async fn wait_served(&self, is_met: impl Fn(&Status) -> bool) -> Result<Status, AttachError> {
         let is_decided = |it: &Status| it.state == State::Lost || (it.state != State::Waiting && is_met(it));
         let status = wait(&self.handle, is_decided).await?;
@@ -101,7 +103,7 @@ impl Keeper {
         }
     }
 
-    /// Asks for the block status of the whole disk.
+    /// Returns whether the volume may contain data, by querying its block status from start to end.
     pub(super) async fn has_data(&self) -> Result<bool, AttachError> {
         let (size, mut offset) = (self.wait_served(|_| true).await?.size, 0);
         while offset < size {
@@ -114,14 +116,14 @@ impl Keeper {
                     offset += extents.iter().map(|it| it.length).sum::<u64>();
                 }
                 Ok(Ok(_) | Err(VolumeError::Damaged)) => return Ok(true),
-                // The status tells why.
+                // The query failed. Wait for the connection's status, which gives the reason.
                 _ => return self.wait_served(|_| false).await.map(|_| true),
             }
         }
         Ok(false)
     }
 
-    /// Returns when the device has at least this size.
+    /// Grows the kernel's device, and returns once it has at least `size` bytes.
     pub(super) async fn grow_to(&self, size: u64) -> Result<(), AttachError> {
         let growing = async {
             while self.device().size < size {
@@ -134,8 +136,11 @@ impl Keeper {
         grown.unwrap_or_else(|_| Err(unavailable(&self.handle)))
     }
 
-    /// While the kernel waits for the open requests, it takes no other call of generic netlink, and so no new socket.
-    /// So a resize begins only while requests get answers, and the export does not end before it.
+    /// Resizes the kernel's device to the size of the volume.
+    ///
+    /// During a resize the kernel waits for all in-flight requests and accepts no other generic netlink call, so it
+    /// cannot be given a new socket. A resize therefore starts only while requests are completing, and the export does
+    /// not exit until it is done.
     async fn resize(&self) -> io::Result<()> {
         let (is_ending, status) = (self.is_ending.clone().read_owned().await, self.handle.status.clone());
         let resize = move |device: &Device| {
@@ -149,7 +154,8 @@ impl Keeper {
         self.in_kernel(resize).await
     }
 
-    /// The record comes first: after the goodbye, meta does not know the name as lost.
+    /// Marks the device as lost and releases its volume. The record is updated first, because after the release the
+    /// metadata servers no longer remember that this guest name is lost.
     pub(super) async fn retire(&self, why: &str) -> io::Result<()> {
         self.lose(why)?;
         self.say_goodbye().await;
@@ -176,11 +182,12 @@ impl Keeper {
         self.goodbye.get_or_init(say).await;
     }
 
-    /// Each step can be repeated, also by the next export.
+    /// Removes the kernel's device, releases the volume and deletes the record. Each step is idempotent, so a later
+    /// export process can finish an interrupted removal.
     pub(super) async fn remove(&self) -> io::Result<()> {
-        // A full directory must not keep a device.
+        // Ignore errors: a full file system must not prevent the removal.
         let _ = self.note(|record| record.is_removed = true);
-        // The kernel can't disconnect while its socket is full.
+        // Fail the requests first, because the kernel cannot disconnect while its socket buffer is full.
         self.handle.send(Order::Fail("it is detached".to_string()));
         self.in_kernel(kernel::remove).await?;
         self.say_goodbye().await;
@@ -188,7 +195,8 @@ impl Keeper {
         Ok(())
     }
 
-    /// Looks after the device until it is removed, or the export ends.
+    /// Supervises the block device, reconnecting and resizing it as needed, until it is removed or the export shuts
+    /// down.
     pub(super) async fn run(&self, mut hangup: Option<Hangup>) {
         let mut status = self.handle.status.clone();
         loop {
@@ -205,7 +213,7 @@ impl Keeper {
                             Some(is_removed) = async { hangup.as_mut()?.await.ok().or(Some(false)) } => {
                                 hangup = None;
                                 if is_removed {
-            // Without a path the kernel is not asked again, which would log an error.
+            // Clear the path so that no further request goes to the kernel, which would log an error.
             let _ = self.note(|record| (record.is_removed, record.device.path) = (true, PathBuf::new()));
                                 } else {
                                     sleep(BLOCK_RETRY_PAUSE).await;
@@ -220,7 +228,8 @@ impl Keeper {
         }
     }
 
-    /// Returns whether the device still exists.
+    /// Performs one supervision step: reconnects, resizes or removes the device as needed. Returns whether the device
+    /// still exists.
     async fn tend(&self, hangup: &mut Option<Hangup>) -> io::Result<bool> {
         let (device, mut exists) = (self.device(), self.record().has_device());
         if exists && hangup.is_none() && device.driver == Driver::Loop {
@@ -241,7 +250,8 @@ impl Keeper {
         Ok(exists)
     }
 
-    /// Returns the kernel's end.
+    /// Creates a socket pair and starts serving one end. Returns the kernel's end and a receiver that fires when the
+    /// socket closes.
     fn serve_socket(&self) -> io::Result<(UnixStream, Hangup)> {
         let (record, (ended, hangup)) = (self.record(), oneshot::channel());
         let (own, theirs) = kernel::socket_pair(&record.device)?;
@@ -262,7 +272,7 @@ impl Keeper {
 
 const SHUTTING_DOWN: &str = "the export is shutting down: try again";
 
-/// Waits for a status, as long as one step of a call may take.
+/// Waits up to `BLOCK_STEP_DEADLINE` for the connection's status to satisfy `is_met`.
 pub(super) async fn wait(handle: &Handle, is_met: impl Fn(&Status) -> bool) -> Result<Status, AttachError> {
     let mut status = handle.status.clone();
     match timeout(BLOCK_STEP_DEADLINE, status.wait_for(is_met)).await {

@@ -1,7 +1,7 @@
-//! Volumes as block devices of this host, through the kernel's NBD client. `DESIGN.md` has rules B1 to B7.
+//! Exposes volumes as block devices of this host, using the kernel's NBD client. See rules B1 to B7 in `DESIGN.md`.
 //!
-//! Reading order: this file (what a device is), `calls` (what programs ask), `devices` (how the export answers),
-//! `keeper` (the life of one device), `connection` (its I/O), `record`, and `kernel`.
+//! Reading order: this file (public types), `calls` (client side of the control requests), `devices` (server side),
+//! `keeper` (lifecycle of one device), `connection` (its I/O), `record` (its persistent state), and `kernel`.
 
 mod calls;
 mod connection;
@@ -21,51 +21,53 @@ pub use self::calls::{attach, detach, grow, list, retire};
 pub(crate) use self::connection::Port;
 pub(crate) use self::devices::Devices;
 
-/// What makes the device in the kernel.
+/// Kernel driver that provides a block device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Driver {
-    /// The module `nbd`.
+    /// The `nbd` kernel module.
     #[default]
     Nbd,
-    /// A loop device on `nbdfuse`, for tests only. It does not grow, and is lost when the export ends.
+    /// A loop device on top of `nbdfuse`, for tests only. The device cannot grow and does not survive the export's
+    /// exit.
     Loop,
 }
 
-/// What a device shows.
+/// The volume or snapshot that a block device exposes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Disk {
-    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    /// A volume or snapshot selected by name: `VOLUME` or `VOLUME@SNAPSHOT`.
     Name(String),
-    /// A volume, whatever its name is now.
+    /// A volume selected by id, regardless of its current name.
     Id {
-        /// The id of its cluster.
+        /// Id of the cluster that contains the volume.
         cluster: String,
-        /// Its id in that cluster.
+        /// Id of the volume within that cluster.
         volume: u64,
     },
 }
 
-/// A request for a device.
+/// A request to expose a volume or snapshot as a block device of this host.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attach {
-    /// What it shows.
+    /// Volume or snapshot to expose.
     pub disk: Disk,
-    /// What makes it.
+    /// Kernel driver to use for the block device.
     pub driver: Driver,
-    /// A read-only device takes the disk from nobody.
+    /// Whether the block device is read-only. A read-only device never takes the volume away from another guest.
     pub read_only: bool,
-    /// It may follow a living guest of this family (rule D8).
+    /// Name of a family (one run of a VM across its live migrations). If a running guest of this family is using the
+    /// volume, the new device may read alongside it as a follower (rule D8).
     pub family: Option<String>,
-    /// It takes the disk from a living guest too.
+    /// Whether to take the volume over even if another guest that is still running is using it.
     pub force: bool,
-    /// Tells the caller's devices of one volume apart.
+    /// Caller-chosen label that distinguishes several block devices of the same volume.
     pub label: String,
 }
 
 impl Attach {
-    /// A request for a plain device that can write.
+    /// Creates a request for a writable block device with default options.
     pub fn new(disk: Disk) -> Attach {
         Attach {
             disk,
@@ -78,59 +80,61 @@ impl Attach {
     }
 }
 
-/// What becomes of a device's requests.
+/// State of a block device, which determines what happens to its I/O requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// They are served.
+    /// I/O requests are served normally.
     Serving,
-    /// They wait for the export, or for the metadata servers.
+    /// I/O requests block until the export or the metadata servers are available.
     Waiting,
-    /// It reads beside a guest of its family. Its first write takes the disk.
+    /// The device serves reads while another guest of its family (the same VM before a live migration) owns the volume.
+    /// The device's first write takes the volume over.
     Following,
-    /// They fail, for good.
+    /// All I/O requests fail, permanently.
     Lost,
 }
 
-/// A block device.
+/// Description and status of a block device that exposes a volume or snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Device {
-    /// Its file in `/dev`. After a detach another device may get the same.
+    /// Path of the device node in `/dev`. After a detach the path may be reused for another device.
     pub path: PathBuf,
-    /// Its name as a guest. No other device ever has it.
+    /// Guest name under which the block device uses the volume. Unique: never reused for another device.
     pub guest: String,
-    /// The name that the volume or snapshot had when it was attached last.
+    /// Name of the volume or snapshot at the time of the most recent attach.
     pub name: String,
-    /// The id of the cluster.
+    /// Id of the cluster that contains the volume.
     pub cluster: String,
-    /// The id of the volume.
+    /// Id of the volume that the block device exposes.
     pub volume: u64,
-    /// Its size in the kernel.
+    /// Size of the block device in bytes, as configured in the kernel.
     #[serde(rename = "size_bytes")]
     pub size: u64,
-    /// What has made it.
+    /// Kernel driver that provides the block device.
     pub driver: Driver,
-    /// Whether it refuses writes.
+    /// Whether the block device rejects writes.
     pub read_only: bool,
-    /// See [`Attach::family`].
+    /// Family (one run of a VM across its live migrations) given in the attach request. See [`Attach::family`].
     pub family: Option<String>,
-    /// See [`Attach::label`].
+    /// Caller-chosen label given in the attach request. See [`Attach::label`].
     pub label: String,
-    /// What becomes of its requests.
+    /// Whether I/O on the block device is currently served, blocked or failing.
     pub state: State,
-    /// Why it waits or is lost.
+    /// Human-readable reason why the block device is in state `Waiting` or `Lost`.
     pub reason: String,
 }
 
-/// The answer to [`attach`].
+/// Result of a successful [`attach`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attached {
-    /// The device.
+    /// The attached block device.
     #[serde(flatten)]
     pub device: Device,
-    /// Whether this call has made it.
+    /// True if this call created the block device, false if an existing one was returned.
     pub is_new: bool,
-    /// False only if the block status has just shown the whole disk as a hole.
+    /// Whether the volume may contain data. False only if a block status query has just reported the entire volume as a
+    /// hole.
     pub has_data: bool,
 }
 

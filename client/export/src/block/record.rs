@@ -1,5 +1,5 @@
-//! `DIR/block/GUEST.json`: what the next export must know of a device (B1). It needs no flush, because no device
-//! outlives its host.
+//! Record files, `DIR/block/GUEST.json`, which let the next export process resume serving a block device (B1). The
+//! files are not synced to disk, because no block device survives a reboot.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -12,11 +12,12 @@ use super::{Device, State, kernel};
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Record {
-    /// Its path is empty while the kernel has no device. Its state is `Waiting` or `Lost`.
+    /// The block device. Its path is empty while the kernel has no device for it, and its stored state is `Waiting` or
+    /// `Lost`.
     pub(super) device: Device,
-    /// The layer, if the disk is a snapshot.
+    /// Layer number of the snapshot that the device exposes. `None` for a live volume.
     pub(super) snapshot: Option<u32>,
-    /// A detach has begun. The kernel shows the device until its last user closes it.
+    /// Whether a detach has started. The kernel still shows the device until its last user closes it.
     pub(super) is_removed: bool,
 }
 
@@ -25,7 +26,8 @@ impl Record {
         self.device.guest.parse().expect("`load` has checked it")
     }
 
-    /// By ids, because names move to other disks.
+    /// Returns the key for looking up the device's volume or snapshot. Ids are used because a name can be reassigned to
+    /// another volume.
     pub(super) fn lookup(&self) -> Lookup {
         let volume = VolumeId(self.device.volume);
         self.snapshot
@@ -36,7 +38,8 @@ impl Record {
         !self.is_removed && !self.device.path.as_os_str().is_empty()
     }
 
-    /// The device as it is while nobody serves it.
+    /// Returns the device's description for the case that no process is serving it. `why` becomes the reason, unless
+    /// the device is lost.
     pub(super) fn waiting(self, why: &str) -> Device {
         let mut device = self.device;
         device.size = kernel::size(&device).unwrap_or_default();
@@ -47,7 +50,7 @@ impl Record {
     }
 }
 
-/// The directory of the records.
+/// The directory that holds the block device record files.
 #[derive(Clone)]
 pub(super) struct Records(pub(super) PathBuf);
 
@@ -56,7 +59,7 @@ impl Records {
         Records(export_dir.join("block"))
     }
 
-    /// Each record has the path at which the kernel shows its guest now (B2).
+    /// Reads all record files. Each device's path is set to where the kernel currently shows its guest name (B2).
     pub(super) fn load(&self) -> io::Result<Vec<Record>> {
         let (mut records, mut paths) = (Vec::new(), kernel::paths_by_guest()?);
         for entry in fs::read_dir(&self.0)? {
@@ -75,7 +78,7 @@ impl Records {
         Ok(records)
     }
 
-    /// Takes over what another process has noted since [`load`](Self::load).
+    /// Rereads `record` from its file to pick up changes that another process has made since [`load`](Self::load).
     pub(super) fn refresh(&self, record: &mut Record) {
         let bytes = fs::read(self.file(record)).unwrap_or_default();
         if let Ok(mut fresh) = serde_json::from_slice::<Record>(&bytes) {
@@ -91,7 +94,7 @@ impl Records {
         saved.map_err(|error| io::Error::other(format!("can't write {}: {error}", file.display())))
     }
 
-    /// If this fails, the next export finds a record without a device, and removes it.
+    /// Deletes the record file. Errors are ignored: the next export process removes any record that has no device.
     pub(super) fn remove(&self, record: &Record) {
         let _ = fs::remove_file(self.file(record));
     }

@@ -1,7 +1,9 @@
-//! Passes the leader's orders to the service `cairn-libvirt`, which has the right to use libvirt.
+//! Freezes and thaws guests for snapshots, by forwarding the metadata leader's orders to the `cairn-libvirt` service,
+//! which is allowed to use libvirt.
 //!
-//! A connection carries lines. The export sends `freeze PROCESS`, and hears `frozen`. It sends `thaw`, and hears
-//! `thawed`. Any other line says what has failed. The service thaws when the connection ends, and after 10 s.
+//! The protocol is line-based. The export sends `freeze PROCESS` and receives `frozen`, then sends `thaw` and receives
+//! `thawed`. Any other line is an error message. The service also thaws the guest when the connection closes, or after
+//! 10 s.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,11 +19,11 @@ use tokio::sync::{Notify, watch};
 use crate::limits::CONTROL_BYTES_MAX;
 use crate::shared::Shared;
 
-/// The open orders, by their ids.
+/// Freeze orders in progress, keyed by order id.
 #[derive(Default)]
 pub(super) struct Freezes(BTreeMap<String, Freeze>);
 
-/// Dropping it ends the connection.
+/// One freeze in progress. Dropping this value closes the connection to the helper service, which thaws the guest.
 struct Freeze {
     thaw: Arc<Notify>,
     answer: watch::Receiver<Option<FreezeAnswer>>,
@@ -39,7 +41,8 @@ impl Freezes {
             .collect()
     }
 
-    /// Takes all open orders of the leader.
+    /// Synchronizes with `orders`, the leader's complete list of open freeze orders: starts new ones, thaws where
+    /// requested, and drops the rest.
     pub(super) fn follow(&mut self, export: &Arc<Shared>, orders: Vec<FreezeOrder>) {
         let mut former = std::mem::take(&mut self.0);
         for order in orders {
@@ -87,7 +90,8 @@ impl Freeze {
     }
 }
 
-/// Succeeds if the guest was frozen from the call of `frozen` until `thaw`.
+/// Freezes `guest`, calls `frozen`, and thaws the guest when `thaw` is notified. Succeeds only if the guest stayed
+/// frozen for that entire interval.
 async fn hold(export: &Shared, guest: &Guest, thaw: &Notify, frozen: impl FnOnce()) -> io::Result<()> {
     let libvirt = export.config.libvirt.as_ref();
     let libvirt = libvirt.ok_or_else(|| io::Error::other("its host lacks `libvirt = true` under [export]"))?;

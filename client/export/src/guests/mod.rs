@@ -1,7 +1,9 @@
-//! The VMs of this host, beside their I/O: which disks they have plugged in, which have died, and which to freeze.
+//! Management of this host's VMs, apart from their I/O: which disks they have plugged in, which VMs have died, and
+//! which must be frozen for a snapshot.
 //!
-//! `roster` is what the connections note. This file tells it to the leader, and does what the leader answers. `qemu`
-//! finds the sockets that starting VMs wait for. `DESIGN.md`, "libvirt", has the reasons.
+//! Connections record their guests in `roster`. This file reports that state to the metadata leader and carries out the
+//! orders in its response. `qemu` finds the sockets that starting VMs are waiting for. See "libvirt" in `DESIGN.md` for
+//! the rationale.
 
 mod freeze;
 mod qemu;
@@ -22,16 +24,18 @@ use crate::control::{Verb, ask_sockets};
 use crate::limits::{FULL_LOOK_EVERY, GUEST_REPORT_DEADLINE, GUEST_REPORT_PAUSE, OFFER_AGAIN, PROCESS_LOOK_PAUSE};
 use crate::shared::Shared;
 
-/// The settings of an export that makes the vhost-user sockets for libvirt by itself.
+/// Settings for libvirt integration, in which the export creates vhost-user sockets for VMs automatically.
 #[derive(Clone, Debug)]
 pub struct Libvirt {
-    /// Where it remembers its guests and the sizes of their disks over a reboot.
+    /// Directory in which the export persists its guests and their disk sizes across reboots. `None` disables
+    /// persistence.
     pub state_dir: Option<PathBuf>,
-    /// The socket of the service `cairn-libvirt`.
+    /// Path of the socket of the `cairn-libvirt` helper service.
     pub helper_socket: PathBuf,
 }
 
-/// Runs for as long as the export does. During a take-over only one of the two processes does this work.
+/// Runs the background tasks for VMs (reports, process scans, reconnects) for the lifetime of the export. During a
+/// take-over they run only in the process that accepts connections.
 pub(crate) async fn tend(export: Arc<Shared>, meta: MetaClient, id: ExportId) {
     let meta = meta.with_deadline(GUEST_REPORT_DEADLINE);
     loop {
@@ -83,7 +87,8 @@ async fn report(export: &Arc<Shared>, meta: MetaClient, id: ExportId) {
     }
 }
 
-/// Looks at the host's processes. This needs no metadata server.
+/// Periodically scans the host's processes for dead guests and for QEMUs that need a socket. Works without the metadata
+/// servers.
 async fn look_around(export: &Arc<Shared>) {
     if export.config.libvirt.is_none() {
         return;
@@ -109,7 +114,7 @@ async fn look_around(export: &Arc<Shared>) {
 
 async fn offer(export: &Shared, name: String) {
     if let Some(sockets) = export.vhost_sockets.get() {
-        // The sockets log what fails.
+        // The sockets frontend logs any failure itself.
         let _ = ask_sockets(sockets, name, Verb::Offer).await;
     }
 }

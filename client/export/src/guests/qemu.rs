@@ -1,4 +1,5 @@
-//! Finds the sockets that the host's QEMU processes name on their command lines. QEMU waits until they exist.
+//! Finds the vhost-user sockets named on the command lines of this host's QEMU processes. QEMU waits until these
+//! sockets exist.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,12 +12,14 @@ use crate::{ExportConfig, SocketAccess};
 
 #[derive(Default)]
 pub(super) struct Search {
-    /// The processes of the last two full looks. A younger one may still become QEMU.
+    /// Process ids found by the last two full scans, oldest first. Any process newer than the older scan is rechecked,
+    /// because it may still exec QEMU.
     seen: [BTreeSet<u32>; 2],
 }
 
 impl Search {
-    /// The names of the sockets. Only a full look reads the old processes again.
+    /// Returns the names of the sockets that QEMU processes need. Long-running processes are reread only if `is_full`
+    /// is set.
     pub(super) fn wanted_sockets(&mut self, config: &ExportConfig, is_full: bool) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
         let Some(dir) = config
@@ -38,7 +41,8 @@ impl Search {
             }
             let own = paths.iter().filter_map(|path| {
                 let (parent, file) = path.rsplit_once('/')?;
-                // No path of another process is looked up: its file system may hang. `/var/run` is `/run`.
+                // Compare paths as text, because resolving another process's path could hang on its file system.
+                // `/var/run` is an alias of `/run`.
                 let is_own = [Some(parent), parent.strip_prefix("/var")]
                     .into_iter()
                     .flatten()
@@ -57,7 +61,8 @@ impl Search {
     }
 }
 
-/// Judges `/proc/PID/status`. A user who can't use the sockets must not use them up.
+/// Returns whether the process with this `/proc/PID/status` text has permission to connect to the sockets. Other users
+/// must not be able to exhaust the socket limit.
 fn may_connect(status: &str, own_user: u32, socket: SocketAccess) -> bool {
     let has = |key: &str, id: u32| {
         let line = status.lines().find_map(|line| line.strip_prefix(key));

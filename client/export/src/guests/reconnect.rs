@@ -1,7 +1,8 @@
-//! Connects a hot-plugged disk again. libvirt 9.0 drops its `reconnect`, so its guest would wait for ever.
+//! Reconnects hot-plugged vhost-user disks. libvirt 9.0 drops the `reconnect` option of such a disk, so after a
+//! disconnect its guest would wait forever.
 //!
-//! The export sends `reconnect PROCESS PATH` to the service `cairn-libvirt`. That answers `n` if the domain has no such
-//! disk. Or it answers `y`, and gives its end of this very connection to QEMU.
+//! The export sends `reconnect PROCESS PATH` to the `cairn-libvirt` service. The service replies `n` if the domain has
+//! no such disk. Otherwise it replies `y` and passes its end of the same connection to QEMU.
 
 use std::io;
 
@@ -35,7 +36,8 @@ pub(super) async fn run(export: &Shared) {
     }
 }
 
-/// Returns whether the domain still has the disk.
+/// Gives QEMU a new connection for `socket` through the helper service. Returns false if the libvirt domain no longer
+/// has the disk.
 async fn reconnect(export: &Shared, socket: &str, link: Link) -> io::Result<bool> {
     let (Some(libvirt), Some(sockets)) = (&export.config.libvirt, export.vhost_sockets.get()) else {
         return Ok(false);

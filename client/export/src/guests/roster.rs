@@ -1,4 +1,5 @@
-//! What the connections note of their guests. No I/O of a guest takes its lock, and nobody waits while holding it.
+//! The roster: shared state in which connections record their guests, disk sizes and sockets. Guest I/O never takes the
+//! roster's lock, and no thread blocks while holding it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,29 +22,32 @@ use crate::limits::{RECONNECT_PAUSE, REMEMBERED_MAX, SIZE_GUESSED_AFTER, START_R
 #[derive(Debug)]
 pub(crate) struct Roster {
     is_for_libvirt: bool,
-    /// Has lines of `size NAME BYTES`, `guest VOLUME GUEST PROCESS` and `link SOCKET GUEST PROCESS USER`.
+    /// File in which the roster is persisted, as lines of `size NAME BYTES`, `guest VOLUME GUEST PROCESS` and `link
+    /// SOCKET GUEST PROCESS USER`.
     file: Option<Mutex<PathBuf>>,
     state: Mutex<State>,
-    /// The leader should hear of it now.
+    /// Signalled when there is a change that should be reported to the metadata leader at once.
     pub(super) changed: Notify,
 }
 
 #[derive(Debug)]
 struct State {
-    /// Names of volumes, and words for their guests.
+    /// Plugged-in disks, as pairs of volume name and human-readable guest description.
     plugged: Slab<(String, String)>,
-    /// The disks that were opened here, the latest last.
+    /// Name and size in bytes of each disk opened on this host, most recent last.
     sizes: Vec<(String, u64)>,
-    /// The processes that meta may know as guests, and whether each has ended.
+    /// Guests that the metadata servers may still have on record, each with its process id and whether that process has
+    /// exited.
     guests: BTreeMap<(VolumeId, GuestName), (u32, bool)>,
-    /// By socket: its last domain, whether that is connected, and when to connect it again.
+    /// For each socket: the libvirt domain that last connected, a token that is alive while it is connected, and the
+    /// time of the next reconnect attempt.
     links: BTreeMap<String, (Link, Weak<()>, Option<Instant>)>,
     is_unsaved: bool,
-    /// When the leader has answered last, or the export has started.
+    /// Time of the metadata leader's last response, or of the export's start if there has been none.
     heard: Instant,
 }
 
-/// The process of a domain, as the kernel has named it when it connected.
+/// Identity of a libvirt domain's process, as reported by the kernel when the process connected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Link {
     pub(crate) name: GuestName,
@@ -51,7 +55,7 @@ pub(crate) struct Link {
     pub(crate) user: u32,
 }
 
-/// A volume counts as plugged in until this is dropped.
+/// Guard that keeps a volume listed as plugged into a guest until the guard is dropped.
 pub(crate) struct Plug(Arc<Roster>, usize);
 
 impl Drop for Plug {
@@ -106,7 +110,7 @@ impl Roster {
         roster
     }
 
-    /// Reads what the former process has saved. This one must have no connection yet.
+    /// Loads the roster saved by the previous export process. Must be called before this process has any connection.
     pub(crate) fn load(&self) {
         let Some(file) = &self.file else { return };
         let text = fs::read_to_string(&*file.lock().unwrap_or_else(PoisonError::into_inner));
@@ -128,7 +132,8 @@ impl Roster {
         Plug(self.clone(), key)
     }
 
-    /// A process has connected. It counts as connected until the result is dropped.
+    /// Records that `guest` has connected to `socket`. The guest counts as connected until the returned token is
+    /// dropped.
     pub(crate) fn link(&self, socket: &str, guest: &Guest, user: u32) -> Arc<()> {
         let (mut state, connected) = (self.state(), Arc::new(()));
         let has_room = state.links.len() < REMEMBERED_MAX || state.links.contains_key(socket);
@@ -150,7 +155,8 @@ impl Roster {
         connected
     }
 
-    /// The socket whose domain has been due longest for a new connection.
+    /// Returns the disconnected socket that is most overdue for a reconnect attempt, if any, and schedules its next
+    /// attempt.
     pub(super) fn next_broken_link(&self) -> Option<(String, Link)> {
         let (mut state, now) = (self.state(), Instant::now());
         let broken = state.links.iter_mut().filter(|(_, it)| it.1.strong_count() == 0);
@@ -160,7 +166,7 @@ impl Roster {
         Some((socket.clone(), link))
     }
 
-    /// Does nothing if a domain has connected meanwhile.
+    /// Stops reconnect attempts for `socket`. Does nothing if a domain has connected to it in the meantime.
     pub(super) fn forget_link(&self, socket: &str, link: Link) {
         let mut state = self.state();
         if state.links.get(socket).is_some_and(|it| it.0 == link && it.2.is_some()) {
@@ -190,8 +196,9 @@ impl Roster {
         state.is_unsaved = true;
     }
 
-    /// For a QEMU that waits for the size of its disk, and libvirt with it: the size to tell it while meta is away,
-    /// `None` to wait on, or why it is refused.
+    /// Returns a disk size to give QEMU while the metadata servers are unreachable, since QEMU, and libvirt with it,
+    /// blocks until it has one. `Ok(Some)` is the last known size in bytes, `Ok(None)` means keep waiting, and `Err` is
+    /// the reason for rejecting the VM.
     pub(crate) fn guess_size(&self, disk: &str) -> Result<Option<u64>, String> {
         let state = self.state();
         let silence = state.heard.elapsed();
@@ -230,7 +237,7 @@ impl Roster {
         .collect()
     }
 
-    /// The leader has answered. It does not know these guests any more.
+    /// Records a response from the metadata leader, and removes the dead guests that the leader no longer tracks.
     pub(super) fn heard(&self, forgotten: &[DeadGuest]) {
         let mut state = self.state();
         state.heard = Instant::now();

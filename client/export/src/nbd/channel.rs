@@ -1,4 +1,4 @@
-//! The socket of an NBD connection. It begins plain, and may change to TLS.
+//! The socket of an NBD connection, which starts in plaintext and may be upgraded to TLS.
 
 use std::io;
 
@@ -8,14 +8,14 @@ use cairn_wire::tls::{Records, Tls, TlsError, Wire};
 
 use crate::limits::{GUEST_RECORDS_BYTES, HANDSHAKE_READ_BYTES};
 
-/// A socket that carries plaintext, with or without TLS.
+/// A socket that reads and writes plaintext, transparently using TLS once it has been started.
 pub(super) struct Channel {
     pub(super) stream: Stream,
     wire: Wire,
     records: Records,
-    /// Plain bytes that must leave before the first TLS record.
+    /// Unencrypted bytes that must be sent before the first TLS record.
     preamble: Outbox,
-    /// All bytes that the socket has delivered.
+    /// Total number of bytes read from the socket.
     received_bytes: u64,
 }
 
@@ -30,14 +30,14 @@ impl Channel {
         }
     }
 
-    /// From now on all bytes go through TLS. `preamble` is sent first, as it is.
+    /// Switches the connection to TLS. `preamble` is sent first, unencrypted.
     pub(super) fn start_tls(&mut self, tls: Tls, preamble: Outbox) {
         self.wire = Wire::Tls(Box::new(tls));
         self.records = Records::new(HANDSHAKE_READ_BYTES);
         self.preamble = preamble;
     }
 
-    /// Makes room for large reads. Unauthenticated peers don't get that memory.
+    /// Enlarges the TLS receive buffer for bulk reads. Unauthenticated peers are not given this memory.
     pub(super) fn widen(&mut self) {
         if self.tls().is_some() {
             self.records.grow(GUEST_RECORDS_BYTES);
@@ -59,12 +59,12 @@ impl Channel {
         self.received_bytes
     }
 
-    /// Whether the socket has taken all of `plain`, and all that was encrypted earlier.
+    /// Returns whether all of `plain`, and all previously encrypted data, has been written to the socket.
     pub(super) fn has_sent(&self, plain: &Outbox) -> bool {
         self.wire.unsent_bytes(plain) == 0
     }
 
-    /// Reads plaintext into the two buffers in turn. With TLS the count can be zero although bytes have arrived.
+    /// Reads plaintext into `first` and then `second`. With TLS the count can be zero even though bytes have arrived.
     pub(super) fn read_into(
         &mut self,
         first: &mut [u8],
@@ -89,7 +89,8 @@ impl Channel {
             decrypted = tls.read(&mut self.records, [&mut *first, &mut *second]);
         }
         match decrypted {
-            // Behind full buffers more plaintext may wait, and the kernel would not tell of it.
+            // If the buffers were filled, more plaintext may be pending in the TLS layer, and the kernel would not
+            // report it as readable.
             Ok(count) if is_drained && count < first.len() + second.len() => Ok(ReadOutcome::BytesThenNothing(count)),
             Ok(count) => Ok(ReadOutcome::Bytes(count)),
             Err(TlsError::Closed) => Ok(ReadOutcome::End),
@@ -97,7 +98,7 @@ impl Channel {
         }
     }
 
-    /// Writes as much as the socket takes. Returns whether it takes more.
+    /// Writes as much of `plain` as the socket accepts. Returns whether the socket is still writable.
     pub(super) fn write_from(&mut self, plain: &mut Outbox, calls: &mut Calls) -> io::Result<bool> {
         if self.tls().is_none() {
             return self.stream.write_from(plain, calls);
@@ -113,7 +114,7 @@ impl Channel {
         Ok(has_room)
     }
 
-    /// Ends TLS in good order, if the socket takes that now. Otherwise GnuTLS reports an error to its program.
+    /// Shuts TLS down cleanly if the socket is writable now. Without a clean shutdown, GnuTLS clients report an error.
     pub(super) fn close(&mut self, calls: &mut Calls) {
         if let Wire::Tls(tls) = &mut self.wire {
             tls.close();

@@ -1,6 +1,7 @@
-//! One NBD connection: moves the bytes between its socket and the [protocol](super::protocol).
+//! The frontend for one NBD connection, which moves bytes between its socket and the [protocol](super::protocol) state
+//! machines.
 //!
-//! `admission` gives it a pass, and `options` its volume.
+//! `admission` authorizes the connection, and `options` resolves the volume that the client selects.
 
 mod admission;
 mod options;
@@ -32,7 +33,7 @@ use crate::limits::{HANDSHAKE_IDLE, PROBE_BYTES_MAX, PROBES_MAX};
 use crate::shared::{Counted, Shared};
 use crate::takeover::{Member, VolumeArrived};
 
-/// The tag of the export's own first read, after a take-over.
+/// Tag of the one-byte read with which the export reclaims the volume after a take-over.
 const CLAIM: Tag = Tag(usize::MAX);
 
 enum Stage {
@@ -47,40 +48,42 @@ pub(super) struct Connection {
     channel: Channel,
     caller: Caller,
     pass: Pass,
-    /// Its key among the export's places, while it has a pass.
+    /// Key of this connection's slot in the export's connection limit. `None` until the client is authorized.
     place: Option<usize>,
-    /// Whether it is an unauthenticated peer whose refusal is counted already.
+    /// Whether this unauthenticated peer's rejection has already been counted and logged.
     was_refused: bool,
     stage: Stage,
-    /// What the handshake has to say.
+    /// Handshake bytes waiting to be sent.
     outbox: Outbox,
-    /// The volume or snapshot that the client has named last.
+    /// Name of the volume or snapshot that the client requested most recently.
     name: String,
-    /// The ID in the export name that was described last.
+    /// Guest ID from the most recently requested export name, if that had the form `VOLUME:ID`.
     id: Option<String>,
-    /// When that name is described again, because meta has not answered.
+    /// Time at which to retry the volume lookup, because the metadata servers have not responded.
     describe_at: Option<Time>,
-    /// What the client was last told of; the one it goes on with.
+    /// Description of the volume most recently reported to the client. This volume is opened when the handshake ends.
     described: Option<Box<VolumeDescription>>,
-    /// What the handshake has agreed, until the volume is open.
+    /// Result of the handshake, kept until the volume is open.
     chosen: Option<Negotiated>,
-    /// The disk whose dirty bitmaps it has selected.
+    /// Id of the disk whose dirty bitmaps the client has selected.
     bitmaps_of: Option<DiskId>,
-    /// Whether its `NBD_CMD_DISC` was read.
+    /// Whether the client's `NBD_CMD_DISC` has been received.
     said_goodbye: bool,
-    /// How many more of its reads may only probe, if nothing else comes first.
+    /// Number of further reads that may be probes, which do not take the volume from its holder. Any other operation
+    /// except a flush resets it to 0.
     probes: u32,
-    /// Until when it must have spoken, during the handshake. An unauthenticated peer must have its pass by then.
+    /// Deadline for the client's next bytes during the handshake. An unauthenticated peer must have authenticated by
+    /// this time.
     deadline: Time,
     closing: Option<CloseReason>,
     guest: Guest,
     member: Member,
-    /// What the old process has told of it, until the volume is open.
+    /// Connection state received from the old process in a take-over, kept until the volume is open.
     adopted: Option<Box<crate::takeover::Connection>>,
     is_claiming: bool,
 }
 
-/// Why a connection is over.
+/// Reason why an NBD connection ends.
 #[derive(Debug, thiserror::Error)]
 enum Over {
     #[error("{0}")]
@@ -89,14 +92,14 @@ enum Over {
     Lost(#[from] io::Error),
     #[error("the client said nothing for {} s", HANDSHAKE_IDLE.as_secs())]
     Overdue,
-    /// Rule D4.
+    /// A newer connection has claimed the volume (rule D4).
     #[error("a newer connection has got the volume: the client must connect again")]
     Outdated,
     #[error("this server is shutting down")]
     Shutdown,
     #[error("{0}")]
     Full(OpenError),
-    /// An unauthenticated peer has met one of its bounds.
+    /// An unauthenticated peer has exceeded one of its limits.
     #[error("{0}")]
     Unauthenticated(&'static str),
     #[error("{0}")]
@@ -120,11 +123,12 @@ impl Frontend for Connection {
             }
             if let Stage::Transmission(transmission) = &mut self.stage {
                 transmission.set_paused(self.member.is_paused());
-                // A tick takes no requests.
+                // Wake this connection, because a tick does not process requests.
                 cx.address().send(());
             }
         }
-        // All that the client does meanwhile is for the process that goes on, also its goodbye.
+        // While parked, ignore the client: all its input, even a disconnect, belongs to whichever process continues to
+        // serve it.
         let is_parked = self.member.is_paused() && !self.member.is_awaited();
         if is_parked && !cx.is_draining() && !matches!(event, Event::Close(_)) {
             return Flow::Wait;
@@ -142,7 +146,7 @@ impl Frontend for Connection {
         if self.may_read() { Flow::Again } else { Flow::Wait }
     }
 
-    /// The reply goes into the outbox here, and [`Connection::flush`] sends it.
+    /// Queues the reply in the outbox; [`Connection::flush`] sends it later.
     fn complete(&mut self, tag: Tag, result: Result<VolumeReply, VolumeError>) {
         let Stage::Transmission(transmission) = &mut self.stage else {
             panic!("a result for a connection in its handshake");
@@ -218,7 +222,7 @@ impl Connection {
 
     fn tick(&mut self, cx: &mut Context<'_>) -> Result<(), Over> {
         self.check_deadline(cx.now())?;
-        // Its certificate may have been revoked, or have expired.
+        // The client's certificate may have been revoked or may have expired.
         if let Some(Err(why)) = self.pass.peer().map(|peer| cx.identity().recheck(peer)) {
             return Err(Over::Distrusted(Box::new(why)));
         }
@@ -244,8 +248,8 @@ impl Connection {
             loop {
                 match &self.stage {
                     Stage::Handshake(_) => self.take_options(cx)?,
-                    // Somebody else may have its place by now, and have written: nothing that it asked for is begun any
-                    // more.
+                    // The client is gone, and another guest may have taken over and written since. Start none of its
+                    // remaining requests.
                     Stage::Transmission(_) if self.readiness.gone => {
                         return Err(Over::Closed(self.closing.take().unwrap_or(CloseReason::Finished)));
                     }
@@ -254,7 +258,7 @@ impl Connection {
                 if self.chosen.is_some() {
                     return Ok(());
                 }
-                // What was written makes room for more.
+                // Sending replies frees capacity for more requests.
                 if !self.flush(cx.calls())? {
                     break;
                 }
@@ -278,7 +282,8 @@ impl Connection {
                 cx.submit(Tag(token.0), op, read_only);
                 continue;
             }
-            // Not told by the bytes that it holds: the payload of the very request that is to be let in is among them.
+            // Idleness cannot be derived from the bytes held, because they include the payload of the request that is
+            // waiting to be admitted.
             if !cx.has_room(transmission.is_idle()) {
                 return;
             }
@@ -297,8 +302,8 @@ impl Connection {
         }
     }
 
-    /// Whether an operation may leave the volume to another holder: the reads with which a program sees what kind of
-    /// disk it has.
+    /// Returns whether `op` counts as a probe, which does not take the volume from its current holder, and updates the
+    /// remaining probe count. Probes are the first small reads with which a program detects the disk format.
     fn only_probes(&mut self, op: &VolumeOp) -> bool {
         let left = match op {
             VolumeOp::Flush => return true,
@@ -309,7 +314,7 @@ impl Connection {
         left.is_some()
     }
 
-    /// Writes what the socket takes. Gives whether something was written and nothing is left.
+    /// Writes as much queued output as the socket accepts. Returns true if something was written and nothing remains.
     fn flush(&mut self, calls: &mut Calls) -> io::Result<bool> {
         if !self.readiness.writable {
             return Ok(false);
@@ -325,8 +330,9 @@ impl Connection {
         Ok(wrote && self.readiness.writable)
     }
 
-    /// Drops what can't be taken now of a client that may have gone. Over TCP one that has gone looks like one that
-    /// only sends no more, until it is written to; a Unix socket tells them apart.
+    /// Once a TCP client has closed its side, discards any input that cannot be admitted right now, because the client
+    /// may be gone. Over TCP a dead client looks like a half-closed one until it is written to; a Unix socket
+    /// distinguishes the two.
     fn take_now_or_never(&mut self) {
         if let Stage::Transmission(transmission) = &mut self.stage
             && self.readiness.closed
@@ -338,7 +344,7 @@ impl Connection {
         }
     }
 
-    /// Whether reading would go on now.
+    /// Returns whether the socket is readable and the protocol can accept more input.
     fn may_read(&mut self) -> bool {
         self.readiness.readable
             && self.chosen.is_none()
@@ -348,7 +354,7 @@ impl Connection {
             }
     }
 
-    /// Reads once. Returns false if nothing may be read now.
+    /// Performs one read from the socket. Returns false if reading is not possible or not allowed right now.
     fn read(&mut self, cx: &mut Context<'_>) -> Result<bool, Over> {
         if !self.readiness.readable {
             return Ok(false);
@@ -393,7 +399,7 @@ impl Connection {
                 }
             }
             Stage::Handshake(_) => match &self.closing {
-                // The last words are not worth waiting for when the socket does not take them.
+                // Do not wait to send the final reply if the peer has already closed the socket.
                 Some(reason) if has_sent || self.readiness.closed => Err(Over::Closed(reason.clone())),
                 _ if shutdown => Err(Over::Shutdown),
                 _ => Ok(()),
@@ -420,8 +426,8 @@ impl Connection {
         self.leave_pending(cx);
     }
 
-    /// Whether the client has sent `NBD_CMD_DISC`. Most clients close right behind it, so it may still be unread.
-    /// Requests in front of it are dropped: call this only when the connection ends.
+    /// Returns whether the client has sent `NBD_CMD_DISC`. Most clients close the socket right after it, so it may
+    /// still be unread. Requests ahead of it are discarded, so call this only when the connection ends.
     fn has_said_goodbye(&mut self, calls: &mut Calls) -> bool {
         let Stage::Transmission(transmission) = &mut self.stage else {
             return false;

@@ -1,6 +1,7 @@
-//! The Network Block Device protocol.
+//! Server for the Network Block Device (NBD) protocol.
 //!
-//! Reading order: [`protocol`] (without I/O), `port` (accepts), `connection` (moves the bytes), `channel` (TLS).
+//! Reading order: [`protocol`] (state machines without I/O), `port` (accepts connections), `connection` (socket I/O),
+//! `channel` (TLS).
 
 pub mod protocol;
 

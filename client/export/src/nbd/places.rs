@@ -1,4 +1,5 @@
-//! The places of an export's NBD connections, and who may have how many.
+//! Limits on an export's NBD connections: in total, and per client, process and volume. Each connection occupies one
+//! slot (`Place`).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,12 +12,12 @@ use crate::limits::{
     CONNECTIONS_PER_KEY_MAX, CONNECTIONS_PER_VOLUME_MAX, HANDSHAKES_PER_PROCESS_MAX, SNAPSHOTS_PER_CLIENT_MAX,
 };
 
-/// Who has a share.
+/// The identity against which per-client connection limits are counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Client {
     User(u32),
     Certificate(Fingerprint),
-    /// With `plain_tcp`.
+    /// A TCP client without a certificate, allowed by `plain_tcp`.
     Address(IpAddr),
 }
 
@@ -24,11 +25,11 @@ pub(super) enum Client {
 struct Place {
     client: Client,
     process: Option<u32>,
-    /// The disk that was last described to it.
+    /// The disk that this connection requested most recently.
     disk: Option<DiskId>,
 }
 
-/// Each error is the message for the client.
+/// The table of NBD connection slots. Errors from its methods are messages for the client.
 #[derive(Default)]
 pub(super) struct Places(Slab<Place>);
 
@@ -40,7 +41,8 @@ impl Places {
             .filter(move |place| place.client == client)
     }
 
-    /// Gives out one of `total` places. As in a [`cairn_trust::pool`], a client must hold fewer than are free.
+    /// Allocates one of `total` connection slots and returns its key. As in a [`cairn_trust::pool`], a client must hold
+    /// fewer slots than are still free.
     pub(super) fn take(&mut self, total: usize, client: Client, process: Option<u32>) -> Result<usize, String> {
         let (all, own) = (self.0.len(), self.of(client).count());
         if all + own >= total {
@@ -65,9 +67,11 @@ impl Places {
         Ok(self.0.insert(Place { client, process, disk }))
     }
 
-    /// Counts a place for a disk. Many VMs of one user may read the same image, so there each process has a share.
+    /// Assigns slot `key` to `disk`, enforcing the per-volume and snapshot limits. For a read-only disk the per-volume
+    /// limit applies per process, because many VMs of one user may read the same image.
     pub(super) fn choose(&mut self, key: usize, disk: DiskId, is_read_only: bool) -> Result<(), String> {
-        // It does not count against itself. After a refusal the client can't go on with its former disk either.
+        // Clear the slot so that it does not count against itself. After a rejection the client cannot continue with
+        // its previous disk anyway.
         self.0[key].disk = None;
         let Place { client, process, .. } = self.0[key];
         let is_rival = |it: &&Place| it.disk == Some(disk) && (!is_read_only || it.process == process);

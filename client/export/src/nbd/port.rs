@@ -1,4 +1,4 @@
-//! A socket that accepts NBD connections.
+//! The frontend that accepts NBD connections on one listening socket.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::shared::Shared;
 pub(crate) struct Port {
     export: Arc<Shared>,
     listener: Listener,
-    /// Clients wait in the listen queue until the next tick.
+    /// Whether accepting is suspended until the next tick. Meanwhile clients wait in the listen queue.
     is_stalled: bool,
 }
 
@@ -28,7 +28,7 @@ impl Port {
 
     fn accept(&mut self, cx: &mut Context<'_>) -> Flow {
         let place = self.listener.place();
-        // No certificate counts until meta has told the revoked keys.
+        // No certificate can be accepted until the metadata servers have sent the list of revoked keys.
         let needs_certificate = matches!(place, Listen::Tcp(_)) && !self.export.config.access.plain_tcp;
         self.is_stalled = (needs_certificate && !cx.identity().is_revoked_known()) || !self.export.is_accepting();
         if self.is_stalled {
@@ -37,7 +37,7 @@ impl Port {
         for _ in 0..ROUNDS_MAX {
             match self.listener.accept() {
                 Ok(Some(stream)) => {
-                    // `new` fails only if the client has gone already.
+                    // `new` fails only if the client has already disconnected.
                     if let Ok(connection) = Connection::new(self.export.clone(), stream, cx.now())
                         && let Err(error) = cx.add(connection)
                     {
@@ -46,7 +46,8 @@ impl Port {
                 }
                 Ok(None) => return Flow::Wait,
                 Err(error) => {
-                    // Out of descriptors, most likely: those that wait are accepted when others have gone.
+                    // Most likely out of file descriptors. Waiting clients are accepted once other connections have
+                    // closed.
                     tracing::warn!(%error, listen = %place, "can't accept an NBD connection");
                     self.is_stalled = true;
                     return Flow::Wait;

@@ -1,5 +1,5 @@
-//! The socket between the two processes. A message is its length (`u32`, little-endian) and its bytes. At most one file
-//! comes with it.
+//! The Unix socket between the two processes of a take-over. Each message is a length (`u32`, little-endian) followed
+//! by its bytes, and carries at most one file descriptor.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -17,13 +17,14 @@ use tokio::time::timeout;
 use super::Message;
 use crate::limits::{TAKEOVER_ANSWER_DEADLINE, TAKEOVER_EXIT_PAUSE, TAKEOVER_MESSAGE_BYTES_MAX};
 
-/// What the other process has agreed to, or why it has not.
+/// The other process's response to a take-over request: success, or the reason for refusing.
 pub(super) type Answer = Result<(), String>;
 
 pub(crate) struct Channel(pub(super) UnixStream);
 
 impl Channel {
-    /// Not even root will do: the export's next run could not use the files that root has made.
+    /// Checks that the peer runs as the same user. Even root is rejected, because the export's next run could not use
+    /// files created by root.
     pub(super) fn check_user(&self) -> io::Result<()> {
         match (cairn_wire::local::peer_user(&self.0)?, geteuid().as_raw()) {
             (peer, own) if peer == own => Ok(()),
@@ -93,7 +94,7 @@ impl Channel {
         Ok(())
     }
 
-    /// After an error the channel is of no more use.
+    /// Sends `message` and waits for the response. After an I/O error or timeout the channel must not be used again.
     pub(super) async fn request(&self, message: Message, file: Option<BorrowedFd<'_>>) -> io::Result<Answer> {
         let exchange = async {
             self.send(&message, file).await?;
@@ -106,7 +107,7 @@ impl Channel {
         }
     }
 
-    /// A request whose refusal ends the take-over.
+    /// Like `request`, but turns a refusal into an error, which aborts the take-over.
     pub(super) async fn demand(&self, message: Message, file: Option<BorrowedFd<'_>>) -> io::Result<()> {
         self.request(message, file).await?.map_err(io::Error::other)
     }
@@ -116,12 +117,13 @@ impl Channel {
             .await
     }
 
-    /// Waits until the other process serves nothing any more (T4).
+    /// Waits until the other process closes the channel, which means that it no longer serves anything (T4).
     pub(super) async fn closed(&self) {
         while self.fill(&mut [0; 64], &mut None).await.is_ok() {}
     }
 
-    /// Ends the process that has connected. While its socket is open, its id names no other process.
+    /// Kills the peer process unless it exits promptly, and waits until it is gone. While its socket is open, its
+    /// process id cannot have been reused.
     pub(super) async fn end_peer(&self) {
         if timeout(TAKEOVER_EXIT_PAUSE, self.closed()).await.is_err()
             && let Some(process) = cairn_wire::local::peer_process(&self.0).and_then(|it| Pid::from_raw(it as i32))

@@ -1,4 +1,5 @@
-//! The connections of an export by volume, and how they pause. No I/O of a guest takes the lock.
+//! Registry of an export's connections by volume, through which a take-over pauses, resumes and closes them. Guest I/O
+//! never takes the registry's lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, OwnedFd};
@@ -13,22 +14,24 @@ use super::{Client, Connection, Disk};
 
 const HAS_READER: &str = "a program reads it beside its guest";
 
-/// A connection on its way to the new process.
+/// The state and socket of a connection that is being passed to the new process.
 pub(crate) struct Parcel {
     pub(crate) state: Box<Connection>,
     pub(crate) socket: OwnedFd,
 }
 
-/// The message to a connection whose volume was withheld: it can be described again.
+/// Message to a connection that was waiting for a volume still served by the old process: the lookup can be retried
+/// now.
 pub(crate) struct VolumeArrived;
 
-/// The answer of a connection without open requests. `None` if its client connects again by itself.
+/// A paused connection's response once it has no requests in flight. `Ok(None)` means that its socket is not
+/// transferred, because its client reconnects by itself.
 type Rest = Result<Option<Parcel>, String>;
 
 enum Step {
     Pause(oneshot::Sender<Rest>),
     Resume,
-    /// Tells when the attachment is released.
+    /// Closes the connection. The channel fires once the volume's attachment is released.
     Leave(oneshot::Sender<()>),
 }
 
@@ -37,14 +40,15 @@ pub(crate) struct Members(Arc<Mutex<Table>>);
 
 #[derive(Default)]
 struct Table {
-    /// In the order in which they were accepted, which rule D4 needs.
+    /// All connections, in the order in which they were accepted. Rule D4 depends on that order.
     entries: BTreeMap<u64, Entry>,
     last_key: u64,
-    /// In the old process: no further connection gets a disk.
+    /// Set in the old process during a take-over: no further connection may open a disk.
     is_sealed: bool,
-    /// In the new process: the volumes that the old one still serves.
+    /// In the new process, the ids of the volumes that the old process still serves.
     withheld: BTreeSet<u64>,
-    /// The connections that wait for one of these, by key.
+    /// Connections waiting for a volume in `withheld`: maps the connection's key to the volume id and the connection's
+    /// address.
     waiting: BTreeMap<u64, (u64, Address)>,
 }
 
@@ -52,7 +56,8 @@ struct Table {
 struct Entry {
     disk: Option<Disk>,
     address: Option<Address>,
-    /// Not messages, which get lost while a frontend moves to its volume's thread. Each attempt sends two.
+    /// Commands for the connection. Frontend messages are not used, because they are lost while a frontend moves to its
+    /// volume's thread. Each take-over attempt sends only two commands.
     steps: mpsc::UnboundedSender<Step>,
 }
 
@@ -92,7 +97,8 @@ impl Members {
         }
     }
 
-    /// Changes the volumes that the old process still serves. Wakes the connections that need not wait any longer.
+    /// Updates the set of volumes that the old process still serves, and wakes the connections whose volume is no
+    /// longer in it.
     pub(super) fn withhold(&self, change: impl FnOnce(&mut BTreeSet<u64>)) {
         let Table { withheld, waiting, .. } = &mut *self.table();
         change(withheld);
@@ -109,7 +115,7 @@ impl Members {
         self.table().is_sealed = is_sealed;
     }
 
-    /// The disks in use, by volume.
+    /// Returns the open disks (volumes and their snapshots), keyed by volume id.
     pub(super) fn disks(&self) -> BTreeMap<u64, BTreeSet<Disk>> {
         let mut disks: BTreeMap<u64, BTreeSet<Disk>> = BTreeMap::new();
         for disk in self.table().entries.values().filter_map(|it| it.disk.clone()) {
@@ -118,14 +124,14 @@ impl Members {
         disks
     }
 
-    /// The connections of a volume, or those that have none yet.
+    /// Returns the connections to `volume`, or for `None` the connections that have not selected a volume yet.
     pub(super) fn of(&self, volume: Option<u64>) -> Group {
         let is_meant = |it: &&Entry| it.disk.as_ref().map(|disk| disk.volume) == volume;
         Group(self.table().entries.values().filter(is_meant).cloned().collect())
     }
 }
 
-/// Some connections.
+/// A set of connections that a take-over pauses, resumes or closes together.
 pub(super) struct Group(Vec<Entry>);
 
 impl Group {
@@ -142,7 +148,8 @@ impl Group {
         self.0.iter().map(request).collect()
     }
 
-    /// Returns when each has answered its open requests, or has ended.
+    /// Pauses the connections and waits until each has finished its in-flight requests or closed. Returns those that
+    /// can be transferred.
     pub(super) async fn pause(&self) -> Result<Vec<Parcel>, String> {
         let mut parcels = Vec::new();
         for rest in self.request(Step::Pause) {
@@ -162,7 +169,7 @@ impl Group {
     }
 }
 
-/// A connection's part in a take-over.
+/// A connection's registration in the take-over registry, through which it receives commands to pause, resume or close.
 pub(crate) struct Member {
     members: Members,
     key: u64,
@@ -177,7 +184,9 @@ impl Member {
         table.entries.get_mut(&self.key).expect("it goes with the member")
     }
 
-    /// T1. A frontend waits for a withheld volume as it does for meta, but gets [`VolumeArrived`] at the end.
+    /// Filters a volume lookup result: yields `OpenError::Withheld` if the old process still serves the volume (T1).
+    /// The frontend then waits as it would for the metadata servers, and receives [`VolumeArrived`] when the volume has
+    /// moved.
     pub(crate) fn screen(
         &self,
         cx: &Context<'_>,
@@ -191,7 +200,8 @@ impl Member {
         Err(OpenError::Withheld)
     }
 
-    /// Call it before the disk is opened. Returns false if the connection must end: the new process may have the disk.
+    /// Registers the disk that the connection is about to open. Returns false if the connection must close instead,
+    /// because the new process may already serve the disk.
     pub(crate) fn enter(&self, disk: Disk) -> bool {
         let mut table = self.members.table();
         let (is_sealed, entry) = (table.is_sealed, self.entry(&mut table));
@@ -201,8 +211,8 @@ impl Member {
         entry.disk.is_some()
     }
 
-    /// Sees each event first. Returns whether [`is_paused`](Self::is_paused) or [`must_leave`](Self::must_leave) may
-    /// have changed.
+    /// Processes pending take-over commands; call this first for every event. Returns whether
+    /// [`is_paused`](Self::is_paused) or [`must_leave`](Self::must_leave) may have changed.
     #[inline]
     pub(crate) fn follow(&mut self, cx: &Context<'_>, event: &Event) -> bool {
         !matches!(event, Event::Turn | Event::Resume) && self.take_steps(cx, event)
@@ -225,22 +235,24 @@ impl Member {
         has_changed
     }
 
-    /// Whether the connection must begin no request.
+    /// Returns whether a take-over has paused the connection, so that it must not start new requests.
     pub(crate) fn is_paused(&self) -> bool {
         self.is_paused
     }
 
-    /// Whether the take-over waits for [`rest`](Self::rest) or [`pack`](Self::pack).
+    /// Returns whether a take-over is waiting for this connection to call [`rest`](Self::rest) or [`pack`](Self::pack).
     pub(crate) fn is_awaited(&self) -> bool {
         self.rest.is_some()
     }
 
-    /// The connection has no open request. Its client will connect again.
+    /// Reports to the take-over that the connection has no requests in flight and will not be transferred. Its client
+    /// will reconnect.
     pub(crate) fn rest(&mut self, cx: &Context<'_>) {
         self.reply(cx.carried().map(|_| None).ok_or(HAS_READER.to_string()));
     }
 
-    /// The connection has no open request, and does not touch its socket until the pause ends.
+    /// Hands the connection's state and a duplicate of its socket to the take-over. The connection must have no
+    /// requests in flight, and must not use its socket until the pause ends.
     pub(crate) fn pack(&mut self, cx: &Context<'_>, client: Client, unread: Vec<u8>, socket: impl AsFd) {
         let disk = self.entry(&mut self.members.table()).disk.clone();
         let Some((carried, disk)) = cx.carried().zip(disk) else {
@@ -264,7 +276,7 @@ impl Member {
         }
     }
 
-    /// Whether the connection must [`leave`](Self::leave) and end.
+    /// Returns whether the take-over requires the connection to call [`leave`](Self::leave) and close.
     pub(crate) fn must_leave(&self) -> bool {
         self.left.is_some()
     }

@@ -1,5 +1,6 @@
-//! What the old and the new process say, as JSON. A reader ignores unknown fields. Any other change needs a new one of
-//! the [`VERSIONS`], and the release after it must still speak the former one, in both roles.
+//! JSON messages of the take-over protocol between the old and the new export process. Unknown fields are ignored. Any
+//! other change requires a new entry in [`VERSIONS`], and the next release must still support the previous version in
+//! both roles.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -9,112 +10,115 @@ use cairn_client::frontend::{DiskId, Lookup};
 use cairn_proto::ids::{GuestTurn, Layer, VolumeId};
 use serde::{Deserialize, Serialize};
 
-/// The versions of this protocol that this program speaks.
+/// Take-over protocol versions that this build supports.
 pub(super) const VERSIONS: RangeInclusive<u32> = 1..=1;
 
-/// The new process begins with `Hello`. Then the old one sends the others in this order, and gets `Ok` or `Refused` for
-/// each.
+/// A message of the take-over protocol. The new process sends `Hello`. The old process then sends the other requests in
+/// the order listed, and receives `Ok` or `Refused` for each.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Message {
-    /// Asks for the export.
+    /// Sent by the new process to request the take-over.
     Hello {
-        /// The versions of the protocol that the new process speaks.
+        /// Protocol versions that the new process supports.
         versions: RangeInclusive<u32>,
-        /// The id of its cluster.
+        /// Id of the cluster that the new process is configured for.
         cluster: String,
     },
-    /// The version that both speak from here on.
+    /// Announces the protocol version that both processes use from now on.
     Welcome(u32),
-    /// Comes with a listening socket.
+    /// Passes a listening socket, attached as a file descriptor.
     Listener {
-        /// Its absolute path, or its TCP address as it was configured.
+        /// Absolute path of the socket, or its TCP address as configured.
         place: String,
-        /// That of its file.
+        /// Inode number of the Unix socket's file. `None` for TCP.
         inode: Option<u64>,
     },
-    /// Start the threads, and accept nobody yet.
+    /// Tells the new process to start its threads without accepting connections yet.
     Start,
-    /// Get ready to open these disks of one volume. Drop the connections that have come since the last `Serve`.
+    /// Tells the new process to look up these disks of one volume and fetch their keys. It also discards any
+    /// connections received since the last `Serve`.
     Prepare(Vec<Disk>),
-    /// Accept connections. Those for the volumes with these ids must wait for their `Serve`.
+    /// Tells the new process to start accepting connections. Connections to the listed volume ids must wait for that
+    /// volume's `Serve`.
     Accept(Vec<u64>),
-    /// Comes with its socket, which must not be used yet.
+    /// Passes a client connection, with its socket attached. The new process must not use the socket before `Serve`.
     Connection(Box<Connection>),
-    /// Serve the volume with this id, and its connections.
+    /// Tells the new process to start serving the volume with this id, including the connections passed for it.
     Serve(u64),
-    /// The old process has nothing left, and ends.
+    /// The old process has handed everything over and is about to exit.
     Done,
-    /// Agreed.
+    /// Response: the request was accepted.
     Ok,
-    /// Not agreed, for this reason.
+    /// Response: the request was refused, with the reason.
     Refused(String),
 }
 
-/// A volume or a snapshot, as a connection uses it.
+/// Identifies the volume or snapshot that a connection has open, and its access mode.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Disk {
     pub(crate) volume: u64,
     pub(crate) snapshot: Option<u32>,
-    /// The name under which it was opened.
+    /// Name under which the volume or snapshot was opened.
     pub(crate) name: String,
     pub(crate) read_only: bool,
 }
 
-/// A connection between two requests.
+/// Serialized state of a client connection that is paused between two requests.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Connection {
     pub(crate) disk: Disk,
     pub(crate) client: Client,
-    /// What the old process has read of the next requests.
+    /// Bytes of upcoming requests that the old process has already read from the socket.
     pub(crate) unread: Vec<u8>,
-    /// This and the next two are those of [`Carried`].
+    /// Whether fencing rejects all operations of this connection. This field, `has_disk` and `turn` mirror [`Carried`].
     pub(crate) is_refused: bool,
     pub(crate) has_disk: bool,
     pub(crate) turn: Option<u64>,
 }
 
-/// Who is at the other end of a connection.
+/// The kind of peer at the other end of a transferred connection.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Client {
     /// An NBD client without TLS.
     Nbd(NbdClient),
-    /// The kernel, for the block device with this name as a guest.
+    /// The kernel's NBD client, for the block device with this guest name.
     Block([u8; 16]),
 }
 
-/// What an NBD client has negotiated, and which guest it is.
+/// The negotiated parameters and guest identity of a transferred NBD connection.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NbdClient {
     pub(crate) is_tcp: bool,
     pub(crate) export: String,
     pub(crate) size: u64,
     pub(crate) structured: bool,
-    /// The cut of each dirty bitmap; `None` is `base:allocation`.
+    /// Selected metadata contexts: the base version of each dirty bitmap, or `None` for `base:allocation`.
     pub(crate) contexts: Vec<Option<u64>>,
     pub(crate) probes: u32,
-    /// The process that has connected may have ended, so the name can't be found anew.
+    /// Guest name of the client. It must be transferred because it cannot be derived again if the connecting process
+    /// has exited.
     pub(crate) guest: [u8; 16],
     pub(crate) process: Option<u32>,
     pub(crate) description: String,
 }
 
 impl Message {
-    /// Its bytes, without the length in front.
+    /// Serializes the message as JSON, without the length prefix.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("it has no map")
     }
 
-    /// The reverse of [`encode`](Self::encode).
+    /// Parses a message written by [`encode`](Self::encode).
     ///
     /// # Errors
-    /// This version knows no such message.
+    /// The bytes are not a message that this version understands.
     pub fn decode(bytes: &[u8]) -> io::Result<Message> {
         Ok(serde_json::from_slice(bytes)?)
     }
 
-    /// One of each kind, for the golden files.
+    /// Returns one sample of each kind of message, for the golden-file compatibility tests.
     pub fn samples() -> Vec<Message> {
         let disk = Disk::new((VolumeId(7), Some(Layer(2))), "vm1@monday", true);
         let connection = |client| {

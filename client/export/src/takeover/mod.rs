@@ -1,7 +1,8 @@
-//! A new process takes an export over from the old one, a volume at a time. `DESIGN.md` has rules T1 to T6.
+//! Live take-over: a new export process takes the connections of the old one, one volume at a time. See rules T1 to T6
+//! in `DESIGN.md`.
 //!
-//! Reading order: `message` (what the two say), `old` and `new` (what each does), `members` (how connections pause),
-//! `channel`.
+//! Reading order: `message` (the protocol), `old` and `new` (the two sides), `members` (pausing connections), `channel`
+//! (the socket).
 
 mod channel;
 mod members;
@@ -18,7 +19,8 @@ pub(crate) use self::new::{Port, Predecessor};
 pub(crate) use self::old::Giver;
 use crate::Listen;
 
-/// Where two processes of an export meet: beside its first Unix socket.
+/// Returns the path of the take-over socket: the export's first Unix socket path plus `.takeover`. `None` if it has no
+/// Unix socket.
 pub(crate) fn socket_of(places: &[Listen]) -> Option<PathBuf> {
     let mut path = places.iter().find_map(Listen::path)?.as_os_str().to_owned();
     path.push(".takeover");

@@ -1,4 +1,4 @@
-//! The new process's half. It does what the old one says.
+//! The new process's side of a take-over. It executes the requests of the old process.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,7 +25,7 @@ use crate::shared::Shared;
 
 type Described = Result<Box<VolumeDescription>, OpenError>;
 
-/// The old process, and what it has sent.
+/// The new process's connection to the old one, and the sockets and state received from it so far.
 pub(crate) struct Predecessor {
     export: Arc<Shared>,
     channel: Arc<Channel>,
@@ -35,7 +35,8 @@ pub(crate) struct Predecessor {
 }
 
 impl Predecessor {
-    /// Gets the listeners. `None` if no export runs there.
+    /// Connects to the old process at `socket` and receives its listeners. Returns `None` if no export is running
+    /// there.
     pub(crate) async fn meet(export: &Arc<Shared>, socket: &Path, cluster: String) -> io::Result<Option<Predecessor>> {
         use io::ErrorKind::{ConnectionRefused, NotFound};
         let channel = match UnixStream::connect(socket).await {
@@ -72,7 +73,8 @@ impl Predecessor {
         }
     }
 
-    /// The threads run. Returns when this process accepts the connections. After an error the old one has lost nothing.
+    /// Continues the take-over once the I/O threads are running, until this process accepts new connections. If this
+    /// fails, the old process has lost nothing.
     pub(crate) async fn begin(&mut self, devices: Option<&Arc<Devices>>) -> io::Result<()> {
         self.channel.answer(Ok(())).await?;
         let Message::Accept(kept) = self.next_step().await? else {
@@ -88,7 +90,7 @@ impl Predecessor {
         Ok(())
     }
 
-    /// Takes listeners and prepares disks, until another message comes.
+    /// Handles `Listener` and `Prepare` messages, and returns the first message of another kind.
     async fn next_step(&mut self) -> io::Result<Message> {
         loop {
             let silent = |_| io::Error::other("the running export does not answer");
@@ -107,7 +109,8 @@ impl Predecessor {
         }
     }
 
-    /// Takes the volumes. Calls `succeed` when it has all, before the old process ends in order.
+    /// Takes over the volumes one at a time. Calls `succeed` once it has all of them, before the old process shuts
+    /// down.
     pub(crate) async fn finish(mut self, devices: Option<&Arc<Devices>>, succeed: impl FnOnce()) -> io::Result<()> {
         let result = self.take_volumes(devices).await;
         if result.is_err() {
@@ -118,7 +121,7 @@ impl Predecessor {
         self.export.shares_sockets.store(false, Ordering::SeqCst);
         succeed();
         let _ = self.channel.answer(Ok(())).await;
-        // Until then the old process may accept the next take-over, and refuse it.
+        // Until the old process has exited, it could still accept the next take-over request and refuse it.
         let _ = timeout(TAKEOVER_ANSWER_DEADLINE, self.channel.closed()).await;
         result
     }
@@ -145,13 +148,15 @@ impl Predecessor {
         }
     }
 
-    /// The kernel drops a file for which a process has no room.
+    /// Checks that the socket attached to a message arrived and fits the limit. The kernel silently drops a passed
+    /// descriptor if the receiver has too many open files.
     fn room_for(&self, file: Option<OwnedFd>) -> Result<OwnedFd, String> {
         let file = file.filter(|_| self.listeners.len() + self.parcels.len() < TAKEOVER_FILES_MAX);
         file.ok_or_else(|| "the new process has too many open files".to_string())
     }
 
-    /// All that is slow or can fail comes before the pause. It also shows that the metadata servers answer.
+    /// Looks up `disks` and fetches their keys, so that everything slow or fallible happens before connections are
+    /// paused. This also confirms that the metadata servers are reachable.
     async fn prepare(&mut self, disks: Vec<Disk>) -> Answer {
         self.parcels.clear();
         self.prepared.clear();
@@ -165,7 +170,7 @@ impl Predecessor {
             self.send(Job::Describe(Describer(disk.clone(), Some(reply))));
             match answer.await.unwrap_or(Err(OpenError::Shutdown)) {
                 Ok(volume) => drop(self.prepared.insert(disk.id(), volume)),
-                // Its guests get errors already.
+                // The disk no longer exists, so its guests already get errors.
                 Err(OpenError::NotFound(_)) => {}
                 Err(error) => return Err(refusal(error.to_string())),
             }
@@ -202,7 +207,7 @@ enum Job {
     Adopt(Parcel, Box<VolumeDescription>),
 }
 
-/// Starts the frontends of a take-over.
+/// A frontend that starts a take-over's volume lookups and adopted connections on its I/O thread.
 pub(crate) struct Port(pub(crate) Arc<Shared>);
 
 impl Frontend for Port {
@@ -227,7 +232,7 @@ impl Frontend for Port {
     }
 }
 
-/// Finds one disk, and gets its key.
+/// A short-lived frontend that looks up one disk and fetches its encryption key.
 struct Describer(Disk, Option<oneshot::Sender<Described>>);
 
 impl Frontend for Describer {

@@ -1,4 +1,4 @@
-//! The old process's half. It leads the take-over, and serves on if that fails.
+//! The old process's side of a take-over. It drives the protocol, and resumes serving if the take-over fails.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -22,18 +22,18 @@ use crate::listen::Passed;
 use crate::shared::Shared;
 use crate::vhost;
 
-/// Waits for a new process, and gives it the export.
+/// Listens for a new export process and hands the export over to it.
 pub(crate) struct Giver {
     pub(crate) export: Arc<Shared>,
     pub(crate) devices: Option<Arc<Devices>>,
     pub(crate) cluster: String,
     pub(crate) listener: UnixListener,
-    /// All but those of vhost-user.
+    /// All listening sockets to pass on, except the vhost-user ones.
     pub(crate) listeners: Vec<Passed>,
 }
 
 impl Giver {
-    /// Returns when a new process has everything.
+    /// Serves take-over attempts, and returns once a new process has taken over everything.
     pub(crate) async fn run(&self) {
         loop {
             let channel = self.export.keep_open(self.accept().await);
@@ -99,7 +99,7 @@ impl Giver {
             if kept.is_empty() {
                 return channel.demand(Message::Done, None).await;
             }
-            // If the new process ends, the next request fails.
+            // If the new process exits during this wait, the next request fails.
             let _ = timeout(TAKEOVER_AGAIN, channel.closed()).await;
         }
     }
@@ -125,7 +125,8 @@ impl Giver {
         channel.demand(Message::Welcome(version), None).await
     }
 
-    /// New clients wait in the listen queues from here on.
+    /// Stops accepting connections and control requests, and passes the vhost-user listeners. From here on, new clients
+    /// wait in the listen queues.
     async fn stop_accepting(&self, channel: &Channel) -> io::Result<()> {
         let export = &self.export;
         export.accepts.send_replace(false);
@@ -139,7 +140,7 @@ impl Giver {
         timeout(CONTROL_DEADLINE, calls_end).await.map_err(busy)?;
         send_listeners(channel, &vhost::pass_sockets(export).await?).await?;
         let handshakes_end = async {
-            // The first pause is for a connection that is being accepted just now.
+            // The first sleep covers a connection that is being accepted right now.
             sleep(TAKEOVER_LOOK_PAUSE).await;
             while !export.members.of(None).is_empty() {
                 sleep(TAKEOVER_LOOK_PAUSE).await;
@@ -151,7 +152,8 @@ impl Giver {
         Ok(tokio::task::spawn_blocking(move || roster.save()).await?)
     }
 
-    /// T2 and T3. After a refusal or an error the connections go on here, unless the volume was released.
+    /// Pauses one volume's connections and hands them to the new process (T2 and T3). After a refusal or an error they
+    /// resume in this process, unless the volume was already released.
     async fn give_volume(&self, channel: &Channel, volume: u64, disks: &BTreeSet<Disk>) -> io::Result<Answer> {
         let group = self.export.members.of(Some(volume));
         let disks = disks.iter().filter(|_| !group.is_empty()).cloned().collect();
@@ -172,7 +174,7 @@ impl Giver {
                 Err(_) => Ok(sending.await?.and(Err(late()))),
             };
         }
-        // The release only spares the new attachment a wait. If it is late, that attachment fences this one.
+        // The release only saves the new process from waiting. If it is late, the new attachment fences the old one.
         let _ = timeout(TAKEOVER_STEP_DEADLINE, group.leave()).await;
         channel.demand(Message::Serve(volume), None).await.map(Ok)
     }

@@ -1,8 +1,8 @@
-//! Survives an access to shared memory that has no page behind it.
+//! A SIGBUS handler that lets the export survive an access to shared guest memory that has no backing page.
 //!
-//! The kernel sends SIGBUS if the file has shrunk, or if no huge page is free. No seal prevents the latter, and no
-//! check in advance does: the hypervisor can punch a hole at any time. So the handler puts a private page there, and
-//! the access ends with a fault.
+//! The kernel sends SIGBUS if the file has shrunk or if no huge page is free. Neither a file seal nor an earlier check
+//! prevents the latter, because the hypervisor can punch a hole at any time. The handler therefore maps a private page
+//! at the address, and the access returns a `Fault`.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_void};
@@ -15,7 +15,7 @@ use vm_memory::MmapRegion;
 
 use crate::vhost::protocol::Fault;
 
-/// One access, on the stack of its thread.
+/// Describes a shared memory access in progress to the signal handler. Lives on the accessing thread's stack.
 struct Access<'a> {
     region: &'a MmapRegion,
     page_bytes: usize,
@@ -23,11 +23,12 @@ struct Access<'a> {
 }
 
 thread_local! {
-    /// The access under way. It needs no initialisation and has no destructor, so a signal handler may read it.
+    /// This thread's `Access` in progress, or null. The variable needs no lazy initialization and has no destructor, so
+    /// a signal handler may read it.
     static CURRENT: AtomicPtr<c_void> = const { AtomicPtr::new(ptr::null_mut()) };
 }
 
-/// What handled the signal before. `None` if the kernel has refused the handler.
+/// The previous SIGBUS handler. `None` if installing this module's handler failed.
 static FORMER: OnceLock<Option<libc::sigaction>> = OnceLock::new();
 
 impl Drop for Access<'_> {
@@ -38,9 +39,9 @@ impl Drop for Access<'_> {
     }
 }
 
-/// Installs the handler, once. Returns the size of an ordinary page.
+/// Installs the SIGBUS handler on the first call. Returns the system's normal page size in bytes.
 pub(super) fn prepare() -> io::Result<usize> {
-    // SAFETY: Zeroes are a valid `sigaction`, and the handler has the signature that `SA_SIGINFO` asks for.
+    // SAFETY: An all-zero `sigaction` is valid, and the handler has the signature that `SA_SIGINFO` requires.
     let former = FORMER.get_or_init(|| unsafe {
         let (mut action, mut former): (libc::sigaction, libc::sigaction) = mem::zeroed();
         action.sa_sigaction = handle as *const () as usize;
@@ -48,11 +49,12 @@ pub(super) fn prepare() -> io::Result<usize> {
         (libc::sigaction(libc::SIGBUS, &action, &mut former) == 0).then_some(former)
     });
     former.ok_or_else(|| io::Error::other("this process may not handle SIGBUS"))?;
-    // SAFETY: It only reads a constant of the system.
+    // SAFETY: `sysconf` only reads a system constant.
     Ok(unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize)
 }
 
-/// Runs `work` on a region with pages of this size. A missing page sets `is_lost`, and all fails from then on.
+/// Runs `work`, catching SIGBUS within `region`, whose page size is `page_bytes`. A missing page sets `is_lost`, which
+/// makes this and all later accesses fail.
 #[inline]
 pub(super) fn guarded<T>(
     region: &MmapRegion,
@@ -77,7 +79,7 @@ pub(super) fn guarded<T>(
 
 extern "C" fn handle(signal: c_int, info: *mut libc::siginfo_t, _context: *mut c_void) {
     let current = CURRENT.with(|current| current.load(Relaxed)).cast::<Access<'_>>();
-    // SAFETY: The kernel passes a valid `info`. An access clears `CURRENT` before it ends, on this very thread.
+    // SAFETY: The kernel passes a valid `info`. An `Access` clears `CURRENT` when it is dropped, on this same thread.
     let (address, access) = unsafe { ((*info).si_addr() as usize, current.as_ref()) };
     if let Some(access) = access.filter(|it| address.wrapping_sub(it.region.as_ptr() as usize) < it.region.size()) {
         let page = (address - address % access.page_bytes) as *mut c_void;
@@ -97,9 +99,9 @@ extern "C" fn handle(signal: c_int, info: *mut libc::siginfo_t, _context: *mut c
             return access.is_lost.store(true, Relaxed);
         }
     }
-    // Another cause. The instruction runs again, and meets the former handler.
+    // The fault has another cause. Restore the previous handler, which runs when the instruction is retried.
     if let Some(Some(former)) = FORMER.get() {
-        // SAFETY: The kernel has written this value.
+        // SAFETY: `former` was filled in by the kernel.
         unsafe { libc::sigaction(signal, former, ptr::null_mut()) };
     }
 }

@@ -1,4 +1,4 @@
-//! The control socket of a hypervisor: messages with files beside them.
+//! Sends and receives vhost-user messages, with their attached file descriptors, on a hypervisor's control socket.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -15,7 +15,7 @@ use super::connection::Over;
 use crate::vhost::protocol::limits::{FILES_MAX, PAYLOAD_BYTES_MAX};
 use crate::vhost::protocol::{HEADER_BYTES, Header, Message, Violation};
 
-/// The socket, and the part of a message that has come.
+/// A vhost-user control socket and the partially received message.
 pub(super) struct Channel {
     pub(super) stream: Stream,
     bytes: [u8; HEADER_BYTES + PAYLOAD_BYTES_MAX],
@@ -33,7 +33,8 @@ impl Channel {
         }
     }
 
-    /// The next message, if all of it is there. It reads no further, so each file comes with its own message.
+    /// Returns the next message, or `None` if it is still incomplete. Never reads past the message's end, so file
+    /// descriptors stay with the message that carried them.
     pub(super) fn receive(&mut self) -> Result<Option<(Header, Message, Vec<OwnedFd>)>, Over> {
         if !self.fill(HEADER_BYTES)? {
             return Ok(None);
@@ -73,7 +74,8 @@ impl Channel {
     }
 }
 
-/// Sends a message at once. A hypervisor reads each reply before it asks again, so its socket has room.
+/// Sends a complete message without blocking. A hypervisor reads each reply before its next request, so the socket
+/// buffer has space.
 pub(super) fn send(socket: impl AsFd, bytes: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut beside = SendAncillaryBuffer::new(&mut space);

@@ -1,6 +1,7 @@
-//! A hypervisor's connection for one disk. The [device](Device) decides; this moves its messages and files.
+//! The frontend for a hypervisor's vhost-user connection to one disk. The [device](Device) state machine makes the
+//! protocol decisions; this file does the I/O for its messages and file descriptors.
 //!
-//! `disk` gives it its volume.
+//! The `disk` submodule opens and releases the volume.
 
 mod disk;
 
@@ -31,12 +32,12 @@ use crate::limits::{REMOVED_MEMORY_KEPT, RING_REQUESTS_PER_TURN};
 use crate::shared::{Counted, Shared, split_name};
 use crate::takeover::{self, Member, VolumeArrived};
 
-/// The number under which the socket is watched. The eventfd that kicks a ring has the ring's number.
+/// Key under which the control socket is polled. Each virtqueue's kick eventfd uses the virtqueue's index as its key.
 const SOCKET: usize = RINGS_MAX;
-/// The tag of the export's own first read.
+/// Tag of the one-byte read with which the export claims the volume for the guest.
 const CLAIM: Tag = Tag(usize::MAX);
 
-/// The eventfds of one ring.
+/// The eventfds of one virtqueue.
 #[derive(Default)]
 struct RingFiles {
     kick: Option<OwnedFd>,
@@ -51,11 +52,11 @@ pub(super) struct Connection {
     readiness: Readiness,
     sitting: Sitting,
     member: Member,
-    /// Keeps the volume from being deleted, until the guest's claim does.
+    /// Guard that protects the volume from deletion until the guest's claim takes over that role.
     plug: Option<Plug>,
-    /// The size that the export remembers of the disk.
+    /// Disk size in bytes that was last recorded in the export's roster.
     noted_bytes: u64,
-    /// The name of its socket, with and without the ID.
+    /// Name of the vhost-user socket, including any `:ID` suffix. `disk_name` is the name without the suffix.
     name: String,
     disk_name: String,
     channel: Channel,
@@ -63,21 +64,23 @@ pub(super) struct Connection {
     guest: Guest,
     device: Device<Mapping>,
     files: BTreeMap<usize, RingFiles>,
-    /// The socket for the export's own requests.
+    /// Socket on which the export sends its own (back-end) requests to the hypervisor.
     backend: Option<OwnedFd>,
-    /// Until when memory stays mapped that the hypervisor has removed.
+    /// Time until which memory regions that the hypervisor has removed stay mapped.
     removed_until: Option<Time>,
     disk: Disk,
-    /// The disk that it has opened. It never gets another one.
+    /// Id of the disk that this connection has opened. The connection never switches to another disk.
     opened: Option<DiskId>,
     session: Session,
-    /// Its requests wait for room. Whoever makes room resumes it.
+    /// Whether new requests are held back by back-pressure, a take-over pause or shutdown. The connection is resumed
+    /// when capacity is freed.
     is_blocked: bool,
-    /// A request was given up. The hypervisor must connect again, so that it is taken up.
+    /// Whether a request was dropped unanswered at shutdown. The connection must then close, so that the request is
+    /// replayed after the hypervisor reconnects.
     is_abandoned: bool,
 }
 
-/// Why a connection is over.
+/// Reason why a vhost-user connection ends.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Over {
     #[error("the hypervisor has closed it")]
@@ -114,19 +117,20 @@ impl Frontend for Connection {
         if self.poll() { Flow::Again } else { Flow::Wait }
     }
 
-    /// The answer goes into the used ring here, and [`Connection::drive`] interrupts the guest.
+    /// Puts the result into the used ring; [`Connection::drive`] interrupts the guest later.
     fn complete(&mut self, tag: Tag, result: Result<VolumeReply, VolumeError>) {
         match result {
             Err(VolumeError::Shutdown) => self.is_abandoned = true,
-            // After a refusal the fencing refuses each request.
+            // Start serving even if the claim was refused: the fencing layer then rejects each request.
             _ if tag == CLAIM => self.serve(),
             result => self.device.complete(Token(tag.0), result),
         }
     }
 
-    /// A running guest keeps its volume after a rename. But the hypervisor can
-    /// forge the id in the marks, so meta must know its process as that volume's guest. An ID proves nothing: other
-    /// volumes may have guests with the same one.
+    /// Returns whether this connection may open `volume`. A running guest keeps its volume after a rename, through the
+    /// volume id stored in the in-flight memory. The hypervisor can forge that id, so the metadata servers must know
+    /// its process as the volume's guest. A guest ID proves nothing, because guests of other volumes may use the same
+    /// one.
     fn may_open(&self, volume: &VolumeDescription) -> bool {
         let is_guest = |name| self.guest.process.is_some() && volume.guest.as_ref().is_some_and(|it| it.name == name);
         let is_entitled = match self.opened {
@@ -154,8 +158,8 @@ impl Frontend for Connection {
 }
 
 impl Connection {
-    /// A connection that was accepted at the socket of this name. The error says why it is refused.
-    /// `link` names the peer of one that has come through libvirt.
+    /// Creates the connection for `stream`, accepted on the socket `name`. The error is the reason for rejecting it.
+    /// `link` identifies the peer if the connection was set up through libvirt.
     pub(super) fn new(
         cx: &Context<'_>,
         export: &Arc<Shared>,
@@ -200,7 +204,7 @@ impl Connection {
             member: export.members.add(),
             name: name.to_string(),
             channel: Channel::new(stream),
-            // These two users can end the export anyway.
+            // Root and the export's own user are trusted, because they could kill the export anyway.
             mapper: Mapper::new(
                 user,
                 user == 0 || user == own_user || export.config.access.vhost_unsealed,
@@ -226,7 +230,7 @@ impl Connection {
         match event {
             Event::Close(Cause::Io(error)) => return Err(error.into()),
             Event::Close(Cause::Shutdown | Cause::Outdated) => return Err(Over::Shutdown),
-            // Nothing more begins for a hypervisor that has gone. Its guest may be at work elsewhere.
+            // Start nothing for a hypervisor that has disconnected: its guest may be running elsewhere.
             _ if self.readiness.closed => return Err(Over::Closed),
             Event::Turn => {
                 cx.keep_polling();
@@ -236,7 +240,8 @@ impl Connection {
             Event::Message(it) if it.is::<VolumeArrived>() && matches!(self.disk, Disk::Opening(Some(_))) => {
                 self.open_disk(cx);
             }
-            // Nobody reads the eventfds. So a new thread hears at once of each ring that was ever kicked.
+            // The kick eventfds are never read, so after a move the new thread immediately gets an event for every ring
+            // that was ever kicked.
             Event::Described(answer) => match self.member.screen(cx, answer) {
                 Ok(volume) => {
                     let disk = takeover::Disk::new(
@@ -255,10 +260,11 @@ impl Connection {
         self.drive(cx, false)
     }
 
-    /// It takes new messages and requests only in its turn: a guest can fill its ring as fast as the ring is emptied.
+    /// Processes control messages, guest requests and device actions. New messages and requests are taken only if
+    /// `has_turn`, for fairness: a guest can refill its ring as fast as it is emptied.
     fn drive(&mut self, cx: &mut Context<'_>, has_turn: bool) -> Result<(), Over> {
         self.is_blocked = cx.is_draining() || self.member.is_paused();
-        // The volume was being closed for another guest, and is open again now.
+        // The volume was being closed on behalf of another guest and has now been reopened.
         if let (Session::Wanted(rings), Disk::Open(_), false) = (self.session, self.disk, self.is_blocked) {
             self.begin_session(cx, rings);
         }
@@ -279,7 +285,7 @@ impl Connection {
         }
     }
 
-    /// Handles one message. Returns false if there is none, or if it must wait.
+    /// Reads and handles one control message. Returns false if none is available or the device cannot accept one yet.
     fn read_message(&mut self, cx: &mut Context<'_>) -> Result<bool, Over> {
         if !self.readiness.readable || !self.device.wants_message() {
             return Ok(false);
@@ -308,7 +314,7 @@ impl Connection {
             Message::SetVringKick(ring) => {
                 let kick = eventfd()?.expect("the message has a file");
                 cx.unwatch(ring);
-                // Each write to the eventfd is an event, so nobody has to read it.
+                // Each write to the eventfd raises a new event, so it never needs to be read.
                 cx.watch(ring, &kick, Interest::READABLE)?;
                 self.files.entry(ring).or_default().kick = Some(kick);
             }
@@ -329,7 +335,7 @@ impl Connection {
                 Action::ReplyWithFile(bytes, size) => {
                     channel::send(stream, &bytes, &[mapping::new_file(size)?.as_fd()])?
                 }
-                // A hypervisor that does not read its socket only misses a growth.
+                // Ignore errors: a hypervisor that does not read this socket only misses a resize notification.
                 Action::Notify(bytes) => drop(self.backend.as_ref().map(|to| channel::send(to, &bytes, &[]))),
                 Action::NeedDisk => match self.disk {
                     Disk::Closed => self.open_disk(cx),
@@ -369,7 +375,8 @@ impl Connection {
                 self.is_blocked = true;
                 return;
             }
-            // A write that has failed in the device may have cost a long copy, and holds nothing. So the turn ends.
+            // A write that the device rejected may have cost a large copy without counting against any limit, so end
+            // the turn.
             let Some((token, op)) = self.device.next_request() else {
                 return;
             };
@@ -382,7 +389,8 @@ impl Connection {
         }
     }
 
-    /// Open requests stay marked, for the next export.
+    /// Logs the end of the connection and ends its session. In-flight requests stay marked in shared memory, so that
+    /// the next export replays them.
     fn end(&mut self, cx: &mut Context<'_>, over: &Over) {
         let (socket, from) = (&self.name, &self.guest.words);
         if matches!(over, Over::Closed | Over::Io(_)) && self.device.is_unused() && cx.may_log() {

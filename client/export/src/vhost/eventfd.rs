@@ -1,8 +1,8 @@
-//! Signals a hypervisor's eventfd, and never waits.
+//! Signals a hypervisor's eventfd without ever blocking.
 //!
-//! A `write` waits while the counter is full. `O_NONBLOCK` does not help: the hypervisor shares that flag, and can
-//! clear it. But the kernel never waits when it signals the end of an asynchronous I/O. So this reads nothing from
-//! `/dev/null` with `io_submit`, which ends within the call.
+//! A `write` to an eventfd blocks while its counter is full. `O_NONBLOCK` does not help, because the hypervisor shares
+//! that flag and can clear it. However, the kernel never blocks when it signals the completion of asynchronous I/O.
+//! This module therefore submits a zero-length read of `/dev/null` with `io_submit`, which completes within the call.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -15,12 +15,12 @@ use rustix::fs::fstatfs;
 
 use crate::limits::SIGNALS_UNCOLLECTED_MAX;
 
-/// From `linux/magic.h`.
+/// File system magic number of anonymous inodes such as eventfds, from `linux/magic.h`.
 const ANON_INODE_FS_MAGIC: u32 = 0x0904_1934;
-/// From `linux/aio_abi.h`.
+/// Flag that makes the kernel signal an eventfd when the I/O completes, from `linux/aio_abi.h`.
 const IOCB_FLAG_RESFD: u32 = 1;
 
-/// `struct iocb` of that file. Opcode 0 is a read.
+/// `struct iocb` from `linux/aio_abi.h`. Opcode 0 is a read.
 #[repr(C)]
 #[derive(Default)]
 struct Iocb {
@@ -32,7 +32,7 @@ struct Iocb {
     eventfd: i32,
 }
 
-/// A context for asynchronous I/O, for the life of the process.
+/// A Linux AIO context that lives as long as the process.
 struct Aio {
     context: libc::c_ulong,
     null: File,
@@ -62,7 +62,7 @@ impl Aio {
             ..Iocb::default()
         };
         let list = [&raw mut read];
-        // SAFETY: The list has one valid request without a buffer. The kernel uses it only during the call.
+        // SAFETY: `list` holds one valid request without a buffer, and the kernel uses it only during the call.
         while unsafe { libc::syscall(libc::SYS_io_submit, self.context, 1usize, list.as_ptr()) } != 1 {
             match io::Error::last_os_error() {
                 error if error.kind() == io::ErrorKind::WouldBlock => self.collect(),
@@ -72,12 +72,12 @@ impl Aio {
         Ok(())
     }
 
-    /// Makes room in the context.
+    /// Reaps completed events to free slots in the AIO context.
     #[cold]
     fn collect(&self) {
         let mut events = [[0u64; 4]; SIGNALS_UNCOLLECTED_MAX];
         let (count, no_timeout) = (events.len(), ptr::null::<libc::timespec>());
-        // SAFETY: There is room for so many `io_event`s. With a minimum of none the call does not wait.
+        // SAFETY: `events` has space for `count` `io_event`s. With a minimum of 0 events the call does not block.
         unsafe {
             libc::syscall(
                 libc::SYS_io_getevents,
@@ -91,7 +91,7 @@ impl Aio {
     }
 }
 
-/// Refuses what is no eventfd, or takes no signal.
+/// Returns `file` if it appears to be an eventfd and its counter is not full, and an error otherwise.
 pub(super) fn check(file: OwnedFd) -> io::Result<OwnedFd> {
     if fstatfs(&file)?.f_type as u32 != ANON_INODE_FS_MAGIC {
         return Err(io::Error::other("a ring's file is no eventfd"));
@@ -108,7 +108,7 @@ fn check_room(eventfd: &OwnedFd) -> io::Result<()> {
     }
 }
 
-/// Adds one to the counter, unless that is full.
+/// Increments the eventfd's counter, unless the counter is full.
 pub(super) fn signal(eventfd: &OwnedFd) -> io::Result<()> {
     if let Ok(aio) = &*AIO {
         return aio.signal(eventfd);

@@ -1,4 +1,4 @@
-//! The memory that a hypervisor shares.
+//! Maps the memory that a hypervisor shares over vhost-user, enforcing size limits and guarding against missing pages.
 
 use std::fs::File;
 use std::io;
@@ -15,34 +15,36 @@ use super::bus_error;
 use crate::limits::{MAPPED_BYTES_MAX, MAPPED_BYTES_PER_CONNECTION_MAX, MAPPING_BYTES_MIN, UNMAP_QUEUE_MAX};
 use crate::vhost::protocol::{Fault, Memory, Window};
 
-/// From `linux/magic.h`.
+/// File system magic number of hugetlbfs, from `linux/magic.h`.
 const HUGETLBFS_MAGIC: u32 = 0x9584_58f6;
 
-/// The address space for mappings, by user id.
+/// Budget of address space for guest memory mappings, shared out by user id.
 static MAPPED: LazyLock<Pool<u32>> = LazyLock::new(|| Pool::new(MAPPED_BYTES_MAX));
 
-/// Ends mappings. The last mapping of a dead VM frees all its memory, which takes seconds; other guests must not wait.
+/// Queue of a background thread that unmaps regions. Removing a dead VM's last mapping frees all its memory, which
+/// takes seconds and must not stall other guests.
 static UNMAPPER: LazyLock<SyncSender<(MmapRegion, Charge)>> = LazyLock::new(|| {
     let (sender, regions) = sync_channel(UNMAP_QUEUE_MAX);
     let thread = std::thread::Builder::new().name("cairn-unmap".to_string());
-    // Without the thread each send fails, and the sender unmaps.
+    // If the thread cannot start, every send fails and the sender unmaps the region itself.
     let _ = thread.spawn(move || regions.into_iter().for_each(drop));
     sender
 });
 
-/// Makes the mappings of one connection.
+/// Creates and accounts for the memory mappings of one vhost-user connection.
 pub(super) struct Mapper {
-    /// Whether its memory needs no seal.
+    /// Whether the hypervisor may share files that are not sealed against shrinking.
     is_trusted: bool,
     of_user: Share,
-    /// It only counts.
+    /// Counter of the bytes mapped by this connection. Its pool is unlimited; `map` checks the limit.
     own: Share,
     is_lost: Arc<AtomicBool>,
 }
 
-/// A window of a hypervisor's file.
+/// A mapped range of a file that the hypervisor has shared.
 pub(super) struct Mapping {
-    /// The file from its start, because the window need not begin at a page. `None` only during the drop.
+    /// The mapping, which starts at file offset 0 because the requested range need not be page-aligned. `None` only
+    /// during drop.
     region: Option<(MmapRegion, Charge)>,
     _own: Charge,
     start: u64,
@@ -60,12 +62,13 @@ impl Mapper {
         }
     }
 
-    /// Whether an access has met a missing page. All mappings of the connection fail from then on.
+    /// Returns whether an access has hit a missing page. After that, all accesses to this connection's mappings fail.
     pub(super) fn is_lost(&self) -> bool {
         self.is_lost.load(Ordering::Relaxed)
     }
 
-    /// A page of a file on a disk or a server may take for ever. Only files in memory have seals, or huge pages.
+    /// Maps `window` of `file`. An untrusted hypervisor's file must be sealed or on hugetlbfs, which guarantees that it
+    /// is in memory: a page fault on a disk or network file could block forever.
     pub(super) fn map(&self, file: OwnedFd, window: Window) -> io::Result<Mapping> {
         let (small_page_bytes, seals) = (bus_error::prepare()?, fcntl_get_seals(&file));
         let system = seals.and_then(|_| fstatfs(&file)).ok();
@@ -82,7 +85,7 @@ impl Mapper {
         if file.metadata()?.len() < end {
             return Err(io::Error::other("a region of memory is longer than its file"));
         }
-        // The kernel refuses to unmap a part of a huge page, and the whole mapping would stay.
+        // Round up, because the kernel refuses to unmap part of a huge page and the entire mapping would leak.
         let bytes = (end as usize).next_multiple_of(huge_page_bytes.unwrap_or(1));
         if self.own.held() + bytes > MAPPED_BYTES_PER_CONNECTION_MAX {
             let most = MAPPED_BYTES_PER_CONNECTION_MAX >> 40;
@@ -107,7 +110,8 @@ impl Mapper {
 }
 
 impl Mapping {
-    /// The only way to the memory.
+    /// Runs `work` on the mapping, guarded against SIGBUS. All accesses to the shared memory must go through this
+    /// function.
     #[inline]
     fn access<T, E>(&self, offset: u64, work: impl FnOnce(&MmapRegion, usize) -> Result<T, E>) -> Result<T, Fault> {
         let at = self.start.checked_add(offset).ok_or(Fault)? as usize;
@@ -155,7 +159,7 @@ impl Drop for Mapping {
     }
 }
 
-/// A sealed file of zeroes in memory.
+/// Creates a zero-filled memfd of the given size, sealed against resizing.
 pub(super) fn new_file(bytes: u64) -> io::Result<OwnedFd> {
     let file = memfd_create("cairn-marks", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
     ftruncate(&file, bytes)?;

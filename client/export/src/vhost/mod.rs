@@ -1,7 +1,7 @@
-//! vhost-user-blk.
+//! The vhost-user-blk server, through which a hypervisor serves a disk to its guest over shared memory.
 //!
-//! Reading order: [`protocol`] (without I/O), `sockets` and `seat` (where hypervisors connect), `connection` (moves
-//! messages and files), `channel` and `mapping` (system calls).
+//! Reading order: [`protocol`] (state machine without I/O), `sockets` and `seat` (where hypervisors connect),
+//! `connection` (transfers messages and file descriptors), `channel` and `mapping` (system calls).
 
 pub mod protocol;
 

@@ -1,4 +1,5 @@
-//! Who is connected to a vhost-user socket. The socket stays on the first thread. Its connection may move to another.
+//! Tracks which hypervisor is connected to a vhost-user socket. This state is shared between the socket, which stays on
+//! the first thread, and its connection, which may move to another.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,16 +9,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use cairn_proto::ids::{GuestName, VolumeId};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// A guest that has left this volume without a goodbye.
+/// A guest that has disconnected from a volume without a clean shutdown, and may therefore return.
 pub(super) type Absent = (VolumeId, GuestName);
 
-/// The place of a socket's client.
+/// Shared record of the client that is connected to one vhost-user socket.
 #[derive(Clone, Default)]
 pub(super) struct Seat(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// By their serials. At most one is open. The others are closed, and their threads have not noticed it yet.
+    /// Connections by serial number. At most one is open; the others have closed, but their threads have not noticed
+    /// yet.
     clients: BTreeMap<u64, Client>,
     last_serial: u64,
     absent: Option<Absent>,
@@ -30,7 +32,8 @@ struct Client {
 }
 
 impl Client {
-    /// Asks the kernel: a hypervisor may have closed its connection just now, to make a new one.
+    /// Returns whether the peer is still connected. Polls the socket, because a hypervisor may have closed it just now
+    /// in order to reconnect.
     fn is_open(&self) -> bool {
         let mut watched = [PollFd::new(&self.socket, PollFlags::RDHUP)];
         !poll(&mut watched, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
@@ -43,7 +46,7 @@ impl State {
     }
 }
 
-/// A connection's hold of its seat, until it is dropped.
+/// Guard that registers a connection in its socket's `Seat` until the guard is dropped.
 pub(super) struct Sitting {
     seat: Seat,
     serial: u64,
@@ -54,7 +57,7 @@ impl Seat {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Describes the guest whose connection is open.
+    /// Returns a description of the currently connected guest, if any.
     pub(super) fn client(&self) -> Option<String> {
         let state = self.state();
         let open = state.clients.values().find(|client| client.is_open());
@@ -71,8 +74,8 @@ impl Seat {
         Ok(Sitting { seat, serial })
     }
 
-    /// The socket is detached, which is the goodbye of its last guest (D2). Returns that guest, unless a connection has
-    /// still to [leave](Sitting::leave).
+    /// Marks the socket as detached, which counts as a clean disconnect of its last guest (D2). Returns that guest for
+    /// the caller to report, unless a connection has yet to [leave](Sitting::leave).
     pub(super) fn detach(&self) -> Option<Absent> {
         let mut state = self.state();
         state.is_detached = true;
@@ -81,7 +84,8 @@ impl Seat {
 }
 
 impl Sitting {
-    /// The connection ends. Returns the guest whose goodbye a detach has said meanwhile.
+    /// Unregisters the connection. `absent` is its guest, if that left without a clean shutdown. Returns the guest to
+    /// report as ended if the socket was detached in the meantime.
     pub(super) fn leave(&self, absent: Option<Absent>) -> Option<Absent> {
         let mut state = self.seat.state();
         state.clients.remove(&self.serial);

@@ -1,5 +1,5 @@
-//! The sockets `DIR/vhost/NAME.sock`. Their files are the export's only record of what is attached: they stay when the
-//! export ends, and the next export serves them.
+//! Manages the vhost-user sockets `DIR/vhost/NAME.sock`. The socket files are the export's only record of what is
+//! attached: they remain when the export exits, and the next export process serves them.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileTypeExt;
@@ -23,21 +23,22 @@ use crate::listen::{Listen, Listener, Passed, make_own_dir};
 use crate::shared::{Shared, split_name};
 
 const SUFFIX: &str = ".sock";
-/// Stands for the `/` of `TENANT/NAME` in the name of a file.
+/// Replaces the `/` of `TENANT/NAME` in a socket's file name.
 const SLASH: &str = "+";
 
-/// All sockets of an export, as one frontend. Each is watched under its key.
+/// The frontend that owns all vhost-user listening sockets of an export. Each socket is polled under its key in
+/// `sockets`.
 pub(crate) struct Sockets {
     export: Arc<Shared>,
     dir: PathBuf,
     sockets: Slab<Socket>,
-    /// Those at which a hypervisor may wait.
+    /// Keys of the sockets that may have a pending connection.
     ready: BTreeSet<usize>,
-    /// The one whose file was checked last.
+    /// Key of the socket whose file was checked most recently.
     checked: usize,
-    /// Otherwise the other process of a take-over has the directory.
+    /// Whether this process serves the socket directory. False while the other process of a take-over does.
     is_active: bool,
-    /// Those of the old process, while the directory is read.
+    /// Listeners inherited from the old process, held here while the directory is scanned.
     passed: Vec<Passed>,
 }
 
@@ -46,7 +47,7 @@ enum Takeover {
     Take(Vec<Passed>),
 }
 
-/// Stops serving the sockets, and returns them.
+/// Stops accepting on the vhost-user sockets, and returns duplicates of them for a take-over.
 pub(crate) async fn pass_sockets(export: &Shared) -> io::Result<Vec<Passed>> {
     let Some(sockets) = export.vhost_sockets.get() else {
         return Ok(Vec::new());
@@ -56,25 +57,25 @@ pub(crate) async fn pass_sockets(export: &Shared) -> io::Result<Vec<Passed>> {
     passed.await.map_err(io::Error::other)?
 }
 
-/// Serves the sockets that the directory has now.
+/// Starts serving the vhost-user sockets that are now in the directory, reusing the inherited listeners in `passed`.
 pub(crate) fn take_sockets(export: &Shared, passed: Vec<Passed>) {
     if let Some(sockets) = export.vhost_sockets.get() {
         sockets.send(Takeover::Take(passed));
     }
 }
 
-/// The socket of one disk.
+/// The vhost-user listening socket of one disk.
 struct Socket {
     listener: Listener,
-    /// `VOLUME`, `VOLUME@SNAPSHOT`, or either with `:ID`.
+    /// Name of the socket: `VOLUME` or `VOLUME@SNAPSHOT`, optionally followed by `:ID`.
     name: String,
     seat: Seat,
-    /// When somebody has asked for it last, or was seen to use it.
+    /// Time at which the socket was last requested or seen in use. Determines the order of eviction.
     wanted: Time,
 }
 
 impl Frontend for Sockets {
-    /// Makes the directory of the sockets, and serves those that are there.
+    /// Creates the socket directory if necessary, and serves the sockets that are already in it.
     fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         self.export.vhost_sockets.get_or_init(|| cx.address());
         if self.export.is_accepting() {
@@ -162,7 +163,7 @@ impl Sockets {
         }
     }
 
-    /// Serves a socket of this name, unless it is served already. Returns its path.
+    /// Creates and serves the socket `name`, unless it is already served. Returns its path.
     fn attach(&mut self, cx: &mut Context<'_>, name: &str) -> Result<PathBuf, AttachError> {
         if is_socket_name(name) {
             self.export
@@ -213,7 +214,8 @@ impl Sockets {
         Ok(path)
     }
 
-    /// Gives the socket its file, owner and mode again. Its client stays connected.
+    /// Recreates the socket's file if it was removed or its owner or mode was changed. A connected client is not
+    /// affected.
     fn mend(&mut self, cx: &mut Context<'_>, key: usize) -> Result<(), AttachError> {
         let listener = &mut self.sockets[key].listener;
         let mended = listener.mended(self.export.config.access.socket);
@@ -226,7 +228,8 @@ impl Sockets {
             .map_err(|error| failed(&error))
     }
 
-    /// Nothing announces a hot-plug, so each socket must be ready for it.
+    /// Checks and repairs the next few socket files. A hot-plug comes without notice, so every socket must always be
+    /// usable.
     fn check_some(&mut self, cx: &mut Context<'_>) {
         for _ in 0..SOCKETS_CHECKED_PER_TICK.min(self.sockets.capacity()) {
             self.checked = (self.checked + 1) % self.sockets.capacity();
@@ -244,7 +247,8 @@ impl Sockets {
         }
     }
 
-    /// Removes the socket that was not wanted for longest. One with an ID stays: its end would be a goodbye.
+    /// Evicts the idle socket that has been unused for longest. Sockets with a guest ID are kept, because removing one
+    /// would report its guest as ended.
     fn make_room(&mut self, cx: &mut Context<'_>) {
         let is_spare =
             |it: &&Socket| it.wanted + SOCKET_KEPT <= cx.now() && !it.name.contains(':') && it.seat.client().is_none();
@@ -254,7 +258,7 @@ impl Sockets {
         }
     }
 
-    /// Removes a socket that has no client. That is the goodbye of its last guest (D2).
+    /// Removes a socket that has no client. This counts as a clean disconnect of its last guest (D2).
     fn detach(&mut self, cx: &mut Context<'_>, name: &str) -> Result<PathBuf, AttachError> {
         let mut socket = self.remove(cx, name)?;
         if let Some((volume, guest)) = socket.seat.detach() {
@@ -278,7 +282,8 @@ impl Sockets {
         found.map(|(key, _)| key)
     }
 
-    /// Accepts a bounded number of connections at each ready socket. One that fails is tried again at the next tick.
+    /// Accepts a bounded number of connections on each ready socket. A socket whose accept fails is retried at the next
+    /// tick.
     fn accept(&mut self, cx: &mut Context<'_>) -> Flow {
         let mut flow = Flow::Wait;
         self.ready.retain(|key| {
@@ -315,14 +320,14 @@ pub(crate) fn socket_file(name: &str) -> String {
     name.replace('/', SLASH) + SUFFIX
 }
 
-/// The name of the socket that has this file.
+/// Returns the socket name for the file name `file`, or `None` if it does not end in `.sock`.
 pub(crate) fn socket_name(file: &str) -> Option<String> {
     file.strip_suffix(SUFFIX).map(|name| name.replace(SLASH, "/"))
 }
 
-/// The names of the sockets in the directory, which is made if it is missing.
+/// Returns the names of the sockets in `dir`, creating the directory if it is missing.
 fn left_names(dir: &Path) -> io::Result<Vec<String>> {
-    // The mode of each socket says who may connect.
+    // The directory may be world-readable, because each socket's own mode controls who can connect.
     make_own_dir(dir, 0o755)?;
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {

@@ -1,4 +1,5 @@
-//! The data of one run: it reads blocks, fills packs, and puts them with the maps that change.
+//! The data path of a backup run: reads blocks from the snapshot, fills packs, and uploads them along with the changed
+//! maps.
 
 use std::time::Duration;
 
@@ -18,17 +19,18 @@ use crate::snapshot::{Reads, Scan};
 use crate::window::Window;
 use crate::{Catalog, Phase, Result};
 
-/// Works on one section at a time, so its memory does not depend on the size of the volume.
+/// Copies the data of one backup run. Handles one 64 GiB section at a time, so its memory use does not depend on the
+/// volume's size.
 pub(super) struct Copier<'a> {
     job: Job<'a>,
     catalog: &'a Catalog,
     reads: Reads<'a>,
     puts: Window<'a, ()>,
-    /// Of the current section.
+    /// Block map of the section being copied.
     map: Map,
     is_map_changed: bool,
     pack: Option<PackWriter<'a>>,
-    /// That of the newest pack of the section.
+    /// Number under which the section's map lists the most recently opened pack.
     place: Place,
     packs_put: u32,
     uploaded_bytes: u64,
@@ -52,7 +54,8 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// Advances a draft until it is complete, or a commit is due. Then all that it names is in the store.
+    /// Advances `draft` until it is complete or a periodic commit is due, and returns whether it is complete. On
+    /// return, every object that it references is in the store.
     pub(super) async fn copy(mut self, draft: &mut Draft) -> Result<bool> {
         let end = draft.manifest.volume.sections() * SECTION_CHUNKS;
         while draft.state.cursor < end {
@@ -81,7 +84,7 @@ impl<'a> Copier<'a> {
         store.host.elapsed().saturating_sub(self.began) >= store.tuning.commit_interval
     }
 
-    /// Loads the map of a section. `None` if the section needs no work.
+    /// Loads the map of section `number` and returns a planner for it, or `None` if the section needs no work.
     async fn open_section(&mut self, number: u32, draft: &mut Draft) -> Result<Option<Planner<'a>>> {
         let whole = draft.manifest.volume.bytes_of(number);
         let mut bytes = u64::from(draft.state.cursor) * CHUNK_BYTES..whole.end;
@@ -106,15 +109,17 @@ impl<'a> Copier<'a> {
                 .contains_key(&section.run.object(Item::Map(number)));
             match self.puts.beside(self.job.folder.map(number, section)).await? {
                 Ok(map) => self.map = map,
-                // The section starts over (BK12). The rest of the draft then no longer shows the base: a run that
-                // resumed here with a list of changes would leave zeroes for all that has not changed.
+                // The map is damaged, so redo the section from scratch (BK12). Also clear the base, because the rest of
+                // the draft no longer matches it: a run that resumed here with a list of changes would leave zeroes for
+                // all unchanged blocks.
                 Err(_) => (bytes, changes, draft.state.base, self.is_map_changed) = (whole, None, None, true),
             }
         }
         Ok(Some(Planner::new(self.job, self.catalog, &self.map, changes, bytes)))
     }
 
-    /// Returns the chunk before which it has stopped for a commit.
+    /// Copies one section. Returns the next chunk to copy if it stopped early for a commit, or `None` if the section is
+    /// done.
     async fn copy_section(&mut self, mut planner: Planner<'a>, phase: Phase) -> Result<Option<u32>> {
         let size = self.job.request.volume.size_bytes;
         loop {

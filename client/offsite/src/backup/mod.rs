@@ -1,4 +1,5 @@
-//! A backup: one run, or a few if it takes long. `plan` decides what to read, and `copy` reads and uploads it.
+//! Backs up a snapshot to an object store. A backup takes one run (one committed change to the series), or several if
+//! it takes long. `plan` decides which blocks to read, and `copy` reads and uploads them.
 
 mod copy;
 mod plan;
@@ -18,42 +19,44 @@ use crate::{
     Unfinished, VolumeInfo,
 };
 
-/// What to back up.
+/// Parameters for backing up one snapshot.
 #[derive(Clone, Debug)]
 pub struct BackupRequest {
-    /// Where to.
+    /// The series (all backups of one volume in the store) to add the backup to.
     pub series: Series,
-    /// The volume. It must own the series, unless the series is new.
+    /// The volume being backed up. It must own the series, unless the series is new.
     pub owner: Owner,
-    /// The snapshot.
+    /// Name of the backup and identity of its snapshot.
     pub label: Label,
-    /// Size and settings at the time of the snapshot.
+    /// Size and settings of the volume at the time of the snapshot.
     pub volume: VolumeInfo,
-    /// Shares nothing with other backups, and accepts a log that is behind.
+    /// Whether to make a full backup, which shares no objects with other backups. A full backup is allowed even if the
+    /// store lacks the series' last confirmed run.
     pub full: bool,
-    /// Which backups of its schedule stay.
+    /// Retention policy for older backups of the same schedule. `None` keeps them all.
     pub retention: Option<Retention>,
 }
 
-/// A backup that is confirmed.
+/// Result of a backup that has completed and been confirmed in the store.
 #[derive(Clone, Debug)]
 pub struct BackedUp {
-    /// The catalog that lists it.
+    /// The series' new catalog, which lists the backup.
     pub catalog: Catalog,
-    /// Its entry there.
+    /// The backup's entry in the catalog.
     pub backup: Backup,
-    /// The backups that its schedule has dropped.
+    /// Names of the older backups that the retention policy has dropped.
     pub dropped: Vec<String>,
-    /// Whether it had no list of changes, and compared the volume with an older backup (BK5).
+    /// Whether no list of changed blocks was available, so that the volume was compared with an older backup by hashes
+    /// (BK5).
     pub compared: bool,
 }
 
 impl Store {
-    /// Backs up a snapshot. The same request again resumes it, or confirms it once more if it is complete.
+    /// Backs up a snapshot. Repeating the same request resumes an interrupted backup, or confirms a complete one again.
     ///
     /// # Errors
-    /// [`ErrorKind::TakenOver`], [`ErrorKind::StoreBehind`], [`ErrorKind::Overtaken`]; [`ErrorKind::Exists`] if another
-    /// snapshot's backup has the name. After any error the backup may be listed or not.
+    /// [`ErrorKind::TakenOver`], [`ErrorKind::StoreBehind`], [`ErrorKind::Overtaken`]; [`ErrorKind::Exists`] if a
+    /// backup of another snapshot has the same name. After any error the backup may or may not be listed.
     pub async fn backup(&self, request: &BackupRequest, source: &dyn Source, progress: &Progress) -> Result<BackedUp> {
         request.check()?;
         let job = Job {
@@ -122,7 +125,7 @@ impl BackupRequest {
     }
 }
 
-/// What all runs of one backup share.
+/// Context shared by all runs of one backup.
 #[derive(Clone, Copy)]
 struct Job<'a> {
     folder: Folder<'a>,
@@ -131,16 +134,17 @@ struct Job<'a> {
     progress: &'a Progress,
 }
 
-/// A manifest on its way from an older snapshot to the new one.
+/// The manifest of a backup in progress, which is updated section by section from an older snapshot to the new one.
 struct Draft {
     manifest: Manifest,
     state: Unfinished,
-    /// Whether it may name objects that are known to be damaged.
+    /// Whether the manifest may still reference objects that are known to be damaged.
     is_suspect: bool,
 }
 
 impl Job<'_> {
-    /// `own` is the last run of this very job. If another has come between, the job has been replaced.
+    /// Checks that this backup may build on the catalog `parent`. `own` is this job's previous run; if another run has
+    /// come in between, the job has been superseded.
     fn admit(self, parent: Option<&Catalog>, own: Option<RunId>) -> Result<()> {
         let (request, mut catalog) = (self.request, parent.cloned().unwrap_or_default());
         let Owner {
@@ -171,7 +175,8 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// The manifest of the parent to build on (BK4), with what is known of its content.
+    /// Chooses the manifest in the parent catalog to build on (BK4), and describes which snapshots its content
+    /// reflects. `None` means start from scratch.
     fn origin(self, catalog: &Catalog, fresh: Unfinished) -> Option<Unfinished> {
         let resumes = |unfinished: &Unfinished| {
             let is_same = unfinished.snapshot == fresh.snapshot;
@@ -180,7 +185,7 @@ impl Job<'_> {
         let (run, base) = match (catalog.unfinished, catalog.adopted) {
             (Some(unfinished), _) if resumes(&unfinished) => return Some(unfinished),
             _ if fresh.full => return None,
-            // It mixes two snapshots, so no list of changes fits it (BK7).
+            // An unfinished backup of another snapshot mixes two snapshots, so no list of changes applies to it (BK7).
             (Some(unfinished), _) => (unfinished.run, None),
             (None, Some(adopted)) => (adopted.run, Some(adopted.bookmark)),
             (None, None) => catalog
@@ -221,7 +226,7 @@ impl Job<'_> {
         };
         if let Some(base) = origin.base {
             let is_usable = self.source.has_base(base).await? || store.has_bug(Planted::BaseByAnyBookmark);
-            // No list names what a rollback has cut off.
+            // If a rollback has shrunk the volume, the list of changes does not cover the part that was cut off.
             origin.base = (is_usable && older.volume.size_bytes <= volume.size_bytes).then_some(base);
         }
         draft.manifest.sections = older.sections;
@@ -234,7 +239,7 @@ impl Job<'_> {
         Ok(draft)
     }
 
-    /// Only for a planted bug.
+    /// Returns the run of an arbitrary manifest in the series. Used only by a deliberately planted bug in tests.
     async fn any_manifest(self) -> Result<Option<RunId>> {
         let mut listing = Lister::new(&*self.folder.store.objects, "", None);
         while let Some(object) = listing.next().await? {
@@ -247,7 +252,7 @@ impl Job<'_> {
         Ok(None)
     }
 
-    /// Puts the manifest, then the catalog. Returns the backups that are dropped.
+    /// Uploads the manifest and then the catalog. Returns the names of the backups that retention has dropped.
     async fn commit(self, catalog: &mut Catalog, draft: Draft, is_complete: bool) -> Result<Vec<String>> {
         let (store, manifest, mut dropped) = (self.folder.store, &draft.manifest, Vec::new());
         if is_complete {

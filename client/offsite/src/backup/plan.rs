@@ -1,4 +1,5 @@
-//! What a backup does with each block of a section: changes, comparing and renewal.
+//! Plans what a backup does with each block of a section: keep it, zero it, upload it, compare it by hash, or renew it
+//! (upload it again to free an old pack).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,15 +15,16 @@ use crate::limits::{CHUNK_PACKS_RENEWED_AT, LONG_CHANGE_BLOCKS};
 use crate::snapshot::{Piece, Scan, pieces};
 use crate::{Catalog, Error, ErrorKind, Result};
 
-/// What happens to a piece.
+/// The action that a backup takes for one range of blocks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     Keep,
     Zero,
     Upload,
-    /// Uploads the blocks whose hashes differ from those in their pack.
+    /// Reads the blocks, and uploads those whose hashes differ from the hashes stored in their pack.
     Compare,
-    /// Uploads unchanged blocks. One that the cluster can't read stays where it is.
+    /// Uploads unchanged blocks again so that their old pack can be freed. A block that the cluster cannot read stays
+    /// in its old pack.
     Renew,
 }
 
@@ -32,26 +34,26 @@ impl Action {
     }
 }
 
-/// The plan for one chunk.
+/// The backup actions for all blocks of one chunk.
 pub(super) struct Plan {
     pub(super) chunk: u32,
     pub(super) page: Page,
     pub(super) steps: Vec<(Piece, Action)>,
-    /// For each block to compare, in order. `None` if the index of its pack is damaged.
+    /// Stored hash of each block to compare, in order. `None` if the index of the block's pack is damaged.
     pub(super) hashes: Vec<Option<u64>>,
 }
 
-/// Goes through the chunks of one section that may have work.
+/// Iterates over the chunks of one section that may need work, and produces a `Plan` for each.
 pub(super) struct Planner<'a> {
     job: Job<'a>,
-    /// `None`: anything may have changed.
+    /// Scan of the blocks changed since the base snapshot. `None` means that any block may have changed.
     changes: Option<Scan<'a>>,
     allocated: Scan<'a>,
     damaged: BTreeSet<Place>,
     sparse: BTreeSet<Place>,
     visits_all_pages: bool,
     indexes: Indexes,
-    /// The first chunk that has no plan yet.
+    /// Index of the first chunk that has not been planned yet.
     pub(super) cursor: u32,
 }
 
@@ -80,7 +82,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The next chunk that may have work.
+    /// Returns the next chunk that may need work, or `None` at the end of the section.
     pub(super) async fn peek(&mut self, map: &Map) -> Result<Option<u32>> {
         let scan = self.changes.as_mut().unwrap_or(&mut self.allocated);
         let listed = scan.first_from(u64::from(self.cursor) * CHUNK_BYTES).await?;
@@ -89,14 +91,15 @@ impl<'a> Planner<'a> {
         Ok(listed.into_iter().chain(paged.map(|(chunk, _)| *chunk)).min())
     }
 
-    /// Plans several chunks, so that reads are in flight together even if each chunk has few. Empty at the end.
+    /// Plans several chunks at once, so that many reads can be in flight even if each chunk needs few. Returns an empty
+    /// list at the end of the section.
     pub(super) async fn batch(&mut self, map: &Map) -> Result<Vec<Plan>> {
         let (mut plans, mut weight) = (Vec::new(), 0);
         while weight < self.job.folder.store.tuning.batch_blocks.max(1)
             && let Some(chunk) = self.peek(map).await?
         {
             let plan = self.plan(map, chunk).await?;
-            // What is not read takes memory too.
+            // Steps that read nothing also take memory.
             weight += plan.steps.len().div_ceil(16);
             for (piece, action) in &plan.steps {
                 weight += if action.reads() { piece.blocks.len() } else { 0 };
@@ -164,12 +167,12 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Whether packs hold over twice the live blocks.
+/// Returns whether packs that hold `stored` blocks, `live` of them still referenced, are less than half used.
 pub(super) fn is_sparse(stored: u64, live: u64) -> bool {
     stored > 2 * live
 }
 
-/// The emptiest packs of a section, until the rest is no longer sparse.
+/// Selects the emptiest packs of a section for renewal, until the section's packs would be at least half used.
 fn sparse_packs(map: &Map) -> BTreeSet<Place> {
     let (mut stored, live) = map.stored_and_live();
     let mut packs: Vec<(&Place, &Pack)> = map.packs.iter().collect();
@@ -184,7 +187,7 @@ fn sparse_packs(map: &Map) -> BTreeSet<Place> {
     renewed
 }
 
-/// If a chunk names too many packs: the half with the fewest of its blocks.
+/// If a chunk references too many packs, selects for renewal the half of them that hold the fewest of its blocks.
 fn crowded_packs(page: &Page) -> BTreeSet<Place> {
     let mut packs: Vec<(Place, u32)> = page.counts().into_iter().filter(|(place, _)| place.is_pack()).collect();
     if packs.len() < CHUNK_PACKS_RENEWED_AT {
@@ -194,7 +197,7 @@ fn crowded_packs(page: &Page) -> BTreeSet<Place> {
     packs[..packs.len() / 2].iter().map(|(place, _)| *place).collect()
 }
 
-/// A map is authentic, but contradicts itself.
+/// Builds the error for a map that decrypts correctly but is internally inconsistent.
 pub(super) fn inconsistent(flaw: Flaw) -> Error {
     Error::new(ErrorKind::Damaged, format!("a map of the last backup is wrong: {flaw}")).hint("Back up with `--full`.")
 }

@@ -1,4 +1,5 @@
-//! A catalog: the state of a series after one run.
+//! The catalog object, which lists all backups of a series (one volume's backups in one store). Each run that changes
+//! the series writes a new catalog.
 
 use std::collections::BTreeMap;
 
@@ -10,101 +11,104 @@ use super::names::{ObjectId, RunId, SeriesId, Uuid};
 use super::{Checked, Record, demand, put_pairs, take_pairs};
 use crate::limits::{BACKUPS_MAX, DAMAGED_OBJECTS_MAX, FIRST_FORMAT};
 
-/// The state of a series after one run.
+/// The list of all backups of one volume in a store (a series), as written by one run. Every change to the series
+/// writes a new catalog.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Catalog {
-    /// Its series.
+    /// Id of the backup series that this catalog describes.
     pub series: SeriesId,
-    /// The run that has put it.
+    /// Id of the run that wrote this catalog.
     pub run: RunId,
-    /// Who may add backups (BK14).
+    /// The volume that is allowed to add backups to the series (BK14).
     pub owner: Owner,
     /// The complete backups, in the order in which they were added.
     pub backups: Vec<Backup>,
-    /// A backup that can resume (BK7). It can't be restored.
+    /// An incomplete backup that can be resumed (BK7) but not restored.
     pub unfinished: Option<Unfinished>,
-    /// It has the fields up to this feature level.
+    /// Feature level that determines which fields the encoded catalog contains.
     pub(crate) level: Level,
     pub(crate) adopted: Option<Adopted>,
-    /// Each damaged object, with the run that has recorded it. A backup of a higher run does not name it (BK12).
+    /// Known damaged objects, each with the run that recorded the damage. Backups made by later runs do not reference
+    /// the object (BK12).
     pub(crate) damaged: BTreeMap<ObjectId, RunId>,
 }
 
-/// The volume that a series belongs to.
+/// The volume that owns a backup series.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Owner {
-    /// Its cluster.
+    /// Id of the cluster that contains the volume.
     pub cluster: ClusterId,
-    /// Its id.
+    /// Id of the volume.
     pub volume: VolumeId,
-    /// Its name at the last backup.
+    /// Name of the volume at the time of the last backup.
     pub name: String,
-    /// Its tenant.
+    /// Tenant that the volume belongs to, if any.
     pub tenant: Option<String>,
 }
 
-/// The snapshots of several volumes at one instant.
+/// A consistency group: snapshots of several volumes taken at the same instant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Group {
-    /// The id that they share.
+    /// Id shared by all snapshots of the consistency group.
     pub id: Uuid,
-    /// How many they are.
+    /// Number of volumes in the consistency group.
     pub volumes: u32,
 }
 
-/// What a backup is of.
+/// Name of a backup, and the identity of the snapshot that it was made from.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Label {
-    /// Unique in its series.
+    /// Name of the backup, unique within its series.
     pub name: String,
-    /// When the snapshot was taken.
+    /// Time at which the snapshot was taken, in Unix milliseconds.
     pub taken_unix_ms: u64,
-    /// The snapshot's id. One id must always mean the same bytes.
+    /// Id of the snapshot. The same id must always refer to the same content.
     pub snapshot: Uuid,
-    /// The schedule that made it, and may drop it.
+    /// Name of the schedule that created the backup and whose retention may drop it. `None` for a manual backup.
     pub schedule: Option<String>,
-    /// Its consistency group.
+    /// Consistency group that the snapshot belongs to, if any.
     pub group: Option<Group>,
 }
 
-/// A complete backup.
+/// The catalog entry of a complete backup.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Backup {
-    /// What it is of.
+    /// Name of the backup and identity of its snapshot.
     pub label: Label,
-    /// The run that has put its manifest.
+    /// Id of the run that wrote the backup's manifest.
     pub run: RunId,
-    /// The volume's size.
+    /// Size of the volume in bytes.
     pub size_bytes: u64,
     /// Whether the volume was encrypted in its cluster.
     pub encrypted: bool,
-    /// What a restore writes.
+    /// Bytes of data in the backup, which is the amount that a restore writes.
     pub data_bytes: u64,
-    /// What the cluster could not read.
+    /// Bytes that are missing from the backup because the cluster could not read them.
     pub lost_bytes: u64,
-    /// The packs and maps that it has added to the store.
+    /// Total size in bytes of the packs and maps that this backup added to the store.
     pub uploaded_bytes: u64,
-    /// Whether an object that it needs was found damaged.
+    /// Whether an object that this backup needs was found to be damaged.
     pub damaged: bool,
-    /// The version of the program that has completed it. Catalogs have it from feature level 2 on.
+    /// Version of the program that completed the backup. Recorded only in catalogs of feature level 2 or higher.
     pub written_by: Option<String>,
 }
 
-/// A backup that has come up to a cursor.
+/// Saved progress of an incomplete backup, from which it can resume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Unfinished {
-    /// The snapshot that the part before the cursor shows.
+    /// Id of the snapshot being backed up. Chunks before `cursor` already match it.
     pub snapshot: Uuid,
     pub(crate) run: RunId,
-    /// The first chunk that is not done.
+    /// Index of the first chunk that has not been backed up yet.
     pub(crate) cursor: u32,
-    /// The snapshot that the rest shows, if it shows one.
+    /// Id of the snapshot that the chunks from `cursor` on still match. `None` if they match no single snapshot.
     pub(crate) base: Option<Uuid>,
     pub(crate) full: bool,
     pub(crate) uploaded_bytes: u64,
 }
 
-/// After a take-over: the backup of this run equals this bookmark of the new owner.
+/// Set after another volume has taken over the series: the backup made by `run` has the same content as the new owner's
+/// `bookmark`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Adopted {
     pub(crate) run: RunId,
@@ -119,7 +123,8 @@ impl Catalog {
     }
 }
 
-/// Series and run are in the object's name, and so in its key.
+/// The series and run ids are not encoded: they are part of the object's name, from which its encryption key is
+/// derived.
 impl Record for Catalog {
     fn format(&self) -> u32 {
         self.level.0.max(FIRST_FORMAT)

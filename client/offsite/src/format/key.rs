@@ -1,4 +1,5 @@
-//! `cairn-store`, the store key, and its wrappings.
+//! The `cairn-store` marker object, the store's master key, and the key objects that hold it wrapped under
+//! key-encryption keys (KEKs).
 
 use cairn_proto::codec::{Put, Reader};
 use cairn_proto::limits::KEK_NAME_BYTES_MAX;
@@ -11,9 +12,9 @@ use super::{Checked, Record, demand};
 use crate::limits::{FIRST_FORMAT, FORMAT};
 use crate::{Error, ErrorKind, Kek, Result, Uuid};
 
-/// The object that makes a prefix a store.
+/// Name of the marker object that identifies a location as a backup store.
 pub(crate) const MARKER: &str = "cairn-store";
-/// Where the wrappings lie.
+/// Name prefix of the objects that hold the wrapped store key.
 pub(crate) const KEYS: &str = "keys/";
 
 pub(crate) fn encode_marker(id: Uuid) -> String {
@@ -35,7 +36,7 @@ pub(crate) fn decode_marker(bytes: &[u8]) -> Result<Uuid> {
     }
 }
 
-/// The name of the KEK in the name of a key object.
+/// Extracts the name of the key-encryption key from a key object's name. Returns `None` if the name is malformed.
 pub(crate) fn kek_of(object: &str) -> Option<&str> {
     let (kek, random) = object.strip_prefix(KEYS)?.rsplit_once('-')?;
     let is_name = (1..=KEK_NAME_BYTES_MAX).contains(&kek.len())
@@ -46,7 +47,7 @@ pub(crate) fn kek_of(object: &str) -> Option<&str> {
     (is_name && is_random(random)).then_some(kek)
 }
 
-/// Whether this is the random part of a name.
+/// Returns whether `text` has the form of an object name's random part: 32 hexadecimal digits.
 pub(crate) fn is_random(text: &str) -> bool {
     text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
@@ -78,7 +79,7 @@ impl StoreKey {
     }
 }
 
-/// The store key under a KEK.
+/// The store key, encrypted under a key-encryption key (KEK).
 pub(crate) struct WrappedKey {
     nonce: [u8; NONCE_LEN],
     sealed: [u8; 48],

@@ -1,4 +1,5 @@
-//! A manifest: the volume, and the map of each of its sections.
+//! The manifest object, the root of one backup. It describes the volume and references the block map of each 64 GiB
+//! section.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,14 +12,14 @@ use super::seal::Shape;
 use super::{BLOCK, Checked, Record, demand, put_pairs, take_pairs};
 use crate::limits::{SECTION_BYTES, SECTIONS_MAX, SETTINGS_MAX};
 
-/// What a restore must know of a volume.
+/// Properties of a backed-up volume that a restore needs in order to recreate it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct VolumeInfo {
-    /// Its size. It need not be whole blocks.
+    /// Size of the volume in bytes; not necessarily a multiple of the block size.
     pub size_bytes: u64,
-    /// Whether it was encrypted in its cluster (BK13).
+    /// Whether the volume was encrypted in its cluster (BK13).
     pub encrypted: bool,
-    /// Further settings, which this crate only carries.
+    /// Other volume settings, which this crate stores without interpreting them.
     pub settings: BTreeMap<String, String>,
 }
 
@@ -33,7 +34,8 @@ impl VolumeInfo {
     }
 }
 
-/// A map, as a manifest names it. The counts of blocks tell a backup whether it must look at the map at all.
+/// A manifest's reference to the block map of one section. The block counts let a backup decide whether it needs to
+/// load the map at all.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Section {
     pub(crate) run: RunId,
@@ -63,11 +65,11 @@ impl Record for Section {
     }
 }
 
-/// The root of one backup.
+/// The root object of one backup: the volume's properties, and a reference to each section's block map.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Manifest {
     pub(crate) volume: VolumeInfo,
-    /// A section of zeroes has no entry.
+    /// Map references by section number. All-zero sections have no entry.
     pub(crate) sections: BTreeMap<u32, Section>,
 }
 

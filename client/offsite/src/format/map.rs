@@ -1,4 +1,5 @@
-//! A map: the pages of one section, and the packs that they name.
+//! The map object, which locates every block of one 64 GiB section. It has one page per chunk, and a list of the packs
+//! (data objects) that the pages reference.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,14 +15,14 @@ use super::seal::{Kind, ObjectKey, Sealed, Sealer, Shape, compress, decompress};
 use super::{Checked, Record, byte_range, demand, invalid, put_pairs, take_pairs};
 use crate::limits::{PACK_BLOCKS_MAX, SECTION_CHUNKS, SECTION_PACKS_MAX};
 
-/// A pack, as a map names it.
+/// A map's reference to a pack, the object that holds block data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Pack {
     pub(crate) run: RunId,
     pub(crate) number: u32,
     pub(crate) shape: Shape,
     pub(crate) blocks: u32,
-    /// Those of its blocks that the map's pages name.
+    /// Number of the pack's blocks that this map still references.
     pub(crate) live: u32,
 }
 
@@ -53,10 +54,10 @@ impl Record for Pack {
     }
 }
 
-/// The last part of a map.
+/// The index at the end of a map object, which lists its packs and pages.
 pub(crate) struct MapIndex {
     pub(crate) packs: BTreeMap<Place, Pack>,
-    /// The offset of each chunk's page.
+    /// Byte offset of each chunk's page within the map object, keyed by chunk index.
     pub(crate) pages: BTreeMap<u32, u32>,
     pub(crate) lost: u32,
 }
@@ -80,11 +81,11 @@ impl Record for MapIndex {
     }
 }
 
-/// A map in memory. Its pages stay compressed.
+/// The block map of one section, loaded in memory. Its pages are kept compressed.
 #[derive(Default)]
 pub(crate) struct Map {
     pub(crate) packs: BTreeMap<Place, Pack>,
-    /// By chunk. A chunk of zeroes has none.
+    /// Compressed pages, keyed by chunk index. All-zero chunks have no page.
     pub(crate) pages: BTreeMap<u32, Box<[u8]>>,
     pub(crate) lost: u32,
 }
@@ -104,7 +105,7 @@ impl Map {
         })
     }
 
-    /// The object, and its entry in the manifest.
+    /// Encodes and encrypts the map. Returns the object's bytes and its manifest entry.
     pub(crate) fn seal(mut self, run: RunId, key: ObjectKey) -> (Bytes, Section) {
         self.packs.retain(|_, pack| pack.live > 0);
         let (stored, live) = self.stored_and_live();
@@ -132,7 +133,7 @@ impl Map {
         )
     }
 
-    /// The blocks in its packs, and those of them that it names.
+    /// Returns the total number of blocks in the map's packs, and the number of those that the map still references.
     pub(crate) fn stored_and_live(&self) -> (u64, u64) {
         let add = |(stored, live), pack: &Pack| (stored + u64::from(pack.blocks), live + u64::from(pack.live));
         self.packs.values().fold((0, 0), add)
@@ -144,7 +145,7 @@ impl Map {
             .map_or_else(|| Ok(Page::zero()), |page| Page::decode(&decompress(page)?))
     }
 
-    /// Replaces a page, and keeps the counts right.
+    /// Replaces the page of `chunk`, and updates the counts of live and lost blocks.
     pub(crate) fn replace(&mut self, chunk: u32, old: &Page, new: &Page) -> Checked<()> {
         assert_eq!(new.end(), BLOCKS_PER_CHUNK, "the page of chunk {chunk}");
         for (page, sign) in [(old, -1), (new, 1)] {
@@ -165,7 +166,8 @@ impl Map {
         Ok(())
     }
 
-    /// Visits the bytes of a volume of `size` that are not zero, in order.
+    /// Calls `visitor`, in order, with each non-zero byte range and its location. Ranges are clamped to the volume's
+    /// `size`.
     pub(crate) fn visit(&self, size: u64, mut visitor: impl FnMut(Range<u64>, Place)) -> Checked<()> {
         for chunk in self.pages.keys() {
             for (blocks, place) in self.page(*chunk)?.extents {
@@ -177,7 +179,8 @@ impl Map {
         Ok(())
     }
 
-    /// Checks that pages and index agree within `size`. A restore goes by the index, and must not overlook a block.
+    /// Checks that the block counts in the index match the pages, within a volume of `size` bytes. A restore follows
+    /// the index and would otherwise miss blocks.
     pub(crate) fn check(&self, size: u64) -> Checked<()> {
         let mut left: BTreeMap<Place, i64> = self.packs.iter().map(|(at, pack)| (*at, pack.live.into())).collect();
         left.insert(Place::LOST, self.lost.into());

@@ -1,4 +1,5 @@
-//! The bytes of a store, as `FORMAT.md` has them: one file for each kind of object or part.
+//! Encoding of the objects in a backup store, as specified in `FORMAT.md`. There is one submodule for each kind of
+//! object or part.
 
 pub(crate) mod catalog;
 pub(crate) mod key;
@@ -14,10 +15,10 @@ use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 
 use crate::limits::{FIRST_FORMAT, TEXT_BYTES_MAX};
 
-/// Bytes of a block.
+/// Block size in bytes, as a `u64`.
 pub(crate) const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// What is wrong with an object.
+/// The way in which a stored object is damaged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum Flaw {
     #[error("it is missing")]
@@ -34,16 +35,16 @@ pub(crate) enum Flaw {
     Content(#[from] DecodeError),
 }
 
-/// What was read of an object, unless the object is damaged.
+/// Result of decoding a stored object: the value, or the damage that was found.
 pub(crate) type Checked<T> = Result<T, Flaw>;
 
-/// Something with one encoding.
+/// A value with exactly one binary encoding in the backup format.
 pub(crate) trait Record: Sized {
     fn put(&self, out: &mut Vec<u8>);
 
     fn take(input: &mut Reader<'_>) -> Checked<Self>;
 
-    /// The format of an object that ends with it.
+    /// Returns the format version for the trailer of an object whose last part is this record.
     fn format(&self) -> u32 {
         FIRST_FORMAT
     }
@@ -110,7 +111,7 @@ impl<T: Record> Record for Option<T> {
     }
 }
 
-/// Writes a list of pairs whose keys rise.
+/// Encodes a list of key-value pairs, which must be sorted by ascending key.
 fn put_pairs<'a, K: Record + 'a, V: Record + 'a>(
     out: &mut Vec<u8>,
     pairs: impl ExactSizeIterator<Item = (&'a K, &'a V)>,
@@ -141,12 +142,12 @@ pub(crate) fn demand(holds: bool, field: &'static str) -> Checked<()> {
     if holds { Ok(()) } else { Err(invalid(field)) }
 }
 
-/// The number in its volume of a block of a chunk.
+/// Converts a block index within `chunk` to a block index within the volume.
 pub(crate) fn volume_block(chunk: u32, block: u32) -> u64 {
     u64::from(chunk) * u64::from(BLOCKS_PER_CHUNK) + u64::from(block)
 }
 
-/// The bytes of a volume of `size` that some blocks of a chunk cover.
+/// Returns the volume byte range covered by `blocks` of `chunk`, clamped to the volume's `size`.
 pub(crate) fn byte_range(chunk: u32, blocks: &std::ops::Range<u32>, size: u64) -> std::ops::Range<u64> {
     size.min(volume_block(chunk, blocks.start) * BLOCK)..size.min(volume_block(chunk, blocks.end) * BLOCK)
 }

@@ -1,4 +1,5 @@
-//! Ids, and the names of objects. Each id has one spelling: any other name is not ours, and nothing deletes it.
+//! Ids and object names in a backup store. Each id has exactly one valid spelling; an object with any other name is
+//! foreign and is never deleted.
 
 use std::fmt;
 use std::str::FromStr;
@@ -38,12 +39,12 @@ impl Record for Uuid {
     }
 }
 
-/// A series is named after its first owner.
+/// Id of a series (all backups of one volume in a store), derived from the volume that first owned it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct SeriesId {
-    /// The first owner's cluster.
+    /// Id of the cluster of the series' first owner.
     pub cluster: ClusterId,
-    /// The first owner. Zero for the backups of the cluster's metadata.
+    /// Id of the volume that first owned the series. Zero for backups of the cluster's metadata.
     pub volume: VolumeId,
 }
 
@@ -67,12 +68,12 @@ impl FromStr for SeriesId {
     }
 }
 
-/// One change of a series. Runs sort as their names do.
+/// Id of a run, which is one change to a backup series. Ids sort in the same order as their text form.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct RunId {
-    /// One more than the highest that the run has seen.
+    /// Sequence number: one more than the highest that the run saw when it started.
     pub number: u64,
-    /// Tells runs with one number apart (BK3).
+    /// Random bytes that distinguish concurrent runs with the same number (BK3).
     pub random: [u8; 16],
 }
 
@@ -123,16 +124,16 @@ impl Record for RunId {
     }
 }
 
-/// An object within its run's folder.
+/// Identifies an object within the data folder of one run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Item {
     Manifest,
-    /// Of this section.
+    /// The block map of the section with this number.
     Map(u32),
     Pack(u32),
 }
 
-/// An object under `data/`.
+/// Identifies a manifest, map or pack under a series' `data/` folder.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ObjectId {
     pub(crate) run: RunId,

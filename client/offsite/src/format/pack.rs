@@ -1,4 +1,5 @@
-//! A pack: frames of blocks, then their index.
+//! The pack object, which holds block data: a sequence of frames (groups of blocks compressed together), followed by an
+//! index.
 
 use bytes::Bytes;
 use cairn_proto::codec::{Put, Reader};
@@ -9,7 +10,7 @@ use super::seal::{Kind, ObjectKey, Sealed, Sealer, Shape, compress, decompress};
 use super::{Checked, Record, demand, put_pairs, take_pairs, volume_block};
 use crate::limits::{FRAME_BLOCKS_MAX, PACK_BLOCKS_MAX, PACK_BYTES_MAX};
 
-/// Some blocks of one chunk, in rising order.
+/// A group of blocks from one chunk, in ascending order, that are compressed and encrypted together.
 #[derive(Default)]
 pub(crate) struct Frame {
     pub(crate) chunk: u32,
@@ -22,7 +23,7 @@ impl Frame {
         Frame::decode(&decompress(&pack.open(Kind::Frame, offset)?)?)
     }
 
-    /// Each block's number in the volume, with its bytes.
+    /// Iterates over the frame's blocks, yielding each block's index in the volume and its data.
     pub(crate) fn contents(&self) -> impl Iterator<Item = (u64, &[u8])> {
         self.blocks
             .iter()
@@ -51,12 +52,12 @@ impl Record for Frame {
     }
 }
 
-/// The last part of a pack. Blocks have their numbers in the volume.
+/// The index at the end of a pack. Blocks are identified by their index in the volume.
 #[derive(PartialEq, Eq, Default)]
 pub(crate) struct PackIndex {
-    /// Each block with its hash.
+    /// Index and hash of each block in the pack, in ascending order.
     pub(crate) hashes: Vec<(u64, u64)>,
-    /// Each frame's first block with the frame's offset.
+    /// For each frame, the index of its first block and its byte offset in the pack.
     pub(crate) frames: Vec<(u64, u32)>,
 }
 
@@ -87,7 +88,7 @@ impl Record for PackIndex {
     }
 }
 
-/// Checks every byte of a whole pack.
+/// Verifies a complete pack: decrypts every frame and checks its blocks against the index.
 pub(crate) fn check(pack: &Sealed, key: &StoreKey) -> Checked<()> {
     let (index, mut found) = (pack.last::<PackIndex>(Kind::PackIndex)?, PackIndex::default());
     for (_, offset) in &index.frames {
@@ -96,7 +97,8 @@ pub(crate) fn check(pack: &Sealed, key: &StoreKey) -> Checked<()> {
     demand(found == index, "hashes")
 }
 
-/// Where the frames of a whole pack begin. If its index is damaged, each frame's length leads to the next.
+/// Returns the offsets of all frames in a complete pack. If the index is damaged, finds them by following each frame's
+/// length field.
 pub(crate) fn frame_offsets(pack: &Sealed, shape: Shape) -> Vec<u32> {
     match pack.last::<PackIndex>(Kind::PackIndex) {
         Ok(index) => index.frames.iter().map(|(_, offset)| *offset).collect(),
@@ -107,7 +109,7 @@ pub(crate) fn frame_offsets(pack: &Sealed, shape: Shape) -> Vec<u32> {
     }
 }
 
-/// A pack that is being filled, with blocks in rising order.
+/// Builder for a pack. Blocks must be added in ascending order.
 pub(crate) struct PackWriter<'a> {
     key: &'a StoreKey,
     sealer: Sealer,
@@ -129,7 +131,8 @@ impl<'a> PackWriter<'a> {
         self.index.hashes.len() + self.frame.blocks.len()
     }
 
-    /// Whether one more block might not fit, with the open frame and the index, if nothing compresses.
+    /// Returns whether another block might exceed the pack's limits, allowing for the open frame and the index and
+    /// assuming no compression.
     pub(crate) fn is_full(&self) -> bool {
         let rest = (FRAME_BLOCKS_MAX + 2) * BLOCK_BYTES + 30 * self.blocks();
         self.blocks() == PACK_BLOCKS_MAX || self.sealer.offset() as usize + rest > PACK_BYTES_MAX

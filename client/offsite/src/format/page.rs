@@ -1,4 +1,4 @@
-//! A page: where each block of one chunk is.
+//! A page of a backup's block map, which records where each block of one chunk is stored.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,13 +8,13 @@ use cairn_proto::limits::BLOCKS_PER_CHUNK;
 
 use super::{Checked, Record, demand};
 
-/// Where a block is: nowhere, or in the pack that its map lists under this number.
+/// Location of a block in a backup: `ZERO`, `LOST`, or the number under which the section's map lists the block's pack.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Place(pub(crate) u32);
 
 impl Place {
     pub(crate) const ZERO: Place = Place(0);
-    /// The cluster could not read it (BK11).
+    /// Marks a block that the cluster could not read at backup time (BK11).
     pub(crate) const LOST: Place = Place(1);
 
     pub(crate) fn is_pack(self) -> bool {
@@ -32,7 +32,8 @@ impl Record for Place {
     }
 }
 
-/// Extents of blocks with one place. A finished page covers its whole chunk.
+/// The locations of one chunk's blocks, as extents of consecutive blocks with the same `Place`. A finished page covers
+/// the entire chunk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Page {
     pub(crate) extents: Vec<(Range<u32>, Place)>,
@@ -45,7 +46,7 @@ impl Page {
         }
     }
 
-    /// Gives all further blocks below `end` a place.
+    /// Extends the page up to block `end` (exclusive), assigning `place` to the new blocks.
     pub(crate) fn extend_to(&mut self, end: u32, place: Place) {
         match self.extents.last_mut() {
             Some(last) if last.1 == place => last.0.end = end,
@@ -61,7 +62,7 @@ impl Page {
         self.extents[self.extents.partition_point(|extent| extent.0.end <= block)].1
     }
 
-    /// How many blocks each place has.
+    /// Returns the number of blocks at each location.
     pub(crate) fn counts(&self) -> BTreeMap<Place, u32> {
         let mut counts = BTreeMap::new();
         for (blocks, place) in &self.extents {

@@ -1,4 +1,5 @@
-//! What all sealed objects share: compressed and encrypted parts, and a trailer.
+//! The container format of catalogs, manifests, maps and packs: a sequence of compressed and encrypted parts, followed
+//! by a trailer.
 
 use std::cell::RefCell;
 
@@ -15,7 +16,8 @@ const TRAILER_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
 const ZSTD_LEVEL: i32 = 3;
 
-/// What a part holds. The cipher authenticates it, so no part passes for another.
+/// Type of an encrypted part. The cipher authenticates the type, so that one kind of part cannot be substituted for
+/// another.
 #[derive(Clone, Copy)]
 pub(crate) enum Kind {
     Frame = 1,
@@ -26,7 +28,7 @@ pub(crate) enum Kind {
     Catalog = 6,
 }
 
-// Scratch memory only: a new context costs more than a small frame.
+// These zstd contexts hold only scratch memory. They are reused because creating one costs more than a small frame.
 thread_local! {
     static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::new(Compressor::new(ZSTD_LEVEL).expect("a valid level"));
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
@@ -49,7 +51,8 @@ pub(crate) fn decompress(packed: &[u8]) -> Checked<Vec<u8>> {
         .map_err(|_| invalid("zstd"))
 }
 
-/// The key of one object. Its name is never used twice (BK3), so an offset is a unique nonce.
+/// The encryption key of one object. It is derived from the object's name, which is never reused (BK3), so a part's
+/// offset is a unique nonce.
 pub(crate) struct ObjectKey(pub(super) Box<LessSafeKey>);
 
 fn nonce(offset: u32) -> Nonce {
@@ -58,7 +61,7 @@ fn nonce(offset: u32) -> Nonce {
     Nonce::assume_unique_for_key(nonce)
 }
 
-/// An object that is being written.
+/// Builder that encrypts parts and appends them to a new object.
 pub(crate) struct Sealer {
     key: ObjectKey,
     bytes: Vec<u8>,
@@ -69,15 +72,15 @@ impl Sealer {
         Sealer { key, bytes: Vec::new() }
     }
 
-    /// Where the next part begins.
+    /// Returns the byte offset at which the next part will start.
     pub(crate) fn offset(&self) -> u32 {
         self.bytes.len() as u32
     }
 
-    /// Appends a compressed part, and returns its offset.
+    /// Encrypts and appends an already compressed part. Returns its offset.
     pub(crate) fn add(&mut self, kind: Kind, packed: &[u8]) -> u32 {
         let offset = self.offset();
-        // A power of two, so that a pack never takes more memory than its bound.
+        // Grow in powers of two, so that a pack's buffer never exceeds the pack size limit.
         let capacity = (self.bytes.len() + 4 + packed.len() + TAG_BYTES + TRAILER_BYTES).next_power_of_two();
         assert!(capacity as u64 <= OBJECT_BYTES_MAX, "an object of over {offset} bytes");
         self.bytes.reserve_exact(capacity - self.bytes.len());
@@ -92,7 +95,7 @@ impl Sealer {
         offset
     }
 
-    /// Appends the last part and the trailer.
+    /// Appends the last part and the trailer, and returns the finished object.
     pub(crate) fn finish<R: Record>(mut self, kind: Kind, last: &R) -> Bytes {
         let plain = last.encode();
         assert_eq!(
@@ -109,7 +112,7 @@ impl Sealer {
     }
 }
 
-/// The bytes of an object from `start` on, not checked yet.
+/// Encrypted bytes of an object, from offset `start` on, that have not been authenticated yet.
 pub(crate) struct Sealed {
     pub(crate) key: ObjectKey,
     pub(crate) start: u32,
@@ -130,12 +133,12 @@ impl Sealed {
             .filter(|part| part.len() > TAG_BYTES)
     }
 
-    /// The offset behind the part at `offset`.
+    /// Returns the offset just past the part that starts at `offset`.
     pub(crate) fn behind(&self, offset: u32) -> Option<u32> {
         offset.checked_add(4 + self.ciphertext(offset)?.len() as u32)
     }
 
-    /// A part, still compressed.
+    /// Decrypts and authenticates the part at `offset`. The result is still compressed.
     pub(crate) fn open(&self, kind: Kind, offset: u32) -> Checked<Vec<u8>> {
         let mut part = self.ciphertext(offset).ok_or(Flaw::Part(offset))?.to_vec();
         let opened = self
@@ -147,7 +150,7 @@ impl Sealed {
         Ok(part)
     }
 
-    /// The part that the trailer names.
+    /// Decodes the object's last part, which the trailer points to.
     pub(crate) fn last<R: Record>(&self, kind: Kind) -> Checked<R> {
         let trailer = self
             .bytes
@@ -162,12 +165,12 @@ impl Sealed {
             return Err(Flaw::Trailer);
         }
         let last = R::decode(&decompress(&self.open(kind, offset)?)?)?;
-        // The cipher does not cover the trailer.
+        // The trailer is not authenticated, so check its format against the content.
         (last.format() == format).then_some(last).ok_or(Flaw::Format(format))
     }
 }
 
-/// Where an object ends, and where its last part begins: one request fetches that part.
+/// Length of an object and offset of its last part (the index), so that the index can be fetched with one request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Shape {
     pub(crate) length: u32,

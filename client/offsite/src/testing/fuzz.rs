@@ -1,6 +1,6 @@
-//! What `chaos fuzz` calls. The first byte of an input chooses the decoder.
+//! Fuzz targets for the backup format, called by `chaos fuzz`. The first byte of an input selects the decoder.
 //!
-//! Broken bytes never pass the cipher. So [`jobs`] seals them with the store's key, as a faulty writer would.
+//! Corrupted bytes never pass authentication, so [`jobs`] encrypts them with the store's key, as a buggy writer would.
 
 use std::time::Duration;
 
@@ -25,12 +25,12 @@ const RUN: RunId = RunId {
     random: [7; 16],
 };
 
-/// Well-formed inputs for [`jobs`]: one part of each kind.
+/// Returns well-formed seed inputs for [`jobs`]: one object part of each kind.
 pub fn parts() -> Vec<Vec<u8>> {
     Forger::new(&[]).parts
 }
 
-/// Well-formed inputs for [`decode`].
+/// Returns well-formed seed inputs for [`decode`].
 pub fn corpus() -> Vec<Vec<u8>> {
     let (key, id) = (StoreKey::new([1; 32]), Uuid::default());
     let others = [
@@ -48,7 +48,8 @@ pub fn corpus() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Gives bytes to one decoder. What it takes must have only this encoding.
+/// Feeds `input` to the decoder selected by its first byte. Asserts that any accepted record re-encodes to the same
+/// bytes.
 pub fn decode(input: &[u8]) {
     fn both_ways<R: Record>(bytes: &[u8]) {
         assert!(R::decode(bytes).ok().is_none_or(|record| record.encode() == bytes));
@@ -92,7 +93,8 @@ pub fn decode(input: &[u8]) {
     }
 }
 
-/// Runs every job on a store in which one part is this input. Returns whether all have succeeded.
+/// Runs every kind of job on a store in which one object part is replaced by `input`. Returns whether all jobs
+/// succeeded.
 pub fn jobs(input: &[u8]) -> bool {
     let (store, progress, mut volume) = (Forger::new(input).store, Progress::default(), volume());
     let series = volume.request(0).series;
@@ -127,7 +129,7 @@ fn sealed_pack(key: &StoreKey) -> (Bytes, Shape) {
     pack.finish()
 }
 
-/// Any bytes.
+/// A `Record` that consists of arbitrary bytes.
 struct Raw(Vec<u8>);
 
 impl Record for Raw {
@@ -140,7 +142,7 @@ impl Record for Raw {
     }
 }
 
-/// Writes a backup by hand, with an input in the place of the part of its kind.
+/// Builds a backup by hand, substituting the fuzz input for the object part of the same kind.
 struct Forger<'a> {
     input: &'a [u8],
     store: Store,

@@ -1,4 +1,4 @@
-//! A store in memory, with faults.
+//! An in-memory object store with fault injection, for tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,25 +10,25 @@ use bytes::Bytes;
 use super::{lock, pause};
 use crate::{Error, ErrorKind, Listing, Object, ObjectStore, Result};
 
-/// What happens to one request.
+/// A fault to inject into one request to the in-memory object store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// It fails, and has no effect.
+    /// The request fails and has no effect.
     Fail,
-    /// It has its effect, and fails.
+    /// The request takes effect, but the caller gets an error.
     LoseAnswer,
-    /// It fails, and has its effect at [`Bucket::deliver`].
+    /// The caller gets an error, and the request takes effect later, at [`Bucket::deliver`].
     Late,
-    /// It succeeds, and has its effect again at [`Bucket::deliver`].
+    /// The request succeeds, and takes effect a second time at [`Bucket::deliver`].
     Repeat,
-    /// Later requests overtake it.
+    /// The request is delayed, so that later requests overtake it.
     Delay,
-    /// A get says that there is no such object.
+    /// A get reports that the object does not exist.
     Hide,
 }
 
 impl Fault {
-    /// Each of them.
+    /// All kinds of fault.
     pub const ALL: [Fault; 6] = [
         Fault::Fail,
         Fault::LoseAnswer,
@@ -39,48 +39,48 @@ impl Fault {
     ];
 }
 
-/// The state of a [`MemoryStore`].
+/// The contents, settings and statistics of a [`MemoryStore`].
 #[derive(Clone, Default)]
 pub struct Bucket {
-    /// Bytes and time stamp, by name.
+    /// Content and modification time (Unix milliseconds) of each object, by name.
     pub objects: BTreeMap<String, (Bytes, u64)>,
-    /// The oldest versions, if it keeps versions.
+    /// Oldest version of each object, by name. `None` if versioning is disabled.
     pub oldest: Option<BTreeMap<String, (Bytes, u64)>>,
-    /// Until when objects are locked.
+    /// Expiry time of each object's retention lock in Unix milliseconds, by name.
     pub locks: BTreeMap<String, u64>,
-    /// Its clock.
+    /// Current time of the store's clock, in Unix milliseconds.
     pub now_unix_ms: u64,
-    /// Names in a page of a listing, if not 1,000.
+    /// Maximum number of names in one page of a listing. `None` means 1,000.
     pub page_names: Option<usize>,
-    /// Further steps that each request takes.
+    /// Number of extra polls that each request takes to complete.
     pub latency: u64,
-    /// Whether it drops the bytes of what is put, so that a test can measure the memory of a job.
+    /// Whether the content of written objects is discarded, so that a test can measure a job's own memory use.
     pub is_bottomless: bool,
-    /// By the index of the request.
+    /// Faults to inject, keyed by the request's index in `requests`.
     pub faults: BTreeMap<usize, Fault>,
-    /// Each request that has begun, as `put NAME`.
+    /// Log of all requests that have started, each in a form such as `put NAME`.
     pub requests: Vec<String>,
-    /// The bytes of all puts.
+    /// Total bytes written by all puts.
     pub received_bytes: u64,
-    /// The bytes of all gets.
+    /// Total bytes returned by all gets.
     pub sent_bytes: u64,
-    /// The most requests that were in flight together.
+    /// Highest number of requests that were in flight at the same time.
     pub in_flight_max: usize,
-    /// A name that was put twice with different bytes.
+    /// Name of an object that was written twice with different content, if there is one.
     pub overwritten: Option<String>,
     in_flight: usize,
     late: Vec<(String, Option<Bytes>)>,
 }
 
 impl Bucket {
-    /// Lets late and repeated requests arrive.
+    /// Applies the requests held back by `Fault::Late` and `Fault::Repeat`.
     pub fn deliver(&mut self) {
         for (name, bytes) in std::mem::take(&mut self.late) {
             self.set(&name, bytes);
         }
     }
 
-    /// Puts or deletes an object.
+    /// Writes the object `name` directly, or deletes it if `bytes` is `None`.
     pub fn set(&mut self, name: &str, bytes: Option<Bytes>) {
         let Some(bytes) = bytes else {
             self.objects.remove(name);
@@ -101,12 +101,13 @@ impl Bucket {
     }
 }
 
-/// A store in memory. Other jobs can run before each request has its effect, and before its answer arrives.
+/// An in-memory object store for tests. Each request yields before it takes effect and again before it returns, so that
+/// other jobs can interleave.
 #[derive(Default)]
 pub struct MemoryStore(Mutex<Bucket>);
 
 impl MemoryStore {
-    /// A store with these objects.
+    /// Creates a store that contains `objects`.
     pub fn of(objects: BTreeMap<String, (Bytes, u64)>) -> Arc<MemoryStore> {
         Arc::new(MemoryStore(Mutex::new(Bucket {
             objects,
@@ -114,7 +115,7 @@ impl MemoryStore {
         })))
     }
 
-    /// Its state.
+    /// Locks and returns the store's state, for tests to inspect or modify.
     pub fn bucket(&self) -> MutexGuard<'_, Bucket> {
         lock(&self.0)
     }

@@ -1,4 +1,4 @@
-//! For tests: a store and a volume in memory, the model, and the targets of the fuzzer.
+//! Test support: an in-memory object store and volume, a randomized model test, and fuzz targets.
 
 pub mod fuzz;
 mod memory;
@@ -18,14 +18,14 @@ pub use volume::Volume;
 use crate::store::random;
 use crate::{Host, Kek, Store};
 
-/// Random bytes by seed, and a clock that advances a second whenever it is read.
+/// A deterministic `Host` for tests: seeded random bytes, and a clock that advances by one second each time it is read.
 pub struct SeededHost {
     bytes: Mutex<blake3::OutputReader>,
     seconds: AtomicU64,
 }
 
 impl SeededHost {
-    /// The host of a seed.
+    /// Creates a host whose random bytes are determined by `seed`.
     pub fn new(seed: u64) -> Arc<SeededHost> {
         let bytes = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
         Arc::new(SeededHost {
@@ -34,7 +34,7 @@ impl SeededHost {
         })
     }
 
-    /// A number below `bound`.
+    /// Returns a pseudo-random number below `bound`.
     pub fn below(&self, bound: u64) -> u64 {
         u64::from_le_bytes(random(self)) % bound
     }
@@ -58,24 +58,24 @@ impl Host for SeededHost {
     }
 }
 
-/// The KEK `backup` of [`new_store`].
+/// Returns the fixed key-encryption key that [`new_store`] uses under the name `backup`.
 pub fn kek() -> Kek {
     Kek([0x11; 32].into())
 }
 
-/// An empty store in memory.
+/// Creates an empty in-memory backup store. Returns the underlying object store and the opened store.
 pub fn new_store(host: Arc<SeededHost>) -> (Arc<MemoryStore>, Store) {
     let memory = Arc::new(MemoryStore::default());
     let store = finish(Store::init(memory.clone(), host, &kek(), "backup"));
     (memory, store.expect("a store in memory is empty"))
 }
 
-/// Lets a job take one step.
+/// Polls `job` once.
 pub fn step<F: Future + ?Sized>(job: Pin<&mut F>) -> Poll<F::Output> {
     job.poll(&mut Context::from_waker(Waker::noop()))
 }
 
-/// Runs a job that waits only for what is in memory.
+/// Polls `job` to completion without a runtime. The job must wait only on in-memory resources.
 pub fn finish<T>(job: impl Future<Output = T>) -> T {
     let mut job = pin!(job);
     for _ in 0..100_000_000 {
@@ -86,7 +86,7 @@ pub fn finish<T>(job: impl Future<Output = T>) -> T {
     panic!("the job does not end");
 }
 
-/// Lets others run for some steps.
+/// Yields `steps` times, so that other jobs can run.
 async fn pause(mut steps: u64) {
     let paused = poll_fn(|cx| {
         let Some(left) = steps.checked_sub(1) else {

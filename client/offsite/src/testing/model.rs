@@ -1,7 +1,8 @@
-//! Random walks of the real jobs over one series.
+//! Randomized model test that runs the real jobs against one backup series. One seeded execution is called a *walk*.
 //!
-//! A walk starts backups, deletions, sweeps and take-overs, lets them sleep at any request, and kills them. No lease
-//! keeps two jobs apart. Meanwhile guests write, volumes grow and roll back, metadata is lost, and requests fail.
+//! A walk starts backups, deletions, sweeps and take-overs, suspends them at arbitrary requests, and kills them. No
+//! lease prevents jobs from running concurrently. Meanwhile guests write, volumes grow and roll back, metadata is lost,
+//! and requests fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -19,19 +20,20 @@ use crate::{BackupRequest, Catalog, ErrorKind, Progress, Result, Retention, RunI
 const STEPS: usize = 1200;
 const JOBS_MAX: usize = 4;
 const HOUR_MS: u64 = 3_600_000;
-/// In three chunks of two sections.
+/// The block indexes that guests write to. They span three chunks in two sections.
 const BLOCKS: [u64; 5] = [0, 1, 20_000, 20_002, SECTION_BYTES / BLOCK];
 
-/// A promise that a walk has seen broken.
+/// An invariant violation found by a randomized walk.
 #[derive(Debug)]
 pub struct Broken {
-    /// Which one.
+    /// Description of the violation.
     pub promise: &'static str,
-    /// What has led to it.
+    /// The events that led to the violation, in order.
     pub trace: Vec<String>,
 }
 
-/// Walks by seed. Returns how many backups were confirmed.
+/// Runs one randomized walk for `seed`, with the bug `planted` injected. Returns the number of backups that were
+/// confirmed.
 pub fn walk(seed: u64, planted: Planted) -> Result<u64, Broken> {
     let mut world = World::new(seed, planted);
     match (0..STEPS).try_for_each(|_| world.step()).and_then(|()| world.end()) {
@@ -43,7 +45,8 @@ pub fn walk(seed: u64, planted: Planted) -> Result<u64, Broken> {
     }
 }
 
-/// The first of some seeds that fails with a bug and passes without it, and the promise that it breaks.
+/// Finds the first of `seeds` that fails with the bug `planted`, and returns it with the violation. Returns `None` if
+/// no seed fails, or if that seed also fails without the bug.
 pub fn hunt(planted: Planted, mut seeds: std::ops::Range<u64>) -> Option<(u64, &'static str)> {
     let found = seeds.find_map(|seed| Some((seed, walk(seed, planted).err()?.promise)));
     found.filter(|(seed, _)| walk(*seed, Planted::Nothing).is_ok())
@@ -52,7 +55,7 @@ pub fn hunt(planted: Planted, mut seeds: std::ops::Range<u64>) -> Option<(u64, &
 type Verdict = Result<(), &'static str>;
 type Running = Pin<Box<dyn Future<Output = Result<Report>>>>;
 
-/// What a job tells the metadata.
+/// The result that a finished job reports to the simulated metadata servers.
 enum Report {
     BackedUp {
         request: Box<BackupRequest>,
@@ -72,7 +75,7 @@ struct World {
     store: Store,
     grace_ms: u64,
     series: Series,
-    /// The last one runs.
+    /// Jobs in progress, with their ids. The last one is running and the others are suspended.
     jobs: Vec<(u64, Running)>,
     count: u64,
     trace: Vec<String>,
@@ -85,16 +88,17 @@ struct History {
     volumes: BTreeMap<u64, Volume>,
     snapshots: BTreeMap<Uuid, Volume>,
     last_request: Option<BackupRequest>,
-    /// Volumes that were told that they own the series, and those from which a later one has taken it.
+    /// Volumes that were confirmed as owner of the series. `deposed` holds those that a later owner has replaced.
     owners: BTreeSet<u64>,
     deposed: BTreeSet<u64>,
-    /// Backups that were reported, and those that somebody has asked to delete.
+    /// Names of backups that were reported as complete. `doomed` holds those whose deletion was requested.
     promised: BTreeSet<String>,
     doomed: BTreeSet<String>,
-    /// The highest catalog, and earlier ones with the time at which they were replaced.
+    /// The latest catalog. `replaced` holds earlier ones, with the time at which each was replaced.
     top: Catalog,
     replaced: Vec<(Catalog, u64)>,
-    /// The objects at the last check, and those that each backup was restored from.
+    /// Names of all objects at the last check. `restored` holds, for each checked backup, the objects that its restore
+    /// read.
     names: Vec<String>,
     restored: BTreeMap<RunId, Vec<String>>,
 }
@@ -280,7 +284,7 @@ impl World {
         let state = step(job.as_mut());
         let begun = self.memory.bucket().requests[before..].to_vec();
         self.trace.extend(begun.iter().map(|line| format!("job {id}: {line}")));
-        // Races are decided where the log changes, and after a sweep has listed it.
+        // Switch jobs more often where races are decided: at changes to the log, and after a sweep has listed it.
         let is_critical = begun
             .iter()
             .any(|line| line.starts_with("put") && !line.contains("/data/"));
@@ -355,7 +359,7 @@ impl World {
         Ok(())
     }
 
-    /// Restores from a copy of the store, which has no faults.
+    /// Checks the backups by restoring them from a fault-free copy of the store.
     fn check_backups(&mut self) -> Verdict {
         let (history, bucket, mut store) = (&mut self.history, self.memory.bucket(), self.store.clone());
         let copy = MemoryStore::of(bucket.objects.clone());
@@ -411,7 +415,8 @@ impl World {
         Ok(())
     }
 
-    /// Without faults a backup must succeed and the sweep must leave no garbage. Then the store loses its log.
+    /// Final checks without faults: a backup must succeed, a sweep must leave no garbage, and a subsequent loss of the
+    /// log must be detected.
     fn end(&mut self) -> Verdict {
         self.jobs.clear();
         self.memory.bucket().faults.clear();

@@ -1,4 +1,4 @@
-//! A sparse volume in memory. A number stands for the content of each block.
+//! A sparse in-memory volume for tests. The content of each block is represented by a number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -16,29 +16,30 @@ use crate::{
     Store, Uuid, VolumeInfo,
 };
 
-/// Content and version, by block.
+/// Content number and write version of each written block, keyed by block index.
 type Blocks = Arc<BTreeMap<u64, (u64, u64)>>;
 
-/// A volume. A clone of it is a snapshot.
+/// An in-memory volume for tests. Calling `clone` takes a snapshot.
 #[derive(Clone, Default)]
 pub struct Volume {
-    /// Its id.
+    /// Id of the volume.
     pub id: u64,
-    /// Its bytes.
+    /// Size of the volume in bytes.
     pub size: u64,
-    /// Its one bookmark.
+    /// The volume's only bookmark, if any: a snapshot id and the blocks at that time.
     pub bookmark: Option<(Uuid, Blocks)>,
-    /// Blocks that the cluster can't read.
+    /// Indexes of the blocks whose reads fail as if they were damaged in the cluster.
     pub unreadable: BTreeSet<u64>,
     blocks: Blocks,
     version: u64,
 }
 
 impl Volume {
-    /// Contents from here on are random bytes. Lower ones repeat their eight bytes, and 0 is a discard.
+    /// Lowest content number that expands to pseudo-random bytes. Lower numbers fill the block with their own eight
+    /// bytes, and 0 means a discard.
     pub const RANDOM: u64 = 1 << 32;
 
-    /// An empty volume with id 1.
+    /// Creates an empty volume of `size` bytes, with id 1.
     pub fn new(size: u64) -> Volume {
         Volume {
             id: 1,
@@ -47,23 +48,23 @@ impl Volume {
         }
     }
 
-    /// Writes blocks.
+    /// Sets each of `blocks` to the content number `content`.
     pub fn write(&mut self, blocks: impl IntoIterator<Item = u64>, content: u64) {
         self.version += 1;
         Arc::make_mut(&mut self.blocks).extend(blocks.into_iter().map(|block| (block, (content, self.version))));
     }
 
-    /// Goes back to a snapshot.
+    /// Rolls the volume back to `snapshot`.
     pub fn roll_back(&mut self, snapshot: &Volume) {
         (self.size, self.blocks) = (snapshot.size, snapshot.blocks.clone());
     }
 
-    /// Makes a snapshot its bookmark.
+    /// Replaces the volume's bookmark with `snapshot`, under the id `id`.
     pub fn mark(&mut self, id: Uuid, snapshot: &Volume) {
         self.bookmark = Some((id, snapshot.blocks.clone()));
     }
 
-    /// Asks for the backup `bNUMBER` in the series of volume 1.
+    /// Builds a request for a backup of this volume named `bNUMBER`, in the series of volume 1.
     pub fn request(&self, number: u64) -> BackupRequest {
         BackupRequest {
             series: SeriesId {
@@ -91,7 +92,7 @@ impl Volume {
         }
     }
 
-    /// The bytes of a range that begins with a block.
+    /// Returns the content of `range`, which must start at a block boundary.
     pub fn bytes(&self, range: Range<u64>) -> Vec<u8> {
         assert!(
             range.start.is_multiple_of(BLOCK) && range.end <= self.size,
@@ -114,7 +115,7 @@ impl Volume {
         bytes
     }
 
-    /// Restores a backup, which must equal this snapshot.
+    /// Restores `backup` and checks that its content equals this snapshot.
     pub fn check(&self, store: &Store, series: SeriesId, backup: &Backup, skip_damaged: bool) -> Result<Restored> {
         let mut reader = finish(store.reader(series, backup, skip_damaged))?;
         let image = Image {
@@ -163,7 +164,7 @@ impl Source for Volume {
         blocks.dedup();
         let rows = blocks.chunk_by(|a, b| a + 1 == *b);
         let mut ranges = rows.map(|row| row[0] * BLOCK..(row[0] + row.len() as u64) * BLOCK);
-        // A real answer may be short too.
+        // Truncate the list, as a real source may.
         Ok(Extents {
             ranges: ranges.by_ref().take(500).collect(),
             end: ranges.next().map_or(range.end, |next| next.start),
@@ -181,7 +182,8 @@ impl Source for Volume {
     }
 }
 
-/// A sink that takes only the bytes of a snapshot, and each block once.
+/// A restore target that fails unless the written bytes match the expected snapshot and each block is written only
+/// once.
 struct Image<'a> {
     expected: &'a Volume,
     written: Mutex<BTreeSet<u64>>,

@@ -1,17 +1,17 @@
-//! Formats with one table of large blocks: VDI, VHD and VHDX. Their sources are VirtualBox's `VDICore.h`, Microsoft's
-//! "Virtual Hard Disk Image Format Specification", and MS-VHDX.
+//! Reads the image formats that have a single table of large blocks: VDI, VHD and VHDX. They are specified by
+//! VirtualBox's `VDICore.h`, Microsoft's "Virtual Hard Disk Image Format Specification", and MS-VHDX.
 
 use super::read::{Piece, Reader, Stored};
 use super::{Input, Sink, damaged, field, names_other_files, unsupported};
 use crate::Failure;
 use crate::limits::IMAGE_TABLE_BYTES_MAX;
 
-/// At byte 64.
+/// Magic number of a VDI file, at byte offset 64.
 pub(super) const VDI_MAGIC: &[u8] = b"\x7f\x10\xda\xbe";
 pub(super) const VHD_MAGIC: &[u8] = b"conectix";
 pub(super) const VHDX_MAGIC: &[u8] = b"vhdxfile";
 
-// The first eight bytes of the GUIDs of VHDX's regions and items, as they stand in the file.
+// The first eight bytes of the GUIDs of VHDX regions and metadata items, as stored in the file.
 const TABLE_REGION: u64 = 0x4200_f623_2dc2_7766;
 const METADATA_REGION: u64 = 0x4b9a_4790_8b7c_a206;
 const FILE_PARAMETERS: u64 = 0x4d43_fa36_caa1_6737;
@@ -21,21 +21,21 @@ const SECTOR_SIZE: u64 = 0x4709_a96f_8141_bf1d;
 pub(super) struct Blocks {
     pub(super) size_bytes: u64,
     block_bytes: u64,
-    /// For each block, where its data stands in the file.
+    /// File offset of each block's data; `None` for a block that is not allocated.
     places: Vec<Option<u64>>,
 }
 
-/// The last sector of a VHD. A dynamic one has a copy as its first. Its numbers are big-endian.
+/// The footer of a VHD file, in its last sector. A dynamic VHD has a copy in its first sector. Numbers are big-endian.
 pub(super) struct VhdFooter {
     pub(super) size_bytes: u64,
-    /// The data stands before the footer as it is.
+    /// Whether this is a fixed VHD: the raw disk content followed by the footer.
     pub(super) is_fixed: bool,
     is_dynamic: bool,
     header: u64,
 }
 
 impl VhdFooter {
-    /// `None` unless magic and checksum are right.
+    /// Parses a VHD footer sector. Returns `None` if the magic or the checksum is wrong.
     pub(super) fn parse(sector: &[u8]) -> Option<VhdFooter> {
         (sector.len() == 512 && sector.starts_with(VHD_MAGIC) && has_vhd_checksum(sector, 64)).then(|| VhdFooter {
             size_bytes: u64::from_be_bytes(field(sector, 48)),
@@ -125,7 +125,7 @@ impl Blocks {
             ));
         }
         let mut blocks = Blocks::new(u64_at(&item(DISK_SIZE, 8)?, 0), u32_at(&parameters, 0))?;
-        // The entry of a bitmap follows those of each 4 GiB.
+        // The table has one sector-bitmap entry after the block entries of each 4 GiB.
         let per_bitmap = (4 << 30) / blocks.block_bytes;
         let (table, entries) = (
             region(TABLE_REGION)?,
@@ -183,13 +183,13 @@ impl Blocks {
     }
 }
 
-/// Whether the word at `at` is the complement of the sum of all other bytes.
+/// Verifies a VHD checksum: the 32-bit word at `at` must be the complement of the sum of all other bytes.
 fn has_vhd_checksum(bytes: &[u8], at: usize) -> bool {
     let sum = |bytes: &[u8]| bytes.iter().copied().map(u32::from).sum::<u32>();
     !(sum(bytes) - sum(&bytes[at..at + 4])) == u32::from_be_bytes(field(bytes, at))
 }
 
-/// Whether a structure has this magic, and then the CRC-32C of itself with that field cleared.
+/// Verifies a VHDX structure: it must start with `magic`, followed by its CRC-32C, computed with the CRC field zeroed.
 fn is_vhdx_part(bytes: &[u8], magic: &[u8]) -> bool {
     let cleared = [magic, &[0; 4], &bytes[8..]].concat();
     bytes.starts_with(magic) && crc32c::crc32c(&cleared) == u32::from_le_bytes(field(bytes, 4))

@@ -1,19 +1,20 @@
-//! A checksum of a whole disk that can follow changes: the sum of a hash of each sector that is not all zeroes.
+//! A checksum of a whole disk that can be updated incrementally: the sum of the hashes of all non-zero sectors.
 //!
-//! It does not depend on the format of an image, or on the order in which that is read. It finds accidents, not
-//! attacks.
+//! The checksum does not depend on the image format or on the order in which sectors are read. It detects accidental
+//! corruption, not deliberate tampering.
 
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub};
 
 use cairn_proto::limits::SECTOR_BYTES;
 
-/// Of a disk, or of parts of one. A blank disk has the default.
+/// Additive checksum of a disk, or of parts of a disk. The default value is the checksum of an all-zero disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Digest(pub(super) u64);
 
 impl Digest {
-    /// Of data that begins at a sector. Zeroes fill its last sector.
+    /// Computes the digest of `data` at the sector-aligned disk offset `offset`. A partial last sector is padded with
+    /// zeroes.
     pub(crate) fn of(offset: u64, data: &[u8]) -> Digest {
         assert!(
             offset.is_multiple_of(SECTOR_BYTES as u64),
@@ -32,13 +33,13 @@ impl Digest {
         Digest(hashes.fold(0, u64::wrapping_add))
     }
 
-    /// Reads what [`Display`](fmt::Display) has written.
+    /// Parses the hexadecimal form that [`Display`](fmt::Display) writes.
     pub(crate) fn parse(text: &str) -> Option<Digest> {
         u64::from_str_radix(text, 16).ok().map(Digest)
     }
 }
 
-/// The last step of SplitMix64.
+/// Mixes the bits of `word` with the finalizer of SplitMix64.
 fn mix(word: u64) -> u64 {
     let word = (word ^ word >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ word >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -9,18 +9,19 @@ use crate::Failure;
 use crate::limits::{QCOW2_BACKING_BYTES_MAX, QCOW2_CLUSTER_BITS, QCOW2_L1_BYTES_MAX};
 
 pub(super) const MAGIC: &[u8] = b"QFI\xfb";
-/// Bytes of the fixed fields in version 2.
+/// Size of the fixed header fields in qcow2 version 2, in bytes.
 const V2_BYTES: usize = 72;
-/// Bytes of the fixed fields in version 3.
+/// Size of the fixed header fields in qcow2 version 3, in bytes.
 pub(super) const V3_BYTES: usize = 104;
-/// The header extension with the format of the backing file.
+/// Type of the qcow2 header extension that names the format of the backing file.
 pub(super) const BACKING_FORMAT: u32 = 0xe279_2aca;
-/// Cairn's header extension, "CRN1": see [`Lineage::encode`].
+/// Type of Cairn's own qcow2 header extension, "CRN1". See [`Lineage::encode`] for its content.
 pub(super) const LINEAGE: u32 = 0x4352_4e31;
-/// An autoclear feature of Cairn. QEMU does not know it, and so clears it before it first writes to the file.
+/// Cairn's qcow2 autoclear feature bit, which marks a file as unmodified since export. QEMU does not know the bit, and
+/// so clears it before its first write to the file.
 pub(super) const UNTOUCHED: u64 = 1 << 63;
 
-// Incompatible features. A dirty file only has wrong reference counts, which a reader does not need.
+// Incompatible feature bits. `DIRTY` only means stale reference counts, which a reader does not use.
 const DIRTY: u64 = 1;
 const CORRUPT: u64 = 1 << 1;
 const DATA_FILE: u64 = 1 << 2;
@@ -33,7 +34,7 @@ pub(super) const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
 pub(super) const COMPRESSED: u64 = 1 << 62;
 pub(super) const USED_ONCE: u64 = 1 << 63;
 
-/// The id that meta has for a snapshot.
+/// The unique id of a snapshot, as assigned by the metadata servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SnapshotId(pub(crate) u128);
 
@@ -43,22 +44,22 @@ impl fmt::Display for SnapshotId {
     }
 }
 
-/// Which snapshot a file shows.
+/// Identifies the snapshot from which a qcow2 file was exported. Stored in a header extension.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Lineage {
     pub(crate) snapshot: SnapshotId,
-    /// For an increment: the snapshot that it follows.
+    /// For an incremental image, the base snapshot against which the changes were computed.
     pub(crate) since: Option<SnapshotId>,
-    /// Of the snapshot's disk. A file that went through a pipe has none.
+    /// Checksum of the snapshot's whole disk. `None` if the file was written to a pipe.
     pub(crate) digest: Option<Digest>,
-    /// Of the disk that the increment must be applied to.
+    /// Checksum of the base disk to which this incremental image must be applied.
     pub(crate) since_digest: Option<Digest>,
-    /// The time of modification that the export has given the file, in seconds since 1970; 0 for none.
+    /// Modification time that the export set on the file, in seconds since the Unix epoch; 0 if none was set.
     pub(crate) stamp_s: u64,
 }
 
 impl Lineage {
-    /// Both ids, both digests, the stamp, and a byte with a bit for each optional field that is there.
+    /// Serializes both snapshot ids, both digests, the timestamp, and a byte with one presence bit per optional field.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         body.put_u128(self.snapshot.0);
@@ -85,17 +86,18 @@ impl Lineage {
     }
 }
 
-/// What a reader needs of a header. All of it is checked.
+/// The validated fields of a qcow2 header that the reader needs.
 #[derive(Clone, Debug)]
 pub(crate) struct Header {
-    /// Of the disk.
+    /// Size of the virtual disk, in bytes.
     pub(super) size_bytes: u64,
     pub(crate) has_backing: bool,
-    /// The backing file, if the header has its format too.
+    /// The backing file; `None` unless the header gives both its name and its format.
     pub(crate) backing: Option<Backing>,
-    /// What the file was exported as.
+    /// The snapshot from which Cairn exported this file, if it did.
     pub(crate) lineage: Option<Lineage>,
-    /// No guest has had the file since. `qemu-img commit` may still have written to it: that leaves no trace in it.
+    /// Whether QEMU has not written guest data to the file since its export. `qemu-img commit` may still have modified
+    /// the file, because that leaves no trace in it.
     pub(crate) is_untouched: bool,
     pub(super) internal_snapshots: u32,
     pub(super) has_zstd: bool,
@@ -105,7 +107,7 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// Fails for a file that is damaged or encrypted, or has its data in another file.
+    /// Reads and validates the qcow2 header. Fails if the file is damaged or encrypted, or uses an external data file.
     pub(super) fn read(input: &mut Input) -> Result<Header, Failure> {
         let fixed = input.read(0, V3_BYTES as u64)?;
         let (u32_at, u64_at) = (
@@ -160,23 +162,24 @@ impl Header {
         Ok(header)
     }
 
-    /// The snapshot that the file shows, unless something was merged into it.
+    /// Returns the snapshot that the file was exported from, or `None` if a guest has modified the file. The content
+    /// equals that snapshot unless `qemu-img commit` has merged changes into the file.
     pub(crate) fn shown(&self) -> Option<Lineage> {
         self.lineage.filter(|_| self.is_untouched)
     }
 
-    /// Of an entry of an L2 table.
+    /// Returns the size of one L2 table entry, in bytes.
     pub(super) fn entry_bytes(&self) -> usize {
         if self.has_subclusters { 16 } else { 8 }
     }
 
-    /// The bytes of the disk that one L2 table describes.
+    /// Returns the number of bytes of the virtual disk that one L2 table maps.
     pub(super) fn table_span(&self) -> u64 {
         (1 << (2 * self.cluster_bits)) / self.entry_bytes() as u64
     }
 }
 
-/// How many L2 tables cover a disk.
+/// Returns the number of L1 entries (one per L2 table) needed to map a disk of `size_bytes`.
 pub(super) fn l1_entries(size_bytes: u64, cluster_bits: u32) -> u64 {
     size_bytes.div_ceil(1 << (2 * cluster_bits - 3))
 }

@@ -1,4 +1,4 @@
-//! A file or a pipe that is read by offset.
+//! Offset-based reads of an image that comes from a file or a pipe.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek as _, SeekFrom};
@@ -10,11 +10,12 @@ use super::cut_off;
 use crate::Failure;
 use crate::limits::{COPY_PIECE_BYTES, PIPE_LOOK_BACK_BYTES};
 
-/// The bytes of an image.
+/// The source of an image's bytes: a seekable file or a pipe.
 pub(crate) enum Input {
-    /// These bytes of a file or a block device.
+    /// The range `bytes` of a regular file or block device.
     File { file: Arc<File>, bytes: Range<u64> },
-    /// A pipe, where a read can go back only a little. `window` has what was taken from `start` on.
+    /// A pipe, in which reads can seek backwards only a short distance. `window` buffers the bytes consumed from offset
+    /// `start` on.
     Pipe {
         pipe: Box<dyn Read + Send>,
         start: u64,
@@ -41,7 +42,7 @@ impl Input {
         }
     }
 
-    /// Its bytes; `None` for a pipe.
+    /// Returns the length of the input in bytes; `None` for a pipe.
     pub(crate) fn length(&self) -> Option<u64> {
         match self {
             Input::File { bytes, .. } => Some(bytes.end - bytes.start),
@@ -49,12 +50,12 @@ impl Input {
         }
     }
 
-    /// A second reader of the same bytes; `None` for a pipe.
+    /// Returns a second, independent reader of this input; `None` for a pipe.
     pub(crate) fn again(&self) -> Option<Input> {
         self.part(0..self.length()?)
     }
 
-    /// A part of a file; `None` for a pipe, or if the file ends before.
+    /// Returns a reader of the byte range `part`; `None` for a pipe, or if the range extends past the end of the file.
     pub(super) fn part(&self, part: Range<u64>) -> Option<Input> {
         let Input::File { file, bytes } = self else { return None };
         (part.end <= bytes.end - bytes.start).then(|| Input::File {
@@ -63,13 +64,13 @@ impl Input {
         })
     }
 
-    /// All its bytes in order.
+    /// Converts the input into a buffered sequential reader.
     pub(super) fn into_reader(self) -> BufReader<Sequential> {
         let (input, offset) = (self, 0);
         BufReader::with_capacity(COPY_PIECE_BYTES as usize, Sequential { input, offset })
     }
 
-    /// Reads less than `count` bytes only at the end.
+    /// Reads `count` bytes at `offset`. Returns fewer only at the end of the input.
     pub(crate) fn read_up_to(&mut self, offset: u64, count: u64) -> Result<Vec<u8>, Failure> {
         self.take(offset, count).map_err(unreadable)
     }
@@ -108,7 +109,7 @@ impl Input {
         }
     }
 
-    /// The first offset from this one on that may be no hole.
+    /// Returns the first offset at or after `offset` that may hold data, skipping a hole in a sparse file.
     pub(super) fn skip_hole(&self, offset: u64) -> u64 {
         let Input::File { file, bytes } = self else {
             return offset;
@@ -120,7 +121,7 @@ impl Input {
         found.min(bytes.end) - bytes.start
     }
 
-    /// Reads a pipe to its end. So its writer does not fail, and a decompressor checks its last checksum.
+    /// Drains a pipe to its end, so that its writer does not fail and a decompressor verifies its final checksum.
     pub(super) fn finish(self) -> Result<(), Failure> {
         if let Input::Pipe { mut pipe, .. } = self {
             io::copy(&mut pipe, &mut io::sink()).map_err(unreadable)?;
@@ -129,7 +130,7 @@ impl Input {
     }
 }
 
-/// An input for libraries.
+/// Adapts an `Input` to `Read` and `Seek`, for decompression and tar libraries.
 pub(super) struct Sequential {
     input: Input,
     offset: u64,

@@ -1,18 +1,18 @@
-//! Which clusters of a disk an image has.
+//! The allocation map of an image: the clusters of the disk for which the image holds data or explicit zeroes.
 
 use std::ops::Range;
 
 use crate::Failure;
 use crate::limits::{IMAGE_RUNS_MAX, SMALL_CLUSTERS_BYTES_MAX};
 
-/// What an image says of a range.
+/// The content that an image records for a range: data or explicit zeroes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Content {
     Data,
     Zeroes,
 }
 
-/// Runs of clusters, in order and without overlap.
+/// The clusters that an image allocates, as sorted, non-overlapping runs.
 #[derive(Debug)]
 pub(crate) struct Layout {
     pub(crate) size_bytes: u64,
@@ -21,7 +21,7 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// For a whole disk: clusters of 64 KiB.
+    /// Creates an empty layout for a full image, with 64 KiB clusters.
     pub(crate) fn full(size_bytes: u64) -> Layout {
         Layout {
             size_bytes,
@@ -30,7 +30,8 @@ impl Layout {
         }
     }
 
-    /// For an increment: clusters of 4 KiB, so that it has just what has changed.
+    /// Creates an empty layout for an incremental image. Clusters are 4 KiB, so that the image holds only changed
+    /// blocks, or 64 KiB for a disk above `SMALL_CLUSTERS_BYTES_MAX`.
     pub(crate) fn increment(size_bytes: u64) -> Layout {
         let cluster_bits = if size_bytes <= SMALL_CLUSTERS_BYTES_MAX { 12 } else { 16 };
         Layout {
@@ -39,7 +40,7 @@ impl Layout {
         }
     }
 
-    /// Adds bytes behind all earlier ones. A cluster that they cover in part counts as data.
+    /// Appends the range `bytes`, which must follow all earlier ranges. A partly covered cluster counts as data.
     pub(crate) fn add(&mut self, bytes: Range<u64>, content: Content) -> Result<(), Failure> {
         let cluster = 1 << self.cluster_bits;
         let whole = bytes.start.div_ceil(cluster)..bytes.end / cluster;
@@ -64,13 +65,13 @@ impl Layout {
         }
     }
 
-    /// The bytes of the disk that the image needs, in order.
+    /// Iterates in order over the byte ranges of the disk whose data the image stores.
     pub(crate) fn data(&self) -> impl Iterator<Item = Range<u64>> {
         let runs = self.runs.iter().filter(|(_, content)| *content == Content::Data);
         runs.map(|(run, _)| self.bytes_of(run))
     }
 
-    /// The bytes of the disk for which the image has data or zeroes, in order.
+    /// Iterates in order over the byte ranges of the disk for which the image has data or explicit zeroes.
     pub(crate) fn covered(&self) -> impl Iterator<Item = Range<u64>> {
         self.runs.iter().map(|(run, _)| self.bytes_of(run))
     }
@@ -79,12 +80,13 @@ impl Layout {
         run.start << self.cluster_bits..self.size_bytes.min(run.end << self.cluster_bits)
     }
 
-    /// The sum of [`data`](Self::data).
+    /// Returns the total length of the ranges of [`data`](Self::data), in bytes.
     pub(crate) fn data_bytes(&self) -> u64 {
         self.data().map(|bytes| bytes.end - bytes.start).sum()
     }
 
-    /// The zeroes that fill the last cluster of a qcow2 file, if the disk ends within it.
+    /// Returns the number of zero bytes that pad the last cluster of a qcow2 file, if the disk ends inside that
+    /// cluster.
     pub(crate) fn padding_bytes(&self) -> u64 {
         self.data_bytes().next_multiple_of(1 << self.cluster_bits) - self.data_bytes()
     }

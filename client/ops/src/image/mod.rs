@@ -1,7 +1,8 @@
-//! Image files. This module knows no cluster. It reads all formats, and writes qcow2.
+//! Reads disk image files in all supported formats, and writes qcow2. This module is independent of the cluster.
 //!
-//! An image is untrusted input. The readers bound every number in it, and never open a file that it names. They fail
-//! for each byte that a table names and the file lacks. `qemu-img` reads zeroes there, so it can't do this work.
+//! An image is untrusted input. The readers check the bounds of every number in it, and never open a file that it
+//! refers to. They fail if a table points to bytes that the file lacks. `qemu-img` reads zeroes in that case, so it
+//! can't be used instead.
 
 mod blocks;
 mod digest;
@@ -42,26 +43,27 @@ pub enum Format {
     Vhdx,
     Vdi,
     Vhd,
-    /// An archive with an appliance; only for import
+    /// An OVA archive that contains a virtual appliance; supported only for import.
     Ova,
 }
 
-/// Takes the content of an image, in any order. Ranges do not overlap.
+/// Receives the content of an image as it is read. Ranges arrive in any order and do not overlap.
 pub(crate) trait Sink {
-    /// The image has this data here.
+    /// Receives `data`, which lies at `offset` of the virtual disk.
     fn data(&mut self, offset: u64, data: Bytes) -> Result<(), Failure>;
-    /// The image has zeroes here, whatever its backing file has.
+    /// Receives a range that the image defines as zeroes, regardless of its backing file.
     fn zeroes(&mut self, offset: u64, length: u64) -> Result<(), Failure>;
-    /// Whether it needs any of these bytes. It may get others too.
+    /// Returns whether the sink needs any part of this byte range. The reader may still deliver ranges that are not
+    /// needed.
     fn wants(&self, _bytes: Range<u64>) -> bool {
         true
     }
-    /// So many bytes of the file are read.
+    /// Reports progress: the image file has been read up to `_position` bytes.
     fn reached(&mut self, _position: u64) {}
 }
 
 impl Format {
-    /// Every format.
+    /// All supported image formats.
     pub const ALL: [Format; 7] = [
         Format::Raw,
         Format::Qcow2,
@@ -72,19 +74,19 @@ impl Format {
         Format::Ova,
     ];
 
-    /// The format that people or QEMU call so.
+    /// Looks up a format by its common name or its QEMU driver name.
     pub fn named(name: &str) -> Option<Format> {
         Format::ALL
             .into_iter()
             .find(|format| [format.name(), format.driver()].contains(&name))
     }
 
-    /// Its name for QEMU.
+    /// Returns the name of QEMU's block driver for this format.
     pub fn driver(self) -> &'static str {
         if self == Format::Vhd { "vpc" } else { self.name() }
     }
 
-    /// Its name for people, and at the end of a file's name.
+    /// Returns the format's common name, which is also its file extension.
     pub fn name(self) -> &'static str {
         match self {
             Format::Raw => "raw",
@@ -97,13 +99,13 @@ impl Format {
         }
     }
 
-    /// What the end of a file's name says.
+    /// Returns the format that the file extension of `path` indicates.
     pub(crate) fn of_name(path: &Path) -> Option<Format> {
         Format::named(&path.extension()?.to_str()?.to_ascii_lowercase())
     }
 }
 
-/// Splits data into runs of blocks that are all zeroes or not. Each run comes with its offset.
+/// Splits `data` into alternating runs of all-zero blocks and of other blocks. Returns each run with its offset.
 pub(crate) fn split_zeroes(offset: u64, data: &Bytes) -> Vec<(u64, Bytes, Content)> {
     let content = |block: &[u8]| {
         if *block == [0; BLOCK_BYTES][..block.len()] {
@@ -130,7 +132,7 @@ fn cut_off() -> Failure {
     Failure::failed("the image is cut off: it ends too early").hint("Get the file again.")
 }
 
-/// A file that Cairn can't take as it is, though `qemu-img` may.
+/// Returns the error for an image that Cairn can't import directly, although `qemu-img` may be able to convert it.
 fn unsupported(what: &str) -> Failure {
     Failure::new(Kind::Refused, format!("the image {what}"))
         .hint("If you trust it, make one plain file of it: qemu-img convert -O qcow2 IMAGE NEW.qcow2")
@@ -140,7 +142,7 @@ pub(crate) fn names_other_files() -> Failure {
     unsupported("refers to other files, which Cairn does not open")
 }
 
-/// The `N` bytes of a field. The caller has read enough.
+/// Returns the `N`-byte header field at offset `at`. The caller must ensure that `bytes` is long enough.
 fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     *bytes[at..].first_chunk().expect("the field lies within the header")
 }

@@ -1,7 +1,7 @@
-//! What a file is: compressed or not, an archive or not, and of which format.
+//! Opens an image file, and detects its compression, whether it is an archive, and its format.
 //!
-//! A format that the user or the name tells goes before the content, because a guest can write any header into a raw
-//! disk. Each guess, and each contradiction, leaves a remark for the user.
+//! A format given by the user or by the file name takes precedence over the content, because a guest can write any
+//! header into a raw disk. Each guess and each contradiction adds a remark for the user.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ use super::{Format, Header, Input, Sink, cut_off, damaged, header, ova, vmdk};
 use crate::Failure;
 use crate::limits::COPY_PIECE_BYTES;
 
-/// Where a format has its magic.
+/// Byte offset and magic number by which each image format is recognized.
 const MAGICS: [(usize, &[u8], Format); 7] = [
     (0, header::MAGIC, Format::Qcow2),
     (0, vmdk::MAGIC, Format::Vmdk),
@@ -27,7 +27,7 @@ const MAGICS: [(usize, &[u8], Format); 7] = [
     (257, ova::MAGIC, Format::Ova),
 ];
 
-/// Files that would be imported as nonsense if they passed for raw.
+/// Magic numbers and descriptions of unsupported file types, which must not be mistaken for raw disks.
 const NO_DISKS: [(&[u8], &str); 16] = [
     (b"PK\x03\x04", "a zip archive"),
     (b"7z\xbc\xaf\x27\x1c", "a 7z archive"),
@@ -47,7 +47,7 @@ const NO_DISKS: [(&[u8], &str); 16] = [
     (b"<!DOCTYPE", "a web page"),
 ];
 
-/// How a whole file is compressed.
+/// The compression applied to an image file as a whole.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Packing {
     Gzip,
@@ -57,7 +57,7 @@ pub(crate) enum Packing {
 }
 
 impl Packing {
-    /// Each with the end of a name, and its magic.
+    /// All compression formats, each with its file extension and magic number.
     const ALL: [(Packing, &str, &[u8]); 4] = [
         (Packing::Gzip, "gz", b"\x1f\x8b\x08"),
         (Packing::Xz, "xz", b"\xfd7zXZ\0"),
@@ -74,12 +74,12 @@ impl Packing {
         Packing::ALL.iter().find(|it| first.starts_with(it.2)).map(|it| it.0)
     }
 
-    /// The name without the end that tells a compression.
+    /// Returns `name` without its compression extension, such as `.gz`.
     pub(super) fn strip(name: &Path) -> PathBuf {
         Packing::of_name(name).map_or_else(|| name.to_path_buf(), |_| name.with_extension(""))
     }
 
-    /// The result fails where the stream is cut off, or a checksum is wrong.
+    /// Wraps `input` in a decompressor. Reads from the result fail if the stream is truncated or a checksum is wrong.
     fn unpack(self, input: Input) -> Result<Input, Failure> {
         let packed = input.into_reader();
         Ok(match self {
@@ -91,27 +91,27 @@ impl Packing {
     }
 }
 
-/// What the user has said of an image.
+/// The information that the user has supplied about an image to import.
 #[derive(Clone, Default, Debug)]
 pub struct Told {
-    /// The file's name. Its end may tell the format and the compression.
+    /// The file's name. Its extensions may indicate the format and the compression.
     pub name: PathBuf,
-    /// `None` for the format that the name tells, or else the content.
+    /// The image format; `None` infers it from the file name, or else from the content.
     pub format: Option<Format>,
-    /// Which disk of an OVA, if it has several.
+    /// Name of the disk to import from an OVA archive that has several.
     pub disk: Option<String>,
     /// The size of the new volume. For raw data in a pipe it is the exact size of the image.
     pub size: Option<ByteSize>,
 }
 
-/// An image whose headers were read.
+/// An opened image file whose headers have been parsed.
 pub(crate) struct Image {
     input: Input,
     body: Body,
     pub(crate) format: Format,
-    /// Of the disk.
+    /// Size of the virtual disk, in bytes.
     pub(crate) size_bytes: u64,
-    /// What the user should know.
+    /// Warnings to show to the user, such as a guessed format.
     pub(crate) remarks: Vec<String>,
 }
 
@@ -122,19 +122,21 @@ enum Body {
     Blocks(Blocks),
 }
 
-/// Where raw data ends.
+/// The way in which the end of a raw image's data is determined.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum End {
-    /// At the size. A footer may follow.
+    /// The data is known to be `size_bytes` long. A footer may follow it.
     Known,
-    /// With a compressed stream, at the size at the latest.
+    /// The data ends with its compressed stream, which detects truncation. It may be shorter than `size_bytes`.
     Checked,
-    /// With a pipe. That also ends when its writer fails, so it must have exactly the size.
+    /// The data ends with a plain pipe. A pipe also ends when its writer fails, so it must deliver exactly
+    /// `size_bytes`.
     Unchecked,
 }
 
 impl Image {
-    /// Opens any image. That may take a first pass over the file: `reached` gets the bytes that it has read.
+    /// Opens an image of any supported format. This may need a full pass over the file; `reached` receives the number
+    /// of bytes read so far.
     pub(crate) fn open(mut input: Input, told: &Told, reached: &mut dyn FnMut(u64)) -> Result<Image, Failure> {
         let plain = Packing::strip(&told.name);
         let format = told.format.or(Format::of_name(&plain));
@@ -199,7 +201,7 @@ impl Image {
         Ok(image)
     }
 
-    /// Opens a file as QEMU would with this format.
+    /// Opens `input` as an image of `format`, without format detection, as QEMU would.
     pub(crate) fn of_format(mut input: Input, format: Format) -> Result<Image, Failure> {
         let mut remarks = Vec::new();
         let body = match format {
@@ -243,7 +245,7 @@ impl Image {
     fn of_ova(archive: &Input, told: &Told, reached: &mut dyn FnMut(u64)) -> Result<Image, Failure> {
         let (name, input) = ova::disk(archive, told.disk.as_deref(), reached)?;
         let remark = format!("the disk is {name:?} of the archive");
-        // A name without a known end is taken for raw, so that no archive is searched within another one.
+        // A name without a known extension counts as raw, so that nested archives are never opened.
         let format = Format::of_name(&Packing::strip(&name)).or(Some(Format::Raw));
         let mut image = Image::open(
             input,
@@ -258,7 +260,8 @@ impl Image {
         Ok(image)
     }
 
-    /// A raw disk, or a fixed VHD. `measured` has the length and the last sector. `stream` is for the lack of these.
+    /// Opens a raw disk or a fixed VHD. `measured` holds the input's length and last sector. If these are unknown,
+    /// `stream` gives the expected size and the way the data ends.
     fn of_flat(
         input: Input,
         format: Option<Format>,
@@ -294,7 +297,7 @@ impl Image {
         })
     }
 
-    /// The header of a qcow2 file.
+    /// Returns the qcow2 header; `None` for other formats.
     pub(crate) fn header(&self) -> Option<&Header> {
         match &self.body {
             Body::Qcow2(header) => Some(header),
@@ -302,14 +305,15 @@ impl Image {
         }
     }
 
-    /// The most that [`Sink::reached`] will get, if that is known.
+    /// Returns the highest position that [`Sink::reached`] will receive, if it is known.
     pub(crate) fn length(&self) -> Option<u64> {
         matches!(self.body, Body::Raw(_))
             .then_some(self.size_bytes)
             .or(self.input.length())
     }
 
-    /// Hands over all that the file has itself. It succeeds only if nothing of that is missing.
+    /// Passes the file's own content, without that of backing files, to `sink`. Fails if any of that content is
+    /// missing.
     pub(crate) fn read(mut self, sink: &mut impl Sink) -> Result<(), Failure> {
         if let Body::Raw(end) = self.body {
             let (read, size) = (
@@ -339,7 +343,7 @@ impl Image {
     }
 }
 
-/// The length of a stream, and its last sector.
+/// Reads a stream to its end, and returns its length and its last sector.
 fn measure(mut input: Input, reached: &mut dyn FnMut(u64)) -> Result<(u64, Vec<u8>), Failure> {
     let mut length = 0;
     while let count @ 1.. = input.read_up_to(length, COPY_PIECE_BYTES)?.len() {

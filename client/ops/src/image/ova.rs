@@ -1,5 +1,5 @@
-//! Finds the disk of an OVA: a tar archive with a description (`.ovf`), perhaps a manifest of checksums (`.mf`), and
-//! disks. DMTF's DSP0243 specifies it.
+//! Finds the disk image in an OVA: a tar archive with a descriptor (`.ovf`), an optional manifest of checksums (`.mf`),
+//! and disks. The format is specified in DMTF DSP0243.
 
 use std::io::BufRead as _;
 use std::path::{Path, PathBuf};
@@ -11,10 +11,11 @@ use super::{Format, Input, Packing, cut_off, damaged};
 use crate::Failure;
 use crate::limits::{IMAGE_TEXT_BYTES_MAX, OVA_FILES_MAX};
 
-/// At byte 257.
+/// Magic number of a tar archive, at byte offset 257.
 pub(super) const MAGIC: &[u8] = b"ustar";
 
-/// The only disk, or that of this name. It matches the manifest, if there is one. `reached` gets the bytes checked.
+/// Returns the disk named `wanted`, or the archive's only disk, after verifying it against the manifest if there is
+/// one. `reached` receives the number of bytes verified so far.
 pub(super) fn disk(
     archive: &Input,
     wanted: Option<&str>,
@@ -67,7 +68,8 @@ fn files(archive: &Input) -> Result<Vec<(PathBuf, Input)>, Failure> {
     Ok(files)
 }
 
-/// A line of a manifest is `SHA256(NAME)= HEX`.
+/// Verifies the file `name` against its checksum in `manifest`, if it is listed. Manifest lines have the form
+/// `SHA256(NAME)= HEX`.
 fn check(manifest: &str, name: &Path, input: &Input, reached: &mut dyn FnMut(u64)) -> Result<(), Failure> {
     let line = manifest.lines().find_map(|line| {
         let (algorithm, rest) = line.split_once('(')?;

@@ -5,11 +5,11 @@ use super::read::{Piece, Reader, Stored, in_order};
 use super::{Header, Sink, damaged, field};
 use crate::Failure;
 
-/// Parts of a cluster with an extended entry.
+/// Number of subclusters per cluster in a qcow2 file with extended L2 entries.
 const SUBCLUSTERS: u64 = 32;
 
 impl Header {
-    /// Reads what the file has itself, without its backing file.
+    /// Passes the content of the qcow2 file itself, without its backing file, to `reader`.
     pub(super) fn read_data(&self, reader: &mut Reader<'_, impl Sink>) -> Result<(), Failure> {
         let span = self.table_span();
         let l1 = reader.table(self.l1_offset, self.size_bytes.div_ceil(span) * 8)?;
@@ -51,7 +51,7 @@ impl Header {
             return reader.add(piece(place, offset, cluster, stored));
         }
         let place = self.place(word & !ZEROES)?;
-        // For each part, one bit says that it has data, and one that it has zeroes.
+        // Each subcluster has one bit in `data` (allocated) and one in `zeroes` (reads as zeroes).
         let (parts, data, zeroes) = match self.has_subclusters {
             true => (
                 SUBCLUSTERS,
@@ -82,7 +82,7 @@ impl Header {
         Ok(())
     }
 
-    /// Where the cluster of a table's entry stands in the file, if it has one.
+    /// Returns the file offset of the cluster that an L1 or L2 entry points to; `None` if it is unallocated.
     fn place(&self, entry: u64) -> Result<Option<u64>, Failure> {
         let place = entry & !USED_ONCE;
         if place > OFFSET || !place.is_multiple_of(1 << self.cluster_bits) {

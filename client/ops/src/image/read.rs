@@ -1,7 +1,7 @@
-//! Reads the data that the tables of an image name.
+//! Reads the data to which the allocation tables of an image point.
 //!
-//! From a pipe, tables and data are read in the order of the file. That works if each table stands before its data or
-//! shortly behind it, as in the files of Cairn and of `qemu-img convert`.
+//! From a pipe, tables and data are read in file order. That works if each table precedes its data or follows it
+//! closely, as in files written by Cairn and by `qemu-img convert`.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,7 +12,7 @@ use super::{Input, Sink, damaged, field};
 use crate::Failure;
 use crate::limits::{COPY_PIECE_BYTES, IMAGE_RUNS_MAX};
 
-/// Reads the first `bytes_max` of a raw image, and skips its holes. Returns how many of them it has.
+/// Reads up to `bytes_max` bytes of a raw image into `sink`, skipping holes. Returns the offset at which reading ended.
 pub(super) fn read_raw(input: &mut Input, bytes_max: u64, sink: &mut impl Sink) -> Result<u64, Failure> {
     let mut offset = 0;
     loop {
@@ -37,34 +37,34 @@ pub(super) fn read_raw(input: &mut Input, bytes_max: u64, sink: &mut impl Sink) 
     }
 }
 
-/// Data that a table has named.
+/// A contiguous extent of image data, as described by an allocation table.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Piece {
-    /// In the file.
+    /// Byte offset of the extent in the image file.
     pub(super) place: u64,
-    /// In the disk.
+    /// Byte offset of the extent in the virtual disk.
     pub(super) offset: u64,
-    /// In the disk.
+    /// Length of the extent in the virtual disk (uncompressed), in bytes.
     pub(super) length: u32,
     pub(super) stored: Stored,
 }
 
-/// How a piece stands in the file.
+/// The encoding of an extent in the image file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stored {
     Plain,
-    /// In at most so many bytes.
+    /// Compressed with deflate; the value is the maximum compressed size in bytes.
     Deflate(u32),
-    /// In at most so many bytes.
+    /// Compressed with zstd; the value is the maximum compressed size in bytes.
     Zstd(u32),
-    /// As a grain of VMDK: its sector, its length, and a zlib stream.
+    /// A compressed VMDK grain: sector number, compressed length, and a zlib stream.
     Grain,
 }
 
 pub(super) struct Reader<'a, S> {
     input: Input,
     pub(super) sink: &'a mut S,
-    /// The last piece, which may still grow.
+    /// The most recently added extent, kept so that an adjacent one can be merged into it.
     last: Option<Piece>,
     waiting: BinaryHeap<Reverse<Piece>>,
 }
@@ -79,7 +79,8 @@ impl<'a, S: Sink> Reader<'a, S> {
         }
     }
 
-    /// Reads a table. First it reads the data that a pipe would not have any more afterwards.
+    /// Reads the table at file offset `place`. First reads the queued data that a pipe could not seek back to
+    /// afterwards.
     pub(super) fn table(&mut self, place: u64, bytes: u64) -> Result<Vec<u8>, Failure> {
         self.read_before(self.input.length().map_or(place, |_| u64::MAX))?;
         self.input.read(place, bytes)
@@ -127,7 +128,8 @@ impl<'a, S: Sink> Reader<'a, S> {
 
     fn unpack(&mut self, piece: &Piece) -> Result<Vec<u8>, Failure> {
         let (mut data, length) = (Vec::new(), u64::from(piece.length));
-        // The last cluster may have more than the disk. A stream is read to its end, where its checksum is.
+        // The last cluster may extend past the end of the disk, and a stream must be read to its end to verify its
+        // checksum.
         let most = length + (4 << 20);
         let (unpacked, is_short) = match piece.stored {
             Stored::Plain => unreachable!("the caller reads it"),
@@ -178,7 +180,7 @@ impl Piece {
     }
 }
 
-/// Tables by their place in the file, each with the first offset in the disk that it describes.
+/// Sorts `(file offset, first disk offset)` pairs of tables by file offset. Fails if a table is referenced twice.
 pub(super) fn in_order(mut tables: Vec<(u64, u64)>) -> Result<Vec<(u64, u64)>, Failure> {
     tables.sort_unstable();
     // Otherwise a small file could make this read one table millions of times.

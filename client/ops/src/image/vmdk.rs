@@ -1,5 +1,5 @@
-//! Reads a VMDK that is one file: `monolithicSparse` or `streamOptimized`. VMware's "Virtual Disk Format 5.0" specifies
-//! it. All numbers are little-endian, and count sectors.
+//! Reads a single-file VMDK: `monolithicSparse` or `streamOptimized`. The format is specified in VMware's "Virtual Disk
+//! Format 5.0". Numbers are little-endian; sizes and offsets are in sectors.
 
 use super::input::needs_file;
 use super::read::{Piece, Reader, Stored, in_order};
@@ -8,10 +8,10 @@ use crate::Failure;
 use crate::limits::{IMAGE_TABLE_BYTES_MAX, IMAGE_TEXT_BYTES_MAX};
 
 pub(super) const MAGIC: &[u8] = b"KDMV";
-/// Flags: an entry of 1 stands for zeroes; grains are compressed, and have markers.
+/// VMDK header flags. `ZERO_GRAINS`: a table entry of 1 means zeroes. `STREAM`: grains are compressed and have markers.
 const ZERO_GRAINS: u32 = 1 << 2;
 const STREAM: u32 = 3 << 16;
-/// In place of the directory's sector: a footer has it.
+/// Special value of the grain directory offset, meaning that the real offset is in the footer.
 const AT_END: u64 = u64::MAX;
 
 pub(super) struct Vmdk {
@@ -42,7 +42,7 @@ impl Vmdk {
         }
         if bytes_at(&header, 56) == AT_END {
             let length = input.length().ok_or_else(needs_file)?;
-            // The footer stands between its marker and that of the end.
+            // The footer lies between the footer marker and the end-of-stream marker.
             header = input.read(length.saturating_sub(1024), 1024)?;
             if !header.starts_with(MAGIC) || header[512..528] != [0; 16] {
                 return Err(cut_off());
@@ -101,7 +101,7 @@ impl Vmdk {
         Ok(())
     }
 
-    /// The entries that name something: their index, and its place in the file.
+    /// Iterates over the allocated entries of a grain directory or grain table, as `(index, file offset)`.
     fn places(&self, table: &[u8]) -> impl Iterator<Item = (u64, u64)> {
         let least = if self.flags & ZERO_GRAINS == 0 { 1 } else { 2 };
         let sectors = (0..).zip(

@@ -10,15 +10,15 @@ use bytes::BufMut as _;
 use super::header::{BACKING_FORMAT, LINEAGE, MAGIC, UNTOUCHED, USED_ONCE, V3_BYTES, ZEROES, l1_entries};
 use super::{Content, Digest, Format, Layout, Lineage};
 
-/// The file that an increment follows.
+/// The backing file of an incremental qcow2 image.
 #[derive(Clone, Debug)]
 pub(crate) struct Backing {
-    /// At most [`crate::limits::QCOW2_BACKING_BYTES_MAX`] bytes.
+    /// Path of the backing file; at most [`crate::limits::QCOW2_BACKING_BYTES_MAX`] bytes.
     pub(crate) name: String,
     pub(crate) format: Format,
 }
 
-/// The first cluster of each part. The refcount table begins at cluster 1.
+/// Index of the first cluster of each section of a qcow2 file. The refcount table starts at cluster 1.
 struct Places {
     refcounts: u64,
     l1: u64,
@@ -27,7 +27,8 @@ struct Places {
     end: u64,
 }
 
-/// Writes all that stands before the data. [`Layout::data`] and [`Layout::padding_bytes`] must follow.
+/// Writes the qcow2 header and all tables. The caller must then write the ranges of [`Layout::data`], followed by
+/// [`Layout::padding_bytes`] zeroes.
 pub(crate) fn write_tables(
     out: &mut impl Write,
     layout: &Layout,
@@ -74,14 +75,15 @@ pub(crate) fn write_tables(
     Ok(())
 }
 
-/// The length of the file.
+/// Returns the size in bytes of the qcow2 file for `layout`.
 pub(crate) fn qcow2_bytes(layout: &Layout) -> u64 {
     Places::of(layout, l2_tables(layout).len() as u64).end << layout.cluster_bits
 }
 
-/// Completes the lineage of a file that was written with one. Its digest is known only after its data.
+/// Stores `digest` and a timestamp in the `Lineage` header extension of a finished file. This is a separate step
+/// because the digest is known only after all data is written.
 pub(crate) fn seal(file: &File, lineage: Lineage, digest: Digest) -> io::Result<()> {
-    // The stamp lies in the past, so that each later write changes the time, also on coarse file systems.
+    // Use a time in the past, so that any later write changes the mtime even on file systems with coarse timestamps.
     let stamp_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().saturating_sub(2) & !1;
     let lineage = Lineage {
         digest: Some(digest),
@@ -89,12 +91,12 @@ pub(crate) fn seal(file: &File, lineage: Lineage, digest: Digest) -> io::Result<
         ..lineage
     };
     file.write_all_at(&lineage.encode(), V3_BYTES as u64 + 8)?;
-    // If this fails, the next export reads all of the file.
+    // A failure is harmless: the next export then reads the whole file.
     let _ = file.set_modified(UNIX_EPOCH + Duration::from_secs(stamp_s));
     Ok(())
 }
 
-/// The L1 indexes of the tables that have an entry.
+/// Returns the L1 indexes of the L2 tables that have at least one entry.
 fn l2_tables(layout: &Layout) -> Vec<u64> {
     let (mut tables, shift) = (Vec::new(), layout.cluster_bits - 3);
     for (run, _) in &layout.runs {
@@ -108,7 +110,7 @@ impl Places {
     fn of(layout: &Layout, tables: u64) -> Places {
         let clusters = |bytes: u64| bytes.div_ceil(1 << layout.cluster_bits);
         let (mut blocks, data_clusters) = (1, clusters(layout.data_bytes()));
-        // The refcount blocks count themselves too, so their number grows until it is enough.
+        // The refcount blocks must also count themselves, so iterate until their number is stable.
         loop {
             let refcounts = 1 + clusters(blocks * 8);
             let l1 = refcounts + blocks;

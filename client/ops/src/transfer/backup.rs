@@ -1,4 +1,4 @@
-//! `cairn backup export`: from a store to an image, without a cluster.
+//! Implements `cairn backup export`, which writes a backup from its backup store to an image file, without a cluster.
 
 use bytes::Bytes;
 use cairn_offsite::{Ranges, Reader};
@@ -11,11 +11,11 @@ use crate::image::{self, Content, Format, Layout};
 use crate::limits::BACKUP_WINDOW_BYTES;
 use crate::{Failure, Meter, Observer};
 
-/// Writes a backup as a raw or qcow2 image. Also returns where the image has zeroes in the place of damaged data.
+/// Writes a backup as a raw or qcow2 image. Also returns the ranges in which damaged data was replaced by zeroes.
 ///
 /// # Errors
-/// The backup can't be read, or the file exists or can't be written. No file has changed then, but a block device may
-/// be overwritten in part.
+/// The backup can't be read, or the file exists or can't be written. In that case no file has changed, but a block
+/// device may be partly overwritten.
 pub async fn export(mut reader: Reader, args: &Export, observer: &dyn Observer) -> Result<(Exported, Ranges), Failure> {
     let format = format_of(args)?;
     if ![Format::Raw, Format::Qcow2].contains(&format) {
@@ -81,7 +81,8 @@ struct Stored {
 }
 
 impl Data for &mut Stored {
-    /// Each read costs requests, so it covers all data of a window, with the holes between.
+    /// Reads the backup one `BACKUP_WINDOW_BYTES` window at a time, holes included, because each read costs requests to
+    /// the backup store.
     fn pour(self, layout: &Layout, mut take: impl FnMut(u64, Bytes) -> Result<(), Failure>) -> Result<(), Failure> {
         let window = |offset| offset / BACKUP_WINDOW_BYTES;
         let pieces = layout.data().flat_map(|run| {

@@ -1,4 +1,4 @@
-//! The files that an increment follows, read as QEMU will read them.
+//! Reads and verifies the chain of backing files of an incremental export, resolving the chain as QEMU will.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -13,31 +13,31 @@ use crate::image::{Backing, Digest, Format, Header, Image, Layout, Lineage, Pack
 use crate::limits::{CHAIN_FILES_MAX, QCOW2_BACKING_BYTES_MAX};
 use crate::{Failure, Kind, Meter, Ops};
 
-/// The file of `--base`, and its backing files as far as they are on this host.
+/// The base image of an incremental export (`--base`), with those of its backing files that exist on this host.
 #[derive(Clone)]
 pub(super) struct Base {
     ops: Ops,
     pub(super) backing: Backing,
-    /// The newest first.
+    /// The files of the backing chain with their formats, newest first.
     files: Vec<(PathBuf, Format)>,
     is_complete: bool,
-    /// What the newest file says of itself, if that is the right snapshot.
+    /// The export metadata in the newest file's header, if it names the `--since` snapshot.
     shown: Option<Lineage>,
-    /// Nobody has written to that file since.
+    /// Whether the newest file of the chain is unmodified since its export.
     is_as_exported: bool,
 }
 
-/// What [`Base::check`] has found out.
+/// The checksums of the base image that [`Base::check`] has determined; `None` where unknown.
 #[derive(Default)]
 pub(super) struct Digests {
-    /// Of the disk in the base.
+    /// Checksum of the whole disk in the base image.
     pub(super) whole: Option<Digest>,
-    /// Of the part of it that the increment leaves alone.
+    /// Checksum of the parts of the base disk that the incremental image does not overwrite.
     pub(super) kept: Option<Digest>,
 }
 
 impl Base {
-    /// `name` is relative to the directory of `output`.
+    /// Opens the base image `name`, a path relative to the directory of `output`, and follows its backing chain.
     pub(super) fn open(ops: &Ops, name: &str, output: &Path, since: SnapshotId) -> Result<Base, Failure> {
         let backing = backing_of(name)?;
         let mut next = Some((directory(output).join(name), backing.format));
@@ -81,9 +81,10 @@ impl Base {
         }
     }
 
-    /// Makes sure that the base and the increment give the snapshot.
+    /// Verifies that the base image plus the increment will equal the exported snapshot.
     ///
-    /// If the base is as it was exported, this reads only what the increment replaces. Otherwise it compares all.
+    /// If the base is unmodified since its export, reads only the ranges that the increment replaces. Otherwise
+    /// compares the whole disk.
     pub(super) async fn check(&self, session: &Session, source: &Source, layout: &Layout) -> Result<Digests, Failure> {
         let (name, shown) = (&self.backing.name, self.shown);
         let noted = shown.and_then(|it| it.digest);
@@ -119,12 +120,12 @@ impl Base {
         })
     }
 
-    /// The digest of some ranges of the disk, which are in order.
+    /// Computes the checksum of the sorted ranges `wanted` of the base disk, reading through the backing chain.
     fn digest(&self, mut wanted: Vec<Range<u64>>) -> Result<Digest, Failure> {
         let mut digest = Digest::default();
         for (path, format) in &self.files {
             let (image, file) = open(path, *format)?;
-            // Behind its end a file has zeroes, whatever its backing file has.
+            // Past its end a file reads as zeroes, regardless of its backing file.
             wanted = without(wanted.into_iter(), std::slice::from_ref(&(image.size_bytes..u64::MAX)));
             if wanted.is_empty() {
                 break;
@@ -148,7 +149,7 @@ impl Base {
 
 fn backing_of(name: &str) -> Result<Backing, Failure> {
     let format = Format::of_name(Path::new(name)).unwrap_or(Format::Qcow2);
-    // QEMU takes what stands before a colon for a protocol.
+    // QEMU would parse the text before a colon as a protocol name.
     let is_like_url = name.split('/').next().is_some_and(|first| first.contains(':'));
     let name = if is_like_url {
         format!("./{name}")
@@ -183,7 +184,7 @@ fn wrong_base(words: String) -> Failure {
     Failure::new(Kind::Refused, words).hint("Name the file that was exported from that snapshot, or export a full one.")
 }
 
-/// The parts of `ranges` that are in none of `gaps`. Each list is in order, and has no overlaps.
+/// Subtracts `gaps` from `ranges`. Both lists must be sorted and free of overlaps.
 pub(super) fn without(ranges: impl Iterator<Item = Range<u64>>, gaps: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut left = Vec::new();
     for range in ranges {
@@ -196,7 +197,7 @@ pub(super) fn without(ranges: impl Iterator<Item = Range<u64>>, gaps: &[Range<u6
     left
 }
 
-/// The parts of ordered `ranges` that lie within `bounds`.
+/// Returns the intersection of the sorted `ranges` with `bounds`.
 fn within(ranges: &[Range<u64>], bounds: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let ranges = ranges[ranges.partition_point(|it| it.end <= bounds.start)..].iter();
     ranges.map_while(move |it| (it.start < bounds.end).then(|| it.start.max(bounds.start)..it.end.min(bounds.end)))
@@ -204,7 +205,7 @@ fn within(ranges: &[Range<u64>], bounds: Range<u64>) -> impl Iterator<Item = Ran
 
 struct Digesting<'a> {
     wanted: &'a [Range<u64>],
-    /// What this file has itself.
+    /// Ranges that the current file defines itself, and that therefore hide its backing file.
     seen: Vec<Range<u64>>,
     digest: &'a mut Digest,
     meter: Meter,

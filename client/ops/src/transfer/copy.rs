@@ -1,11 +1,13 @@
-//! A copy whose data passes through this process. It resumes when it is started again.
+//! A volume copy whose data passes through this process. Running the command again resumes an interrupted copy.
 //!
-//! The data goes into the *partial* volume `TARGET.copying`, which gets the target's name when it is complete. Its
-//! labels say how far the copy is. Invariants:
+//! The data goes into the *partial* volume `TARGET.copying`, which is renamed to the target when it is complete. Its
+//! labels record the progress. Invariants:
 //!
-//! 1. All data below [`DONE_LABEL`] is durable. Above it, the partial volume has only data of the source, or holes.
-//! 2. A copy resumes only if nobody else was granted the source or the partial volume since. Otherwise: 1. Half is
-//!    copied. 2. The VM runs for a day. 3. The rest is copied, and the disk is in a state that never was.
+//! 1. All data below the offset in [`DONE_LABEL`] is durable. Above it, the partial volume has only data of the source,
+//!    or holes.
+//! 2. A copy resumes only if no other client has been granted the source or the partial volume in the meantime.
+//!    Otherwise: (1) Half is copied. (2) The VM runs for a day. (3) The rest is copied, and the disk is in a state that
+//!    never existed.
 
 use std::ops::Range;
 
@@ -22,14 +24,16 @@ use crate::volumes::{label_of, look_up, look_up_if_there, update};
 use crate::{Failure, Kind};
 
 const SUFFIX: &str = ".copying";
-/// Names the content of the source: see [`state_of`].
+/// Label of the partial volume that identifies the source's content; see [`state_of`].
 const SOURCE_LABEL: &str = "cairn/copy-source";
-/// The partial volume's guest turn when the command had attached it.
+/// Label that records the partial volume's `guest_turn` (its count of grants to guests) just after the copy attached
+/// it.
 const TURN_LABEL: &str = "cairn/copy-turn";
-/// The offset in bytes up to which the copy is complete.
+/// Label that records the byte offset up to which the copy is complete.
 const DONE_LABEL: &str = "cairn/copy-done";
 
-/// Copies `snapshot`, or else the volume that `args` names. Returns the copy, and the bytes of data that this run has written.
+/// Copies `snapshot`, or else the volume named in `args`. Returns the new volume and the number of data bytes that this
+/// run wrote.
 pub(crate) async fn run(
     session: &mut Session,
     args: &CopyJob,
@@ -55,7 +59,7 @@ pub(crate) async fn run(
     let filled = fill(session, &source, (&disk, &held), done).await;
     let written = match (filled, check_undisturbed(session, &source, &held).await) {
         (Ok(written), Ok(())) => written,
-        // A guest that has come is the cause of the other failure.
+        // If a guest has taken one of the volumes, that is the root cause of the other failure.
         (_, Err(failure)) if failure.kind == Kind::Refused => return Err(failure),
         (Err(failure), _) | (_, Err(failure)) => return Err(failure),
     };
@@ -66,12 +70,13 @@ pub(crate) async fn run(
         force: true,
         ..Default::default()
     };
-    // If the answer is lost, the volume may have its name already. It must not be deleted then.
+    // If the response is lost, the rename may have succeeded, so the volume must not be deleted on failure.
     session.leftover = Leftover::Resumable(held.name.clone());
     Ok((update(&session.ops.meta, &held.name, rename).await?, written))
 }
 
-/// The open source, the partial volume before this run attaches it, and the offset at which the copy goes on.
+/// The starting point of a copy: the open source, the partial volume before this run attaches it, and the offset from
+/// which to copy.
 type Start = (Source, admin::Volume, u64);
 
 async fn begin(
@@ -124,8 +129,8 @@ async fn resume(
     Ok((source, partial, done))
 }
 
-/// Words that change whenever the content may have changed. A write needs a new turn, because this command's claim has
-/// ended all earlier ones. A rollback takes a new layer.
+/// Returns a string that changes whenever the source's content may have changed. A write needs a new `guest_turn`,
+/// because this command's claim has displaced all earlier guests. A rollback creates a new `layer`.
 fn state_of(snapshot: Option<&admin::Snapshot>, volume: Option<&admin::Volume>) -> String {
     match (snapshot, volume) {
         (Some(it), _) => format!("{:016x}@{}:{:x}", it.volume_id, it.layer, it.cut),
@@ -134,7 +139,7 @@ fn state_of(snapshot: Option<&admin::Snapshot>, volume: Option<&admin::Volume>) 
     }
 }
 
-/// The offset at which a copy may go on, or why it may not.
+/// Returns the offset at which an interrupted copy can resume, or the reason why it can't.
 fn progress_of(
     partial: &admin::Volume,
     source: &str,
@@ -167,7 +172,8 @@ async fn note(session: &Session, partial: &admin::Volume, key: &str, value: impl
     update(&session.ops.meta, &partial.name, request).await.map(drop)
 }
 
-/// Copies the data from offset `done` on, and notes the end of each stage. Returns the bytes that it has written.
+/// Copies the data from offset `done` on, and records the progress in a label after each stage. Returns the number of
+/// bytes written.
 async fn fill(
     session: &mut Session,
     source: &Source,
@@ -197,7 +203,7 @@ async fn fill(
     Ok(written)
 }
 
-/// Fails if somebody has taken the source or the partial volume. Such a copy can't be resumed.
+/// Fails if another client has taken the source or the partial volume. The copy then can't be resumed.
 async fn check_undisturbed(session: &mut Session, source: &Source, held: &admin::Volume) -> Result<(), Failure> {
     let now = look_up(&session.ops.meta, "copy", &held.name).await?;
     if (now.id, now.guest_turn) != (held.id, held.guest_turn) {
@@ -211,7 +217,7 @@ async fn check_undisturbed(session: &mut Session, source: &Source, held: &admin:
     checked
 }
 
-/// The data from offset `done` on, cut into stages of equal size.
+/// Splits the data ranges from offset `done` on into stages of equal size.
 fn stages(layout: &Layout, done: u64) -> Vec<Vec<Range<u64>>> {
     let stage_bytes = (layout.data_bytes().div_ceil(COPY_STAGES_MAX)).next_multiple_of(COPY_STAGE_BYTES_MIN);
     let (mut stages, mut room) = (Vec::<Vec<_>>::new(), 0);

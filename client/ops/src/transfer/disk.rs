@@ -1,4 +1,4 @@
-//! An open volume for the thread that moves the data. Several reads or writes are under way at a time.
+//! Blocking access to an open volume, for the thread that moves the data. Keeps several reads or writes in flight.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -33,14 +33,15 @@ impl Disk {
         }
     }
 
-    /// The first operation attaches the volume.
+    /// Forces the volume to be attached, by issuing a small `block_status` request.
     pub(super) async fn touch(&self) -> Result<(), Failure> {
         self.bounded(self.volume.block_status(0, SECTOR_BYTES as u64))
             .await
             .map(drop)
     }
 
-    /// An operation waits for ever while too few copies answer. A command must not.
+    /// Awaits `operation` with the timeout `COPY_IO_BOUND`. Volume I/O otherwise waits forever while too few replicas
+    /// respond.
     pub(super) async fn bounded<T>(
         &self,
         operation: impl Future<Output = Result<T, VolumeError>>,
@@ -63,7 +64,8 @@ impl Disk {
         })
     }
 
-    /// Hands over the data of a layout, in order and with its offsets. It blocks.
+    /// Reads the data ranges of `layout` and passes them to `take` in order, with their offsets. Blocks, and reports
+    /// progress.
     pub(crate) fn read(
         &self,
         layout: &Layout,
@@ -77,7 +79,7 @@ impl Disk {
         })
     }
 
-    /// The same for ranges of bytes, without showing progress.
+    /// Reads `ranges` and passes the data to `take` in order, with its offsets. Blocks, and does not report progress.
     pub(super) fn read_ranges(
         &self,
         ranges: impl Iterator<Item = Range<u64>>,
@@ -113,23 +115,24 @@ impl Disk {
     }
 }
 
-/// Writes an image into a volume. Blocks of zeroes take no space there.
+/// Writes an image into a volume. All-zero blocks take no space in the volume.
 pub(crate) struct Writer {
     disk: Disk,
-    /// The volume is new, so zeroes need not be written, and no old data leaves the digest.
+    /// Whether the volume is newly created, so that zeroes need not be written and no old data has to be subtracted
+    /// from the checksum.
     is_blank: bool,
     meter: Option<Meter>,
     pending: VecDeque<Pending<Digest>>,
-    /// Zeroes that are gathered for one operation.
+    /// A range of zeroes being accumulated into a single `write_zeroes` request.
     zeroes: Range<u64>,
     written: Written,
 }
 
-/// What a [`Writer`] has done.
+/// Totals of the writes that a [`Writer`] has made.
 #[derive(Default)]
 pub(crate) struct Written {
     pub(crate) data_bytes: u64,
-    /// What it has added to the digest of the disk.
+    /// The amount by which the writes have changed the disk's additive checksum.
     pub(crate) change: Digest,
 }
 
@@ -145,7 +148,7 @@ impl Writer {
         }
     }
 
-    /// Waits until all is durable.
+    /// Waits until all writes are durable.
     pub(crate) fn finish(mut self) -> Result<Written, Failure> {
         self.send_zeroes()?;
         self.wait_for_all_but(0)?;
@@ -171,7 +174,8 @@ impl Writer {
         })
     }
 
-    /// Starts a write of these bytes. It ends with the digest of what they had before.
+    /// Starts `write`, which overwrites the range `bytes`. The pending task yields the checksum of the range's previous
+    /// content.
     fn send(
         &mut self,
         bytes: Range<u64>,

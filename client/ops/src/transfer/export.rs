@@ -1,4 +1,4 @@
-//! `cairn volume export`.
+//! Implements `cairn volume export`, which writes a volume or snapshot to a full or incremental image file.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read as _, Write};
@@ -20,18 +20,18 @@ use crate::snapshots::SnapshotName;
 use crate::volumes::look_up;
 use crate::{Failure, Kind, Ops, snapshots};
 
-/// What to export.
+/// Parameters of a volume export.
 #[derive(Clone, Debug)]
 pub struct Export {
-    /// `VOLUME@SNAPSHOT`, or a volume that is not in use.
+    /// The source to export: `VOLUME@SNAPSHOT`, or a volume that is not in use.
     pub source: String,
-    /// A file, a block device or a pipe; `-` for standard output.
+    /// Path of the output file, block device or pipe; `-` means standard output.
     pub output: PathBuf,
-    /// `None` for the format that the file's name tells.
+    /// Output format; `None` infers it from the file name.
     pub format: Option<Format>,
-    /// For an increment: the snapshot or bookmark that it follows.
+    /// For an incremental export, the snapshot or bookmark since which changes are exported.
     pub since: Option<String>,
-    /// For an increment: the file of that snapshot, relative to `output`.
+    /// For an incremental export, the image file of the `since` snapshot, relative to the directory of `output`.
     pub base: Option<String>,
     /// Whether an existing file or block device is overwritten.
     pub force: bool,
@@ -40,36 +40,36 @@ pub struct Export {
 /// The result of an export.
 #[derive(Serialize, Clone, Debug)]
 pub struct Exported {
-    /// The file that was written.
+    /// Path of the file that was written.
     pub file: String,
-    /// Its format.
+    /// Name of the image format, such as `qcow2`.
     pub format: &'static str,
-    /// The size of the disk.
+    /// Size of the virtual disk, in bytes.
     pub size_bytes: u64,
-    /// How much of the disk the file has.
+    /// Number of bytes of disk data stored in the image.
     pub data_bytes: u64,
     /// The UUID of the snapshot, if the source was one.
     pub snapshot_id: Option<String>,
-    /// The UUID of the snapshot that an increment follows.
+    /// For an incremental export, the UUID of the base snapshot.
     pub since_id: Option<String>,
 }
 
-/// A file in a format that Cairn does not write itself.
+/// A request to an external converter, to export in a format that Cairn does not write itself.
 #[derive(Debug)]
 pub struct Conversion {
-    /// Which format.
+    /// The image format to write.
     pub format: Format,
-    /// The empty file to fill. Children of this process can open the path too.
+    /// Path of the empty output file. Child processes can open this path too.
     pub file: PathBuf,
-    /// What the cluster calls this job when it attaches a volume.
+    /// Description of this job, as the cluster shows it for the volumes that the job attaches.
     pub client: String,
 }
 
-/// Writes an image. `convert` fills the file if the format is neither raw nor qcow2.
+/// Exports a volume or snapshot to an image. Calls `convert` to write the file if the format is neither raw nor qcow2.
 ///
 /// # Errors
-/// The source is in use, the file exists or can't be written, or the base is wrong. No file has changed then, but a
-/// block device may be overwritten in part.
+/// The source is in use, the file exists or can't be written, or the base is wrong. In that case no file has changed,
+/// but a block device may be partly overwritten.
 pub async fn run(
     ops: &Ops,
     args: &Export,
@@ -96,7 +96,7 @@ pub async fn run(
     Ok(done)
 }
 
-/// The name of a file must not lie about it.
+/// Determines the output format from `args`. Fails if the file extension contradicts it.
 pub(super) fn format_of(args: &Export) -> Result<Format, Failure> {
     let (name, named) = (args.output.display(), Format::of_name(&args.output));
     match args
@@ -211,7 +211,7 @@ async fn export(
     })
 }
 
-/// `None` if the source is no snapshot.
+/// Looks up the snapshot ids to record in the image header. Returns `None` if the source is not a snapshot.
 async fn lineage_of(meta: &MetaClient, args: &Export) -> Result<Option<Lineage>, Failure> {
     let Ok(name) = args.source.parse::<SnapshotName>() else {
         return Ok(None);
@@ -236,9 +236,9 @@ async fn lineage_of(meta: &MetaClient, args: &Export) -> Result<Option<Lineage>,
     }))
 }
 
-/// Where the data of an image comes from.
+/// A source of disk data for writing an image: a volume or a backup.
 pub(super) trait Data {
-    /// Hands over the data of a layout, in order and with its offsets. It blocks.
+    /// Reads the data ranges of `layout` and passes them to `take` in order, with their offsets. Blocks.
     fn pour(self, layout: &Layout, take: impl FnMut(u64, Bytes) -> Result<(), Failure>) -> Result<(), Failure>;
 }
 
@@ -248,7 +248,8 @@ impl Data for &Disk {
     }
 }
 
-/// `kept` is the digest of what the backing file adds. With it, the file gets the digest of its disk.
+/// Writes a qcow2 image to `file`. `kept` is the checksum of the data that the backing file contributes; if it and
+/// `lineage` are given, the whole disk's checksum is stored in the header.
 pub(super) fn write_qcow2(
     disk: impl Data,
     layout: &Layout,

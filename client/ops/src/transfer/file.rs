@@ -1,4 +1,4 @@
-//! Files that other programs may use too.
+//! Opens and locks image files and block devices that other programs, such as QEMU, might be using.
 
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -12,23 +12,25 @@ use rustix::fs::OFlags;
 use crate::image::{Input, Lineage};
 use crate::{Failure, Kind};
 
-/// An open file, block device or pipe. While it lives, neither QEMU nor Cairn can use it in a conflicting way.
+/// An open file, block device or pipe, locked against conflicting use by QEMU or Cairn until it is dropped.
 pub(super) struct Locked {
     pub(super) file: File,
     path: PathBuf,
     before: Metadata,
     _lock: Option<DeviceLock>,
-    /// The file of a loop device.
+    /// For a loop device, its backing file, which is locked too.
     _below: Option<Box<Locked>>,
 }
 
 impl Locked {
-    /// `-` is standard input. A regular file is opened for reading in any case: a writer replaces it.
+    /// Opens and locks `path`; `-` means standard input. A regular file is always opened read-only, because an export
+    /// replaces it rather than writing in place.
     pub(super) fn open(path: &Path, usage: Usage) -> Result<Locked, Failure> {
         Locked::open_for(path, usage, None)
     }
 
-    /// `above` is the loop device through which this process uses the file.
+    /// Opens and locks `path`. `above` is the loop device through which this process uses the file, and so does not
+    /// count as a conflict.
     fn open_for(path: &Path, usage: Usage, above: Option<&Path>) -> Result<Locked, Failure> {
         let is_stdin = path == Path::new("-");
         let named = if is_stdin { Path::new("/proc/self/fd/0") } else { path };
@@ -55,7 +57,7 @@ impl Locked {
             Some(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => {
                 return Err(in_use(path, "a VM or another program has locked it"));
             }
-            // Some file systems have no locks.
+            // Ignore other errors, because some file systems don't support locks.
             taken => taken.and_then(Result::ok),
         };
         if let Some(device) = loop_device_of(&before, usage, above) {
@@ -84,7 +86,8 @@ impl Locked {
         input.map_err(|error| Failure::usage(format!("can't read {}: {error}", self.path.display())))
     }
 
-    /// Whether nobody has written to the file since its export. A copy may have lost the proof.
+    /// Returns whether the file is unmodified since its export, judging by its mtime. Copying a file may change the
+    /// mtime and so give `false`.
     pub(super) fn is_as_exported(&self, lineage: &Lineage) -> bool {
         u64::try_from(self.before.mtime()) == Ok(lineage.stamp_s) && lineage.digest.is_some()
     }
@@ -99,12 +102,12 @@ impl Locked {
     }
 }
 
-/// Whether two paths lead to one file.
+/// Returns whether the path `b` refers to the file with metadata `a`.
 pub(super) fn is_same(a: &Metadata, b: &Path) -> bool {
     b.metadata().is_ok_and(|b| (a.dev(), a.ino()) == (b.dev(), b.ino()))
 }
 
-/// The file of the loop device that has this directory in `/sys`.
+/// Returns the backing file of the loop device whose `/sys` directory is `device`.
 fn backing_file(device: &Path) -> Option<PathBuf> {
     Some(
         fs::read_to_string(device.join("loop/backing_file"))
@@ -114,7 +117,8 @@ fn backing_file(device: &Path) -> Option<PathBuf> {
     )
 }
 
-/// A loop device, other than `own`, whose use of the file conflicts. The kernel takes no lock for it.
+/// Finds a loop device, other than `own`, whose use of `file` conflicts with `usage`. This check is needed because the
+/// kernel takes no lock on a loop device's file.
 fn loop_device_of(file: &Metadata, usage: Usage, own: Option<&Path>) -> Option<String> {
     let devices = fs::read_dir("/sys/block").ok()?.flatten().map(|device| device.path());
     let found = devices

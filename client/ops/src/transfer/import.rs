@@ -1,7 +1,7 @@
-//! `cairn volume import`.
+//! Implements `cairn volume import`, which writes an image file into a new volume, or applies an incremental image.
 //!
-//! The result is the whole image, or no change. Meta sees to that: it undoes an import whose client leaves before the
-//! finish. A new volume gets its name with the finish.
+//! An import is atomic: the metadata servers roll it back if its client leaves before finishing. A new volume gets its
+//! final name in the finishing request.
 
 use cairn_api::admin;
 use cairn_api::admin::VolumeSelector;
@@ -16,25 +16,25 @@ use crate::image::{Format, Header, Image, Input, Told, names_other_files};
 use crate::volumes::{look_up, look_up_if_there, name_taken, update};
 use crate::{Failure, Kind, Ops};
 
-/// What to import.
+/// Parameters of an image import.
 #[derive(Clone, Debug)]
 pub struct Import {
-    /// The file, and what the user has said of it. The name `-` is standard input.
+    /// The image file and the user's options for it. The file name `-` means standard input.
     pub image: Told,
-    /// Where its data goes.
+    /// The volume that receives the image's data.
     pub into: Destination,
 }
 
-/// Where the data of an import goes.
+/// The target of an import: a new volume or an existing one.
 #[derive(Clone, Debug)]
 pub enum Destination {
-    /// A new volume. Its size is that of [`Told::size`], or else of the image.
+    /// Create a new volume. Its size is [`Told::size`] if given, or else the image's size.
     New(admin::CreateVolumeRequest),
-    /// The file is an increment for a volume.
+    /// Apply the file as an incremental image to an existing volume.
     Onto {
-        /// The volume's name.
+        /// Name of the volume to update.
         volume: String,
-        /// Even if the volume or the increment may have changed.
+        /// Whether to apply the increment even if the volume or the file may have been modified.
         force: bool,
     },
 }
@@ -42,11 +42,11 @@ pub enum Destination {
 /// The result of an import.
 #[derive(Clone, Debug)]
 pub struct Imported {
-    /// The volume afterwards.
+    /// The volume's record after the import.
     pub volume: admin::Volume,
     /// The format of the file.
     pub format: Format,
-    /// The bytes of data that were written.
+    /// Number of data bytes written to the volume.
     pub copied_bytes: u64,
 }
 
@@ -83,7 +83,8 @@ pub(super) fn open(ops: &Ops, input: Input, args: &Import) -> Result<Image, Fail
     Image::open(input, &args.image, &mut |bytes| meter.reach(bytes))
 }
 
-/// The size of the new volume. Fails for an image that is no whole disk.
+/// Returns the size of the volume to create for `image`. Fails if the image depends on a backing file or is larger than
+/// `wanted`.
 fn volume_size(image: &Image, wanted: Option<ByteSize>) -> Result<ByteSize, Failure> {
     if let Some(header) = image.header().filter(|header| header.has_backing) {
         return Err(match header.lineage.and_then(|lineage| lineage.since) {
@@ -104,7 +105,7 @@ fn volume_size(image: &Image, wanted: Option<ByteSize>) -> Result<ByteSize, Fail
     }
 }
 
-/// Makes a new volume. Returns it and the bytes of data that were written.
+/// Imports `image` into a new volume. Returns the volume and the number of data bytes written.
 async fn create(
     session: &mut Session,
     args: &Import,
@@ -168,7 +169,8 @@ async fn create(
     }
 }
 
-/// Begins an import into a volume that this session holds. `undo_layer` is the snapshot with the state before.
+/// Builds the request that begins an import into a volume attached by this session. `undo_layer` identifies the
+/// snapshot to roll back to if the import fails.
 pub(super) fn begin(
     session: &Session,
     held: &admin::Volume,

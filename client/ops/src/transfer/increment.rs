@@ -1,8 +1,8 @@
-//! `cairn volume import --onto`.
+//! Implements `cairn volume import --onto`, which applies an incremental image to an existing volume.
 //!
-//! An increment has the digest of the disk that it follows, and of the disk that it gives. So the content of the volume
-//! decides, and not its past. Labels keep the digest, so that the next increment need not read the volume. If an export
-//! could not compute the digests, the ids of the snapshots decide.
+//! An increment carries the checksums of the disk before and after it is applied. So the volume's content, not its
+//! history, decides whether the increment fits. The checksum is cached in the volume's labels, so that the next import
+//! need not read the volume. If the export could not compute the checksums, snapshot ids are compared instead.
 
 use bytes::Bytes;
 use cairn_api::admin;
@@ -18,13 +18,14 @@ use crate::{Failure, Kind, Meter, snapshots};
 
 const SNAPSHOT_LABEL: &str = "cairn/imported";
 const DIGEST_LABEL: &str = "cairn/imported-digest";
-/// The volume's guest turn when the other labels were true. Each later guest and each rollback raise the turn.
+/// Label that records the volume's `guest_turn` at which the other import labels were valid. Each later guest and each
+/// rollback increments `guest_turn`.
 const TURN_LABEL: &str = "cairn/imported-turn";
 
-/// What is known of the content of a volume.
+/// The known identity and checksum of a volume's content, as recorded by the last import.
 #[derive(Clone, Default)]
 pub(super) struct Known {
-    /// The id of the snapshot that it equals.
+    /// Id of the snapshot whose content the volume equals, if known.
     pub(super) snapshot: Option<String>,
     pub(super) digest: Option<Digest>,
 }
@@ -40,7 +41,7 @@ impl Known {
         }
     }
 
-    /// Adds the labels to a request.
+    /// Adds to `request` the label changes that store this information on `volume`.
     pub(super) fn record(self, volume: &admin::Volume, request: &mut admin::UpdateVolumeRequest) {
         for (key, value) in [
             (SNAPSHOT_LABEL, self.snapshot),
@@ -55,7 +56,8 @@ impl Known {
         }
     }
 
-    /// Whether the increment follows this content. `Ok(false)` is a forced attempt.
+    /// Checks that the increment described by `lineage` applies to this content. Returns `Ok(false)` if it is accepted
+    /// only because of `force`.
     fn admits(&self, lineage: &Lineage, name: &str, force: bool) -> Result<bool, Failure> {
         let compared = self.digest.zip(lineage.since_digest).map(|(has, needs)| has == needs);
         let by_id = self
@@ -68,7 +70,7 @@ impl Known {
         let (words, hint) = match compared.or(by_id) {
             _ if is_applied => ("has this increment already", "Go on with the next increment."),
             Some(true) => return Ok(true),
-            // Where the result can be checked, an attempt risks nothing.
+            // If the result can be verified by checksum, a forced attempt is safe.
             found if force && (found.is_none() || lineage.digest.is_some()) => return Ok(false),
             Some(false) => (
                 "is not the disk that the increment follows",
@@ -83,7 +85,7 @@ impl Known {
     }
 }
 
-/// Applies an increment. Returns the volume and the bytes of data that were written.
+/// Applies an incremental image to the volume `name`. Returns the volume and the number of data bytes written.
 pub(super) async fn apply(
     session: &mut Session,
     args: &Import,
@@ -112,7 +114,7 @@ pub(super) async fn apply(
         known.digest = Some(Source::of(&first).digest(session, &[]).await?);
     }
     let follows = known.admits(&lineage, name, force)?;
-    // The snapshot expires only if no import begins with it.
+    // This rollback snapshot expires only if no import is started with it.
     let undo = snapshots::take_temporary(&session.ops, name, "before-import", Default::default()).await?;
     session.leftover = Leftover::Import(Box::new(held.clone()), known.clone());
     let size_bytes = image.size_bytes;
@@ -122,11 +124,12 @@ pub(super) async fn apply(
         begin(session, &held, Some(undo.layer), size_bytes)?,
     )
     .await?;
-    // The volume may have grown.
+    // Reopen the volume, because beginning the import may have grown it.
     let disk = session.attach(name).await?;
     let mut writer = Writer::new(disk.clone(), false, Some(session.ops.meter(name, image.length())));
     let written = in_thread(move || {
-        // A rollback can make a disk smaller. If it grows again, the later increments count on zeroes there.
+        // A rollback can shrink the source disk. If it grows again, later increments assume zeroes past the smaller
+        // size.
         for offset in (size_bytes..held.size_bytes).step_by(CHUNK_BYTES as usize) {
             writer.zeroes(offset, CHUNK_BYTES.min(held.size_bytes - offset))?;
         }
@@ -168,7 +171,8 @@ pub(super) async fn apply(
     Ok((finished.map_err(unknown)?, written.data_bytes))
 }
 
-/// The lineage of an increment, and whether it is as it was exported.
+/// Returns the export metadata of an incremental image, and whether its header marks it as unmodified. Fails for any
+/// other image.
 fn lineage_of(image: &Image) -> Result<(Lineage, bool), Failure> {
     let is_whole_sectors = image.size_bytes.is_multiple_of(SECTOR_BYTES as u64);
     let header = image.header().filter(|header| header.has_backing && is_whole_sectors);
@@ -180,7 +184,7 @@ fn lineage_of(image: &Image) -> Result<(Lineage, bool), Failure> {
 }
 
 async fn look_up_unused(session: &Session, name: &str) -> Result<admin::Volume, Failure> {
-    // A shared volume keeps no guest's name, and the command that frees a volume would end the sharing.
+    // A shared volume records no guest name, and the command that frees a volume would turn sharing off.
     let hint = match look_up(&session.ops.meta, session.verb, name).await?.shared {
         true => "Stop its guests first. If their host has died, wait a minute.".to_string(),
         false => format!(
@@ -191,7 +195,7 @@ async fn look_up_unused(session: &Session, name: &str) -> Result<admin::Volume, 
     session.look_up_unused(name, &hint).await
 }
 
-/// Takes an image, and keeps nothing of it.
+/// A sink that discards all data and only reports progress. Used to validate an image before importing it.
 struct Nowhere(Meter);
 
 impl Sink for Nowhere {

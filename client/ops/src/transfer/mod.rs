@@ -1,6 +1,6 @@
 //! Jobs whose data passes through this process: import, export, and some copies.
 //!
-//! Files and pipes block, so a thread of its own moves the data. The main thread talks to the cluster, and cleans up
+//! File and pipe I/O blocks, so a dedicated thread moves the data. The main thread talks to the cluster, and cleans up
 //! after a failure or a signal.
 
 pub mod backup;
@@ -29,30 +29,32 @@ use crate::settle::{Obstacle, look_up_settled};
 use crate::volumes::{failed, update};
 use crate::{Failure, Kind, Ops};
 
-/// A client that takes no volume from a guest.
+/// The state of one data-moving job: a Cairn client that never takes a volume away from a guest, and the cleanup needed
+/// on failure.
 pub(crate) struct Session {
     ops: Ops,
     client: Client,
-    /// The subcommand of `cairn volume`.
+    /// Name of the `cairn volume` subcommand being run, for messages.
     verb: &'static str,
-    /// What meta calls this process when it holds a volume.
+    /// Description of this process, which the metadata servers show as the holder of the volumes that it attaches.
     words: String,
     leftover: Leftover,
 }
 
-/// What the work leaves behind if it fails now.
+/// The partial result that a job leaves behind if it fails at this point.
 enum Leftover {
     Nothing,
     /// An incomplete volume, which the session deletes.
     Useless(Box<admin::Volume>),
-    /// The name of an incomplete volume that the same command can complete.
+    /// The name of an incomplete volume that rerunning the command can complete.
     Resumable(String),
-    /// An import that the cluster undoes: the volume as it was attached, and what was known of its content.
+    /// A partial import, which the cluster rolls back. Holds the volume's record at attach time and what was known
+    /// about its content.
     Import(Box<admin::Volume>, increment::Known),
 }
 
 impl Session {
-    /// Does the work until it ends or is cancelled. Then it releases all volumes.
+    /// Runs `work` until it finishes or is cancelled. Then releases all volumes, and cleans up if it failed.
     pub(crate) async fn run<T>(
         ops: &Ops,
         verb: &'static str,
@@ -73,7 +75,7 @@ impl Session {
             result = work(&mut session) => result,
             signal = cancellation => Err(Failure::failed(format!("{signal} has ended the {verb}"))),
         };
-        // All that was written is durable. This only releases the volumes.
+        // All writes are already durable, so errors don't matter: this only releases the volumes.
         let _ = session.client.shut_down().await;
         match (result, session.leftover) {
             (Err(failure), Leftover::Resumable(name)) => Err(failure.add_hint(format!(
@@ -97,7 +99,7 @@ impl Session {
         }
     }
 
-    /// Creates a volume that stays only if the work succeeds.
+    /// Creates a volume that is deleted again if the job fails.
     async fn create(&mut self, request: admin::CreateVolumeRequest) -> Result<admin::Volume, Failure> {
         let doing = format!("create volume `{}`", request.name);
         let answer = self.ops.meta.create_volume(request).await;
@@ -113,7 +115,7 @@ impl Session {
         Ok(disk)
     }
 
-    /// Looks up a volume that no guest holds. It waits a moment for one that is just leaving.
+    /// Looks up a volume, and fails if a guest has it attached. Waits briefly in case the guest is just detaching.
     async fn look_up_free(&self, name: &str, hint: &str) -> Result<admin::Volume, Failure> {
         let mut began = None;
         loop {
@@ -135,10 +137,11 @@ impl Session {
         }
     }
 
-    /// Looks up a volume that this process may claim: no guest holds it, and none may come back.
+    /// Looks up a volume that this process may claim: no guest has it attached, and none is registered that could
+    /// reconnect.
     ///
-    /// The export of a killed guest releases the volume first. It says goodbye for the guest when it sees that the
-    /// process has ended.
+    /// When a guest is killed, its export releases the volume first, and unregisters the guest only once it sees that
+    /// the process has exited.
     async fn look_up_unused(&self, name: &str, hint: &str) -> Result<admin::Volume, Failure> {
         let mut waits_since = None;
         loop {
@@ -167,27 +170,27 @@ impl Session {
     }
 }
 
-/// Waits until the cluster has undone an import. Returns what the user should know of the volume.
+/// Waits until the cluster has rolled back a failed import. Returns a message for the user about the volume's state.
 async fn await_undo(ops: &Ops, held: &admin::Volume, known: increment::Known) -> String {
     let name = &held.name;
     let undone = look_up_settled(ops, "import", name, Obstacle::Import).await;
     let Some(volume) = undone.ok().filter(|volume| !volume.importing) else {
         return format!("The cluster will roll volume `{name}` back by itself. Guests wait until then.");
     };
-    // The rollback has raised the turn once, and has taken a new layer. No guest has come since.
+    // The rollback alone raises `guest_turn` by one and takes a new layer, so no guest has used the volume since.
     if (volume.id, volume.guest_turn) == (held.id, held.guest_turn + 1) && volume.layer > held.layer + 1 {
         let mut request = admin::UpdateVolumeRequest {
             volume: VolumeSelector::id(held.id),
             ..Default::default()
         };
         known.record(&volume, &mut request);
-        // Without the labels, the next import reads the volume.
+        // A failure is harmless: without the labels, the next import reads the volume to check its content.
         let _ = update(&ops.meta, name, request).await;
     }
     format!("Volume `{name}` is as before.")
 }
 
-/// Runs blocking work. Unlike a task of the runtime, the thread does not keep the process from ending.
+/// Runs blocking `work` on a new thread. Unlike a blocking task of the runtime, the thread does not delay process exit.
 async fn in_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {

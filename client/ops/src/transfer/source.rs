@@ -1,7 +1,7 @@
-//! What an export or a copy reads: a snapshot, or a volume that is not in use.
+//! The source of an export or a copy: a snapshot, or a volume that is not in use.
 //!
-//! A guest can take a volume at any time. What was read counts only if this process has held the volume under one
-//! generation from before the first read until after the last.
+//! A guest can take over a volume at any time. The data read is therefore valid only if this process has held the
+//! volume under a single generation, from before the first read until after the last.
 
 use std::ops::Range;
 
@@ -23,9 +23,9 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// Opens `VOLUME` or `VOLUME@SNAPSHOT`.
+    /// Opens `VOLUME` or `VOLUME@SNAPSHOT` read-only.
     pub(crate) async fn open(session: &Session, name: &str) -> Result<Source, Failure> {
-        // First, because the end of an import may change the size.
+        // Wait before opening, because the end of an import may change the volume's size.
         if !name.contains('@') {
             session.look_up_free(name, IN_USE_HINT).await?;
         }
@@ -37,7 +37,8 @@ impl Source {
         .await
     }
 
-    /// The same, but a volume gets a new guest turn. So whoever writes it later changes the turn again.
+    /// Opens a source like `open`, but claims a volume as a guest. Any later writer must then increment `guest_turn`,
+    /// which makes the modification detectable.
     pub(super) async fn claim(session: &Session, name: &str) -> Result<Source, Failure> {
         if name.contains('@') {
             return Source::open(session, name).await;
@@ -46,7 +47,7 @@ impl Source {
         Source::hold(session, name, Disk::new(&session.ops, session.client.open(name).await?)).await
     }
 
-    /// A volume that the session has attached for writing.
+    /// Wraps a volume that the session has already attached for writing.
     pub(super) fn of(disk: &Disk) -> Source {
         Source {
             disk: disk.clone(),
@@ -73,7 +74,7 @@ impl Source {
         })
     }
 
-    /// The volume as it was attached; `None` for a snapshot.
+    /// Returns the volume's record at the time it was attached; `None` for a snapshot.
     pub(super) fn held(&self) -> Option<&admin::Volume> {
         self.held.as_ref()
     }
@@ -82,7 +83,7 @@ impl Source {
         self.disk.volume.size().0
     }
 
-    /// Fails if anybody has attached the volume since it was opened.
+    /// Fails if another client has attached the volume since it was opened.
     pub(crate) async fn check_unchanged(&self, session: &Session) -> Result<(), Failure> {
         let Some(before) = &self.held else { return Ok(()) };
         let after = look_up(&session.ops.meta, session.verb, &before.name).await?;
@@ -93,7 +94,7 @@ impl Source {
         Ok(())
     }
 
-    /// Lists the data in the first `size_bytes`.
+    /// Lists the ranges that hold data within the first `size_bytes` of the source.
     pub(crate) async fn list_data(&self, session: &Session, size_bytes: u64) -> Result<Layout, Failure> {
         let (mut layout, mut at) = (Layout::full(size_bytes), 0);
         let mut meter = session.ops.meter("looking for data", Some(size_bytes));
@@ -106,12 +107,13 @@ impl Source {
             }
             meter.reach(at);
         }
-        // Beside another holder all holes count as data, and reading them would be in vain.
+        // Fail early: while another client holds the volume, all holes are reported as data, and reading them would be
+        // wasted.
         self.check_unchanged(session).await?;
         Ok(layout)
     }
 
-    /// The digest of all but some ranges, which are in order.
+    /// Computes the checksum of the source's content, excluding the sorted ranges `except`.
     pub(super) async fn digest(&self, session: &Session, except: &[Range<u64>]) -> Result<Digest, Failure> {
         let ranges = without(self.list_data(session, self.size_bytes()).await?.data(), except);
         let (disk, total) = (self.disk.clone(), ranges.iter().map(|it| it.end - it.start).sum());
@@ -130,7 +132,8 @@ impl Source {
         .await
     }
 
-    /// Lists what has changed since a snapshot or bookmark. What has become a hole needs no data.
+    /// Lists the ranges changed since the snapshot or bookmark `since`. Ranges that have become holes are listed as
+    /// zeroes.
     pub(super) async fn list_changes(&self, since: &str) -> Result<Layout, Failure> {
         let (changes, size) = (self.disk.volume.changes_since(since).await?, self.size_bytes());
         let (mut layout, mut at, mut status) = (Layout::increment(size), 0, Vec::<(Range<u64>, bool)>::new());
@@ -156,7 +159,7 @@ impl Source {
         Ok(layout)
     }
 
-    /// Tells data from holes in the first part of the range.
+    /// Returns the allocation status of a prefix of `bytes`, as `(range, is_data)` pairs.
     async fn status(&self, bytes: Range<u64>) -> Result<Vec<(Range<u64>, bool)>, Failure> {
         let status = self.disk.volume.block_status(bytes.start, bytes.end - bytes.start);
         Ok(ranges(bytes.start, self.disk.bounded(status).await?))

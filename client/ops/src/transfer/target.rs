@@ -1,4 +1,5 @@
-//! Where an export goes. A file gets its name only when it is complete and durable.
+//! The output of an export: a file, block device or pipe. A file gets its final name only when it is complete and
+//! durable.
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Seek as _, SeekFrom};
@@ -20,16 +21,16 @@ pub(super) struct Target {
     pub(super) file: File,
     form: Form,
     path: PathBuf,
-    /// What is overwritten.
+    /// The existing file or device that the export overwrites, kept locked.
     old: Option<Locked>,
 }
 
 enum Form {
     Pipe,
     Device,
-    /// A file without a name, of which a killed process leaves nothing.
+    /// An anonymous file (`O_TMPFILE`), which disappears if the process is killed.
     Unnamed,
-    /// A file on a file system that has no unnamed ones, such as NFS.
+    /// A named temporary file, for file systems without anonymous files, such as NFS.
     Partial(TempPath),
 }
 
@@ -38,7 +39,7 @@ pub fn is_stdout(path: &Path) -> bool {
     ["-", "/dev/stdout", "/dev/fd/1"].map(Path::new).contains(&path)
 }
 
-/// The directory in which a file stands.
+/// Returns the directory that contains `path`.
 pub(super) fn directory(path: &Path) -> &Path {
     path.parent()
         .filter(|dir| !dir.as_os_str().is_empty())
@@ -46,7 +47,7 @@ pub(super) fn directory(path: &Path) -> &Path {
 }
 
 impl Target {
-    /// It blocks while a named pipe has no reader.
+    /// Opens the output at `path`. Blocks while a named pipe has no reader.
     pub(super) fn open(path: PathBuf, may_replace: bool) -> Result<Target, Failure> {
         let kind = path
             .metadata()
@@ -61,7 +62,7 @@ impl Target {
             Some(_) => Some(Locked::open(&path, Usage::Write)?),
             None => None,
         };
-        // The file behind a symbolic link is replaced, and not the link.
+        // Replace the target of a symbolic link, not the link itself.
         let path = old.as_ref().and_then(|_| path.canonicalize().ok()).unwrap_or(path);
         let opened = match (kind, &old) {
             _ if is_stdout(&path) => io::stdout()
@@ -79,17 +80,17 @@ impl Target {
         Ok(Target { file, form, path, old })
     }
 
-    /// Whether it is a new, empty file.
+    /// Returns whether the output is a new regular file, rather than a pipe or a device.
     pub(super) fn is_file(&self) -> bool {
         matches!(self.form, Form::Unnamed | Form::Partial(_))
     }
 
-    /// Whether a failure leaves it overwritten in part.
+    /// Returns whether the output is a block device, which a failed export leaves partly overwritten.
     pub(super) fn is_device(&self) -> bool {
         matches!(self.form, Form::Device)
     }
 
-    /// Fails for a device that is too small.
+    /// Fails if the output is a block device smaller than `bytes`.
     pub(super) fn check_room(&self, bytes: u64) -> Result<(), Failure> {
         if !self.is_device() {
             return Ok(());
@@ -106,7 +107,7 @@ impl Target {
         Ok(())
     }
 
-    /// A path by which this process and its children reach the file.
+    /// Returns a `/proc` path through which this process and its children can open the output file.
     pub(super) fn descriptor_path(&self) -> PathBuf {
         format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd()).into()
     }

@@ -1,4 +1,4 @@
-//! Blocks, lists and maps that are put together from several answers.
+//! Helpers that assemble blocks, block lists and written-block bitmaps from several device responses.
 
 use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
@@ -7,11 +7,11 @@ use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_proto::replication::{Listed, ReadOutcome};
 use cairn_proto::units::BlockRange;
 
-/// A block and its data.
+/// One block's state and a reference to its data.
 #[derive(Clone, Debug)]
 pub(super) struct Block {
     pub(super) state: BlockState,
-    /// The whole buffer in which the data came. So neighbours can be joined again without a copy.
+    /// The entire receive buffer that contains the block, so that adjacent blocks can be rejoined without copying.
     buffer: Bytes,
     offset: usize,
 }
@@ -28,7 +28,8 @@ impl Block {
         }
     }
 
-    /// Whether the origin shows through. It does not show through a discard, which has a version.
+    /// Returns whether the block was never written, so that it must be read from the origin. A discarded block has a
+    /// version, and counts as written.
     pub(super) fn is_unwritten(&self) -> bool {
         self.state == BlockState::ABSENT
     }
@@ -37,7 +38,7 @@ impl Block {
         self.state.content == Content::Damaged
     }
 
-    /// Empty if the block has no data.
+    /// Returns the block's data; empty if it has none.
     pub(super) fn data(&self) -> &[u8] {
         self.buffer
             .get(self.offset..self.offset + BLOCK_BYTES)
@@ -45,7 +46,7 @@ impl Block {
     }
 }
 
-/// Gives each block its data.
+/// Pairs each block state in `states` with its data from `buffers`.
 pub(super) fn split(states: &[BlockState], buffers: &[Bytes]) -> Vec<Block> {
     let mut data = buffers
         .iter()
@@ -64,7 +65,7 @@ pub(super) fn split(states: &[BlockState], buffers: &[Bytes]) -> Vec<Block> {
     states.iter().map(block).collect()
 }
 
-/// The opposite of [`split`].
+/// Combines blocks into a read result, merging adjacent data without copying. The inverse of [`split`].
 pub(super) fn join(blocks: &[Block]) -> ReadOutcome {
     let with_data: Vec<&Block> = blocks.iter().filter(|block| !block.state.content.is_hole()).collect();
     let runs = with_data.chunk_by(|a, b| std::ptr::eq(&*a.buffer, &*b.buffer) && a.offset + BLOCK_BYTES == b.offset);
@@ -80,12 +81,12 @@ pub(super) fn join(blocks: &[Block]) -> ReadOutcome {
     }
 }
 
-/// The blocks from `start` to `end` in the chunk of `range`.
+/// Returns the block range `start..end` in the chunk of `range`.
 pub(super) fn between(range: BlockRange, start: u32, end: u32) -> BlockRange {
     BlockRange::new(range.chunk(), start, end - start).expect("some blocks within a chunk")
 }
 
-/// Counts of blocks that follow each other, and what they are.
+/// A run-length encoded list of consecutive blocks, as `(block count, kind)`.
 pub(super) type Runs = Vec<(u32, Listed)>;
 
 pub(super) fn push_run(runs: &mut Runs, count: u32, kind: Listed) {
@@ -96,7 +97,8 @@ pub(super) fn push_run(runs: &mut Runs, count: u32, kind: Listed) {
     }
 }
 
-/// Fills what `upper` does not list from `lower`. Behind the end of `lower` all is a hole.
+/// Merges two block lists: blocks that `upper` marks as `Listed::Nothing` take their kind from `lower`. Past the end of
+/// `lower` they are holes.
 pub(super) fn overlay(upper: &[(u32, Listed)], lower: &[(u32, Listed)]) -> Runs {
     let (mut runs, mut lower) = (Runs::new(), lower.iter().copied());
     let (mut left, mut below) = (0, Listed::Hole);
@@ -113,7 +115,7 @@ pub(super) fn overlay(upper: &[(u32, Listed)], lower: &[(u32, Listed)]) -> Runs 
     runs
 }
 
-/// The blocks of a chunk that may be written. It may name too many.
+/// A bitmap of the blocks of a chunk that may have been written. May contain false positives.
 pub(super) struct ChunkMap(Box<[u64]>);
 
 impl Default for ChunkMap {
@@ -127,7 +129,7 @@ impl ChunkMap {
         blocks.for_each(|block| self.0[block as usize / 64] |= 1 << (block % 64));
     }
 
-    /// Adds what a list of the whole chunk names.
+    /// Marks the blocks that `runs`, a list of the whole chunk, reports as written.
     pub(super) fn add_listed(&mut self, runs: &[(u32, Listed)]) {
         let mut at = 0;
         for (count, kind) in runs {

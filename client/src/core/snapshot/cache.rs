@@ -1,8 +1,8 @@
-//! The blocks of origins that clones have read. They are as devices store them, so an encrypted volume has no plaintext
-//! here. A snapshot never changes, so no entry becomes wrong.
+//! A cache of the blocks that clones have read from their origin snapshots. Blocks are kept as devices store them, so
+//! the cache holds no plaintext of encrypted volumes. Snapshots never change, so entries never become stale.
 //!
-//! An *extent* is what one fetch has brought. Its blocks share their buffers, so they leave the cache together.
-//! Invariant: no two extents overlap.
+//! An *extent* is the result of one fetch. Its blocks share their buffers, so they are evicted together. Invariant: no
+//! two extents overlap.
 
 use cairn_proto::ids::ChunkIndex;
 use cairn_proto::limits::BLOCK_BYTES;
@@ -12,12 +12,12 @@ use super::blocks::{Block, between};
 use super::fetch::SourceKey;
 use super::lru::Lru;
 
-/// The least recently used extent is dropped first.
+/// An LRU cache of extents of origin snapshots.
 pub(super) struct Cache {
     extents: Lru<Key, Vec<Block>>,
 }
 
-/// The chunk of an extent, and its first block there.
+/// Cache key of an extent: its snapshot, its chunk, and its first block within the chunk.
 type Key = (SourceKey, ChunkIndex, u32);
 
 impl Cache {
@@ -27,7 +27,7 @@ impl Cache {
         }
     }
 
-    /// The parts of a range that the cache has, in order.
+    /// Returns the cached parts of `range`, in order.
     pub(super) fn get(&mut self, source: SourceKey, range: BlockRange) -> Vec<(BlockRange, Vec<Block>)> {
         let keys = overlapping(&self.extents, source, range);
         let part = |key: Key| {
@@ -39,19 +39,19 @@ impl Cache {
         keys.into_iter().rev().map(part).collect()
     }
 
-    /// Keeps the blocks of a range, in the place of all extents that overlap it.
+    /// Caches the blocks of `range`, evicting all extents that overlap it.
     pub(super) fn insert(&mut self, source: SourceKey, range: BlockRange, blocks: Vec<Block>) {
         for key in overlapping(&self.extents, source, range) {
             self.extents.remove(key);
         }
-        // A buffer may be larger than its blocks, but not larger than this.
+        // A buffer may be larger than its blocks, by at most this rounding.
         let weight = blocks.len().next_power_of_two();
         self.extents
             .insert_weighted((source, range.chunk(), range.start()), blocks, weight);
     }
 }
 
-/// The extents that overlap a range, the last one first.
+/// Returns the keys of the extents that overlap `range`, in descending order.
 fn overlapping(extents: &Lru<Key, Vec<Block>>, source: SourceKey, range: BlockRange) -> Vec<Key> {
     let before_end = extents.range((source, range.chunk(), 0)..(source, range.chunk(), range.end()));
     let overlapping = before_end

@@ -1,7 +1,7 @@
-//! Reads and lists of one snapshot from the members of its groups.
+//! Fetches blocks and block lists of a snapshot from the replicas of its groups.
 //!
-//! A snapshot never changes, and a member answers only if it is whole up to the cut. So any one answer is right, and
-//! the answers of several members fit together. A fetch waits until some member answers.
+//! A snapshot never changes, and a replica responds only if it is synced through the snapshot's cut. So any single
+//! response is correct, and responses of different replicas can be combined. A fetch waits until some replica responds.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,48 +22,52 @@ use crate::core::backoff::Backoff;
 use crate::core::device::envelope;
 use crate::core::limits::{CoreLimits, SNAPSHOT_SILENCE, SNAPSHOT_TICK, SNAPSHOT_TIMEOUT};
 
-/// Names a snapshot.
+/// Identifies a snapshot for fetching and caching.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct SourceKey {
     pub(super) volume: VolumeId,
     pub(super) layer: Layer,
     pub(super) cut: Version,
-    /// A flattened snapshot shares nothing with its former self. Otherwise: 1. A block is cached as unwritten.
-    /// 2. Flatten fills it, and the origin ends. 3. The cached block reads as zeroes.
-    /// An origin that is gone counts as ended: a recovery of the metadata may have forgotten only its end.
+    /// Whether the snapshot's volume is a clone. Part of the key, so that cache entries from before a flatten are not
+    /// reused. Otherwise: (1) A block is cached as unwritten. (2) Flatten fills it, and removes the origin. (3) The
+    /// cached block reads as zeroes.
+    ///
+    /// A permanently lost origin counts as removed, because a metadata recovery may merely have lost the record of the
+    /// flatten.
     pub(super) has_origin: bool,
-    /// A clone must not read with a capability that ends when its origin is made private.
+    /// Whether the capability is valid only while the snapshot is public. Part of the key, because a clone must not
+    /// read with a capability that expires when its origin is made private.
     pub(super) while_public: bool,
 }
 
-/// Never used twice.
+/// Identifies a fetch. Never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct FetchId(u64);
 
-/// Who waits for a fetch.
+/// The kind of consumer that waits for a fetch. Determines the fetch's connection, priority and caching.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lane {
-    /// The guest of a clone. Only this lane uses the cache: the others read each block once.
+    /// The guest of a clone. Only this lane uses the cache, because the others read each block once.
     Clone,
-    /// A reader of a snapshot.
+    /// A client that reads a snapshot directly, such as a backup.
     Snapshot,
-    /// A coordinator that copies its origin.
+    /// A coordinator that copies a clone's origin in order to flatten the clone.
     Copy,
 }
 
-/// What is fetched.
+/// The kind of data that a fetch requests.
 pub(super) enum Want {
-    /// Blocks. While a block with one of these indices is damaged, further members are asked.
+    /// The content of blocks. Further replicas are tried as long as a block with an index in `needed` is damaged.
     Blocks { needed: Vec<usize> },
-    /// A list of the blocks with a version above this one.
+    /// A list of the blocks whose version is higher than `above`.
     List { above: Version },
 }
 
-/// What a fetch has found.
+/// The result of a completed fetch.
 pub(super) enum Fetched {
-    /// As devices store them. Some may be damaged.
+    /// The blocks as devices store them, not decrypted. Some may be damaged.
     Blocks(Vec<Block>),
-    /// What no member can list counts as data.
+    /// The block list. A range that no replica can list is reported as data.
     List(Runs),
 }
 
@@ -72,30 +76,30 @@ pub(super) enum FetchAction {
     Disconnect(PeerKey),
     Send(PeerKey, Box<Envelope>),
     Done(FetchId, Fetched),
-    /// No member answers. Meta may know why.
+    /// No replica of this snapshot responds, so its metadata should be refreshed.
     Stuck(SourceKey),
 }
 
 struct Fetch {
     source: SourceKey,
-    /// Of a list: what is left.
+    /// The blocks to fetch. For a paged list, the part that remains.
     range: BlockRange,
     lane: Lane,
     want: Want,
     blocks: Vec<Block>,
     runs: Runs,
-    /// Members that owe an answer, and when the last one was asked.
+    /// The replicas with a request outstanding. `asked_at` is the time of the most recent request.
     asked: Vec<PeerKey>,
     asked_at: Time,
-    /// Members that are not asked again before `retry_at`.
+    /// Replicas that have failed this fetch, and are not retried before `retry_at`.
     tried: Vec<DeviceId>,
     retry_at: Time,
     backoff: Backoff,
-    /// Members that can't read what is needed.
+    /// Replicas on which the needed data is damaged.
     damaged: BTreeSet<DeviceId>,
 }
 
-/// What an answer means for its fetch.
+/// The effect of a device's response on its fetch.
 enum Verdict {
     Done,
     NextPage,
@@ -103,13 +107,13 @@ enum Verdict {
     Useless,
 }
 
-/// The fetches of a process, and their connections.
+/// Runs all snapshot fetches of a client core: selects replicas, retries, and manages the connections.
 pub(super) struct Fetcher {
     pub(super) now: Time,
     limits: CoreLimits,
-    /// What meta has said last of each snapshot, and how many disks read it.
+    /// The latest metadata of each snapshot, and the number of open disks that read it.
     sources: BTreeMap<SourceKey, (Source, usize)>,
-    /// The permits of the volumes' layers bound their number.
+    /// The fetches in progress. The volume layers' permits bound their number.
     fetches: BTreeMap<FetchId, Fetch>,
     peers: BTreeMap<PeerKey, Peer>,
     last_number: u64,
@@ -139,13 +143,14 @@ impl Fetcher {
         (!self.fetches.is_empty()).then_some(self.tick_at)
     }
 
-    /// One more disk reads this snapshot.
+    /// Increments the reference count of a snapshot, and updates its metadata.
     pub(super) fn acquire(&mut self, key: SourceKey, source: Source) {
         let users = self.sources.get(&key).map_or(0, |(_, users)| *users);
         self.sources.insert(key, (source, users + 1));
     }
 
-    /// One disk fewer reads this snapshot. Returns whether it was the last one: its fetches are dropped then.
+    /// Decrements the reference count of a snapshot. Returns whether it reached zero, in which case the snapshot's
+    /// fetches are dropped.
     pub(super) fn release(&mut self, key: SourceKey) -> bool {
         let (_, users) = self.sources.get_mut(&key).expect("it was acquired");
         *users -= 1;
@@ -165,7 +170,7 @@ impl Fetcher {
         is_last
     }
 
-    /// Begins a fetch. It ends with one [`FetchAction::Done`], unless it is cancelled.
+    /// Starts a fetch, which ends with exactly one [`FetchAction::Done`] unless it is cancelled.
     pub(super) fn fetch(&mut self, source: SourceKey, range: BlockRange, lane: Lane, want: Want) -> FetchId {
         if self.fetches.is_empty() {
             self.tick_at = self.now + SNAPSHOT_TICK;
@@ -195,7 +200,8 @@ impl Fetcher {
         self.fetches.remove(&id);
     }
 
-    /// Asks one more member. Members take turns by MiB, and those that are late with answers come last.
+    /// Sends the fetch to one more replica. The preferred replica rotates with each MiB of offset; slow replicas are
+    /// tried last.
     fn ask(&mut self, id: FetchId) {
         let now = self.now;
         let Some(fetch) = self.fetches.get_mut(&id) else { return };
@@ -236,7 +242,7 @@ impl Fetcher {
         else {
             return;
         };
-        // When all members are busy, a second request would only add to their load. Long reads are often late.
+        // If all replicas are busy, a second request would only add to their load. Bulk reads are often slow anyway.
         let is_second = !fetch.asked.is_empty() && fetch.tried.is_empty();
         if (is_late || key.is_bulk) && is_second && now < fetch.asked_at + SNAPSHOT_TIMEOUT {
             return;
@@ -273,7 +279,7 @@ impl Fetcher {
         }
     }
 
-    /// The device has said hello.
+    /// Marks a connection as up after the device's `Hello`, and sends its queued fetches.
     pub(super) fn greeted(&mut self, key: PeerKey, requests_max: u32) {
         if let Some(peer) = self.peers.get_mut(&key) {
             let requests_max = (requests_max as usize).clamp(1, self.limits.snapshots.requests_max);
@@ -283,7 +289,7 @@ impl Fetcher {
         self.send_queued(key);
     }
 
-    /// Gives up a connection. Its fetches go to other members.
+    /// Drops a connection, and moves its fetches to other replicas.
     pub(super) fn lose(&mut self, key: PeerKey) {
         let Some(peer) = self.peers.get_mut(&key) else { return };
         let down = Peer::down(peer.backoff.next(self.now, &self.limits), peer.backoff);
@@ -344,7 +350,7 @@ impl Fetcher {
         self.actions.push_back(FetchAction::Done(id, fetched));
     }
 
-    /// Gives up silent connections, and asks further members for what takes long.
+    /// Drops unresponsive connections, and sends slow fetches to additional replicas.
     pub(super) fn handle_timeout(&mut self) {
         let now = self.now;
         if self.timeout().is_none_or(|at| at > now) {
@@ -421,7 +427,8 @@ impl Fetch {
         }
     }
 
-    /// `None` if the answer was spoilt on the way, which is no damage (rule 39).
+    /// Verifies the checksums of a read response. Returns `None` if it was corrupted in transit, which does not count
+    /// as damage (rule 39).
     fn verified(&self, answer: &ReadAnswer) -> Option<Vec<Block>> {
         let blocks = split(&answer.blocks, &answer.bytes);
         let is_good = |(block, i): (&Block, u32)| match block.state.content {
@@ -439,7 +446,8 @@ impl Fetch {
             self.blocks = blocks;
         } else {
             for (known, block) in self.blocks.iter_mut().zip(blocks) {
-                // An older version never stands in for a damaged one. The origin stands in for a copy of flatten.
+                // An older version never replaces a damaged one, except that the origin may replace a block that
+                // flatten copied from it.
                 let is_in_origin = self.source.has_origin && known.state.version == Version::OF_ORIGIN;
                 if known.is_damaged() && (block.state.version >= known.state.version || is_in_origin) {
                     *known = block;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 pub(super) struct Lru<K, V> {
-    /// Bounds the sum of the entries' weights.
+    /// Maximum total weight of the entries.
     capacity: usize,
     weight: usize,
     entries: BTreeMap<K, Entry<V>>,
@@ -13,7 +13,7 @@ pub(super) struct Lru<K, V> {
 }
 
 struct Entry<V> {
-    /// The number of its last use.
+    /// Sequence number of the entry's most recent use.
     used: u64,
     weight: usize,
     value: V,
@@ -38,7 +38,7 @@ impl<K: Ord + Copy, V> Lru<K, V> {
         Some(&mut entry.value)
     }
 
-    /// Looks at entries. That is no use of them.
+    /// Iterates over the entries in `keys` without marking them as used.
     pub(super) fn range(&self, keys: Range<K>) -> impl DoubleEndedIterator<Item = (K, &V)> {
         self.entries.range(keys).map(|(key, entry)| (*key, &entry.value))
     }

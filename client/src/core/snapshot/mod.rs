@@ -1,7 +1,8 @@
-//! Reads of snapshots, and of the origins of clones. DESIGN.md, "Snapshots and clones", has the invariants.
+//! Reads snapshots and the origins of clones. DESIGN.md, "Snapshots and clones", lists the invariants.
 //!
-//! Reading order: `resolve` (what one open disk reads where), `reader` (chains, for all disks of the process),
-//! `cache`, `fetch` (which member is asked), `peer` (one connection), this file (their place in the core).
+//! Reading order: `resolve` (decides where one open snapshot or clone reads each block), `reader` (walks chains of
+//! snapshots, for all open disks), `cache`, `fetch` (selects the replica to read), `peer` (one connection), this file
+//! (integration into the client core).
 
 mod blocks;
 mod cache;
@@ -30,7 +31,7 @@ use super::api::{Action, ChainEnd, ConnId, DiskKind, MetaAnswer, MetaError, Meta
 use super::limits::CoreLimits;
 use super::phase::Phase;
 
-/// What all snapshots and clones of a process share.
+/// The snapshot reader and connections shared by all snapshots and clones that the client core has open.
 pub(super) struct Snapshots {
     reader: Reader,
     conns: BTreeMap<ConnId, PeerKey>,
@@ -71,13 +72,13 @@ impl Snapshots {
 }
 
 impl ClientCore {
-    /// Takes an operation of the layer of a snapshot or a clone.
+    /// Passes an operation on a snapshot or clone from the volume layer to the volume's resolver.
     pub(super) fn resolve(&mut self, handle: VolumeHandle, token: OpToken, operation: Operation) {
         let is_attached = matches!(self.volumes[&handle].phase, Phase::Attached(_));
         self.with_resolver(handle, |it, reader| it.submit(reader, token, operation, is_attached));
     }
 
-    /// The coordinator or the probe of a volume has ended an operation.
+    /// Delivers the result of an operation that the volume's coordinator or probe has completed.
     pub(super) fn done(&mut self, handle: VolumeHandle, token: OpToken, result: Result<Outcome, OpError>) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         match &mut volume.resolver {
@@ -86,7 +87,7 @@ impl ClientCore {
         }
     }
 
-    /// The coordinator of a clone wants blocks of the origin.
+    /// Reads `range` of a clone's origin on behalf of its coordinator, which is flattening the clone.
     pub(super) fn read_origin(&mut self, handle: VolumeHandle, read: OriginRead, range: BlockRange) {
         let volume = &self.volumes[&handle];
         if volume.resolver.is_none() || volume.layer.lacks_key() {
@@ -111,26 +112,27 @@ impl ClientCore {
         }
     }
 
-    /// Meta has told the holder that the volume has no origin.
+    /// Handles the metadata servers' notification that the volume has no origin, or no longer has one.
     pub(super) fn origin_ended(&mut self, handle: VolumeHandle) {
         self.with_resolver(handle, |it, reader| {
             it.take_sources(reader, Vec::new(), ChainEnd::Whole)
         });
     }
 
-    /// The volume's layer has dropped its operations, or will start them again.
+    /// Discards the resolver's pending work, after the volume layer has dropped its operations or is about to restart
+    /// them.
     pub(super) fn reset_resolver(&mut self, handle: VolumeHandle) {
         self.with_resolver(handle, Resolver::reset);
     }
 
-    /// The volume serves nothing any more.
+    /// Removes the resolver of a volume that serves no more I/O, and releases its snapshots.
     pub(super) fn drop_resolver(&mut self, handle: VolumeHandle) {
         if let Some(resolver) = self.volumes.get_mut(&handle).and_then(|volume| volume.resolver.take()) {
             resolver.close(&mut self.snapshots.reader);
         }
     }
 
-    /// The volume's capabilities for snapshots name an old key.
+    /// Schedules a refresh of the volume's snapshot capabilities, which were issued for an old key.
     pub(super) fn renew_sources(&mut self, handle: VolumeHandle) {
         self.with_resolver(handle, |it, _| it.ask_soon());
     }
@@ -146,7 +148,7 @@ impl ClientCore {
         }
     }
 
-    /// Passes on a step of the volume's resolver.
+    /// Executes one output of the volume's resolver.
     pub(super) fn do_for_resolver(&mut self, handle: VolumeHandle, step: Step) {
         match step {
             Step::Head(token, operation) => self.start(handle, token, operation),
@@ -162,7 +164,8 @@ impl ClientCore {
         }
     }
 
-    /// Takes an answer of meta that no attachment waits for.
+    /// Handles a metadata response that matches no attachment's request, such as the response to a resolver's `Sources`
+    /// request.
     pub(super) fn sources_answered(&mut self, answer: MetaAnswer) {
         let result = self.believe(answer.result);
         let found = self.volumes.iter_mut().find_map(|(handle, volume)| {
@@ -174,8 +177,8 @@ impl ClientCore {
         };
         resolver.answered(self.now, result.is_ok());
         self.touched.insert(handle);
-        // 1. A snapshot is opened. 2. A recovery loses it, because no device knew it yet. 3. The next snapshot closes the
-        // same view, and has later writes.
+        // Compare cuts, because a layer number can be reused: (1) A snapshot is opened. (2) A recovery loses it,
+        // because no device knew it yet. (3) The next snapshot closes the same view, and includes later writes.
         let is_another = |source: &Source| matches!(kind, DiskKind::Snapshot(_, cut) if cut != source.cut);
         match result {
             Ok(MetaReply::Sources { chain, .. }) if chain.first().is_some_and(is_another) => {
@@ -191,13 +194,13 @@ impl ClientCore {
             Err(MetaError::NotFound(why) | MetaError::Refused(why)) if !is_repair && resolver.ends_if_refused() => {
                 self.refused(handle, why);
             }
-            // All keys were there when the disk was opened, so the key service may come back.
+            // All keys were available when the disk was opened, so retry: the key service may come back.
             Err(MetaError::KeyUnavailable(_)) => resolver.answered(self.now + self.config.limits.retry_max, false),
             _ => {}
         }
     }
 
-    /// Passes on what the reader wants. False if there was nothing.
+    /// Executes one output of the shared snapshot reader. Returns `false` if there was none.
     pub(super) fn step_snapshots(&mut self) -> bool {
         if let Some(((handle, ticket), result)) = self.snapshots.reader.poll_result() {
             self.with_resolver(handle, |it, reader| it.chain_done(reader, ticket, result));
@@ -243,7 +246,8 @@ impl ClientCore {
         true
     }
 
-    /// The snapshot may have moved or be gone. Those who wait for it ask meta, and at least one of its users does.
+    /// Refreshes the metadata of a snapshot for which no replica responds, because it may have moved or been deleted.
+    /// All disks that wait for it refresh, and at least one of its users.
     fn source_is_stuck(&mut self, source: SourceKey) {
         let mut is_first = true;
         for (handle, volume) in &mut self.volumes {

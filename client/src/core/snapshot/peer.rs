@@ -1,4 +1,4 @@
-//! The connection on which snapshots are read from one device.
+//! The state of one connection on which snapshots are read from a device.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -10,12 +10,13 @@ use cairn_proto::time::Time;
 use super::fetch::FetchId;
 use crate::core::backoff::Backoff;
 
-/// All snapshots share a connection if their capabilities name the same key.
+/// Identifies a connection for snapshot reads. Snapshots share a connection if their capabilities are for the same
+/// client key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct PeerKey {
     pub(super) device: DeviceId,
     pub(super) own_key: Fingerprint,
-    /// Backups and flatten have a connection of their own, so that no guest waits behind their long reads.
+    /// Whether this is the separate connection for backups and flatten, whose large reads must not delay guests.
     pub(super) is_bulk: bool,
 }
 
@@ -26,10 +27,10 @@ pub(super) enum Link {
     Up { requests_max: usize },
 }
 
-/// A request without an answer.
+/// A snapshot request that awaits its response.
 pub(super) struct Sent {
     pub(super) fetch: FetchId,
-    /// The first block that was asked for. It tells the pages of a list apart.
+    /// The first block requested. Distinguishes the pages of a list.
     pub(super) from: u32,
     pub(super) at: Time,
 }
@@ -38,7 +39,7 @@ pub(super) struct Peer {
     pub(super) link: Link,
     pub(super) backoff: Backoff,
     pub(super) sent: BTreeMap<Correlation, Sent>,
-    /// Fetches that wait for the connection, or for room on it.
+    /// Fetches waiting for the connection to come up, or for a free request slot.
     pub(super) queue: VecDeque<FetchId>,
 }
 
@@ -56,7 +57,7 @@ impl Peer {
         matches!(self.link, Link::Up { requests_max } if self.sent.len() < requests_max)
     }
 
-    /// For how long the device has owed its oldest answer.
+    /// Returns the age of the oldest unanswered request, or of the connection attempt.
     pub(super) fn delay(&self, now: Time) -> Duration {
         now.saturating_since(match self.link {
             Link::Connecting { since } => since,

@@ -1,4 +1,5 @@
-//! Walks a chain of snapshots, and fills in the blocks that are still unwritten. All disks share its cache and maps.
+//! Resolves reads through a chain of snapshots. A *walk* visits the chain's levels in order, nearest first, and fills
+//! in the blocks that are still unwritten. All open disks share the reader's cache and its bitmaps of written blocks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use super::resolve::Ticket;
 use crate::core::api::{ChainEnd, Encryption, VolumeHandle};
 use crate::core::limits::CoreLimits;
 
-/// The snapshots that a disk reads, the nearest first.
+/// The snapshots from which a clone or snapshot reads, nearest first.
 #[derive(PartialEq, Eq)]
 pub(super) struct Chain {
     pub(super) levels: Vec<Level>,
@@ -31,28 +32,29 @@ pub(super) struct Level {
     pub(super) encryption: Encryption,
 }
 
-/// Who waits for a walk.
+/// The volume and task that receive the result of a walk through a snapshot chain.
 pub(super) type Owner = (VolumeHandle, Ticket);
 
-/// What a walk finds out, and what is known of it so far.
+/// The kind of result that a walk through a snapshot chain produces, with the partial result so far.
 pub(super) enum Goal {
-    /// The plain content.
+    /// The decrypted content of the blocks.
     Blocks(Vec<Block>),
-    /// Where there is data.
+    /// The allocation status of the blocks: data or hole.
     Status(Runs),
-    /// What the first level shows above this version.
+    /// The blocks of the chain's first snapshot whose version is higher than this one.
     Changes(Version),
 }
 
-/// How a walk has ended.
+/// The outcome of a walk through a snapshot chain.
 pub(super) enum Walked {
     Done(Result<Outcome, OpError>),
-    /// A level has data but no key. It had none when it was opened, and its first holder has flattened it since.
-    /// Or the chain is cut off: an operator may still adopt the next origin.
+    /// The chain's metadata must be refetched. Either a snapshot has encrypted data but no key (it had none when it was
+    /// opened, and its first holder has flattened it since), or the chain is incomplete and an operator may still adopt
+    /// the next origin.
     NeedsSources,
 }
 
-/// Never used twice.
+/// Identifies a walk through a snapshot chain. Never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct WalkId(u64);
 
@@ -63,26 +65,26 @@ struct Walk {
     goal: Goal,
     lane: Lane,
     needs_key: bool,
-    /// How many levels were begun.
+    /// Number of chain levels visited so far, including the current one.
     depth: usize,
-    /// Fetches of the last level that have not ended.
+    /// Number of fetches in flight for the current level.
     awaited: usize,
 }
 
-/// Blocks that the cache lacks: the first one, and how many.
+/// Identifies a cache miss: the snapshot, the first block, and the block count.
 type MissKey = (SourceKey, u64, u32);
 
 fn miss_key(source: SourceKey, range: BlockRange) -> MissKey {
     (source, range.volume_block(0), range.count())
 }
 
-/// The part of a range from the first of these indices to the last one.
+/// Returns the subrange of `range` from the first to the last of `indices`; `None` if there are none.
 fn span_of(range: BlockRange, indices: &[usize]) -> Option<BlockRange> {
     let (first, last) = (*indices.first()? as u32, *indices.last()? as u32);
     Some(between(range, range.start() + first, range.start() + last + 1))
 }
 
-/// What a fetch is for.
+/// The consumer of a fetch's result: a walk, the cache, or a bitmap of written blocks.
 #[derive(Clone, Copy)]
 enum Use {
     Walk(WalkId),
@@ -90,7 +92,7 @@ enum Use {
     Map,
 }
 
-/// Whose blocks a map names.
+/// The owner of a bitmap of written blocks: an open clone or a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Mapped {
     Head(VolumeHandle),
@@ -104,9 +106,9 @@ pub(super) struct Reader {
     walks: BTreeMap<WalkId, Walk>,
     last_walk: u64,
     uses: BTreeMap<FetchId, (SourceKey, BlockRange, Use)>,
-    /// What is being fetched for the cache, and who waits for it.
+    /// Cache misses that are being fetched, each with the walks that wait for it.
     misses: BTreeMap<MissKey, Vec<WalkId>>,
-    /// The snapshots of which a map is being fetched, one for each.
+    /// Snapshots for which a bitmap of written blocks is being fetched; at most one fetch per snapshot.
     mapping: Vec<SourceKey>,
     results: VecDeque<(Owner, Walked)>,
 }
@@ -130,7 +132,7 @@ impl Reader {
         self.results.pop_front()
     }
 
-    /// Begins a walk. It ends with one result, unless it is cancelled.
+    /// Starts resolving `range` through `chain`. Produces exactly one result, unless it is cancelled.
     pub(super) fn walk(&mut self, owner: Owner, lane: Lane, chain: Arc<Chain>, range: BlockRange, goal: Goal) {
         self.last_walk += 1;
         self.go_on(
@@ -148,7 +150,7 @@ impl Reader {
         );
     }
 
-    /// Drops the walks of a disk.
+    /// Cancels all walks of the open disk `handle`.
     pub(super) fn cancel(&mut self, handle: VolumeHandle) {
         self.walks.retain(|_, walk| walk.owner.0 != handle);
         self.results.retain(|(owner, _)| owner.0 != handle);
@@ -169,7 +171,7 @@ impl Reader {
         });
     }
 
-    /// A disk does not read this chain any more. The cache keeps its blocks for the next clone.
+    /// Releases a disk's references to the snapshots of `chain`. Their blocks stay cached for the next clone.
     pub(super) fn release(&mut self, chain: &Chain) {
         for level in &chain.levels {
             if self.fetcher.release(level.source) {
@@ -179,7 +181,7 @@ impl Reader {
         }
     }
 
-    /// Goes down the chain until the walk must wait, or has ended.
+    /// Advances a walk down the chain until it must wait for a fetch or is complete.
     fn go_on(&mut self, id: WalkId, mut walk: Walk) {
         while walk.awaited == 0 {
             let is_at_end = walk.depth == walk.chain.levels.len();
@@ -243,7 +245,7 @@ impl Reader {
             while parts.next_if(|part| part.end() <= at).is_some() {}
             parts.peek().is_none_or(|part| at < part.start())
         });
-        // One fetch brings all from the first missing block to the last one. It replaces the extents between them.
+        // A single fetch covers the first to the last missing block, and replaces the cached extents in between.
         let missing = span_of(range, &needed);
         for (part, blocks) in &hits {
             if missing.is_none_or(|missing| missing.intersection(part).is_none()) {
@@ -255,13 +257,14 @@ impl Reader {
         let waiting = self.misses.entry(miss_key(source, missing)).or_default();
         waiting.push(id);
         if waiting.len() == 1 {
-            // Damage in some of these blocks must not hold up those who need only the others.
+            // Damage in some of these blocks must not delay walks that need only the others.
             let want = Want::Blocks { needed: Vec::new() };
             self.fetch(source, missing, Lane::Clone, want, Use::Miss);
         }
     }
 
-    /// Whether the map shows nothing in the range. A missing map is fetched for later reads.
+    /// Returns whether the snapshot's bitmap shows no written block in `range`. If the bitmap is not cached, returns
+    /// `false` and fetches it for later reads.
     fn is_unwritten(&mut self, source: SourceKey, range: BlockRange) -> bool {
         if let Some(map) = self.maps.get((Mapped::Snapshot(source), range.chunk())) {
             return !map.has_any(range);
@@ -274,7 +277,7 @@ impl Reader {
         false
     }
 
-    /// A fetch has ended.
+    /// Delivers the result of a completed fetch to its consumer.
     pub(super) fn fetched(&mut self, id: FetchId, fetched: Fetched) {
         let Some((source, range, what)) = self.uses.remove(&id) else {
             return;
@@ -331,7 +334,7 @@ impl Walk {
         &self.chain.levels[self.depth - 1]
     }
 
-    /// Whether the next level is needed.
+    /// Returns whether unresolved blocks remain, so that the next level of the chain must be read.
     fn is_open(&self) -> bool {
         match &self.goal {
             Goal::Blocks(blocks) => blocks.iter().any(Block::is_unwritten),
@@ -340,7 +343,8 @@ impl Walk {
         }
     }
 
-    /// Turns what is open beyond the size of an origin into zeroes. Returns the part of the range within that size.
+    /// Resolves the remaining blocks beyond an origin's `size` as zeroes. Returns the part of the walk's range within
+    /// that size.
     fn clip(&mut self, size: ByteSize) -> Option<BlockRange> {
         let left = size
             .0
@@ -360,7 +364,7 @@ impl Walk {
         BlockRange::new(self.range.chunk(), self.range.start(), within)
     }
 
-    /// The indices in `range` of the blocks that are still open.
+    /// Returns the indices, relative to `range`, of the blocks that are still unresolved.
     fn needed(&self, range: BlockRange) -> Vec<usize> {
         let (Goal::Blocks(blocks), Some(both)) = (&self.goal, range.intersection(&self.range)) else {
             return Vec::new();
@@ -369,7 +373,7 @@ impl Walk {
         open.map(|at| (at - range.start()) as usize).collect()
     }
 
-    /// Takes the open blocks from what the level stores in `range`.
+    /// Fills the unresolved blocks from `stored`, the current level's blocks in `range`, and decrypts them.
     fn fill(&mut self, range: BlockRange, stored: &[Block]) {
         let needed = self.needed(range);
         let encryption = &self.chain.levels[self.depth - 1].encryption;

@@ -1,5 +1,6 @@
-//! What one open snapshot or clone reads where. It stands between the volume's layer and its *head*: the coordinator or
-//! the probe. A snapshot has no head.
+//! Decides where an open snapshot or clone reads each block. The resolver sits between the volume layer and the *head*:
+//! the coordinator or probe that accesses a clone's own blocks. Blocks that the head lacks are read from the chain of
+//! origin snapshots. A snapshot has no head.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,38 +19,40 @@ use super::reader::{Chain, Goal, Level, Mapped, Reader, Walked};
 use crate::core::api::{ChainEnd, DiskKind, MetaCall, MetaRequestId, Source, VolumeHandle};
 use crate::core::limits::{MAP_FILLS_MAX, SNAPSHOT_TIMEOUT, SOURCES_INTERVAL};
 
-/// The list for a map has this token plus the chunk's index. The tokens of the layer are small.
+/// Base of the operation tokens for loading a chunk's bitmap of written blocks; the chunk index is added. The volume
+/// layer's tokens are far smaller.
 const FILL_TOKENS: u64 = 1 << 62;
 
-/// Whose task it is.
+/// Identifies a resolver task and its requester.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Ticket {
-    /// The layer's.
+    /// An operation of the volume layer.
     Op(OpToken),
-    /// The coordinator's, which copies the origin.
+    /// A read of the origin by the coordinator, which is flattening the clone.
     Origin(OriginRead),
 }
 
-/// What a resolver wants done.
+/// An action that the resolver asks the client core to perform.
 pub(in crate::core) enum Step {
-    /// Give this to the head.
+    /// Submit this operation to the clone's coordinator or probe.
     Head(OpToken, Operation),
-    /// Give this to the layer. It is decrypted.
+    /// Return this result, already decrypted, to the volume layer.
     Done(OpToken, Result<Outcome, OpError>),
-    /// Give the coordinator these plain blocks from the start of the range.
+    /// Return these decrypted origin blocks, a prefix of the range, to the coordinator.
     Origin(OriginRead, BlockRange, Option<OriginBlocks>),
-    /// Ask meta, and set [`Resolver::asked`].
+    /// Send this request to the metadata servers, and store its id in [`Resolver::asked`].
     Ask(MetaCall),
 }
 
-/// What a task waits for.
+/// The event that a resolver task is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Meta has not named the chain yet, or not all of it.
+    /// The task waits for the metadata servers to supply the snapshot chain, or the rest of it.
     Sources,
     Head,
-    /// The chain has changed since the head was asked, so the task begins anew. Otherwise: 1. The head finds a block
-    /// unwritten. 2. Flatten fills it, and the origin ends. 3. The block reads as zeroes.
+    /// The task waits for the clone's coordinator or probe, but the chain has changed meanwhile, so the task must then
+    /// restart. Otherwise: (1) The clone reports a block as unwritten. (2) Flatten fills it, and removes the origin.
+    /// (3) The block reads as zeroes.
     OutdatedHead,
     Chain,
 }
@@ -58,22 +61,23 @@ pub(in crate::core) struct Resolver {
     handle: VolumeHandle,
     snapshot: Option<Layer>,
     planted: Planted,
-    /// `None` until meta has named it. Writes wait for it too, so a clone that has served anything needs meta no more.
+    /// The chain of source snapshots; `None` until the metadata servers have supplied it. Writes wait for it too, so
+    /// that a clone that has served any I/O no longer depends on these servers.
     chain: Option<Arc<Chain>>,
     tasks: BTreeMap<Ticket, (Operation, Stage)>,
-    /// Maps whose list is under way, with the writes that have ended since it was asked for.
+    /// Bitmaps of written blocks that are being loaded, each with the writes completed since its request.
     filling: BTreeMap<ChunkIndex, ChunkMap>,
-    /// The question to meta that has no answer yet.
+    /// Id of the metadata request in flight, if any.
     pub(super) asked: Option<MetaRequestId>,
     answered_at: Option<Time>,
     is_urgent: bool,
-    /// Whether a task waits for the key of a level, or for a further level.
+    /// Whether a task waits for the key of a snapshot in the chain, or for a missing origin.
     needs_sources: bool,
     steps: VecDeque<Step>,
 }
 
 impl Resolver {
-    /// A plain volume has none.
+    /// Creates the resolver for a clone or snapshot. Returns `None` for a plain volume.
     pub(in crate::core) fn of(handle: VolumeHandle, kind: DiskKind, planted: Planted) -> Option<Box<Resolver>> {
         (kind != DiskKind::Plain).then(|| {
             Box::new(Resolver {
@@ -103,7 +107,7 @@ impl Resolver {
         self.steps.pop_front()
     }
 
-    /// When meta is asked next.
+    /// Returns the time at which to fetch the snapshot chain again; `None` if no request is needed or one is in flight.
     pub(in crate::core) fn timeout(&self) -> Option<Time> {
         if self.asked.is_some() || self.is_flat() || (self.chain.is_none() && self.tasks.is_empty()) {
             return None;
@@ -120,13 +124,14 @@ impl Resolver {
         self.is_urgent = true;
     }
 
-    /// The question to meta has ended.
+    /// Records that the metadata request has completed or failed.
     pub(super) fn answered(&mut self, now: Time, is_ok: bool) {
         (self.asked, self.answered_at) = (None, Some(now));
         self.is_urgent = !is_ok && (self.is_urgent || self.chain.is_none());
     }
 
-    /// A running clone goes on with what it knows. Only its attachment decides when it ends.
+    /// Returns whether a refused `Sources` request should fail the volume. A clone that already knows its chain
+    /// continues; only its attachment decides when it ends.
     pub(super) fn ends_if_refused(&self) -> bool {
         self.snapshot.is_some() || self.chain.is_none()
     }
@@ -143,16 +148,16 @@ impl Resolver {
         self.chain.as_ref().map_or(&[], |chain| &chain.levels)
     }
 
-    /// Whether the clone's origin has ended. That is for good.
+    /// Returns whether the clone no longer has an origin. This state is permanent.
     fn is_flat(&self) -> bool {
         self.chain
             .as_ref()
             .is_some_and(|chain| chain.levels.is_empty() && chain.end == ChainEnd::Whole)
     }
 
-    /// Takes the chain as meta has it.
+    /// Replaces the snapshot chain with the one from the metadata servers, and restarts the affected tasks.
     pub(super) fn take_sources(&mut self, reader: &mut Reader, sources: Vec<Source>, end: ChainEnd) {
-        // The devices of an origin may still serve it when a recovery has lost it.
+        // Keep the longer chain: the devices may still serve an origin that a metadata recovery has lost.
         if self.is_flat() || (matches!(end, ChainEnd::Missing(_)) && sources.len() < self.levels().len()) {
             return;
         }
@@ -194,7 +199,8 @@ impl Resolver {
         }
     }
 
-    /// Drops all tasks. The maps go too: they hold only while this attachment is the only writer.
+    /// Drops all tasks, and the clone's bitmaps of written blocks, which are valid only while this attachment is the
+    /// sole writer.
     pub(super) fn reset(&mut self, reader: &mut Reader) {
         reader.cancel(self.handle);
         reader.maps.retain(|(of, _)| *of != Mapped::Head(self.handle));
@@ -211,12 +217,12 @@ impl Resolver {
         }
     }
 
-    /// Takes an operation of the layer.
+    /// Starts an operation of the volume layer.
     pub(super) fn submit(&mut self, reader: &mut Reader, token: OpToken, operation: Operation, is_attached: bool) {
         self.begin(reader, Ticket::Op(token), operation, is_attached);
     }
 
-    /// Reads the origin from the start of a range.
+    /// Reads a prefix of `range` from the origin, for the coordinator that flattens the clone.
     pub(super) fn read_origin(&mut self, reader: &mut Reader, read: OriginRead, range: BlockRange) {
         self.begin(reader, Ticket::Origin(read), Operation::Read { range }, false);
     }
@@ -236,7 +242,7 @@ impl Resolver {
             _ => return self.ask_chain(reader, ticket, operation, None),
         };
         let for_head = match operation {
-            // The map knows no newer holder, so the members must still confirm this one (rule 17).
+            // The bitmap would miss a newer holder's writes, so the members must still confirm this holder (rule 17).
             Operation::Read { .. } if may_use_map && self.is_unwritten(reader, range) => Operation::Confirm { range },
             Operation::ReadAhead { .. } if self.is_unwritten(reader, range) => {
                 return self.steps.push_back(Step::Done(token, Ok(Outcome::Skipped)));
@@ -252,9 +258,11 @@ impl Resolver {
         self.steps.push_back(Step::Head(token, for_head));
     }
 
-    /// Whether the map shows nothing in the range. A missing map is filled for later reads.
+    /// Returns whether the clone's bitmap shows no written block in `range`. If the bitmap is not cached, returns
+    /// `false` and loads it for later reads.
     fn is_unwritten(&mut self, reader: &mut Reader, range: BlockRange) -> bool {
-        // The map does not know what flatten has copied. The origin may be gone because all is copied.
+        // The bitmap omits blocks that flatten has copied, and the origin may be gone precisely because all were
+        // copied.
         if self
             .chain
             .as_ref()
@@ -293,7 +301,7 @@ impl Resolver {
         reader.maps.insert((Mapped::Head(self.handle), chunk), map);
     }
 
-    /// The head has ended an operation. What it has read is decrypted.
+    /// Handles the result of an operation of the clone's coordinator or probe. Read data must already be decrypted.
     pub(super) fn head_done(&mut self, reader: &mut Reader, token: OpToken, result: Result<Outcome, OpError>) {
         if let Some(chunk) = token.0.checked_sub(FILL_TOKENS) {
             return self.map_listed(reader, ChunkIndex(chunk as u32), result);
@@ -303,7 +311,7 @@ impl Resolver {
             return self.steps.push_back(Step::Done(token, result));
         };
         let range = operation.range();
-        // No read of these blocks runs before the write has ended (rule 15).
+        // Updating the bitmap now is early enough: no read of these blocks runs before the write has ended (rule 15).
         if !operation.is_read() {
             let map = reader.maps.get((Mapped::Head(self.handle), range.chunk()));
             if let Some(map) = map.or(self.filling.get_mut(&range.chunk())) {
@@ -314,7 +322,7 @@ impl Resolver {
         match result {
             Ok(_) if needs_origin && stage == Stage::OutdatedHead => self.begin(reader, ticket, operation, false),
             Ok(outcome) if needs_origin => self.ask_chain(reader, ticket, operation, Some(outcome)),
-            // Only a read ahead gets here. It is skipped if it needs the origin, which may make it wait.
+            // Only a read-ahead gets here. It is skipped if it needs the origin, which might make it wait.
             Ok(Outcome::Read(read)) if read.blocks.iter().any(|block| block.content == Content::Absent) => {
                 self.steps.push_back(Step::Done(token, Ok(Outcome::Skipped)));
             }
@@ -322,7 +330,7 @@ impl Resolver {
         }
     }
 
-    /// Has the chain fill in what the head has not got.
+    /// Starts a walk through the snapshot chain, to resolve the blocks that the clone's own result `head` lacks.
     fn ask_chain(&mut self, reader: &mut Reader, ticket: Ticket, operation: Operation, head: Option<Outcome>) {
         let mut range = operation.range();
         let lane = match ticket {
@@ -353,7 +361,7 @@ impl Resolver {
         reader.walk((self.handle, ticket), lane, chain, range, goal);
     }
 
-    /// The reader has ended a walk.
+    /// Handles the result of a walk through the snapshot chain.
     pub(super) fn chain_done(&mut self, reader: &mut Reader, ticket: Ticket, walked: Walked) {
         let (operation, _) = self.tasks.remove(&ticket).expect("a task outlives its walk");
         let Walked::Done(result) = walked else {
@@ -366,7 +374,7 @@ impl Resolver {
         };
         let blocks = match result {
             Ok(Outcome::Read(start)) if start.bytes.is_empty() && range.count() > FRAME_BLOCKS_MAX => {
-                // A list tells how far the hole reaches.
+                // Query the block status to learn how far the hole extends.
                 return self.ask_chain(reader, ticket, Operation::Status { range }, None);
             }
             Ok(Outcome::Read(start)) => Some(OriginBlocks::Read(start)),

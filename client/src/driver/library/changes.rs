@@ -1,4 +1,5 @@
-//! Lists of changed blocks.
+//! Lists the blocks of a volume or snapshot that have changed since another snapshot, as needed for incremental
+//! backups.
 
 use cairn_proto::ids::Version;
 use tokio::sync::oneshot;
@@ -9,21 +10,23 @@ use crate::driver::OpenError;
 use crate::frontend::{Base, disk_id};
 use crate::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
 
-/// The changes of a volume or a snapshot since another snapshot. See [`Volume::changes_since`].
+/// A query for the blocks of a volume or snapshot that have changed since another snapshot. See
+/// [`Volume::changes_since`].
 #[derive(Debug)]
 pub struct Changes<'a> {
     volume: &'a Volume,
     above: Version,
-    /// The other snapshot, if the volume does not descend from it. What it has above the version counts too.
+    /// The base snapshot, opened if the volume does not descend from it. Its blocks with versions higher than `above`
+    /// also count as changed.
     other_line: Option<Volume>,
 }
 
 impl Volume {
-    /// Prepares to list what differs from a snapshot or a mark of the same volume. `name` is the part behind the `@`.
+    /// Prepares to list the changes since a snapshot or bookmark of this volume. `name` is the part after the `@`.
     ///
     /// # Errors
-    /// [`OpenError::NotFound`]; [`OpenError::MarkUnusable`] for a mark from which this disk does not descend; or the
-    /// metadata servers can't be asked.
+    /// [`OpenError::NotFound`]; [`OpenError::MarkUnusable`] for a bookmark from which this disk does not descend; or
+    /// the metadata servers are unreachable.
     pub async fn changes_since(&self, name: &str) -> Result<Changes<'_>, OpenError> {
         let (reply, answer) = oneshot::channel();
         self.usage.address.send(Message::ListBases(reply));
@@ -70,8 +73,9 @@ impl Volume {
 }
 
 impl Changes<'_> {
-    /// Runs of bytes from `offset` on, perhaps fewer than were asked for. `data` says that a run was written, zeroed or
-    /// discarded. The list never lacks a change. Of a volume that another client holds it names everything.
+    /// Returns extents from `offset` on, which may cover less than `length` bytes. An extent's `data` flag means that
+    /// it was written, zeroed or discarded. The list never omits a change. For a volume that another client holds,
+    /// everything is reported as changed.
     ///
     /// # Errors
     /// See [`VolumeError`].
@@ -85,7 +89,7 @@ impl Changes<'_> {
         Ok(union(own, other.written_above(offset, length, self.above).await?))
     }
 
-    /// Waits until the other snapshot counts as closed.
+    /// Closes the base snapshot, if this query had to open it, and waits until it counts as closed.
     pub async fn close(self) {
         if let Some(other) = self.other_line {
             other.close().await;
@@ -93,7 +97,7 @@ impl Changes<'_> {
     }
 }
 
-/// What either list names, as far as both reach.
+/// Merges two change lists: an extent is changed if either list says so. The result ends with the shorter list.
 fn union(one: Vec<StatusExtent>, other: Vec<StatusExtent>) -> Vec<StatusExtent> {
     let (mut one, mut other) = (one.into_iter().peekable(), other.into_iter().peekable());
     let mut both: Vec<StatusExtent> = Vec::new();

@@ -1,4 +1,4 @@
-//! The library as a frontend: the end of a [`Volume`](super::Volume) on the driver's thread.
+//! The frontend behind the library API: the counterpart of a [`Volume`](super::Volume) on the driver's thread.
 
 use std::io;
 
@@ -14,28 +14,30 @@ use crate::fencing::api::ClaimMode;
 use crate::frontend::{Address, Bases, Context, Departure, Event, Flow, Frontend, Lookup, Tag, Waiter};
 use crate::volume::api::{VolumeError, VolumeReply};
 
-/// The guest that the volumes of the library belong to.
+/// The guest identity under which a library client uses its volumes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Program {
-    /// A command: it has no name, and takes only volumes that are not in use.
+    /// An administrative command, which has no guest name and takes only volumes that are not in use.
     Command,
-    /// Its name ends with the client, so it says goodbye however it leaves.
+    /// A random guest name that ends with the client. Leaving a volume in any way unregisters the guest.
     Drawn(GuestName),
-    /// It may restart under this name, so only `close` is a goodbye.
+    /// A stable guest name under which the program may restart. Only `close` unregisters the guest.
     Named(GuestName),
 }
 
 type OpenReply = oneshot::Sender<Result<(Usage, VolumeDescription), OpenError>>;
 type BasesReply = oneshot::Sender<Result<Bases, MetaError>>;
 
-/// What a volume sends besides its operations.
+/// A message from a `Volume` to its frontend, other than an I/O operation.
 pub(super) enum Message {
     ListBases(BasesReply),
-    /// With a sender if the program has called `close`, and waits until the attachment is released.
+    /// Stop using the volume. Carries a sender if the program has called `close` and waits for the attachment's
+    /// release.
     Leave(Option<oneshot::Sender<()>>),
 }
 
-/// The library's use of a volume. It ends when this is dropped, also within an answer that nobody takes any more.
+/// A guard for the library's use of a volume. Dropping it leaves the volume, even if it is dropped inside an `open`
+/// result that is never received.
 #[derive(Debug)]
 pub(super) struct Usage {
     pub(super) address: Address,
@@ -43,7 +45,7 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    /// Ends it; answered when the attachment is released.
+    /// Leaves the volume. The returned receiver completes when the attachment is released.
     pub(super) fn end(mut self) -> oneshot::Receiver<()> {
         let (closer, answer) = oneshot::channel();
         self.closer = Some(closer);
@@ -57,13 +59,14 @@ impl Drop for Usage {
     }
 }
 
-/// Whoever waits for a dropped handle learns from the end of its channel that the client shuts down.
+/// The frontend that serves one library `Volume`. Dropping it closes its reply channels, from which waiting callers
+/// learn that the client is shutting down.
 pub(super) struct Handle {
     name: String,
     program: Program,
     is_read_only: bool,
     opener: Option<OpenReply>,
-    /// The volume, until the opener has got it.
+    /// The opened volume's description, until it is returned to the caller of `open`.
     opened: Option<Box<VolumeDescription>>,
     waiters: Slab<Waiter>,
     listers: Slab<BasesReply>,
@@ -130,7 +133,7 @@ impl Frontend for Handle {
                 return Flow::Close;
             }
             Event::Request(_, waiter) if cx.is_draining() => waiter.tell(Err(VolumeError::Shutdown)),
-            // The program's permits push back, so this needs no room.
+            // The library's semaphores already apply backpressure, so there is no need to check `has_room`.
             Event::Request(op, waiter) => cx.submit(Tag(self.waiters.insert(waiter)), op, self.is_read_only),
             Event::Message(message) => match *message.downcast().expect("only its volume has its address") {
                 Message::Leave(closer) => return self.end(cx, closer),
@@ -159,7 +162,7 @@ impl Frontend for Handle {
         self.waiters.remove(tag.0).tell(result);
     }
 
-    /// The program has the client's credential, so meta decides.
+    /// Allows every volume: the program owns the client's credential, so the metadata servers enforce access.
     fn may_open(&self, _volume: &VolumeDescription) -> bool {
         true
     }

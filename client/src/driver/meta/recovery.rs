@@ -1,4 +1,5 @@
-//! Descriptors, incarnations and the holder's report on their way between the core and the metadata servers.
+//! Metadata calls that concern the recovery of lost metadata: volume descriptors, cluster incarnations, and the
+//! holder's report.
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +12,7 @@ use cairn_proto::incarnation::IncarnationCard;
 use super::{Identity, failed, nonsense, refresh};
 use crate::core::api::{Described, Holding, MetaError, MetaReply};
 
-/// Follows the incarnation of an answer.
+/// Passes the incarnation card from a response to `client`, which adopts it if it is newer.
 pub(super) fn follow(client: &MetaClient, card: &[u8]) {
     if let Some(card) = IncarnationCard::from_bytes(card) {
         client.hear_of(card);
@@ -22,7 +23,7 @@ pub(super) fn descriptor(bytes: &[u8]) -> Result<Descriptor, MetaError> {
     Descriptor::decode(&mut Reader::new(bytes)).map_err(|_| nonsense("descriptor"))
 }
 
-/// Tells recovering servers that this client holds a volume.
+/// Reports to recovering metadata servers that this client holds a volume.
 pub(super) async fn report_holding(
     client: &MetaClient,
     identity: &Identity,
@@ -45,7 +46,8 @@ pub(super) async fn report_holding(
     }
 }
 
-/// Gives a grant the descriptor that has the key which its holder has just stored (rule 63).
+/// Replaces the descriptor in an `Attached` reply with a fresh one, which includes the encryption key that the holder
+/// has just stored (rule 63).
 pub(super) async fn describe_key(
     client: &MetaClient,
     identity: &Identity,
@@ -78,7 +80,7 @@ pub(super) async fn describe_key(
             generation,
             ..
         } => return Err(MetaError::Superseded(generation)),
-        // A late question of this client was granted too. The core asks again.
+        // A delayed attach request of this client was granted too. The core retries.
         _ => {
             return Err(MetaError::Unreachable(
                 "the volume has changed while its key was stored".to_string(),
@@ -88,8 +90,9 @@ pub(super) async fn describe_key(
     Ok(reply)
 }
 
-/// Refuses a volume whose key this client has and meta lacks. Else: 1. The first holder stores a key, and dies before a
-/// device has it. 2. This client opens the volume. 3. A recovery loses the key. 4. The guest writes with it.
+/// Fails for an encrypted volume whose key this client has but the metadata servers lack. Otherwise: (1) The first
+/// holder stores a key, and dies before any device has it. (2) This client opens the volume. (3) A recovery loses the
+/// key. (4) The guest writes with it.
 pub(super) fn check_key(volume: &admin::Volume) -> Result<(), MetaError> {
     if volume.key.as_ref().is_none_or(|key| !key.wrapped.is_empty()) {
         return Ok(());
@@ -101,7 +104,8 @@ pub(super) fn check_key(volume: &admin::Volume) -> Result<(), MetaError> {
     Err(MetaError::KeyUnavailable(words))
 }
 
-/// Notes whether servers of another cluster, or with another root, have answered a report.
+/// Records whether a status report was answered by servers of another cluster or with another root key. Logs an error
+/// when that first happens.
 pub(super) fn note_cluster(identity: &Identity, error: Option<&ClientError>) {
     let wrong = error.filter(|error| matches!(error.code, Code::ForeignCluster | Code::Impostor));
     metrics::gauge!("cairn_client_wrong_cluster").set(u8::from(wrong.is_some()));

@@ -1,4 +1,4 @@
-//! Questions to meta about snapshots and origins.
+//! Requests to the metadata servers about snapshots and the origins of clones.
 
 use cairn_api::{ClientError, Code, MetaClient, admin, internal};
 use cairn_proto::ids::{Layer, Version, VolumeId};
@@ -12,29 +12,30 @@ use crate::driver::unlock::Unlocker;
 use crate::driver::volumes::DiskId;
 use crate::keys::by_id;
 
-/// How the changes since a snapshot or a mark are listed.
+/// The relation of a disk to a base snapshot or bookmark, which determines how the changes since that base are listed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Base {
-    /// The disk descends from it. It has this cut.
+    /// The disk descends from the base, which was taken at this version (its cut).
     Ancestor(Version),
-    /// It is this snapshot on another line. The lines parted at this cut.
+    /// The base is the snapshot with this layer, on another branch of the volume's history. The branches diverged at
+    /// this version.
     OtherLine(Layer, Version),
-    /// It is a mark on another line.
+    /// The base is a bookmark on another branch of the volume's history, so changes since it can't be listed.
     Unusable,
 }
 
-/// The snapshots and bookmarks of a disk's volume.
+/// The snapshots and bookmarks of a disk's volume, as possible bases for listing changed blocks.
 #[derive(Debug)]
 pub struct Bases {
-    /// The disk that the name meant.
+    /// Id of the volume or snapshot for which the list was requested.
     pub disk: DiskId,
-    /// The volume's name now.
+    /// The volume's current name.
     pub volume: String,
-    /// Each one by the part of its name behind the `@`.
+    /// Each snapshot or bookmark, with the part of its name after the `@`.
     pub by_name: Vec<(String, Base)>,
 }
 
-/// Selects `VOLUME` or `VOLUME@SNAPSHOT`.
+/// Builds the selector for `VOLUME` or `VOLUME@SNAPSHOT`.
 pub(in crate::driver) fn select_name(disk: &str) -> admin::SnapshotSelector {
     let (volume, name) = disk.split_once('@').unwrap_or((disk, ""));
     let by = Some(admin::volume_selector::By::Name(volume.to_string()));
@@ -64,7 +65,7 @@ async fn open(
     Ok(response)
 }
 
-/// What `VOLUME@SNAPSHOT` is.
+/// Fetches the description of the snapshot `disk`, whose name is `VOLUME@SNAPSHOT`.
 pub(super) async fn describe(
     client: &MetaClient,
     name: &str,
@@ -84,7 +85,8 @@ pub(super) async fn describe(
     })
 }
 
-/// The names of the first snapshots that can be opened, with the ids of their volumes.
+/// Lists the names of the snapshots that can be opened, with the ids of their volumes. Stops after about
+/// `LISTED_VOLUMES_MAX` entries.
 pub(super) async fn catalogue(client: &MetaClient) -> Result<Vec<(String, VolumeId)>, MetaError> {
     let (mut all, mut more) = (Vec::<admin::Snapshot>::new(), true);
     while more && all.len() <= super::LISTED_VOLUMES_MAX {
@@ -106,8 +108,8 @@ pub(super) async fn catalogue(client: &MetaClient) -> Result<Vec<(String, Volume
         .collect())
 }
 
-/// Unwraps the key of a disk that is being opened. A host that lacks the key of an origin is refused here, before it
-/// takes the clone from a holder that can serve it.
+/// Unwraps the key of a disk that is being opened. A host that lacks the key of a clone's origin fails here, before it
+/// can take the clone from a holder that is able to serve it.
 pub(super) async fn unlock(unlocker: &Unlocker<'_>, disk: VolumeDescription) -> Result<VolumeDescription, OpenError> {
     if disk.kind != DiskKind::Plain {
         sources(unlocker, (disk.id, None), true).await?;
@@ -115,7 +117,7 @@ pub(super) async fn unlock(unlocker: &Unlocker<'_>, disk: VolumeDescription) -> 
     unlocker.open(disk).await
 }
 
-/// The snapshots that a disk reads.
+/// Fetches the chain of snapshots from which `disk` reads, and unwraps their keys if `with_keys` is set.
 pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bool) -> Result<MetaReply, MetaError> {
     let response = open(unlocker.meta, select_id(disk)).await.map_err(failed)?;
     let size_of_origin = |volume: &admin::Volume| volume.origin.as_ref().map(|origin| ByteSize(origin.size_bytes));
@@ -184,7 +186,8 @@ fn base(table: &ViewTable, view: Layer, since: &admin::Snapshot) -> Base {
     }
 }
 
-/// Tells meta which snapshots are open. A lost report is followed by the next, or the last one expires.
+/// Reports the open snapshots to the metadata servers. Errors are only logged: another report follows, or the previous
+/// one expires.
 pub(super) async fn report(client: MetaClient, identity: &Identity, open: &[(VolumeId, Layer)]) {
     let request = internal::ReportReadingRequest {
         client_id: identity.client.0.to_vec(),

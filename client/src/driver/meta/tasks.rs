@@ -1,4 +1,5 @@
-//! The leader's tasks and the holder's proposals about snapshots, between the core and the metadata servers.
+//! Relays snapshot coordination between the core and the metadata servers: the leader's tasks, and the holder's
+//! responses and proposed changes.
 
 use cairn_api::{Code, MetaClient, admin, internal};
 use cairn_proto::ids::{ClientId, Generation};
@@ -12,7 +13,8 @@ use crate::core::api::{Amendment, Lineage, MetaError};
 use crate::driver::limits::{ANSWER_DEADLINE, TASK_BATCHES_MAX};
 use crate::driver::mailbox::{Command, Mailbox};
 
-/// Listens to the leader, and passes its tasks to the driver's thread. One batch at a time is in the mailbox.
+/// Receives tasks from the metadata leader, and forwards them to the driver thread. At most one batch is in the mailbox
+/// at a time.
 pub(in crate::driver) async fn watch(meta: &MetaClient, client: ClientId, mailbox: &Mailbox) {
     let (sender, mut batches) = mpsc::channel(TASK_BATCHES_MAX);
     let pass_on = async {
@@ -28,7 +30,7 @@ pub(in crate::driver) async fn watch(meta: &MetaClient, client: ClientId, mailbo
     }
 }
 
-/// Answers a task. If that fails, the leader repeats the task.
+/// Sends the response to a task. If that fails, the metadata leader resends the task.
 pub(super) async fn answer(meta: MetaClient, answer: TaskAnswer) -> Command {
     let request = internal::AnswerTaskRequest {
         answers: vec![(&answer).into()],
@@ -39,7 +41,8 @@ pub(super) async fn answer(meta: MetaClient, answer: TaskAnswer) -> Command {
     Command::Answered
 }
 
-/// Proposes an amendment. That it is out of date is no error: the volume's groups and views show why.
+/// Proposes a change to the volume's snapshots or origin. A rejection as outdated is not an error, because the refresh
+/// that follows shows the current state.
 pub(super) async fn amend(
     meta: &MetaClient,
     volume: Option<admin::VolumeSelector>,
@@ -85,9 +88,9 @@ pub(super) async fn amend(
         .map_or(Ok(()), |error| Err(failed(error)))
 }
 
-/// What an answer says of a volume's views and origin.
+/// Extracts a volume's snapshot table, origin and I/O settings from a metadata response.
 pub(super) fn lineage(volume: &admin::Volume, views: Option<internal::VolumeViews>) -> Result<Lineage, MetaError> {
-    // A missing table must not pass for the first one: devices would free all snapshots.
+    // A missing table must not default to the initial one, or devices would free all snapshots.
     let views = views.and_then(|views| (&views).try_into().ok());
     Ok(Lineage {
         views: views.ok_or_else(|| nonsense("table of snapshots"))?,

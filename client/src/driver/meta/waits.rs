@@ -1,11 +1,12 @@
-//! Tells meta of guests that wait.
+//! Reports guests with stalled I/O to the metadata servers.
 
 use cairn_api::{MetaClient, admin, internal};
 
 use super::Command;
 use crate::core::api::{WaitReason, WaitReport};
 
-/// A report that is lost is repeated, and meta forgets a wait that it hears of no more.
+/// Sends stall reports. Errors are only logged: reports are repeated, and the metadata servers expire a stall that is
+/// no longer reported.
 pub(super) async fn report(client: &MetaClient, waits: &[WaitReport]) -> Command {
     let request = internal::ReportAttachmentsRequest {
         reports: Vec::new(),

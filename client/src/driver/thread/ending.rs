@@ -1,4 +1,4 @@
-//! The orderly end: requests in flight end, then the attachments are released.
+//! Graceful shutdown of a driver thread: first drains the requests in flight, then releases the attachments.
 
 use super::{Driver, Ended, Phase};
 use crate::core::api::{Event, VolumeHandle};
@@ -17,7 +17,7 @@ impl Driver {
         self.resumed.extend(&self.frontends);
     }
 
-    /// Goes from one phase of the end to the next.
+    /// Advances the shutdown to its next phase, if possible. Returns the summary once the shutdown is complete.
     pub(super) fn ended(&mut self) -> Option<Ended> {
         if let Phase::Draining(deadline) = self.phase {
             let late = self.now >= deadline;
@@ -25,13 +25,14 @@ impl Driver {
                 return None;
             }
             self.unfinished = self.pending.len();
-            // Guests are told nothing of what did not end: they ask again elsewhere, or later.
+            // Close the frontends first, so that guests get no errors for unfinished requests. They retry elsewhere, or
+            // later.
             self.tell_all(|| frontend::Event::Close(Cause::Shutdown));
             let unfinished: Vec<usize> = self.pending.iter().map(|(index, _)| index).collect();
             for index in unfinished {
                 self.reply(OpId(index as u64), Err(VolumeError::Shutdown));
             }
-            // What the guests did not take is left for devices that say nothing.
+            // Drain time that the guests did not use remains available for unresponsive devices.
             self.phase = Phase::Releasing(deadline + RELEASE_DEADLINE);
             let repairing: Vec<VolumeHandle> = self.repairing.keys().copied().collect();
             for volume in repairing {

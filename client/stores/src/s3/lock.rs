@@ -1,4 +1,5 @@
-//! Object lock (BK15). It uses the mode that not even the bucket's owner can lift.
+//! S3 object lock, which protects backups from deletion (BK15). Uses compliance mode, which not even the bucket's owner
+//! can lift.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,14 +13,15 @@ use crate::link::Load;
 
 const MODE: &str = "COMPLIANCE";
 
-/// The end of a lock that is set now. It is the same for a week, so movers agree on it without any record.
+/// Returns the expiry time for a retention lock set at `now`. The value is constant for a week, so all movers agree on
+/// it without shared state.
 pub(crate) fn locked_until_unix_ms(now: SystemTime, lock: Duration) -> u64 {
     let now_s = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     ((now_s + 1).next_multiple_of(LOCK_PERIOD.as_secs()) + (LOCK_MARGIN + lock).as_secs()) * 1000
 }
 
-/// Each put locks its own object. One at the very end of a week counts for the next week, whose extension may come
-/// before a catalog names the object.
+/// Returns the headers with which a put locks its own object. A put at the very end of a week gets the next week's
+/// expiry, because that week's lock extension may run before any catalog references the object.
 pub(super) fn headers(lock: Option<Duration>) -> Tried<HeaderMap> {
     let mut headers = HeaderMap::new();
     if let Some(lock) = lock {
@@ -41,7 +43,8 @@ struct Retention {
 }
 
 impl Bucket {
-    /// A server without object lock may take the headers of a put, and ignore them.
+    /// Checks that the bucket has object lock enabled. A server without it may accept the lock headers of a put and
+    /// ignore them.
     pub(super) async fn check_lock(&self) -> Result<()> {
         let attempt = || async {
             match self.signed(Method::GET, "", &[("object-lock", "")], "").await {
@@ -74,7 +77,7 @@ impl Bucket {
             let Err(fault) = self.signed(Method::PUT, &key, &query, &body).await else {
                 return Ok(());
             };
-            // A server refuses to shorten a lock.
+            // The server refuses to shorten a lock, so check whether the existing lock is already long enough.
             let answer = self.signed(Method::GET, &key, &query, "").await.unwrap_or_default();
             match quick_xml::de::from_reader::<_, Retention>(&*answer) {
                 Ok(found) if found.until_unix_ms >= until_unix_ms => Ok(()),

@@ -1,4 +1,4 @@
-//! A store in an S3 bucket.
+//! An object store backed by an S3 bucket.
 
 mod lock;
 mod secret;
@@ -27,7 +27,7 @@ use crate::limits::{FOLDERS_MAX, PAGES_MAX};
 use crate::link::{Link, Load};
 use crate::settings::{Address, Settings};
 
-/// What one try of a request gives.
+/// Result of a single attempt of an S3 request.
 type Tried<T> = std::result::Result<T, Fault>;
 
 #[derive(Clone)]
@@ -49,10 +49,10 @@ impl Bucket {
             .with_bucket_name(&address.bucket)
             .with_credentials(secret::find(settings.secret_file.as_deref(), &address, &transport).await?)
             .with_http_connector(transport.clone())
-            // AWS demands a checksum under object lock. The signature needs this one anyway.
+            // AWS requires a checksum when object lock is used, and the signature needs SHA-256 anyway.
             .with_checksum_algorithm(Checksum::SHA256)
             .with_disable_bulk_delete(true)
-            // The link repeats requests, and signs each try anew.
+            // `Link` does the retries, so that each attempt is signed again.
             .with_retry(RetryConfig {
                 max_retries: 0,
                 ..RetryConfig::default()
@@ -75,7 +75,8 @@ impl Bucket {
         Ok(bucket)
     }
 
-    /// `doing` completes "can't …".
+    /// Runs `attempt` with rate limiting, a timeout and retries. `doing` names the operation in error messages, after
+    /// "can't".
     async fn request<T, F>(&self, doing: &str, load: Load, attempt: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Tried<T>>,
@@ -88,7 +89,7 @@ impl Bucket {
         self.link.request(url, load, explained).await
     }
 
-    /// Tries a request that `object_store` lacks.
+    /// Makes one attempt of a signed S3 request that the `object_store` crate does not support.
     async fn signed(&self, method: Method, key: &str, query: &[(&str, &str)], body: &str) -> Tried<Bytes> {
         let Address {
             endpoint,
@@ -148,7 +149,8 @@ impl Bucket {
         Ok(Path::parse(self.key(name))?)
     }
 
-    /// `None` for the empty object by which some tools mark the store's own folder.
+    /// Converts an S3 key to an object name by removing the store's prefix. Returns `None` for the empty object with
+    /// which some tools mark the store's own folder.
     fn name<'a>(&self, key: &'a str) -> Option<&'a str> {
         key.strip_prefix(&self.address.prefix).filter(|name| !name.is_empty())
     }
@@ -166,7 +168,8 @@ impl Bucket {
 impl ObjectStore for Bucket {
     async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
         let attempt = || async {
-            // `object_store` takes more headers only for a whole client. All clients share the connections.
+            // `object_store` accepts extra headers only per client, so build one for this put. All clients share the
+            // connection pool.
             let options = ClientOptions::new().with_default_headers(lock::headers(self.settings.lock)?);
             let client = self.builder.clone().with_client_options(options).build()?;
             client.put(&self.path(name)?, bytes.clone().into()).await?;
@@ -191,12 +194,12 @@ impl ObjectStore for Bucket {
                 .objects
                 .iter()
                 .filter_map(|meta| Some(object(self.name(meta.location.as_ref())?, meta)));
-            // The marker of a folder has lost its slash.
+            // Skip a folder's marker object, whose trailing slash has been stripped.
             let objects = Vec::from_iter(found.filter(|it| it.name.starts_with(prefix) && Some(&*it.name) != after));
             if !after.into_iter().chain(objects.iter().map(|it| &*it.name)).is_sorted() {
                 return Err(self.unfit("is not in the order of names"));
             }
-            // Among many delete markers, a page may be empty.
+            // A page may be empty if the bucket has many delete markers.
             if !objects.is_empty() || page_token.is_none() {
                 return Ok(Listing {
                     objects,

@@ -1,4 +1,4 @@
-//! Where the access key comes from.
+//! Loads the S3 access key from a file, the environment, or the cloud instance's role.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use super::transport::{Fault, Transport};
 use crate::limits::FIRST_TRIES;
 use crate::settings::Address;
 
-/// From the file; without one from the `AWS_…` variables, or the instance's role.
+/// Returns a provider of S3 credentials: from `file` if given, otherwise from the `AWS_…` environment variables or the
+/// instance's role.
 pub(super) async fn find(
     file: Option<&Path>,
     address: &Address,
@@ -28,7 +29,8 @@ pub(super) async fn find(
             ..RetryConfig::default()
         });
     if std::env::var_os("AWS_ACCESS_KEY_ID").is_some() {
-        // Nobody is asked then. A client of its own would fail on a host without certificates.
+        // No credential service is contacted in this case. Reuse the transport, because building a separate HTTP client
+        // would fail on a host without CA certificates.
         builder = builder.with_http_connector(transport.clone());
     }
     let none = |why: &str| {
@@ -46,7 +48,7 @@ pub(super) async fn find(
         .ok_or_else(|| none("a value is empty, or has a strange character"))
 }
 
-/// It is read for each request, so a new secret needs no restart.
+/// A file with S3 credentials. It is reread for each request, so rotating the secret needs no restart.
 #[derive(Debug)]
 struct SecretFile(PathBuf);
 
@@ -76,7 +78,7 @@ impl CredentialProvider for SecretFile {
     }
 }
 
-/// Takes one profile of `~/.aws/credentials`, or a file of variables.
+/// Parses credentials in the format of a single `~/.aws/credentials` profile, or of a file of environment variables.
 fn parse(text: &str) -> Option<AwsCredential> {
     let value = |name: &str| {
         let pairs = text.lines().filter_map(|line| line.split_once('='));
@@ -92,7 +94,7 @@ fn parse(text: &str) -> Option<AwsCredential> {
     Some(secret).filter(is_sound)
 }
 
-/// The signer panics at what no header can hold.
+/// Returns whether the key id and token are valid in an HTTP header. The request signer panics otherwise.
 fn is_sound(secret: &AwsCredential) -> bool {
     let mut sent = secret.token.iter().chain([&secret.key_id]);
     sent.all(|text| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic()))

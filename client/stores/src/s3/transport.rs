@@ -1,5 +1,5 @@
-//! HTTP below `object_store`. It bounds each answer, and keeps the server's code of a refusal, which `object_store`
-//! drops: there a missing bucket looks like a missing object.
+//! The HTTP layer beneath the `object_store` crate. It limits the size of each response and preserves the server's
+//! error code. `object_store` discards that code, which makes a missing bucket look like a missing object.
 
 use std::path::Path;
 use std::{fmt, iter};
@@ -16,13 +16,13 @@ use tokio_stream::StreamExt as _;
 use crate::limits::{ANSWER_BYTES_MAX, MESSAGE_CHARS_MAX};
 use crate::settings::Address;
 
-/// Clones share their connections.
+/// HTTP client for S3 requests. Copies made with `clone` share one connection pool.
 #[derive(Clone, Debug)]
 pub(super) struct Transport(HttpClient);
 
 impl Transport {
     pub(super) fn new(address: &Address, ca_file: Option<&Path>) -> Result<Transport> {
-        // `reqwest` takes the provider of the process. It is an error only if there is one already.
+        // `reqwest` uses the process-wide crypto provider. Installing it fails only if one is already installed.
         #[expect(deprecated, reason = "the other provider needs the C library aws-lc")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let is_plain = address.endpoint.starts_with("http:");
@@ -107,7 +107,8 @@ fn length_of(range: &str) -> Option<u64> {
         .checked_add(1)
 }
 
-/// The rest of the server's answer is dropped: it may repeat the request, with its token.
+/// An S3 error response, reduced to its status, code and message. The rest is dropped because it may echo the request,
+/// including its session token.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Refusal {
@@ -146,7 +147,7 @@ impl Refusal {
     }
 }
 
-/// Why one try of a request has failed.
+/// Error from a single attempt of an S3 request.
 pub(super) struct Fault(Box<dyn std::error::Error + Send + Sync>);
 
 impl<E: std::error::Error + Send + Sync + 'static> From<E> for Fault {
@@ -156,7 +157,7 @@ impl<E: std::error::Error + Send + Sync + 'static> From<E> for Fault {
 }
 
 impl Fault {
-    /// Whether the server has refused with this code.
+    /// Returns whether the server rejected the request with the S3 error code `code`.
     pub(super) fn is(&self, code: &str) -> bool {
         self.find::<Refusal>().is_some_and(|refusal| refusal.code == code)
     }
@@ -173,7 +174,7 @@ impl Fault {
         Error::new(kind, format!("{url}: can't {doing}: {}", self.cause())).hint(hint)
     }
 
-    /// The innermost error. The others only repeat it.
+    /// Returns the message of the innermost error. The outer errors only repeat it.
     pub(super) fn cause(&self) -> String {
         let text = self.chain().last().map(ToString::to_string).unwrap_or_default();
         text.chars().take(MESSAGE_CHARS_MAX).collect()

@@ -1,4 +1,5 @@
-//! The oldest version of each name. Cairn never writes a name twice, so that version is the true one (BK3, BK15).
+//! Access to the oldest version of each object in a versioned bucket. Cairn never reuses an object name, so the oldest
+//! version is the authentic one (BK3, BK15).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,10 +15,10 @@ use super::Bucket;
 use crate::limits::{FOLDERS_MAX, KNOWN_VERSIONS_MAX, PAGES_MAX};
 use crate::link::Load;
 
-/// A bucket as if nothing in it had been overwritten or deleted.
+/// A read-only view of a versioned bucket, as if nothing in it had ever been overwritten or deleted.
 pub(super) struct Oldest {
     bucket: Bucket,
-    /// The ids of versions, by name.
+    /// Cache of oldest version ids, by object name.
     known: Mutex<BTreeMap<String, String>>,
 }
 
@@ -112,13 +113,14 @@ impl Bucket {
         self.request("list versions", Load::None, attempt).await
     }
 
-    /// The id of an object's oldest version.
+    /// Returns the id of an object's oldest version, or `None` if it has no version.
     pub(super) async fn oldest_version(&self, name: &str) -> Result<Option<String>> {
         let (mut versions, _) = self.oldest(name, None).await?;
         Ok(versions.remove(name).map(|version| version.id))
     }
 
-    /// The oldest versions of the next names, and whether there are more.
+    /// Lists the oldest version of each of the next objects under `prefix` after `after`. Also returns whether more
+    /// objects follow.
     async fn oldest(&self, prefix: &str, after: Option<&str>) -> Result<(BTreeMap<String, Version>, bool)> {
         let mut page = Page {
             next_key_marker: after.map(|name| self.key(name)).unwrap_or_default(),
@@ -128,7 +130,7 @@ impl Bucket {
         for _ in 0..PAGES_MAX {
             page = self.next_versions(prefix, "", &page).await?;
             for version in page.version.drain(..) {
-                // The newest comes first, which decides between versions of the same second.
+                // The server lists the newest version first, which breaks ties between versions from the same second.
                 if let Some(name) = self.name(&version.key).filter(|name| Some(*name) > after)
                     && oldest
                         .get(name)
@@ -152,7 +154,7 @@ impl Bucket {
     async fn next_versions(&self, prefix: &str, delimiter: &str, last: &Page) -> Result<Page> {
         let prefix = self.key(prefix);
         let mut query = vec![
-            // Else an attacker's name can break the XML.
+            // Without URL encoding, an object name chosen by an attacker could break the XML.
             ("encoding-type", "url"),
             ("prefix", &prefix),
             ("delimiter", delimiter),
@@ -170,7 +172,7 @@ impl Bucket {
     }
 }
 
-/// An answer to `ListObjectVersions`, without its delete markers.
+/// A response to `ListObjectVersions`, without its delete markers.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Page {

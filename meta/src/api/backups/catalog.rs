@@ -1,4 +1,5 @@
-//! Stores, and what movers find in them.
+//! Lists backup stores and the backups in them. The leader does not read stores itself: it forwards each query to a
+//! mover, the process that copies data to and from a store.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,7 +25,8 @@ fn names<'a>(world: &'a World<'_>) -> BTreeSet<&'a String> {
     offered.chain(world.state.offsite.stores.keys()).collect()
 }
 
-/// The store that a request means, if a running mover has it.
+/// Resolves `wanted` to the name of a backup store; an empty `wanted` selects the only store. Fails unless a running
+/// mover has access to that store.
 pub(super) fn store(world: &World<'_>, wanted: &str) -> Result<String, Refusal> {
     world.check_leads()?;
     let names = Vec::from_iter(names(world).into_iter().map(String::as_str));
@@ -51,7 +53,7 @@ pub(super) fn store(world: &World<'_>, wanted: &str) -> Result<String, Refusal> 
     Err(Refusal::new(Code::NoMover, words))
 }
 
-/// Refuses a schedule for a store that nobody knows: a typing error would cost backups.
+/// Rejects schedules that name an unknown backup store, because a typo would mean that no backups are made.
 pub(crate) async fn check_stores(call: &Call, schedules: &[Schedule]) -> Result<(), Status> {
     let wanted = BTreeSet::from_iter(schedules.iter().filter_map(|it| it.store.clone()));
     if wanted.is_empty() {
@@ -129,7 +131,8 @@ pub(super) async fn list_backups(call: Call, request: ListBackupsRequest) -> Res
     };
     if let Some(failure) = answer.failure {
         let words = format!("{} ({})", failure.message, failure.code);
-        // A client would take other codes for news about the metadata servers.
+        // A client would take `Unavailable` or `Unauthenticated` for a failure of the metadata servers, not of the
+        // store.
         let code = Some(failure.known_code())
             .filter(|it| !matches!(it.grpc(), tonic::Code::Unavailable | tonic::Code::Unauthenticated));
         return Err(refuse(Refusal::new(code.unwrap_or(Code::StoreUnreachable), words)));
@@ -149,7 +152,8 @@ pub(super) async fn list_backups(call: Call, request: ListBackupsRequest) -> Res
     })
 }
 
-/// The backup that is meant; the newest one if there is no name. That of another tenant seems not to exist.
+/// Looks up the backup that `wanted` selects, or the newest of the series if `wanted` has no name. A backup of another
+/// tenant is reported as not found.
 pub(super) async fn find(
     call: &Call,
     wanted: &BackupSelector,

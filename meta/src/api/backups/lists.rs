@@ -1,4 +1,4 @@
-//! Jobs and series, as callers see them.
+//! Lists backup jobs and backup series, and converts them to API messages.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -25,7 +25,8 @@ fn to_failure(failure: &offsite::Failure) -> JobFailure {
     }
 }
 
-/// Whether the volume's client can no longer change the job's snapshot (rule T2). If it is gone, the mover says so.
+/// Whether the job may start: the volume's client can no longer change the job's snapshot (rule T2). Also true if the
+/// snapshot no longer exists, in which case the mover reports the failure.
 pub(crate) fn is_ready(world: &World<'_>, job: &offsite::Job) -> bool {
     job.order.owner.zip(job.snapshot).is_none_or(|(id, layer)| {
         let snapshot = world

@@ -1,4 +1,4 @@
-//! The service `Backups`. This file has the calls that make and cancel jobs.
+//! The gRPC service `Backups`. This file has the handlers that create and cancel backup jobs.
 
 mod catalog;
 pub(super) mod lists;
@@ -42,11 +42,11 @@ service! {
     }
 }
 
-/// What a request wants queued.
+/// The backup jobs that a request asks to enqueue.
 #[derive(Default)]
 struct Wanted {
     order: Order,
-    /// The volumes that need a snapshot for it.
+    /// Volumes to snapshot for the jobs. Empty if no snapshot is needed.
     volumes: Vec<Selector>,
     freeze: bool,
 }
@@ -76,7 +76,8 @@ async fn jobs_of(call: &Call, request: RequestId) -> Result<Vec<Job>, Status> {
     read.await
 }
 
-/// Queues the jobs of a request. A repetition gets the same jobs, though what it asks for may be impossible by now.
+/// Enqueues the jobs of the request `id`. Idempotent: a retry returns the existing jobs, even if the request would no
+/// longer be valid.
 async fn queue(
     call: &Call,
     id: &str,
@@ -181,7 +182,8 @@ fn order_for(call: &Call, kind: JobKind, backup: &StoredBackup) -> Order {
     }
 }
 
-/// A request that has forgotten the name must not mean the newest backup.
+/// Requires `backup` to have a name, so that a request that omits the name does not select the newest backup by
+/// accident.
 fn named(backup: Option<BackupSelector>) -> Result<BackupSelector, Status> {
     backup
         .filter(|it| !it.name.is_empty())
@@ -231,7 +233,7 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
     only_job(queue(&call, &id, wanted).await?)
 }
 
-/// Refuses a restore that can't fit, before anything is copied.
+/// Rejects a restore that would exceed the tenant's quota or the cluster's free space, before any data is copied.
 fn check_room(world: &World<'_>, restore: &Restore, backup: &StoredBackup) -> Result<(), Refusal> {
     let (state, tenant) = (world.state, tenant_of(&restore.target));
     state.check_quotas(

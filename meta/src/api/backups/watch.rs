@@ -1,4 +1,4 @@
-//! The leader's regular work for backups, their problems and their metrics.
+//! The leader's periodic work for backups: proposes jobs that are due, and reports backup problems and metrics.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,13 +19,14 @@ use crate::state::access::{Access, Rpc};
 use crate::state::command::Command;
 use crate::state::offsite::{Series, tenant_of};
 
-/// What one leader knows about backups.
+/// The leader's in-memory backup state: running movers, pending store queries, and the results of the periodic backup
+/// check.
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
     pub(crate) movers: Movers,
     pub(crate) queries: Queries,
     pub(crate) survey: Survey,
-    /// The metric of a volume goes with its last handle.
+    /// Handles of each volume's `cairn_backup_age_seconds` gauges. A gauge is removed when its last handle is dropped.
     ages: BTreeMap<VolumeId, Vec<metrics::Gauge>>,
 }
 
@@ -39,13 +40,14 @@ impl Watch {
 }
 
 impl World<'_> {
-    /// Whether this leader has had the time to hear all movers.
+    /// Whether this server has been the leader long enough for all running movers to have reported.
     pub(super) fn knows_movers(&self) -> bool {
         self.now.saturating_since(self.soft.heal.leader_since) >= Duration::from_millis(MOVERS_KNOWN_MS)
     }
 }
 
-/// Takes a step of the survey, and returns what the leader shall propose.
+/// Advances the periodic check of the volumes' backups by one step, and returns the commands that the leader should
+/// propose.
 pub(crate) fn step(world: &mut World<'_>, queues: &Queues) -> Vec<Command> {
     let (state, clocks) = (world.state, world.clocks());
     let is_sure = world.check_ids_are_new().is_ok() && !state.is_recovering();
@@ -91,7 +93,8 @@ pub(crate) fn gauge(world: &World<'_>) {
     metrics::gauge!("cairn_meta_backups_late").set(late.count() as f64);
 }
 
-/// One problem for each code and store, as far as the caller may see the series. It names the first case.
+/// Returns the backup problems that the caller may see, one per problem code and store. Each message describes the
+/// first case and counts the others.
 pub(crate) fn problems<'a>(world: &'a World<'_>, access: &Access) -> Vec<Problem> {
     let (offsite, watch) = (&world.state.offsite, &world.soft.offsite);
     let mut found = BTreeMap::<(&str, &str), Problem>::new();

@@ -1,4 +1,5 @@
-//! What the leader tells the holders of volumes, and what it adds to their proposals.
+//! Builds the leader's responses to the reports of volume holders, and adds causes to the group changes that holders
+//! propose.
 
 use cairn_api::internal::AttachmentAdvice;
 use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
@@ -8,7 +9,8 @@ use crate::server::driver::World;
 use crate::state::access::{Access, Rpc};
 use crate::state::command;
 
-/// What the holder of a volume should know.
+/// Builds the response to a holder's `report`: the volume's current generation and revision, which groups to reload,
+/// and whether a repair worker must release the volume.
 pub(crate) fn advise(
     world: &World<'_>,
     access: &Access,
@@ -30,7 +32,7 @@ pub(crate) fn advise(
         .filter(|_| world.reaches(access, Rpc::ReportAttachments, volume));
     let is_last = known.is_some_and(|known| known.generation == report.generation);
     let is_wanted = |node| world.soft.heal.is_repaired_by(volume, node);
-    // The holder must know a node's new key before it has to connect again: meta may be down then.
+    // The holder must learn a node's new key before it has to reconnect, because meta may be down by then.
     let is_rotating = |device: &DeviceId| world.state.is_rotating(device);
     let newer = |index: &GroupIndex, epoch: Epoch| {
         let group = world.state.groups().get(&GroupId { volume, index: *index });
@@ -47,7 +49,8 @@ pub(crate) fn advise(
     }
 }
 
-/// Says of ejections why they are, as far as the leader knows, where the client has not.
+/// Fills in the cause of each replica ejection in `configure` for which the client gave none, as far as the leader
+/// knows it.
 pub(crate) fn give_causes(world: &World<'_>, configure: &mut command::ConfigureGroups) {
     let Ok((volume, record)) = world.state.find(&configure.volume) else {
         return;
@@ -61,7 +64,8 @@ pub(crate) fn give_causes(world: &World<'_>, configure: &mut command::ConfigureG
             continue;
         };
         let ejected = group.in_sync.iter().find(|device| !change.in_sync.contains(device));
-        // While too few others can write, the old device of a move stays. It leaves later, alone (rule 35).
+        // The source device of a move stays in sync while too few others can write. It is ejected later, on its own
+        // (rule 35).
         let costs_no_replica = change.in_sync.len() >= group.in_sync.len().min(record.replicas.into());
         change.cause = match ejected {
             None => continue,

@@ -1,4 +1,5 @@
-//! The service of the clients of volumes.
+//! The gRPC service `Clients`, which volume clients call to attach and detach volumes, change replica groups and report
+//! their status.
 
 use cairn_api::admin::Volume;
 use cairn_api::internal::*;
@@ -52,7 +53,7 @@ service! {
     }
 }
 
-/// A right to a volume under its last generation, for one key.
+/// Builds the unsigned grant that gives `key` the `rights` on a volume under its latest generation.
 pub(crate) fn grant(
     world: &World<'_>,
     id: VolumeId,
@@ -73,7 +74,7 @@ pub(crate) fn grant(
     }
 }
 
-/// Signatures are made here, so that they do not hold up the driver's thread.
+/// Signing helpers. They run in the gRPC handlers so that signing does not block the driver thread.
 impl Calls {
     pub(crate) fn capability(&self, grant: Option<Grant>) -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -225,7 +226,7 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
         },
     );
     let (mut answer, grant, volume) = answer.await?;
-    // The capability first: a holder knows by it whether it has anything of a former root.
+    // Sign the capability first: the holder uses it to detect whether anything it has was signed by a former root.
     answer.capability = call.calls.capability(Some(grant));
     answer.views = Some(call.calls.sign_views(grant.volume, grant.generation, volume.views()));
     call.calls.sign_groups(grant.volume, &volume, &mut answer.groups);
@@ -265,7 +266,7 @@ async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGrou
         if volume.unclaimed && !request.client_id.is_empty() && !request.probe {
             return Err(holder_unknown());
         }
-        // Two processes with one credential must not write under one generation.
+        // Compare the client id too: two processes that share a credential must not write under the same generation.
         let is_asker = volume
             .holder
             .as_ref()

@@ -1,4 +1,5 @@
-//! The leader's talk with each export about the VMs of its host.
+//! Handles `ReportGuests`, with which each export reports the VMs on its host to the leader and fetches freeze orders
+//! for them.
 
 use std::ops::Bound::Unbounded;
 use std::time::Duration;
@@ -62,7 +63,7 @@ fn line(text: &str) -> String {
     FreeText(&String::from_iter(fitting.map(|(_, c)| c))).to_line()
 }
 
-/// Hears the answers, and returns the orders that are still open.
+/// Records the export's `answers` to freeze orders, and returns the orders that are still pending.
 fn freeze_orders(
     world: &mut World<'_>,
     access: &Access,
@@ -88,7 +89,8 @@ fn freeze_orders(
     open.take(REPORTED_GUESTS_MAX).collect()
 }
 
-/// The names that have appeared after this event, or the first of all names; and the event to go on from.
+/// Returns the volume names that have appeared since event `last`, and the event id to pass next time. If `last` is 0
+/// or unknown, returns the first page of all names.
 fn volumes_after(world: &World<'_>, access: &Access, mut last: u64) -> (Vec<String>, u64) {
     use EventKind::{VolumeAdopted, VolumeCloned, VolumeCreated, VolumeRenamed, VolumeRestored};
     let (state, mut names) = (world.state, Vec::new());
@@ -113,7 +115,8 @@ fn volumes_after(world: &World<'_>, access: &Access, mut last: u64) -> (Vec<Stri
 }
 
 impl World<'_> {
-    /// Refuses while a VM has the volume plugged in. The state knows only of guests that have used their disk.
+    /// Fails if a VM has the volume plugged in. Uses the exports' reports, because the replicated state only knows
+    /// guests that have accessed their disk.
     pub(crate) fn check_unplugged(&self, selector: &Selector) -> Result<(), Refusal> {
         let (id, volume) = self.state.find(selector)?;
         let Some(guest) = self.soft.guests.plugged_into(id, self.now) else {
@@ -126,7 +129,7 @@ impl World<'_> {
         Err(Refusal::new(Code::VolumeAttached, words))
     }
 
-    /// How the guest of an existing volume is.
+    /// Returns whether the guest of volume `id` is served, unreachable or dead. The volume must exist.
     pub(crate) fn guest_state(&self, id: VolumeId) -> GuestState {
         let (volume, reports) = (&self.state.volumes()[&id], &self.soft.guests);
         let Some(guest) = volume

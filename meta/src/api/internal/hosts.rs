@@ -1,7 +1,7 @@
-//! The service `Hosts`.
+//! The gRPC service `Hosts`: checks a host's setup, and decides whether a host may shut down now.
 //!
-//! *Why the leader notes who leaves:* 1. Two of three hosts shut down at once. 2. Each hears that the other two are
-//! enough. 3. Both stop, and the guests of the third host can't write their last blocks.
+//! *Why the leader records which hosts are leaving:* 1. Two of three hosts shut down at once. 2. Each is told that the
+//! other two are enough. 3. Both stop, and the guests on the third host cannot write their last blocks.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -32,13 +32,15 @@ service! {
     }
 }
 
-/// What the leader has told hosts. It is advice: no data depends on it.
+/// The leader's in-memory record of the shutdowns it has approved and the member ids it has offered to hosts. Advisory
+/// only: data safety does not depend on it.
 #[derive(Debug, Default)]
 pub(crate) struct Told {
-    /// Until when each counts as stopped.
+    /// Nodes whose shutdown was approved, with the time until which each counts as stopped.
     leaving_nodes: BTreeMap<NodeId, Time>,
     leaving_members: BTreeMap<u64, Time>,
-    /// By the caller's name, so that hosts which join at once get different ids.
+    /// Raft member ids offered to joining hosts, by caller name, so that hosts that join concurrently get different
+    /// ids.
     offered_ids: BTreeMap<String, u64>,
 }
 
@@ -121,7 +123,7 @@ fn judge(world: &mut World<'_>, access: &Access, request: &LeaveRequest) -> Resu
     Ok(LeaveResponse { needed })
 }
 
-/// Why guests can't do without this node and this metadata server.
+/// Returns the reason why running guests still need `node` or the metadata server `member`, or `None` if both may stop.
 fn needed(world: &World<'_>, node: Option<NodeId>, member: Option<u64>) -> Option<String> {
     let (state, told) = (world.state, &world.soft.hosts);
     let mut held = state
@@ -134,7 +136,7 @@ fn needed(world: &World<'_>, node: Option<NodeId>, member: Option<u64>) -> Optio
     if world.is_anything_unknown() {
         return Some("a new leader is finding out who is there".to_string());
     }
-    // A guest that has only just attached has not reported yet, so each counts until it is known to be dead.
+    // A guest that has just attached has not reported yet, so every guest counts as alive until it is known to be dead.
     let has_guest = |id: &VolumeId| {
         state.volumes()[id].is_held_for_guest() && world.soft.heal.displaceable(*id, state, world.now).is_none()
     };
@@ -155,7 +157,7 @@ fn needed(world: &World<'_>, node: Option<NodeId>, member: Option<u64>) -> Optio
         return Some(format!("volumes in use would stop ({count})"));
     }
 
-    // Exports release their volumes at meta, and the hosts that still wait ask there.
+    // Meta must keep its quorum: exports call it to release their volumes, and waiting hosts call it to leave.
     let mut staying = members(world);
     staying.retain(|it| it.state() == admin::State::Up && !told.leaving_members.contains_key(&it.id));
     let is_needed = staying.iter().any(|it| Some(it.id) == member) && (staying.len() - 1) * 2 <= state.members().len();

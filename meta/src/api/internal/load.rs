@@ -1,4 +1,4 @@
-//! The service that takes what clients and nodes have measured.
+//! The gRPC service `LoadReports`, which receives performance samples from clients and storage nodes.
 
 use std::time::Duration;
 
@@ -63,7 +63,8 @@ fn check_count(samples: usize) -> Result<(), Status> {
     }
 }
 
-/// Makes room for a report, and returns its answer.
+/// Removes expired load samples before a new report is stored, and returns the response, which sets the reporting
+/// interval.
 fn prepare(world: &mut World<'_>) -> Result<ReportLoadResponse, Refusal> {
     world.check_leads()?;
     let (state, load) = (world.state, &mut world.soft.load);

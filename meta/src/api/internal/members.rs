@@ -1,4 +1,5 @@
-//! The service of metadata servers among themselves.
+//! The gRPC service `Members`, which metadata servers call on each other: Raft messages, snapshot transfer, relayed
+//! heartbeats and joining.
 
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -50,7 +51,7 @@ impl Calls {
         if piece.data.len() > PIECE_BYTES_MAX || message + piece.data.len() > RAFT_MESSAGE_BYTES_MAX {
             return Err(refuse(Code::InvalidArgument, "a Raft message is too large"));
         }
-        // Only "too old" is certain: this server may be behind.
+        // Reject only a peer that is too old. If the peer seems too new, this server's state may simply be behind.
         let fits = Level(piece.feature_level).check(self.succession().level(), "the cluster");
         if let Some(error) = fits.err().filter(|it| it.program < it.found) {
             return Err(refuse(Code::FeatureLevel, error.to_string()));
@@ -77,9 +78,9 @@ impl Calls {
     }
 }
 
-/// Refuses to add a member that does not answer at its address. It would count for the majority, and never vote: 1. One
-/// of three members is down. 2. The other two add a fourth. 3. From then on every decision needs three members, its
-/// removal too.
+/// Rejects a new Raft member that does not respond at `address`, because it would count towards the quorum and never
+/// vote: 1. One of three members is down. 2. The other two add a fourth. 3. From then on every commit needs three
+/// members, including the commit that would remove the fourth.
 async fn check_answers(identity: &Identity, id: u64, address: &str) -> Result<(), Status> {
     let client = MetaClient::new(vec![], identity.clone()).with_deadline(Duration::from_millis(MEMBER_ANSWER_MS));
     let found = match client.status_of(address).await {
@@ -144,9 +145,9 @@ async fn deliver(call: Call, mut stream: RequestStream<RaftPiece>) -> Result<Del
                 root_step: cairn_trust::RootStep(piece.root_step),
                 bytes,
             }) {
-                // Too much to do: the message is lost, and Raft sends again.
+                // The driver is overloaded. Drop the message; Raft retransmits.
                 Err(refusal) if refusal.code == Code::Busy => {}
-                // The driver is gone. Swallowing messages would make its member look reachable.
+                // The driver has exited. Dropping messages without an error would make this member look reachable.
                 other => other.map_err(Failure::from)?,
             }
         }

@@ -1,4 +1,5 @@
-//! The services of `cairn.internal.v1`.
+//! The gRPC services of `cairn.internal.v1`, which Cairn's own processes call: clients, storage nodes, movers and other
+//! metadata servers.
 
 mod advice;
 pub(super) mod clients;

@@ -1,4 +1,5 @@
-//! The service `Movers`.
+//! The gRPC service `Movers`. Movers, the processes that copy data to and from backup stores, call it to fetch jobs and
+//! queries and to report results.
 
 use std::time::Duration;
 
@@ -30,14 +31,15 @@ service! {
     }
 }
 
-/// One bounded line. A mover passes on what a store's server has said.
+/// Truncates `text` to `bytes_max` bytes and joins it into one line. Movers forward arbitrary error text from a backup
+/// store's server.
 pub(super) fn line(text: &str, bytes_max: usize) -> String {
     let lines = FreeText(text).cut(bytes_max).0.lines().map(str::trim);
     FreeText(&Vec::from_iter(lines).join(" ")).to_line()
 }
 
 fn bounded(failure: JobFailure) -> JobFailure {
-    // Whoever shows the message adds the code.
+    // Strip the error code from the message, because it is appended again for display.
     let message = failure.message.replace(&format!(" ({})", failure.code), "");
     JobFailure::new(failure.known_code(), line(&message, JOB_TEXT_BYTES_MAX))
 }
@@ -89,7 +91,7 @@ async fn attend(call: Call, mut request: AttendRequest) -> Result<AttendResponse
     }
     let end = Instant::now() + Duration::from_millis(ATTEND_WAIT_MS);
     loop {
-        // The pause comes first, so that a mover that is slow to stop a job does not call without end.
+        // Sleep first, so that a mover that is slow to stop a job does not call in a tight loop.
         tokio::time::sleep(Duration::from_millis(ATTEND_POLL_MS)).await;
         let id = id.clone();
         let mut answer = call.look(move |world, _| work_for(world, &id)).await?;
@@ -103,10 +105,10 @@ async fn attend(call: Call, mut request: AttendRequest) -> Result<AttendResponse
 
 fn work_for(world: &mut World<'_>, id: &MoverId) -> Result<AttendResponse, Refusal> {
     world.check_leads()?;
-    // An empty answer would stop the mover's jobs.
+    // Return an error, because an empty response would make the mover stop its jobs.
     let unknown = || Refusal::new(cairn_api::Code::Busy, "the leader has changed: report again");
     let stores = world.soft.offsite.movers.get(id).ok_or_else(unknown)?.stores.clone();
-    // An old copy of the metadata may have a deletion that was cancelled since.
+    // Assign nothing if the state may be an old copy: it could contain a deletion that has since been cancelled.
     let is_sure = world.check_ids_are_new().is_ok();
     let mut movers = std::mem::take(&mut world.soft.offsite.movers);
     let jobs = movers.assign(world.state, world.now, id, |job| is_sure && is_ready(world, job));
@@ -208,8 +210,9 @@ async fn finish_job(call: Call, request: FinishJobRequest) -> Result<FinishJobRe
     };
     let finished = call.propose(
         move |world, _| {
-            // 1. A mover is frozen, and another takes its job. 2. It wakes, and finds its run overtaken. 3. Its
-            // failure would end the job, and delete the snapshot that the other one reads.
+            // Only the job's current mover may finish it. 1. A mover stalls, and another takes over its job. 2. The
+            // first resumes and finds its run superseded. 3. Its failure would end the job and delete the snapshot that
+            // the second is reading.
             match world.soft.offsite.movers.holder_of(id) {
                 Some((holder, _)) if *holder != mover => Err(no_job(id)),
                 _ => world.check_ids_are_new().map(|()| finish.into()),

@@ -1,4 +1,5 @@
-//! The service of storage nodes.
+//! The gRPC service `StorageNodes`, which storage nodes call to register, send heartbeats, and report their replicas
+//! and space usage.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,7 +43,8 @@ service! {
     }
 }
 
-/// The node must be registered, by this run of its process.
+/// Checks that this server is the leader, and that node `id` is registered by the caller's principal and by `run`, the
+/// id of the node's current process.
 fn check_node(world: &World<'_>, access: &Access, id: NodeId, run: [u8; 16]) -> Result<(), Refusal> {
     world.check_leads()?;
     match world.state.nodes().get(&id).filter(|node| node.run != NO_RUN) {
@@ -68,7 +70,7 @@ fn check_node(world: &World<'_>, access: &Access, id: NodeId, run: [u8; 16]) -> 
     }
 }
 
-/// A node speaks only for its own devices.
+/// Whether `device` belongs to `node` and to the caller's principal. A node may report only on its own devices.
 fn is_own(world: &World<'_>, access: &Access, node: NodeId, device: &DeviceId) -> bool {
     let known = world.state.devices().get(device);
     known.is_some_and(|known| known.node == node && known.principal == access.name)
@@ -98,9 +100,9 @@ fn registration(device: &RegisterDevice) -> Result<DeviceRegistration, Refusal> 
     })
 }
 
-/// Whether no node serves the device any more, so that another one may register it. In its first moments a new leader
-/// does not know that, and the node is told to ask again. If it were refused, it would give up a device that was moved
-/// to it.
+/// Whether no node serves the device `uuid` any more, so that `node` may register it. A newly elected leader does not
+/// know this yet and returns a retryable error, because a final rejection would make the node abandon a device that was
+/// moved to it.
 fn may_displace(world: &World<'_>, node: &str, uuid: DeviceUuid) -> Result<bool, Refusal> {
     let formats = world.state.devices_with(uuid);
     let mut is_free = true;
@@ -118,7 +120,8 @@ fn may_displace(world: &World<'_>, node: &str, uuid: DeviceUuid) -> Result<bool,
     Ok(is_free)
 }
 
-/// What the root has signed of a node's proof that the metadata is an old copy (rule T1).
+/// Decodes the volume record that a node sends as proof that the metadata is an old copy, and keeps only the parts
+/// signed by the root key (rule T1).
 async fn signed_part(
     call: &Call,
     told: Option<&FoundVolume>,
@@ -126,7 +129,7 @@ async fn signed_part(
     let Some(told) = told else { return Ok(None) };
     let (mut found, own) = (recovery::found_volume(told).map_err(refuse)?, call.calls.identity());
     found.retain_signed(&own.roots(), own.cluster());
-    // Heartbeats share this thread.
+    // Yield after checking signatures, because heartbeats share this thread.
     tokio::task::yield_now().await;
     Ok(Some(found))
 }
@@ -216,7 +219,7 @@ async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<HeartbeatRes
         .await
 }
 
-/// Answers a heartbeat, whichever way it came.
+/// Processes a node's heartbeat, whether it came directly or through a relay, and builds the response.
 pub(super) fn take_heartbeat(
     world: &mut World<'_>,
     access: &Access,
@@ -373,7 +376,7 @@ async fn report_found(call: Call, request: ReportFoundRequest) -> Result<ReportF
         last: request.last,
     };
     restore_revoked(&call, &request.revoked).await?;
-    // A recovery takes a node's word only if the root that has signed is lost.
+    // Recovery trusts unsigned reports only if the root that signed the records is lost.
     let former = call.look(|world, _| {
         let recovery = world.state.recovery();
         Ok((!recovery.has_new_root).then(|| recovery.former_roots.clone()))
@@ -414,7 +417,7 @@ async fn report_inventory(call: Call, request: ReportInventoryRequest) -> Result
     let run = run_id(&request.run_id).map_err(refuse)?;
     let device = device_id(request.device.as_ref()).map_err(refuse)?;
     let proof = signed_part(&call, request.proof.as_ref()).await?;
-    // A linearizable read: a Join that has reached the device before the page was begun is in the state then.
+    // Use a linearizable read, so that the state includes any `Join` that reached the device before it began this page.
     let answer = call.read(move |world, access| {
         check_node(world, access, NodeId(request.node_id), run)?;
         check_own(world, access, NodeId(request.node_id), &device)?;
@@ -459,7 +462,8 @@ async fn report_inventory(call: Call, request: ReportInventoryRequest) -> Result
     answer.await
 }
 
-/// Notes a page of a device's usage. The caller has checked that the device is the sender's.
+/// Records one page of a device's space usage report. The caller must have checked that the device belongs to the
+/// sender.
 fn heard_usage(world: &mut World<'_>, device: DeviceId, request: &ReportUsageRequest) -> Result<(), Refusal> {
     let views: usize = request.replicas.iter().map(|replica| replica.views.len()).sum();
     if views.max(request.replicas.len()) > USAGE_PAGE_MAX {

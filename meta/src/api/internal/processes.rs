@@ -1,4 +1,5 @@
-//! The service `Processes`: reports of exports, and the parts of a support bundle.
+//! The gRPC service `Processes`: receives the periodic reports of exports, and collects diagnostics from other
+//! processes for a support bundle.
 
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ fn export_of(call: &Call, request: &ReportExportRequest) -> Option<Export> {
     let ids = request.ids.iter().map(|id| <[u8; 16]>::try_from(&id[..]).ok());
     Some(Export {
         principal: call.caller.name.clone(),
-        // Operators paste the name into a shell.
+        // Allow only safe characters, because operators paste the name into a shell.
         host: text(&request.host)?.replace(|c: char| !c.is_ascii_alphanumeric() && !".-".contains(c), "_"),
         listen: text(&request.listen)?,
         from: call.caller.from.clone(),
@@ -45,7 +46,8 @@ fn export_of(call: &Call, request: &ReportExportRequest) -> Option<Export> {
     })
 }
 
-/// Notes the report, and returns the export's name. `None` if this run must be registered first.
+/// Records that `export` is alive and returns its name. Returns `None` if this run of the export process must be
+/// registered first.
 fn hear(world: &mut World<'_>, export: &Export, is_first: bool) -> Option<String> {
     let name = world.state.name_of_export(export)?.clone();
     let known = world.state.exports.get(&name)?;
@@ -53,7 +55,7 @@ fn hear(world: &mut World<'_>, export: &Export, is_first: bool) -> Option<String
         world.soft.exports.insert(name.clone(), world.now);
         return Some(name);
     }
-    // Two runs with one identity must not take the record from each other each second. The newer one keeps it.
+    // Two processes with one identity must not overwrite each other's record every second. The newer process keeps it.
     (!is_first && world.export_state(&name) != State::Down).then_some(name)
 }
 
@@ -95,20 +97,21 @@ async fn report_export(call: Call, request: ReportExportRequest) -> Result<Repor
     registered.await
 }
 
-/// The callers that wait for the diagnostics of a process. The leader passes these on, and keeps none.
+/// Pending requests for the diagnostics of other processes. The leader forwards the diagnostics to the requester and
+/// does not store them.
 #[derive(Debug, Default)]
 pub(crate) struct Collections(Vec<Collection>);
 
 #[derive(Debug)]
 struct Collection {
     process: String,
-    /// Only this principal may answer.
+    /// The only principal that may supply the diagnostics.
     principal: String,
     caller: oneshot::Sender<Diagnostics>,
 }
 
 impl Collections {
-    /// The processes of this principal that somebody waits for.
+    /// Returns the processes of `principal` whose diagnostics a caller is waiting for.
     pub(crate) fn wanted_of(&self, principal: &str) -> Vec<String> {
         let open = self
             .0
@@ -155,7 +158,7 @@ fn ask(world: &mut World<'_>, process: String) -> Result<oneshot::Receiver<Diagn
 async fn collect_diagnostics(call: Call, request: CollectDiagnosticsRequest) -> Result<Diagnostics, Status> {
     let process = request.process;
     let answer = if process == format!("meta/{}", call.calls.id) {
-        // The state judges the caller.
+        // The empty read authorizes the caller against the state.
         call.look(|_, _| Ok(())).await?;
         let data = tokio::task::spawn_blocking(Program::current().diagnostics).await;
         data.ok().map(|data| Diagnostics { process, data })
@@ -177,7 +180,7 @@ async fn report_diagnostics(call: Call, report: Diagnostics) -> Result<ReportDia
         world.check_leads()?;
         let is_answered = |it: &mut Collection| it.process == report.process && it.principal == access.name;
         for collection in world.soft.collections.0.extract_if(.., is_answered) {
-            // The caller may have given up.
+            // The requester may have timed out.
             let _ = collection.caller.send(report.clone());
         }
         Ok(ReportDiagnosticsResponse {})

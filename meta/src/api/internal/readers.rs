@@ -1,4 +1,4 @@
-//! The calls of those who read snapshots: readers and clones.
+//! Handlers for the RPCs of clients that read snapshots, either directly or as the origin of a clone.
 
 use cairn_api::FreeText;
 use cairn_api::admin;
@@ -32,9 +32,9 @@ pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> R
         }
         let snapshot = chain.first().and_then(|(id, layer)| to_snapshot(world, *id, *layer));
         let layer = chain.first().map(|(_, layer)| *layer);
-        // The event of its attachment accounts for a holder's origins.
+        // A holder that opens its volume's origins needs no audit event: the event of its attachment covers that.
         let trail = (layer.is_some() || !world.holds(access, id)).then_some(Read::Snapshot(id, layer));
-        // Whoever may read a clone may read its origins.
+        // Permission to read a clone includes its origins.
         chain.extend(
             world
                 .state
@@ -69,7 +69,8 @@ pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> R
     Ok(answer)
 }
 
-/// Writes the event of a read, unless this key has the same one in the last hour. Capabilities leave only after that.
+/// Commits an audit event for `read`, unless the same read by the caller's key was logged in the last hour. Call this
+/// before returning capabilities to the caller.
 pub(super) async fn note_read(call: &Call, read: Read) -> Result<(), Status> {
     let key = call.caller.key;
     if !call
@@ -118,7 +119,7 @@ fn source(world: &mut World<'_>, id: VolumeId, layer: Layer, key: Fingerprint) -
     )
 }
 
-/// The reader may be of another tenant.
+/// Converts a volume for a snapshot reader. Omits private details, because the reader may belong to another tenant.
 fn for_readers(id: VolumeId, volume: &model::Volume) -> admin::Volume {
     admin::Volume {
         attachment: None,

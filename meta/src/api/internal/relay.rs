@@ -1,6 +1,7 @@
-//! Followers gather the heartbeats of a large cluster, and pass them to the leader in batches.
+//! Heartbeat relay: in a large cluster, Raft followers collect the heartbeats of storage nodes and forward them to the
+//! leader in batches.
 //!
-//! A relay keeps nothing and decides nothing. Whatever fails here, the node sends the heartbeat to the leader itself.
+//! A relay stores nothing and makes no decisions. On any failure, the node sends the heartbeat directly to the leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -30,7 +31,7 @@ use crate::state::Refusal;
 use crate::state::access::{Caller, Rpc};
 use crate::state::codec::Code as _;
 
-/// The side of the server that gathers.
+/// The follower's side of the heartbeat relay: collects heartbeats into a batch and forwards it to the leader.
 pub(crate) struct Relay {
     leader: MetaClient,
     batch: Mutex<Batch>,
@@ -41,12 +42,13 @@ struct Batch {
     request: RelayRequest,
     waiting: Vec<oneshot::Sender<HeartbeatResponse>>,
     bytes: usize,
-    /// Heartbeats and bytes of each key.
+    /// Number of heartbeats and of bytes that each caller key has in the batch.
     shares: BTreeMap<Fingerprint, (usize, usize)>,
 }
 
 impl Batch {
-    /// Counts a heartbeat, if both the batch and the key's share have room for it.
+    /// Accounts for a heartbeat of `bytes` bytes from `key`. Returns false if the batch is full or the key would exceed
+    /// its share.
     fn admit(&mut self, key: Fingerprint, bytes: usize) -> bool {
         let own = self
             .shares
@@ -70,7 +72,8 @@ impl Relay {
         }
     }
 
-    /// Sends the batch that began at `begun`. Its nodes wait only so long, so an older one is dropped.
+    /// Waits for the batch started at `begun` to fill, sends it to the leader and distributes the responses. Drops a
+    /// batch older than `RELAY_ANSWER_MS`, because its nodes have timed out by then.
     async fn send(self: Arc<Self>, mut handle: Handle, begun: Instant) -> Option<()> {
         // The batch must not wait behind the other calls of its first node.
         handle.caller = None;
@@ -89,7 +92,7 @@ impl Relay {
             .answers;
         for (place, node) in (0..).zip(batch.waiting) {
             if let Some(answer) = answers.remove(&place) {
-                // The node may have given up.
+                // The node may have timed out.
                 let _ = node.send(answer);
             }
         }
@@ -97,7 +100,7 @@ impl Relay {
     }
 }
 
-/// Puts a heartbeat into the next batch, and waits for the leader's answer.
+/// Adds a heartbeat to the next batch, and waits for the leader's response.
 pub(super) async fn pass_on(call: Call, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
     let failed = || {
         refuse(Refusal::new(
@@ -125,7 +128,7 @@ pub(super) async fn pass_on(call: Call, request: HeartbeatRequest) -> Result<Hea
     answer.await.map_err(|_| failed())
 }
 
-/// The leader takes a batch, a part in each turn of its thread.
+/// Processes a batch of relayed heartbeats on the leader, at most `RELAY_TURN_MAX` in each call to the driver thread.
 pub(super) async fn take_batch(call: Call, request: RelayRequest) -> Result<RelayResponse, Status> {
     if request.heartbeats.len() > RELAY_BATCH_MAX.0 {
         return Err(refuse(invalid(format!(
@@ -158,7 +161,8 @@ pub(super) async fn take_batch(call: Call, request: RelayRequest) -> Result<Rela
     }
 }
 
-/// The living follower that shall relay a node's heartbeats. A small cluster needs none, and saves the delay.
+/// Returns the address of the follower that should relay the heartbeats of `node`. `None` means no relay: the chosen
+/// member is down or is the leader, or the cluster is too small to justify the delay.
 pub(super) fn relay_of(world: &World<'_>, node: NodeId) -> Option<String> {
     let members = world.state.members();
     let place = mark([node.0]).checked_rem(members.len() as u64)?;

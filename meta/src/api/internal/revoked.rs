@@ -1,4 +1,4 @@
-//! The signed list of revoked keys, on its way to the devices and back (rule M9).
+//! Sends the signed list of revoked keys to the devices, and restores it from them after a metadata recovery (rule M9).
 
 use std::collections::BTreeSet;
 
@@ -45,7 +45,7 @@ pub(super) async fn get_revoked(call: Call, request: GetRevokedRequest) -> Resul
     })
 }
 
-/// Revokes the keys on those pages that the root has signed.
+/// Revokes the keys listed in `pages`. Ignores pages that the root key has not signed.
 pub(super) async fn restore_revoked(call: &Call, pages: &[Vec<u8>]) -> Result<(), Status> {
     if pages.len() > PAGES_PER_CALL_MAX {
         return Err(refuse(invalid(format!(

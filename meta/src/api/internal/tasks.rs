@@ -1,4 +1,5 @@
-//! Connects the jobs of snapshots with clients, and with the callers that wait for it.
+//! Connects the snapshot scheduler to gRPC: streams its tasks to clients (`Watch`), receives their responses, and lets
+//! API callers wait for a snapshot or rollback.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,12 +22,13 @@ use crate::state::Outcome;
 use crate::state::command::{CloseSpans, Command, EndAttempt};
 use crate::state::history::RequestId;
 
-/// Those who wait for a word of the snapshot scheduler.
+/// The clients and API callers that are waiting for output from the snapshot scheduler.
 #[derive(Debug, Default)]
 pub(crate) struct Listeners {
-    /// The newest `Watch` stream of each process, by principal and process.
+    /// The newest `Watch` stream of each client process, keyed by principal name and client id.
     streams: BTreeMap<(String, ClientId), mpsc::Sender<Task>>,
-    /// One for each wish. Dropping it wakes the callers.
+    /// One channel for each pending snapshot or rollback request. Dropping the sender wakes the callers that wait for
+    /// the request.
     pub(crate) callers: BTreeMap<RequestId, watch::Sender<()>>,
 }
 
@@ -36,7 +38,7 @@ impl Listeners {
         self.streams.insert((principal, client), stream);
     }
 
-    /// The processes that listen, with their principals.
+    /// Returns the id and principal name of each client with an open `Watch` stream.
     pub(crate) fn clients(&self) -> impl Iterator<Item = (ClientId, String)> {
         let open = self.streams.iter().filter(|(_, stream)| !stream.is_closed());
         open.map(|((principal, client), _)| (*client, principal.clone()))
@@ -44,13 +46,14 @@ impl Listeners {
 
     pub(crate) fn tell(&self, principal: String, client: ClientId, task: Task) {
         if let Some(stream) = self.streams.get(&(principal, client)) {
-            // The snapshot scheduler repeats a task that finds no room.
+            // If the channel is full, the snapshot scheduler sends the task again later.
             let _ = stream.try_send(task);
         }
     }
 }
 
-/// Waits a while for a wish. Returns what the leader still waits for, or `None` when the wish is fulfilled.
+/// Submits `wish`, a snapshot or rollback request, to the snapshot scheduler and waits up to `WISH_WAIT_MS`. Returns
+/// `None` once the request is complete, or else a description of what the leader is still waiting for.
 pub(crate) async fn pursue(call: &Call, wish: Wish) -> Result<Option<String>, Status> {
     call.check_audit_share()?;
     let end = Instant::now() + Duration::from_millis(WISH_WAIT_MS);
@@ -69,7 +72,7 @@ pub(crate) async fn pursue(call: &Call, wish: Wish) -> Result<Option<String>, St
         });
         match asked.await? {
             Some((_, mut ended)) if Instant::now() < end => {
-                // However the wait ends, the snapshot scheduler says how things stand.
+                // Whether woken or timed out, the next iteration gets the status from the snapshot scheduler.
                 let _ = timeout_at(end, ended.changed()).await;
             }
             progress => return Ok(progress.map(|(words, _)| words)),
@@ -130,11 +133,11 @@ async fn change_views(call: &Call, command: Command) -> Result<internal::VolumeV
     Ok(call.calls.sign_views(id, generation, views))
 }
 
-/// The stream of `Watch`.
+/// The response stream of the `Watch` RPC.
 pub(crate) type Notices = ReceiverStream<Result<Notice, Status>>;
 
-/// Sends the revoked keys that the caller lacks, then each new one and each task at once. A notice each second shows
-/// that this member still leads.
+/// Handles `Watch`: streams the revoked keys that the caller lacks, then each newly revoked key and each snapshot task
+/// immediately. A notice every second shows that this server is still the leader.
 pub(crate) async fn watch(call: Call, request: WatchRequest) -> Result<Notices, Status> {
     let calls = call.calls.clone();
     let mut revoked = calls.identity().watch_revoked();
@@ -166,7 +169,7 @@ pub(crate) async fn watch(call: Call, request: WatchRequest) -> Result<Notices, 
             let due = looked + Duration::from_millis(if last.more { 0 } else { WATCH_INTERVAL_MS });
             let mut batch = Vec::new();
             next = tokio::select! {
-                // Holders may be holding back, so tasks do not wait for another look at the state.
+                // Holders may be pausing writes, so send tasks without first reading the state again.
                 1.. = tasks.recv_many(&mut batch, NOTICE_TASKS_MAX) => {
                     Ok(Notice { tasks: batch.iter().map(|task| signed_task(&calls, task)).collect(), ..last })
                 }

@@ -1,8 +1,9 @@
-//! Levels the devices of one pool.
+//! Evens out the fill levels of the devices in one storage pool.
 //!
-//! The used bytes of the devices only start the work. The moves follow the *planned* bytes: the replicas that a device
-//! has when all moves are over. *Why:* 1. A replica has moved. 2. Its old device frees the space half a minute later.
-//! 3. Until then that device seems as full as before, and gives away too much. 4. Replicas move back.
+//! The devices' used bytes only trigger balancing. Moves are chosen by *planned* bytes: the size of the replicas that a
+//! device will have once all moves finish. *Why:* 1. A replica has moved. 2. Its old device frees the space half a
+//! minute later. 3. Until then that device seems as full as before, and too many replicas are moved off it. 4. Replicas
+//! move back.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,35 +20,36 @@ use crate::state::placement::{Obstacle, Obstacles, Site, Vacancy};
 use crate::state::profiles::Medium;
 use crate::state::space::{Fullness, percent};
 
-/// A level is used bytes divided by weighted capacity, in millionths. This is one percentage point.
+/// One percentage point of fill level. A level is used bytes divided by weighted capacity, in millionths.
 const POINT: u64 = 10_000;
 
-/// What balancing does in a pool.
+/// The current state of balancing in a storage pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Phase {
-    /// The levels are close enough.
+    /// The devices' fill levels are close enough; nothing needs to move.
     #[default]
     Balanced,
     Moving,
-    /// The replicas are in their places, and devices have yet to free the old ones.
+    /// All moves are done, but devices have yet to free the space of the old replicas.
     Freeing,
     Paused,
     AwaitsRepairs,
-    /// A device is down, has just started, or has not reported its replicas.
+    /// Waiting for a device that is down, has just started, or has not reported its replicas.
     AwaitsDevices,
-    /// No move is allowed that would help.
+    /// The pool is uneven, but no permitted move would improve it.
     Blocked,
 }
 
-/// What a round has found in a pool.
+/// Result of one balancing round for a storage pool.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Verdict {
     pub(crate) phase: Phase,
-    /// The lowest and the highest level, in percent of the weighted capacity.
+    /// Lowest and highest device fill level, in percent of weighted capacity.
     pub(crate) levels: (u64, u64),
-    /// About how much has yet to move.
+    /// Estimated number of bytes that have yet to move.
     pub(crate) remaining_bytes: u64,
-    /// While it is blocked: the fullest device, and what keeps the others from taking a replica of it.
+    /// Set if balancing is blocked: the fullest device, and the reasons why other devices cannot take any of its
+    /// replicas.
     pub(crate) blocked: Option<(DeviceId, Obstacles)>,
 }
 
@@ -55,14 +57,14 @@ pub(crate) struct Verdict {
 struct Member<'a> {
     id: DeviceId,
     device: &'a Device,
-    /// Planned for those that are compared, else used.
+    /// Bytes on the device: planned bytes (after all moves finish) for devices in `compared`, otherwise used bytes.
     bytes: u64,
 }
 
 impl Member<'_> {
     fn level_of(&self, bytes: u64) -> u64 {
         let level = u128::from(bytes) * u128::from(100 * POINT) / u128::from(self.device.weighted_bytes());
-        // Sums of some levels must not overflow.
+        // Cap the level so that adding several levels cannot overflow.
         level.min(u32::MAX.into()) as u64
     }
 
@@ -79,21 +81,22 @@ impl Member<'_> {
     }
 }
 
-/// One pool in one round.
+/// Working state for balancing one storage pool during one round.
 pub(super) struct Pool<'a> {
     medium: Option<Medium>,
-    /// All that have a weight, the emptiest first.
+    /// All devices of the pool with a nonzero weight, emptiest first.
     all: Vec<Member<'a>>,
-    /// The lowest and highest level of used bytes.
+    /// Lowest and highest device fill level, computed from used bytes.
     extremes: (u64, u64),
     is_uneven: bool,
-    /// The few devices between which replicas may move in this round.
+    /// The sample of devices between which replicas may move in this round.
     compared: Vec<Member<'a>>,
     lacks_reports: bool,
     blocked: Option<(DeviceId, Obstacles)>,
 }
 
-/// All pools. `before` tells where balancing has begun.
+/// Groups the devices into pools by storage medium. `before` has the previous round's results, which show where
+/// balancing is already in progress.
 pub(super) fn pools<'a>(
     round: &Round<'a>,
     before: &BTreeMap<Option<Medium>, Verdict>,
@@ -138,7 +141,8 @@ impl<'a> Pool<'a> {
                 .clone()
                 .take(BALANCE_DEVICES)
                 .chain(free.rev().take(BALANCE_DEVICES));
-            // The fullest and the emptiest may be unable to exchange anything, and must not keep the others waiting.
+            // Also sample other devices: if the fullest and the emptiest cannot exchange anything, they must not block
+            // the rest.
             let others = [&all, &closed].map(|list| some_of(list.iter(), BALANCE_DEVICES, round.number));
             let chosen = ends
                 .into_iter()
@@ -163,8 +167,8 @@ impl<'a> Pool<'a> {
         }
     }
 
-    /// Moves replicas away from devices that are about to refuse writes. That does not wait for repairs: a repair may
-    /// need the room.
+    /// Moves replicas off devices that are nearly too full to accept writes. These moves do not wait for repairs,
+    /// because a repair may need the space.
     pub(super) fn relieve(&mut self, round: &mut Round<'a>) {
         if !round.state.settings().balance_paused {
             self.exchange(round, Purpose::Full, |from, _| from.overflows());
@@ -172,7 +176,7 @@ impl<'a> Pool<'a> {
         self.compared.retain(|member| member.device.weight() > 0);
     }
 
-    /// Moves replicas from fuller devices to emptier ones.
+    /// Starts replica moves from fuller devices to emptier ones, and returns the pool's balancing status.
     pub(super) fn level(mut self, round: &mut Round<'a>) -> Verdict {
         let (low, high) = self.planned_extremes();
         let is_due = self.is_uneven && high - low > BALANCE_POINTS.1 * POINT;
@@ -181,8 +185,8 @@ impl<'a> Pool<'a> {
         let is_moving = |round: &Round<'a>, medium| moves_in(round, medium).count() > 0;
         if is_due && !is_paused && !round.traffic.has_repairs && !round.view.planted.is(Planted::LeftUnbalanced) {
             let differ = |from: &Member<'_>, to: &Member<'_>| from.level() > to.level() + BALANCE_POINTS.1 * POINT;
-            // Otherwise two full devices would exchange replicas while the empty ones are busy, and these would move
-            // twice.
+            // Prefer moves across the midpoint. Otherwise two full devices would exchange replicas while the empty ones
+            // are busy, and those replicas would move twice.
             let middle = low.midpoint(high);
             self.exchange(round, Purpose::Balance, |from, to| {
                 differ(from, to) && (to.level()..=from.level()).contains(&middle)
@@ -225,7 +229,7 @@ impl<'a> Pool<'a> {
         (levels.clone().min().unwrap_or(0), levels.max().unwrap_or(0))
     }
 
-    /// What lies above the mean level.
+    /// Returns the total number of bytes by which devices exceed the pool's mean fill level.
     fn surplus_bytes(&self, round: &Round<'a>) -> u64 {
         let planned = BTreeMap::from_iter(self.compared.iter().map(|it| (it.id, it.bytes)));
         let counted = self.all.iter().filter(|it| !round.standings.is_lost(&it.id));
@@ -239,7 +243,8 @@ impl<'a> Pool<'a> {
         pairs.map(|it| (it.0 - it.1 * bytes / room).max(0.0)).sum::<f64>() as u64
     }
 
-    /// Begins moves between the pairs that `is_pair` allows, the fullest source and the emptiest target first.
+    /// Starts replica moves between the device pairs that `is_pair` allows, beginning with the fullest source and the
+    /// emptiest target.
     fn exchange(
         &mut self,
         round: &mut Round<'a>,
@@ -253,7 +258,7 @@ impl<'a> Pool<'a> {
                 !stuck.contains(&it.id) && round.traffic.has_turn(&it.id) && is_pair(it, &self.compared[0])
             };
             let sources = Vec::from_iter(self.compared.iter().rev().filter(is_source));
-            // After a failure any source may come next, so that none waits for ever behind those that are stuck.
+            // After a failure, rotate through the sources so that none starves behind those that are stuck.
             let turn = if stuck.is_empty() {
                 0
             } else {
@@ -285,8 +290,8 @@ impl<'a> Pool<'a> {
         }
     }
 
-    /// The emptiest device that can take a replica of `from`, and the replica that helps most. Among those that help
-    /// about as much, one that makes no new replica set.
+    /// Finds the emptiest device that can take a replica from `from`, and the replica whose move improves the balance
+    /// most. Among similar gains, prefers a move that creates no new replica set.
     fn best_move(
         &self,
         round: &Round<'a>,
@@ -308,7 +313,7 @@ impl<'a> Pool<'a> {
                     gain,
                 )))
             };
-            // The best replica, else the obstacle of the one that came closest.
+            // Pick the best replica, or else the obstacle of the replica that passed the most checks.
             let verdicts = offers
                 .iter()
                 .map(|(_, vacancy)| judge(vacancy).map_err(Reverse::<Obstacle>));
@@ -324,14 +329,16 @@ impl<'a> Pool<'a> {
     }
 }
 
-/// How much a move of so many bytes helps. Only gains of the same pair can be compared.
+/// Scores how much moving `bytes` bytes from `from` to `to` improves the balance. Scores are comparable only for the
+/// same pair of devices.
 fn gain(from: &Member<'_>, to: &Member<'_>, bytes: u64, purpose: Purpose, planted: Planted) -> Result<u128, Obstacle> {
     if purpose == Purpose::Full {
         return Obstacle::NoRoom
             .when(to.percent_with(bytes) >= CLOSED_PERCENT - 1)
             .map(|()| bytes.into());
     }
-    // Replicas leave a full device until it is below this level. So they never come back for the sake of the weights.
+    // Replicas leave a full device until it is below this level, so the same limit here keeps weights from moving them
+    // back.
     Obstacle::NoRoom.when(to.percent_with(bytes) >= BALANCE_FILL_PERCENT)?;
     let (gap, step) = (from.level() - to.level(), from.level_of(bytes) + to.level_of(bytes));
     // The sum of squares falls while `step < 2 × gap`. The margin keeps a guest's writes from reversing the move.
@@ -339,14 +346,14 @@ fn gain(from: &Member<'_>, to: &Member<'_>, bytes: u64, purpose: Purpose, plante
     Ok(u128::from(bytes) * u128::from((2 * gap).saturating_sub(step)))
 }
 
-/// Some replicas with data that may leave the device now.
+/// Returns a sample of the non-empty replicas that may move off device `from` now.
 fn offers<'a>(round: &Round<'a>, from: &DeviceId) -> Vec<(GroupId, Vacancy<'a>)> {
     let has_data = |id: &&GroupId| round.view.usage.of_group(**id).is_some_and(|bytes| bytes > 0);
     let groups = Vec::from_iter(round.state.groups_on(from).iter().filter(has_data));
     let site = Site::of(round.state, from).filter(|_| !round.view.planted.is(Planted::BalanceCloser));
     let movable =
         some_of(groups.into_iter(), BALANCE_REPLICAS_MAX, round.number).filter(|id| round.may_move(**id, from));
-    // The point that is left covers the replica's index.
+    // The one percentage point of margin covers the replica's index.
     let vacancy = |id: GroupId| {
         round
             .vacancy(id, *from)
@@ -357,7 +364,7 @@ fn offers<'a>(round: &Round<'a>, from: &DeviceId) -> Vec<(GroupId, Vacancy<'a>)>
     movable.map(|id| (*id, vacancy(*id))).collect()
 }
 
-/// At most `count` items, evenly spread. Each item has its round.
+/// Samples at most `count` evenly spaced items. The offset rotates with `round`, so every item is eventually chosen.
 fn some_of<I: ExactSizeIterator>(items: I, count: usize, round: usize) -> impl Iterator<Item = I::Item> {
     let step = items.len().div_ceil(count).max(1);
     items.skip(round % step).step_by(step)
@@ -368,7 +375,8 @@ fn moves_in(round: &Round<'_>, medium: Option<Medium>) -> impl Iterator<Item = G
     moves.filter_map(move |(id, to)| (round.state.devices()[to].medium() == medium).then_some(*id))
 }
 
-/// `None` while the size of one of its replicas is not reported.
+/// Returns the total size of the replicas that `device` will have once all moves finish, or `None` if one of their
+/// sizes has not been reported yet.
 fn planned_bytes(round: &Round<'_>, device: &DeviceId) -> Option<u64> {
     let (state, usage) = (round.state, &round.view.usage);
     let leaves = |id: &GroupId| {

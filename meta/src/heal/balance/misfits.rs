@@ -1,4 +1,5 @@
-//! Replicas on devices that do not fit their volume any more, because a profile, a label or a medium has changed.
+//! Finds and moves misplaced replicas: those whose device no longer matches their volume's placement rules, because a
+//! profile, a label or a medium has changed.
 
 use std::collections::BTreeSet;
 
@@ -9,24 +10,24 @@ use crate::limits::{MISFIT_FAILURES_MAX, MISFIT_GROUPS_MAX, UNHEALTHY_MAX};
 use crate::state::model::{Purpose, State};
 use crate::state::placement::{Rule, Site};
 
-/// Goes through all groups, a part in each round.
+/// Incremental scan of all groups for misplaced replicas. Each round covers a slice of the groups.
 #[derive(Debug, Default)]
 pub(crate) struct Sweep {
     next: GroupId,
-    /// Some groups with such a replica.
+    /// Up to `UNHEALTHY_MAX` groups that are known to have a misplaced replica.
     pub(crate) known: BTreeSet<GroupId>,
-    /// Those of them for which no device was found.
+    /// Groups in `known` for whose misplaced replica no target device was found.
     pub(crate) homeless: BTreeSet<GroupId>,
 }
 
-/// A member of the group that should be on another device.
+/// Returns an in-sync device of group `id` that violates the volume's placement rules, if there is one.
 pub(crate) fn misfit(state: &State, id: GroupId) -> Option<DeviceId> {
     let (members, rule) = (&state.groups().get(&id)?.in_sync, Rule::of(state, id.volume));
     let unfit = members
         .iter()
         .find(|it| rule.fit(state, &state.devices()[*it]).is_err());
     let too_close = || {
-        // Without a profile the failure domain never changes, and `moves` spreads what was carried around.
+        // Without a profile the required failure domain never changes, and `moves` handles relocated hardware.
         state.settings().profiles.get(&state.volumes()[&id.volume].profile)?;
         let mut taken = BTreeSet::new();
         members
@@ -58,7 +59,8 @@ impl Sweep {
         self.next = ids.next().unwrap_or_default();
     }
 
-    /// False after a search in vain, which has visited all devices.
+    /// Tries to start moving the replica of group `id` off `from`. Returns false only after a failed search, which is
+    /// expensive because it inspects all devices.
     fn try_move(&mut self, round: &mut Round<'_>, id: GroupId, from: DeviceId) -> bool {
         let must_wait = round.state.settings().balance_paused || round.traffic.has_repairs;
         if must_wait || !round.traffic.has_turn(&from) || !round.may_move(id, &from) {

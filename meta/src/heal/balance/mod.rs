@@ -1,11 +1,11 @@
-//! Moves that no group's safety needs: away from full devices, to the devices of a profile, and from fuller devices to
-//! emptier ones. They come in that order.
+//! Balancing: replica moves that are not needed for any group's safety. In order of priority, replicas move off full
+//! devices, onto devices that match their volume's profile, and from fuller devices to emptier ones.
 //!
 //! Invariants (rules L1 to L4 in `meta/DESIGN.md`):
-//! 1. Only a healthy group moves a replica, and never closer to the others for the sake of space.
-//! 2. A move leaves its target below the level at which replicas would leave again.
-//! 3. Each move that levels a pool lowers the sum of squares of its levels. So no placement comes twice.
-//! 4. No repair waits for such a move.
+//! 1. Only a healthy group moves a replica, and a move for space never puts it closer to the other replicas.
+//! 2. A move leaves its target below the fill level at which replicas would be moved off it again.
+//! 3. Each move that evens out a pool lowers the sum of squares of its fill levels, so no placement ever repeats.
+//! 4. No repair waits for a balancing move.
 
 mod level;
 mod misfits;
@@ -30,26 +30,26 @@ use crate::state::placement::{Rule, Spares, Vacancy};
 use crate::state::profiles::Medium;
 use crate::state::space::Fullness;
 
-/// What the leader remembers of balancing. A new leader begins without it.
+/// The leader's in-memory balancing state. A new leader starts with an empty one.
 #[derive(Debug, Default)]
 pub(crate) struct Balancing {
-    /// What the last round has found in each pool.
+    /// Result of the last balancing round for each pool, keyed by storage medium.
     pub(crate) pools: BTreeMap<Option<Medium>, Verdict>,
     pub(crate) misfits: misfits::Sweep,
-    /// When the levels are compared next.
+    /// Time at which the devices' fill levels are next compared.
     due: Time,
     rounds: usize,
 }
 
-/// The copies that are under way.
+/// The replica moves and repairs in progress, which limit how many balancing moves may start.
 #[derive(Default)]
 pub(super) struct Traffic {
-    /// Moves of this module: for each device, those from it and those to it.
+    /// Number of balancing moves from or to each device.
     per_device: BTreeMap<DeviceId, usize>,
-    /// Their groups and targets.
+    /// Group and target device of each balancing move in progress.
     moves: Vec<(GroupId, DeviceId)>,
     moves_max: usize,
-    /// Whether a repair or a drain is making progress, or could.
+    /// Whether a repair or a drain is in progress or could make progress. Most balancing moves wait for these.
     pub(super) has_repairs: bool,
 }
 
@@ -79,29 +79,30 @@ impl Traffic {
         }
     }
 
-    /// Whether another move from or to the device may begin.
+    /// Whether the concurrency limits allow another balancing move from or to `device`.
     pub(super) fn has_turn(&self, device: &DeviceId) -> bool {
         let own = self.per_device.get(device).copied().unwrap_or(0);
         self.moves.len() < self.moves_max && own < BALANCE_MOVES_PER_DEVICE
     }
 }
 
-/// One round of decisions.
+/// Working state for one round of balancing decisions.
 struct Round<'a> {
     state: &'a State,
     view: &'a View,
     standings: &'a Standings,
     now: Time,
-    /// Counts rounds, so that each looks at other devices and groups.
+    /// Sequence number of the round, used to sample different devices and groups each time.
     number: usize,
     spares: Spares<'a>,
     traffic: Traffic,
     begun: Vec<MoveMember>,
-    /// The groups that get another device in this round.
+    /// Groups that have already been assigned a new device in this round.
     changing: BTreeSet<GroupId>,
 }
 
-/// The moves that begin now, beside the commands that healing has just decided on.
+/// Returns the commands for the balancing moves to start now. `healing` has the commands already chosen in this round,
+/// which take priority.
 pub(super) fn balance(
     state: &State,
     view: &mut View,
@@ -161,20 +162,21 @@ impl<'a> Round<'a> {
         {
             self.changing.insert(GroupId { volume, index });
             self.traffic.has_repairs = true;
-            // The state does not show yet how much room that device has left.
+            // Block further moves to `to`: the state does not yet show how much free space it will have left.
             self.traffic.per_device.insert(to, BALANCE_MOVES_PER_DEVICE);
         }
     }
 
-    /// Whether the device has been up for a while. So nodes that are added together are filled together.
+    /// Whether `device` has been up for `BALANCE_STEADY_MS` and is not in maintenance. The delay lets nodes that are
+    /// added together be filled together.
     fn is_steady(&self, device: &DeviceId) -> bool {
         let served = self.view.served_for(device, self.now);
         served.is_some_and(|served| served >= Duration::from_millis(BALANCE_STEADY_MS))
             && !self.state.is_in_maintenance(device)
     }
 
-    /// Whether the group may move its replica on this device. That replica alone may lack blocks: its device may be
-    /// full.
+    /// Whether group `id` is healthy enough to move its replica off device `from`. Only that replica may lack blocks,
+    /// because its device may be full.
     fn may_move(&self, id: GroupId, from: &DeviceId) -> bool {
         let is_sound =
             |member: &DeviceId| self.is_steady(member) && (member == from || !self.view.lacks(self.state, id, member));
@@ -185,8 +187,9 @@ impl<'a> Round<'a> {
             })
     }
 
-    /// The place of a replica, at its reported size. Repairs bound that size by the used bytes of its devices. Those
-    /// lag after a move, so the replica would seem small enough to move back.
+    /// Returns the placement requirements for moving the replica of group `id` off `from`, at its reported size.
+    /// Repairs cap that size by the devices' used bytes, but those lag after a move, so the replica would seem small
+    /// enough to move back.
     fn vacancy(&self, id: GroupId, from: DeviceId) -> Vacancy<'a> {
         self.spares.vacancy(id, from).of_size(self.view.usage.of_group(id))
     }
@@ -206,10 +209,10 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Whether such a move should go on.
+/// Whether the balancing move of group `id` should continue.
 ///
-/// It ends when its group lacks a replica. *Why:* 1. a moves to d, and c is ejected. 2. c comes back at once. 3. The
-/// holder has `R` members with d, so c waits until d has everything.
+/// The move is cancelled when the group lacks a replica. *Why:* 1. The replica on a is moving to d, and c is
+/// ejected. 2. c returns immediately. 3. Counting d, the holder has `R` members, so c must wait until d is complete.
 pub(super) fn is_wanted(state: &State, standings: &Standings, id: GroupId) -> bool {
     let (volume, group) = (&state.volumes()[&id.volume], &state.groups()[&id]);
     let Some(moving) = &group.moving else { return false };

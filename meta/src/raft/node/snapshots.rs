@@ -1,7 +1,7 @@
-//! When a member takes a snapshot, shortens its log, and installs the leader's snapshot.
+//! Decides when a Raft member takes a snapshot and compacts its log, and installs snapshots from the leader.
 //!
-//! - An entry is dropped only when a durable snapshot covers it.
-//! - Raft hears of a snapshot that it will install only when the state is at hand.
+//! - A log entry is removed only when a durable snapshot covers it.
+//! - A snapshot that Raft would install is passed to Raft only once its state has been fetched and decoded.
 
 use std::collections::BTreeMap;
 
@@ -19,19 +19,20 @@ use crate::state::snapshot::check_level;
 
 #[derive(Default)]
 pub(super) struct Snapshots {
-    /// The size of the last one.
+    /// Size in bytes of the latest Raft snapshot.
     bytes: u64,
-    /// The feature level of the last one that was begun, or else the first level of the cluster.
+    /// Feature level of the most recently started snapshot, or the cluster's initial level if there is none.
     level: Level,
-    /// While one is being written: up to which index the log may go when it is durable.
+    /// While a snapshot is being written: the index up to which the log may be compacted once that snapshot is durable.
     writing: Option<u64>,
-    /// Up to which index the log may go now.
+    /// Index up to which the log may be compacted now.
     droppable: u64,
-    /// When one was offered to whom, in ticks.
+    /// Tick at which a snapshot was last offered to each follower, by member id.
     sent: BTreeMap<u64, u64>,
-    /// Until this tick a follower counts as loading one.
+    /// Tick until which a follower is assumed to be loading a snapshot. The leader takes snapshots less often until
+    /// then.
     loading_until: u64,
-    /// The state of the one that Raft is about to install, with its index.
+    /// Log index and decoded state of the snapshot that Raft is about to install.
     incoming: Option<(u64, State)>,
 }
 
@@ -51,11 +52,11 @@ impl Snapshots {
 }
 
 impl<L: LogStore> MetaNode<L> {
-    /// Takes a message that has ended with [`StepError::WithoutState`], with the snapshot that was fetched from its
-    /// sender. That may be a later one than the message has offered.
+    /// Processes again a snapshot `offer` that was rejected with [`StepError::WithoutState`], now with the snapshot and
+    /// state fetched from its sender. The fetched snapshot may be newer than the offered one.
     ///
     /// # Errors
-    /// It was not taken.
+    /// The message was rejected; the `StepError` gives the reason.
     pub fn step_snapshot(&mut self, offer: &[u8], snapshot: Snapshot, state: State) -> Result<(), StepError> {
         let (mut message, mut state) = (decode_message(offer).map_err(StepError::Damaged)?, Some(state));
         message.set_snapshot(snapshot);
@@ -66,7 +67,8 @@ impl<L: LogStore> MetaNode<L> {
         result
     }
 
-    /// Keeps the state of a snapshot that Raft will install. The conditions are those of `Raft::restore`.
+    /// If Raft will install the snapshot in `message`, saves its state for `install`. The conditions mirror those of
+    /// `Raft::restore`.
     pub(super) fn prepare_install(&mut self, message: &Message, state: &mut Option<State>) -> Result<(), StepError> {
         let (raft, snapshot) = (&self.raw.raft, message.get_snapshot());
         let metadata = snapshot.get_metadata();
@@ -112,7 +114,8 @@ impl<L: LogStore> MetaNode<L> {
         Ok(())
     }
 
-    /// Does a bounded step towards a shorter log.
+    /// Performs one bounded step of log compaction: starts a snapshot if one is due, polls it, and removes a batch of
+    /// covered entries.
     pub(super) fn compact(&mut self) -> Result<(), NodeError> {
         if self.snapshots.writing.is_none() {
             self.begin_snapshot_if_due()?;
@@ -136,8 +139,11 @@ impl<L: LogStore> MetaNode<L> {
         let mirror = self.raw.store();
         let last = mirror.stored.snapshot.get_metadata();
         let scale = 1 + self.snapshots.bytes / SNAPSHOT_SCALE_BYTES;
-        // 1. A follower loads a snapshot for a minute. 2. The leader takes the next one, and drops the entries between
-        // the two. 3. The follower needs another snapshot, and so on for ever.
+        // Take snapshots less often while a follower is loading one. Otherwise:
+        //
+        // 1. A follower spends a minute loading a snapshot.
+        // 2. The leader takes the next one and removes the entries between the two.
+        // 3. The follower needs another snapshot, and so on forever.
         let interval = match self.ticks < self.snapshots.loading_until {
             true => scale * SNAPSHOT_DELAY_FACTOR,
             false => scale,
@@ -155,7 +161,8 @@ impl<L: LogStore> MetaNode<L> {
         if self.snapshots.level < Level::FIRST {
             self.snapshots.level = self.state.feature_level();
         }
-        // The old program must refuse this directory, and the next one can't read the old snapshot.
+        // Snapshot as soon as the feature level rises: the old program must refuse this directory, and the next release
+        // cannot read the old snapshot.
         let is_raised = self.state.feature_level() > self.snapshots.level;
         if since == 0 || !(is_long || is_large || has_other_members || is_raised) {
             return Ok(());
@@ -173,7 +180,8 @@ impl<L: LogStore> MetaNode<L> {
         Ok(self.log.begin_snapshot(snapshot, &self.state)?)
     }
 
-    /// A follower that was sent a snapshot gets nothing else until it answers. If either was lost, it gets another one.
+    /// Offers a snapshot again to followers that have not responded in time. Raft sends such a follower nothing else
+    /// until it responds, so a lost offer or response would stall it.
     pub(super) fn retry_snapshots(&mut self) {
         let ticks = self.ticks;
         let due = self

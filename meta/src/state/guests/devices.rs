@@ -1,4 +1,5 @@
-//! Block devices take a disk from no living guest (D7), but may follow one (D8). An operator may evict any guest.
+//! Decides claims made for block devices, and evicts guests. A block device never takes a volume from a live guest
+//! (D7), but may follow one as its migration target (D8). An operator may evict any guest.
 
 use cairn_api::Code;
 use cairn_proto::guests::{Claim, Verdict, Want};
@@ -11,21 +12,22 @@ use crate::state::events::{Event, EventKind};
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
-/// What people are told of a follower.
+/// Description of a follower (a migration target that waits for the volume) in user-facing messages.
 pub(super) const FOLLOWER: &str = "the target of a live migration";
 
 record! {
-    /// Takes the disk from its guest, and lets a repair worker fence the holder.
+    /// Command that takes a volume away from its guest, and lets a repair worker fence the holder.
     pub struct EvictVolume {
-        /// Which volume.
+        /// The volume whose guest is evicted.
         pub volume: Selector,
-        /// The turn of the guest that is meant.
+        /// Turn (count of grants to guests) of the guest to evict. The command is refused if another guest has got the
+        /// volume since.
         pub turn: GuestTurn,
     }
 }
 
 impl Guests {
-    /// Whether a guest has the disk, or has just left it to a follower.
+    /// Returns whether a guest has the volume, or has just left it to a migration target that follows it.
     pub fn is_taken(&self) -> bool {
         self.guest.is_some() || self.has_follower()
     }
@@ -42,7 +44,7 @@ impl Guests {
             Some(_) => self.grant(time_ms, claim),
             None if self.name() == Some(name) => self.grant(time_ms, claim),
             None if claim.want == Want::Plug => self.plug(time_ms, claim, is_dead),
-            // It was pushed out of `lost`, or this claim comes after its goodbye.
+            // The name was pushed out of `lost`, or this claim arrives after the guest's disconnect notice.
             None => Verdict::Lost("the metadata servers no longer know it".to_string()),
         }
     }
@@ -50,8 +52,12 @@ impl Guests {
     fn plug(&mut self, time_ms: u64, claim: &Claim, is_dead: bool) -> Verdict {
         let family = claim.guest.family;
         let is_kin = family.is_some() && family == self.last_family;
-        // 1. A VM loses its disk. 2. The new guest writes, and says goodbye. 3. The VM is migrated before it notices.
-        // 4. Its target would find the disk vacant.
+        // A family that has lost the volume gets no new device. Otherwise:
+        //
+        // 1. A VM loses its disk.
+        // 2. The new guest writes, and disconnects.
+        // 3. The old VM is migrated before it notices.
+        // 4. Its migration target finds the disk vacant.
         if family.is_some()
             && !is_kin
             && let Some(loser) = self.lost.iter().rfind(|loser| loser.family == family)
@@ -73,8 +79,8 @@ impl Guests {
 }
 
 impl Volume {
-    /// Whether the holder is the run that serves the guest, or may be so after a recovery. A holder that only probes
-    /// says nothing of the guest's life.
+    /// Returns whether the volume's holder is the export run that serves its guest, or may be that run after a metadata
+    /// recovery. A holder that only probes is no evidence that the guest is alive.
     pub(crate) fn is_guest_held(&self) -> bool {
         let holder = self.holder.as_ref().filter(|holder| !holder.repair_worker);
         self.guests.guest.as_ref().is_some_and(|owner| {
@@ -85,7 +91,7 @@ impl Volume {
         })
     }
 
-    /// Moves the guest's name to `lost`, and lets a repair worker fence the holder.
+    /// Evicts the current guest: moves its name to `lost`, and lets a repair worker fence the holder.
     pub(crate) fn evict(&mut self, by: &str, time_ms: u64) {
         self.guests.take_disk(by, time_ms);
         self.history.evicted = Some(self.guests.turn);
@@ -115,7 +121,8 @@ impl State {
         let who = guest.or(holder.map(|it| &it.address)).map_or(FOLLOWER, String::as_str);
         let message = format!("{who} was evicted from volume `{}`", volume.name);
         volume.evict("`cairn volume evict`", time_ms);
-        // Otherwise a recovery of the metadata could give the disk back.
+        // Devices must store the new descriptor promptly, or a metadata recovery could give the volume back to the
+        // evicted guest.
         volume.revise_at_once();
         let volume = volume.clone();
         self.note(Event::new(time_ms, EventKind::GuestEvicted, message).of_volume(id, &volume.name));

@@ -1,25 +1,29 @@
-//! Whether a volume was written. A guest that only reads must not make a schedule replace its snapshots.
+//! Tracks whether a volume was written between snapshots, so that a guest that only reads does not make a schedule
+//! replace its snapshots.
 //!
-//! Each cut takes one write number. So a holder has written nothing between two cuts if their numbers follow each
-//! other. A release names the cut that would come next. Whatever meta is not told counts as a change.
+//! Each snapshot cut uses one write number. So if two cuts have consecutive numbers, the holder wrote nothing between
+//! them. A release reports the number that the next cut would have. Whenever the metadata service lacks this
+//! information, it assumes a change.
 
 use cairn_proto::ids::{Generation, Layer};
 
 use crate::state::codec::record;
 
 record! {
-    /// What meta knows of the writes to a volume.
+    /// The metadata service's knowledge of whether a volume's contents have changed.
     #[derive(Copy, Default)]
     pub struct Changes {
-        /// Grows when the content may have changed. Equal counts mean equal content.
+        /// Counter that increases whenever the contents may have changed. Equal counts imply equal contents.
         pub count: u64,
-        /// While a guest may have written since: its grant, and the write number that `count` includes.
+        /// Set while a guest may have made writes that `count` does not reflect: the guest's generation, and the last
+        /// write number that `count` covers.
         pub open: Option<(Generation, u64)>,
     }
 }
 
 impl Changes {
-    /// A count above all that snapshots from before the recovery have. `last_number` is above their layers.
+    /// Returns the value to use after a metadata recovery, with a `count` above that of every earlier snapshot.
+    /// `last_number` must be above the layers of those snapshots.
     pub(in crate::state) fn after_recovery(last_number: Layer) -> Changes {
         Changes {
             count: u64::from(last_number.0) << 32,
@@ -27,19 +31,20 @@ impl Changes {
         }
     }
 
-    /// A grant begins. The one before it may have ended without a word.
+    /// Records the start of a new attachment. If the previous one ended without a release, counts that as a change.
     pub(super) fn begin(&mut self, generation: Generation, is_repair_worker: bool) {
         self.count += u64::from(self.open.is_some());
         self.open = (!is_repair_worker).then_some((generation, 0));
     }
 
-    /// A guest's holder has closed the head at this write number.
+    /// Records that a guest's holder has cut a snapshot at write number `number`.
     pub(super) fn cut(&mut self, generation: Generation, number: u64) {
         self.end(generation, Some(number));
         self.open = Some((generation, number));
     }
 
-    /// A guest's holder has released the volume.
+    /// Records that a guest's holder has released the volume. Counts a change unless `next_write` proves that nothing
+    /// was written.
     pub(in crate::state) fn end(&mut self, generation: Generation, next_write: Option<u64>) {
         let last = next_write.and_then(|next| Some((generation, next.checked_sub(1)?)));
         let open = self.open.take();

@@ -1,4 +1,5 @@
-//! Clones: volumes that read from a snapshot of another volume what they have not written.
+//! Creates and flattens clones. A clone is a volume that reads its unwritten blocks from a snapshot of another volume,
+//! called its origin.
 
 use std::collections::BTreeSet;
 
@@ -16,49 +17,55 @@ use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
 record! {
-    /// Creates a volume with an origin. The same again is no error.
+    /// Command that creates a volume as a clone of a snapshot. Idempotent.
     pub struct CloneVolume {
-        /// The snapshot.
+        /// The snapshot to clone, as (volume id, layer).
         pub source: (VolumeId, Layer),
-        /// The new volume. The clone of an encrypted volume is encrypted too, by default under the same KEK.
+        /// Parameters of the new volume. The clone of an encrypted volume is encrypted too, by default under the same
+        /// key-encryption key.
         pub volume: CreateVolume,
     }
 }
 
 record! {
-    /// Clones a volume as it is now. Clones of an unchanged volume share one hidden snapshot (rule C8).
+    /// Command that clones the current contents of a volume. Clones of an unchanged volume share one hidden snapshot
+    /// (rule C8).
     pub struct CloneHead {
-        /// The volume.
+        /// The volume to clone.
         pub source: VolumeId,
-        /// A snapshot that was just taken for this. It gets hidden, or deleted if a hidden one equals it.
+        /// Layer of a snapshot that was just taken for this clone, if any. That snapshot becomes hidden, or is deleted
+        /// if an identical hidden one exists.
         pub taken: Option<Layer>,
-        /// As in [`CloneVolume`].
+        /// Parameters of the new volume, as in [`CloneVolume`].
         pub volume: CreateVolume,
     }
 }
 
 record! {
-    /// Asks the holders of a clone to copy its origin. A volume without an origin is no error.
+    /// Command that starts flattening a clone: its holders copy the origin snapshot's data into it. Does nothing for a
+    /// volume that is not a clone.
     pub struct FlattenVolume {
-        /// The clone.
+        /// The clone to flatten.
         pub volume: Selector,
     }
 }
 
 record! {
-    /// Each replica of a clone has all of its origin. The same again is no error.
+    /// Command with which a holder finishes flattening a clone, once every replica has all data of the origin snapshot.
+    /// Idempotent.
     pub struct EndOrigin {
-        /// The clone.
+        /// The clone that has been flattened.
         pub volume: Selector,
-        /// The grant of its holder.
+        /// Generation of the requesting holder's attachment.
         pub generation: Generation,
-        /// Of the configurations whose members the holder has checked, in the order of the groups.
+        /// Epoch of each group configuration whose members the holder has checked, ordered by group index.
         pub epochs: Vec<Epoch>,
     }
 }
 
 impl State {
-    /// The origin of a volume, that one's origin, and so on. The list ends before one that a recovery has not found.
+    /// Returns the chain of snapshots that clone `id` reads from: its origin, the origin's origin, and so on. The chain
+    /// stops before an origin that a metadata recovery has not found.
     pub fn origins_of(&self, id: VolumeId) -> Vec<CloneOrigin> {
         let of = |id: VolumeId| {
             self.volumes
@@ -72,8 +79,9 @@ impl State {
             .collect()
     }
 
-    /// Whether the origin behind [`origins_of`](Self::origins_of) can't come back: its volume is deleted, or is served
-    /// without that snapshot, and neither a holder nor a device may still bring a newer table.
+    /// Returns whether the chain from [`origins_of`](Self::origins_of) ends at a missing origin that can never return.
+    /// That is so if the origin's volume is deleted, or is served without that snapshot and no holder or device can
+    /// still report a newer table.
     pub fn is_origin_gone(&self, id: VolumeId) -> bool {
         let last = self.origins_of(id).last().map_or(id, |origin| origin.volume);
         let Some(origin) = self.volumes.get(&last).and_then(|volume| volume.history.origin) else {
@@ -86,7 +94,7 @@ impl State {
         is_final && self.source_of(&origin).is_none()
     }
 
-    /// The volumes that have one of these among their origins.
+    /// Returns all direct and indirect clones of the volumes in `origins`.
     pub fn clones_of(&self, origins: impl IntoIterator<Item = VolumeId>) -> BTreeSet<VolumeId> {
         let (mut open, mut clones) = (Vec::from_iter(origins), BTreeSet::new());
         while let Some(id) = open.pop() {
@@ -104,7 +112,7 @@ impl State {
         clones
     }
 
-    /// The snapshot that an origin names.
+    /// Returns the snapshot that a clone's `origin` refers to, if it still exists with its data.
     pub fn source_of(&self, origin: &CloneOrigin) -> Option<&Snapshot> {
         let snapshot = self.volumes.get(&origin.volume)?.history.snapshots.get(&origin.layer);
         snapshot.filter(|snapshot| snapshot.cut == origin.cut && snapshot.kind != Kind::Mark)
@@ -135,13 +143,13 @@ impl State {
                 cause: "it was taken only for a clone".into(),
                 ..Default::default()
             };
-            // A lock or a recovery may keep the snapshot. The clone is good all the same.
+            // A lock or a metadata recovery may prevent the deletion. The clone is valid regardless.
             let _ = self.delete_snapshots(time_ms, &deletion);
         }
         Ok(outcome)
     }
 
-    /// The snapshot must exist, with its data.
+    /// Creates a clone of the snapshot at `layer` of `volume`. The snapshot must exist and still have its data.
     fn add_clone(
         &mut self,
         time_ms: u64,
@@ -217,7 +225,8 @@ impl State {
         Ok(self.outcome_of(id))
     }
 
-    /// A holder ends an origin only after a user has asked for that. The clone's snapshots read the origin too.
+    /// Checks that a user has requested flattening before a holder may remove the clone's origin. The clone's snapshots
+    /// read from the origin too.
     pub(in crate::state) fn check_flattens(&self, volume: &Selector) -> Result<(), Refusal> {
         let (_, volume) = self.find(volume)?;
         if volume.history.origin.is_none() || volume.history.flatten {
@@ -255,7 +264,8 @@ impl State {
         Ok(self.outcome_of(id))
     }
 
-    /// Changes what a snapshot knows of its clones, and notes in the table whether it has any.
+    /// Applies `change` to the snapshot that `origin` refers to, then records in the view table whether that snapshot
+    /// has clones.
     pub(in crate::state) fn change_source(&mut self, origin: &CloneOrigin, change: impl FnOnce(&mut Snapshot)) {
         if self.source_of(origin).is_none() {
             return;
@@ -267,13 +277,14 @@ impl State {
             .get_mut(&origin.layer)
             .expect("it was just found");
         change(snapshot);
-        // It fails only when the revisions are used up. The list of clones protects the snapshot all the same.
+        // This fails only when the table revisions are exhausted. The list of clones still protects the snapshot.
         if let Ok(table) = volume.history.table.set_cloned(origin.layer, snapshot.is_cloned()) {
             volume.set_table(table);
         }
     }
 
-    /// A clone was deleted or flattened. A hidden snapshot goes with its last clone.
+    /// Removes a deleted or flattened `clone` from its origin snapshot. A hidden snapshot is deleted together with its
+    /// last clone.
     pub(in crate::state) fn release_origin(&mut self, time_ms: u64, clone: VolumeId, origin: &CloneOrigin) {
         self.change_source(origin, |source| {
             source.clones.remove(&clone);
@@ -295,7 +306,7 @@ impl State {
         self.end_retention(time_ms, origin.volume);
     }
 
-    /// Refuses to delete a volume that a clone may need.
+    /// Checks that `volume` can be deleted: fails if a clone may still need one of its snapshots.
     pub(in crate::state) fn check_not_cloned(&self, volume: &Volume, force: bool) -> Result<(), Refusal> {
         volume.history.snapshots.values().try_for_each(|snapshot| {
             self.check_no_clones(volume, snapshot)?;
@@ -303,7 +314,7 @@ impl State {
         })
     }
 
-    /// The refusal names no volume of another tenant.
+    /// Fails with `has-clones` if `snapshot` has clones. The error message never names another tenant's volumes.
     pub(super) fn check_no_clones(&self, volume: &Volume, snapshot: &Snapshot) -> Result<(), Refusal> {
         if snapshot.clones.is_empty() {
             return Ok(());
@@ -354,7 +365,8 @@ impl Volume {
         Err(Refusal::new(Code::HasClones, words))
     }
 
-    /// Whether the same request may have made this volume. Once a guest has held it, it is no fresh clone any more.
+    /// Returns whether this volume could be the result of the same clone request, making `create` a retry. A clone that
+    /// a guest has attached no longer qualifies.
     fn is_clone_like(&self, origin: CloneOrigin, create: &CreateVolume) -> bool {
         (self.history.origin, self.history.guest_generation) == (Some(origin), Generation::NONE)
             && (&self.tenant, self.size_bytes, self.replicas) == (&create.tenant, create.size_bytes, create.replicas)

@@ -1,4 +1,4 @@
-//! Snapshots are deleted, hidden or turned into marks.
+//! Deletes snapshots. A snapshot is removed, hidden until its last clone is gone, or reduced to a bookmark.
 
 use std::collections::BTreeMap;
 
@@ -14,30 +14,32 @@ use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
 record! {
-    /// Deletes snapshots and bookmarks: all or none. One that is gone already is no error.
+    /// Command that atomically deletes snapshots and bookmarks. Entries that are already gone are ignored.
     #[derive(Default)]
     pub struct DeleteSnapshots {
-        /// Which ones.
+        /// The snapshots and bookmarks to delete, as (volume id, layer).
         pub snapshots: Vec<(VolumeId, Layer)>,
-        /// Leaves a mark of each.
+        /// Whether to keep a bookmark (name and cut) of each deleted snapshot.
         pub keep_bookmark: bool,
-        /// Hides those that have clones.
+        /// Whether a snapshot that has clones is hidden and deleted after its last clone, instead of failing the
+        /// command.
         pub when_unused: bool,
-        /// Even if a recovery may have missed a clone.
+        /// Whether to delete even if a metadata recovery may have missed a clone.
         pub force: bool,
-        /// Why, for people; may be empty.
+        /// Human-readable reason for the deletion; may be empty.
         pub cause: String,
     }
 }
 
 record! {
-    /// Gives the layers of deleted lines to a view again (rule V15).
+    /// Command that reassigns the layers of deleted snapshot branches to a live view, once all replicas have removed
+    /// their pages (rule V15).
     pub struct CloseSpans {
-        /// The volume.
+        /// The volume whose view table is changed.
         pub volume: Selector,
-        /// The grant of its holder.
+        /// Generation of the requesting holder's attachment.
         pub generation: Generation,
-        /// Of the table under which no replica has pages left to remove.
+        /// Revision of the view table under which the holder verified that no replica has pages left to remove.
         pub table_revision: TableRevision,
     }
 }
@@ -82,7 +84,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Changes a copy of the volume's record. Returns words for the event, if anything has changed.
+    /// Deletes one snapshot from `volume`, a copy of the volume's record. Returns the text for the event, or `None` if
+    /// nothing changed.
     fn delete_one(
         &self,
         volume: &mut Volume,
@@ -106,7 +109,7 @@ impl State {
         if volume.history.import.is_some_and(|import| import.undo == Some(layer)) {
             volume.check_no_import(None)?;
         }
-        // A holder from before the recovery may still bring a newer table, which would replace this one.
+        // A holder from before the metadata recovery may still report a newer table, which would replace this one.
         if volume.unclaimed {
             let words = format!(
                 "nobody has held volume `{}` since the recovery of the metadata: try again in two minutes",

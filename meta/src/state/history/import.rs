@@ -1,11 +1,16 @@
-//! Imports: a volume has its old content or the whole new one, whenever the importing process dies. Invariants:
+//! Makes imports atomic: whenever the importing process dies, the volume ends up with either its old contents or the
+//! complete new ones. Invariants:
 //!
-//! 1. From the begin of an import to its end, no other client gets or grows the volume, and no snapshot shows it.
-//! 2. The snapshot with the state before stays until then.
-//! 3. An import is either finished by its client, or undone by the leader.
+//! 1. From the start of an import to its end, no other client attaches or grows the volume, and no snapshot captures
+//!    it.
+//! 2. The snapshot of the contents before the import is kept until the import ends.
+//! 3. An import is either finished by its client or rolled back by the leader.
 //!
-//! *Why the leader:* 1. Half of an increment is written. 2. The command is killed. 3. A VM starts on a disk that is in
-//! a state that never was.
+//! The leader must do the rollback, because otherwise:
+//!
+//! 1. Half of an incremental import is written.
+//! 2. The import command is killed.
+//! 3. A VM starts on a disk in a state that never existed.
 
 use cairn_api::Code;
 use cairn_proto::ids::{ClientId, Layer, Version, VolumeId};
@@ -19,47 +24,50 @@ use crate::state::{Outcome, Refusal};
 const UNDONE: &str = "its import has ended before it was complete";
 
 record! {
-    /// An import that has begun.
+    /// An import into a volume that is in progress.
     #[derive(Copy)]
     pub struct Import {
-        /// Who imports.
+        /// The client that performs the import.
         pub client: ClientId,
-        /// The snapshot with the state before. `None` for a new volume.
+        /// Layer of the snapshot to roll back to if the import fails. `None` if the import created the volume.
         pub undo: Option<Layer>,
     }
 }
 
 record! {
-    /// The begin or the end of an import.
+    /// A request to start or finish an import.
     #[derive(Copy)]
     pub struct ImportStep {
-        /// Which one.
+        /// The import to start or finish.
         pub import: Import,
-        /// Whether all data is written.
+        /// `true` to finish the import because all data is written; `false` to start it.
         pub finish: bool,
-        /// A smaller volume grows to this size.
+        /// Minimum size of the volume in bytes. A smaller volume is grown to this size.
         pub size_bytes: u64,
     }
 }
 
 record! {
-    /// Deletes the new volume of an import, or rolls the old one back.
+    /// Command that undoes an abandoned import: deletes the volume if the import created it, and otherwise rolls it
+    /// back.
     pub struct UndoImport {
-        /// The volume.
+        /// The volume that was being imported into.
         pub volume: VolumeId,
-        /// The import, as the proposer has seen it.
+        /// The import as the proposer saw it; must still be the volume's current import.
         pub import: Import,
     }
 }
 
 impl Volume {
-    /// The import that the leader can undo now: its client has gone, and the replicas are equal for a rollback.
+    /// Returns the import that the leader can undo now: its client is gone and, if a rollback is needed, the replicas
+    /// are equal.
     pub(crate) fn abandoned_import(&self) -> Option<Import> {
         let import = self.history.import.filter(|_| self.trash.is_none())?;
         (self.is_at_rest() || (import.undo.is_none() && !self.is_held_for_guest())).then_some(import)
     }
 
-    /// Refuses all clients but the importing one. They ask again, so a guest waits.
+    /// Fails if an import by a client other than `client` is in progress. Clients retry on this error, so a guest
+    /// waits.
     pub(in crate::state) fn check_no_import(&self, client: Option<ClientId>) -> Result<(), Refusal> {
         if self.history.import.is_none_or(|import| Some(import.client) == client) {
             return Ok(());
@@ -71,7 +79,7 @@ impl Volume {
         Err(Refusal::new(Code::Recovering, words))
     }
 
-    /// Takes a step. A step that is sent twice takes effect once.
+    /// Starts or finishes an import, as `step` says. Idempotent.
     pub(in crate::state) fn step_import(&mut self, step: ImportStep) -> Result<(), Refusal> {
         let (client, history) = (step.import.client, &self.history);
         let is_possible = match (history.import, step.finish) {
@@ -92,7 +100,7 @@ impl Volume {
         }
         if let Some(undo) = step.import.undo {
             self.snapshot(undo)?;
-            // Nothing begins that could not be undone.
+            // Try the rollback first, so that no import starts that could not be undone.
             let (number, cut) = (history.next_number()?, Version::end_of(self.generation));
             history.table.roll_back(undo, number, cut)?;
             self.set_expiry(undo, None);
@@ -147,7 +155,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Deletes the snapshot of an import that has ended. If that is refused, the snapshot expires.
+    /// Deletes the rollback snapshot `undo` of an import that has ended. If the deletion is refused, the snapshot is
+    /// left to expire.
     pub(in crate::state) fn drop_undo(&mut self, time_ms: u64, id: VolumeId, undo: Layer) {
         let delete = DeleteSnapshots {
             snapshots: vec![(id, undo)],

@@ -1,13 +1,16 @@
-//! Locked snapshots. Invariants:
+//! Snapshot locks, which protect a snapshot from deletion for a fixed time. Invariants:
 //!
-//! 1. No command deletes or hides a snapshot that has a lock, deletes its volume, or replaces the wrapping of its key.
-//! 2. A lock only grows. Only the leader's [`EndLocks`] removes it.
-//! 3. A lock ends when its date has passed by a majority of the clocks, and its length has passed by the *lock clock*.
-//!    That clock counts the monotonic time for which the cluster had a leader.
-//! 4. The descriptor covers each lock, so a recovery without a backup brings it back.
+//! 1. No command deletes or hides a locked snapshot, deletes its volume, or rewraps the volume's key.
+//! 2. A lock can only be extended. Only the leader's [`EndLocks`] removes it.
+//! 3. A lock expires when its end date has passed according to a majority of the servers' clocks, and its duration has
+//!    also elapsed on the *lock clock*. The lock clock counts the monotonic time during which the cluster had a leader.
+//! 4. The volume descriptor covers every lock, so even a metadata recovery without a backup restores the locks.
 //!
-//! *Why two clocks:* 1. All metadata servers trust one time server, or there is only one of them. 2. The time jumps a
-//! year ahead. 3. All locks end, and the schedules delete their snapshots.
+//! Two clocks are needed because otherwise:
+//!
+//! 1. All metadata servers trust one time server, or there is only one metadata server.
+//! 2. The time jumps a year ahead.
+//! 3. All locks expire, and the schedules delete their snapshots.
 
 use cairn_api::Code;
 use cairn_proto::ids::{Layer, VolumeId};
@@ -22,53 +25,53 @@ use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
 record! {
-    /// Until when nobody deletes a snapshot.
+    /// A deletion lock on a snapshot. It expires only when both deadlines have passed.
     #[derive(Copy, Default)]
     pub struct Lock {
-        /// As Unix time in milliseconds.
+        /// Wall-clock deadline of the lock, as Unix time in milliseconds.
         pub until_ms: u64,
-        /// By the lock clock.
+        /// Deadline in milliseconds on the cluster's lock clock, which is unaffected by wall-clock jumps.
         pub until_clock_ms: u64,
     }
 }
 
 record! {
-    /// In a descriptor: the snapshots of some layers are locked.
+    /// A range of layers whose snapshots are locked. This is the compact form of locks that a volume descriptor stores.
     #[derive(Copy)]
     pub struct LockSpan {
-        /// The first layer.
+        /// First layer of the range.
         pub first: Layer,
-        /// The last layer.
+        /// Last layer of the range, inclusive.
         pub last: Layer,
-        /// The latest [`Lock::until_ms`] among them.
+        /// The latest [`Lock::until_ms`] of the snapshots in the range.
         pub until_ms: u64,
     }
 }
 
 record! {
-    /// Locks a snapshot, or makes its lock longer.
+    /// Command that locks a snapshot against deletion, or extends its lock.
     pub struct LockSnapshot {
-        /// Which one.
+        /// The snapshot to lock, as (volume id, layer).
         pub snapshot: (VolumeId, Layer),
-        /// For how long from now on.
+        /// Duration of the lock in milliseconds, counted from now.
         pub length_ms: u64,
     }
 }
 
 record! {
-    /// Advances the lock clock.
+    /// Command that advances the lock clock, the replicated monotonic clock that snapshot locks expire by.
     pub struct AdvanceLockClock {
-        /// To this reading.
+        /// New reading of the lock clock in milliseconds. A value below the current reading is ignored.
         pub clock_ms: u64,
     }
 }
 
 record! {
-    /// Removes the locks of a volume that are over.
+    /// Command that removes the expired snapshot locks of a volume.
     pub struct EndLocks {
-        /// The volume.
+        /// The volume whose locks are checked.
         pub volume: VolumeId,
-        /// The Unix time in milliseconds on which a majority of the clocks agree.
+        /// Current Unix time in milliseconds, as agreed by a majority of the metadata servers' clocks.
         pub agreed_ms: u64,
     }
 }
@@ -86,7 +89,8 @@ impl Snapshot {
         lock.until_clock_ms = lock.until_clock_ms.max(new.until_clock_ms);
     }
 
-    /// `effect` tells what the lock forbids.
+    /// Fails with `snapshot-locked` if the snapshot is locked. `effect` explains in the error message what the lock
+    /// forbids.
     pub(in crate::state) fn check_unlocked(&self, volume: &str, effect: &str) -> Result<(), Refusal> {
         let Some(lock) = self.lock else { return Ok(()) };
         let words = format!(
@@ -99,12 +103,14 @@ impl Snapshot {
 }
 
 impl History {
-    /// The Unix time in milliseconds at which its last lock ends.
+    /// Returns the Unix time in milliseconds at which the volume's last snapshot lock expires, or `None` if no snapshot
+    /// is locked.
     pub fn locked_until_ms(&self) -> Option<u64> {
         self.snapshots.values().filter_map(|it| Some(it.lock?.until_ms)).max()
     }
 
-    /// Its locks for a descriptor. If they are too many, neighbours share a span, which errs on the side of keeping.
+    /// Summarises the snapshot locks for the volume descriptor. If there are too many, adjacent locks share a span,
+    /// which errs on the side of locking more.
     pub(in crate::state) fn lock_spans(&self) -> Vec<LockSpan> {
         let locks = Vec::from_iter(
             self.snapshots
@@ -123,7 +129,7 @@ impl History {
 }
 
 impl Volume {
-    /// Refuses if one of its snapshots is locked, and names the lock that ends last.
+    /// Fails if any snapshot of the volume is locked. The error names the lock that expires last.
     pub(in crate::state) fn check_unlocked(&self, effect: &str) -> Result<(), Refusal> {
         let last = self
             .history
@@ -178,7 +184,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Locks what a descriptor covers, in a volume that is served again.
+    /// Restores the snapshot locks listed in a descriptor (`spans`), for a volume that a metadata recovery has put back
+    /// into service.
     pub(in crate::state) fn restore_locks(&mut self, time_ms: u64, id: VolumeId, spans: &[LockSpan]) {
         for span in spans
             .iter()
@@ -193,7 +200,8 @@ impl State {
         }
     }
 
-    /// Refuses to discard replicas that a recovery has kept, if they may be the last ones of a locked snapshot.
+    /// Checks that the replicas of volume `id` that a metadata recovery has kept may be discarded. Fails if they may be
+    /// the last replicas of a locked snapshot.
     pub(in crate::state) fn check_found_unlocked(&self, time_ms: u64, id: VolumeId) -> Result<(), Refusal> {
         if let Some(volume) = self.volumes.get(&id) {
             let has_lost =

@@ -1,7 +1,7 @@
 //! Public snapshots, which all tenants may list, read and clone.
 //!
-//! Whoever reads a clone gets all of its origins, also the blocks that the clone has overwritten. So a snapshot is open
-//! to others only while its origins are public too.
+//! A reader of a clone gets access to all of its origin snapshots, including blocks that the clone has overwritten. So
+//! a snapshot is accessible to other tenants only while all of its origins are public too.
 
 use cairn_api::Code;
 use cairn_proto::ids::{Layer, VolumeId};
@@ -14,17 +14,18 @@ use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
 record! {
-    /// Makes a snapshot public, or private again.
+    /// Command that makes a snapshot public (readable by all tenants) or private again.
     pub struct PublishSnapshot {
-        /// Which one.
+        /// The snapshot to change, as (volume id, layer).
         pub snapshot: (VolumeId, Layer),
-        /// Whether it is public from now on.
+        /// `true` to make the snapshot public, `false` to make it private.
         pub public: bool,
     }
 }
 
 impl Volume {
-    /// Its public snapshots. In the trash, only a retained volume has some.
+    /// Iterates over the layers of the volume's public snapshots. A volume in the trash has none, unless it is retained
+    /// for its snapshots.
     pub(crate) fn public_layers(&self) -> impl Iterator<Item = Layer> {
         let snapshots = self.history.snapshots.iter();
         snapshots
@@ -38,7 +39,7 @@ impl Volume {
 }
 
 impl State {
-    /// Whether other tenants may read and clone the snapshot.
+    /// Returns whether other tenants may read and clone the snapshot: it and all of its origins must be public.
     pub(crate) fn is_public(&self, id: VolumeId, layer: Layer) -> bool {
         let volume = self.volumes.get(&id);
         volume.is_some_and(|it| it.public_layers().any(|public| public == layer) && self.is_origin_public(it))

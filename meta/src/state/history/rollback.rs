@@ -1,4 +1,5 @@
-//! Rollbacks: the head becomes a snapshot, and a new head begins as the child of an older one.
+//! Rolls volumes back to snapshots. The current head is closed like a snapshot, and a new head starts as a child of the
+//! target snapshot.
 
 use cairn_api::Code;
 use cairn_proto::ids::{Generation, Layer, Version, VolumeId};
@@ -11,64 +12,66 @@ use crate::state::events::EventKind;
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
-/// What a guest is told of who took its disk.
+/// Name reported to a guest as the party that took its volume during a rollback.
 const TAKER: &str = "`cairn snapshot rollback`";
 
 record! {
-    /// One volume of a rollback.
+    /// One volume of a rollback request, with the snapshot to return to.
     #[derive(Copy)]
     pub struct Target {
-        /// The volume.
+        /// The volume to roll back.
         pub volume: VolumeId,
-        /// The snapshot to which it goes back.
+        /// Layer of the snapshot to roll back to.
         pub snapshot: Layer,
-        /// Its last grant, as the caller has read it.
+        /// The volume's latest generation as the caller read it. The rollback is refused if a guest has attached since.
         pub generation: Generation,
-        /// Its head, as the caller has read it.
+        /// The volume's head layer as the caller read it. The rollback is refused if another rollback has happened
+        /// since.
         pub head: Layer,
     }
 }
 
 record! {
-    /// Rolls volumes back that are at rest: all or none.
+    /// Command that atomically rolls back one or more volumes. Each must be at rest: no holder, and equal replicas.
     pub struct RollBack {
-        /// The request.
+        /// Request id, used to recognise retries.
         pub id: RequestId,
-        /// Each of another volume.
+        /// The volumes and their target snapshots, at most one entry per volume.
         pub targets: Vec<Target>,
-        /// Takes the disks from their guests.
+        /// Whether to take the volumes away from guests that still use them.
         pub force: bool,
-        /// Keeps the undone states as snapshots for a day.
+        /// Whether to keep each volume's contents from before the rollback as a snapshot, for one day.
         pub keep_undone: bool,
     }
 }
 
 record! {
-    /// Takes the disks from the guests that hold them, and lets repair workers fence these holders.
+    /// Command that prepares a forced rollback: takes the volumes from their guests, and lets repair workers fence the
+    /// holders.
     pub struct EvictGuests {
-        /// The forced rollback that follows. If it would be refused, no guest loses its disk.
+        /// The forced rollback that will follow. If it would be refused, no guest is evicted.
         pub rollback: RollBack,
     }
 }
 
 record! {
-    /// What a volume remembers of its last rollback.
+    /// Record of a volume's most recent rollback.
     pub struct LastRollback {
-        /// The request.
+        /// Id of the rollback request.
         pub request: RequestId,
-        /// The snapshot to which it went back.
+        /// Layer of the snapshot that the volume was rolled back to.
         pub snapshot: Layer,
-        /// The head that it closed.
+        /// Layer of the old head, which the rollback closed.
         pub undone: Layer,
-        /// The head that it opened.
+        /// Layer of the new head, which the rollback opened.
         pub head: Layer,
-        /// The last grant before it.
+        /// The volume's latest generation at the time of the rollback.
         pub generation: Generation,
     }
 }
 
 impl State {
-    /// Whether this request was carried out already.
+    /// Returns whether this rollback request has already been applied.
     pub(crate) fn has_rolled_back(&self, command: &RollBack) -> bool {
         command.targets.iter().any(|target| {
             let last = self
@@ -79,7 +82,7 @@ impl State {
         })
     }
 
-    /// Checks all but that the volumes are at rest.
+    /// Checks all preconditions of a rollback, except that the volumes are at rest (no holder, equal replicas).
     pub(crate) fn check_rollback(&self, command: &RollBack) -> Result<(), Refusal> {
         check_distinct(command.targets.iter().map(|target| target.volume))?;
         for target in &command.targets {
@@ -87,7 +90,11 @@ impl State {
             let history = &volume.history;
             volume.check_no_import(None)?;
             volume.snapshot(target.snapshot)?;
-            // 1. A request is delayed. 2. The VM starts, writes and stops. 3. The request would undo that work too.
+            // Refuse a stale request. Otherwise:
+            //
+            // 1. A rollback request is delayed.
+            // 2. The VM starts, writes and stops.
+            // 3. The request arrives and undoes that work too.
             let is_overtaken = history.rollback.as_ref().is_some_and(|last| last.head > target.head);
             if history.guest_generation > target.generation || is_overtaken {
                 let words = format!(
@@ -164,7 +171,7 @@ impl State {
                 volume.history.snapshots.insert(volume.layer, undone);
             }
             volume.open_head(target.snapshot, closed, command)?;
-            // A guest that came back would write what it has cached over the restored disk.
+            // A guest that reconnected would write its cached data over the restored disk.
             volume.guests.take_disk(TAKER, time_ms);
             changed.push((target.volume, volume, message));
         }
@@ -178,17 +185,18 @@ impl State {
 }
 
 impl Volume {
-    /// Whether a client other than a repair worker holds it.
+    /// Returns whether a client other than a repair worker holds the volume.
     pub(crate) fn is_held_for_guest(&self) -> bool {
         self.holder.as_ref().is_some_and(|holder| !holder.repair_worker)
     }
 
-    /// Whether its holder serves only guests from which an eviction or a forced rollback has taken the disk.
+    /// Returns whether the volume's holder serves only guests that an eviction or a forced rollback has taken the
+    /// volume from.
     pub(crate) fn is_evicted(&self) -> bool {
         self.is_held_for_guest() && self.history.evicted == Some(self.guests.turn)
     }
 
-    /// Whether the last rollback went to this snapshot, and nothing has changed since.
+    /// Returns whether the last rollback went to `snapshot` and the volume has not changed since.
     fn is_rolled_back_to(&self, snapshot: Layer) -> bool {
         let is_untouched =
             |last: &LastRollback| last.snapshot == snapshot && self.history.guest_generation <= last.generation;

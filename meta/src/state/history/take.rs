@@ -1,4 +1,4 @@
-//! Layer numbers, and the commit of snapshots (rules V10, V11 and V17).
+//! Takes snapshots: allocates a layer number for each attempt, and commits the snapshots (rules V10, V11 and V17).
 
 use std::collections::BTreeMap;
 
@@ -20,91 +20,93 @@ use crate::state::volumes::check_size;
 use crate::state::{Outcome, Refusal};
 
 record! {
-    /// Gives out the next layer number of each volume. That ends all earlier attempts.
+    /// Command that starts a snapshot attempt by allocating the next layer number of each volume. This invalidates all
+    /// earlier attempts.
     pub struct NumberLayers {
-        /// Each with the grant of the holder that gets the number.
+        /// The volumes, each with the generation of the holder that receives the layer number.
         pub volumes: Vec<(VolumeId, Generation)>,
     }
 }
 
 record! {
-    /// Makes sure that an attempt is either committed already, or never will be (rule V17).
+    /// Command that settles a snapshot attempt: afterwards the attempt is either already committed, or never will be
+    /// (rule V17).
     pub struct EndAttempt {
-        /// The volume.
+        /// The volume that the snapshot attempt was for.
         pub volume: Selector,
-        /// The grant of its holder.
+        /// Generation of the requesting holder's attachment.
         pub generation: Generation,
-        /// The number of the attempt.
+        /// Layer number that was allocated for the attempt.
         pub number: Layer,
     }
 }
 
 record! {
-    /// What the snapshots of one request share.
+    /// Options shared by all snapshots of one request.
     #[derive(Default)]
     pub struct Details {
-        /// The request.
+        /// Request id, used to recognise retries.
         pub id: RequestId,
-        /// Notes for programs.
+        /// Key-value labels for the snapshots, for use by external tools.
         pub labels: BTreeMap<String, String>,
-        /// After how many milliseconds the leader deletes them.
+        /// Time in milliseconds after which the leader deletes the snapshots; `None` keeps them indefinitely.
         pub lifetime_ms: Option<u64>,
-        /// For how many milliseconds they are locked.
+        /// Time in milliseconds for which the snapshots are locked against deletion; `None` for no lock.
         pub lock_ms: Option<u64>,
-        /// The schedule that asks; empty for none.
+        /// The schedule that requested the snapshots; empty for none.
         pub schedule: String,
         /// Whether the guests' file systems are to be frozen.
         pub freeze: bool,
-        /// At the commit: the volumes for which that has failed, and why.
+        /// The volumes whose file systems could not be frozen, each with the reason. Filled in at commit time.
         pub unfrozen: BTreeMap<VolumeId, String>,
-        /// The job that each of them is taken for.
+        /// The backup job to queue for each snapshot, if the snapshots are taken for backups.
         pub job: Option<Box<Order>>,
     }
 }
 
 record! {
-    /// How a head was closed.
+    /// The point at which a volume's writable head was closed for a snapshot or rollback.
     #[derive(Copy)]
     pub struct Closed {
-        /// The number of the new head.
+        /// Layer number of the new head.
         pub number: Layer,
-        /// The cut.
+        /// Write version at which the old head was closed.
         pub cut: Version,
-        /// The size of the volume at the cut.
+        /// Size of the volume in bytes when the head was closed.
         pub size_bytes: u64,
     }
 }
 
 record! {
-    /// One snapshot of a request.
+    /// One snapshot to be committed by `CreateSnapshots`.
     pub struct NewSnapshot {
-        /// The volume.
+        /// The volume to snapshot.
         pub volume: VolumeId,
         /// The snapshot's name.
         pub name: String,
-        /// The volume's last grant when the attempt began.
+        /// The volume's latest generation when the snapshot attempt began.
         pub generation: Generation,
-        /// Its head at that time.
+        /// The volume's head layer when the snapshot attempt began.
         pub head: Layer,
-        /// What its holder has answered; `None` for a volume at rest.
+        /// The holder's report of where it closed the head. `None` for a volume at rest, which has no holder.
         pub closed: Option<Closed>,
     }
 }
 
 record! {
-    /// Commits snapshots of one instant: all or none.
+    /// Command that atomically commits snapshots of one or more volumes, all taken at the same instant.
     pub struct CreateSnapshots {
-        /// Each of another volume.
+        /// The snapshots to commit, at most one per volume.
         pub snapshots: Vec<NewSnapshot>,
-        /// What they share.
+        /// Options shared by all the snapshots.
         pub details: Details,
     }
 }
 
 record! {
-    /// Notes that devices have frozen snapshots (rule T2).
+    /// Command that records that devices have frozen snapshots, and so accept no new content for them (rule T2).
     pub struct ConfirmSnapshots {
-        /// For each volume, up to which cut.
+        /// For each volume, the write version up to which its snapshots are confirmed.
         pub cuts: Vec<(VolumeId, Version)>,
     }
 }
@@ -149,10 +151,10 @@ impl State {
         Ok(self.outcome_of(id))
     }
 
-    /// Whether this request has made these snapshots already.
+    /// Returns whether the request in `details` has already created the snapshots in `names`, so that this is a retry.
     pub(crate) fn has_taken(&self, names: &[(VolumeId, String)], details: &Details) -> bool {
         let request = details.id;
-        // A job may have ended, and released its snapshot.
+        // A finished job may already have deleted its snapshot, so check the jobs too.
         let mut jobs = self.offsite.open.values().chain(self.offsite.ended.values());
         if details.job.is_some() && jobs.any(|job| job.request == request) {
             return true;
@@ -164,7 +166,8 @@ impl State {
         !names.is_empty() && names.iter().all(exists)
     }
 
-    /// Checks all that does not depend on holders, so that no holder closes its head in vain.
+    /// Checks all preconditions of a snapshot request that do not depend on holders, so that no holder closes its head
+    /// for a request that will fail.
     pub(crate) fn check_snapshots(&self, names: &[(VolumeId, String)], details: &Details) -> Result<(), Refusal> {
         check_distinct(names.iter().map(|(id, _)| *id))?;
         check_labels(&details.labels)?;
@@ -199,7 +202,7 @@ impl State {
                 .history
                 .table
                 .snapshot(volume.history.next_number()?, Version::end_of(volume.generation))?;
-            // After a snapshot each overwrite takes new space, which a full device refuses.
+            // After a snapshot, each overwrite needs new space, which a full device would refuse.
             self.check_space(*id, SNAPSHOT_FREE_PERCENT_MIN)?;
         }
         if let Some(order) = &details.job {
@@ -209,7 +212,7 @@ impl State {
         self.check_snapshot_count(names.iter().map(|(id, _)| *id))
     }
 
-    /// Checks that the tenants and the cluster may have one more snapshot of each of these volumes.
+    /// Checks that one more snapshot of each volume in `ids` stays within the tenant quotas and the cluster limit.
     pub(super) fn check_snapshot_count(&self, ids: impl ExactSizeIterator<Item = VolumeId>) -> Result<(), Refusal> {
         let (more, mut asked) = (ids.len(), BTreeMap::<&str, Tally>::new());
         ids.for_each(|id| asked.entry(&self.volumes[&id].tenant).or_default().snapshots += 1);
@@ -226,7 +229,7 @@ impl State {
         ))
     }
 
-    /// Refuses if a device with an in-sync replica of the volume has less free space.
+    /// Fails with `no-space` if a device with an in-sync replica of volume `id` has less than `percent` % free space.
     pub(crate) fn check_space(&self, id: VolumeId, percent: u64) -> Result<(), Refusal> {
         let is_full = |id: &&DeviceId| {
             let device = &self.devices[*id];
@@ -317,10 +320,14 @@ impl Volume {
         Err(Refusal::new(Code::TooMany, words))
     }
 
-    /// Closes the head behind all of the last generation.
+    /// Closes the head of a volume without a holder, with a cut after all writes of its last generation.
     ///
-    /// *Why only at rest:* 1. Write w reaches a alone, and its holder dies. 2. The snapshot is committed, and a reader
-    /// finds w on a. 3. A repair worker hears b and c, and ejects a. 4. The snapshot has lost w.
+    /// The replicas must be equal, because otherwise:
+    ///
+    /// 1. Write w reaches only replica a, and its holder dies.
+    /// 2. The snapshot is committed, and a reader finds w on a.
+    /// 3. A repair worker reaches only b and c, and ejects a.
+    /// 4. The snapshot has lost w.
     pub(super) fn closed_at_rest(&self) -> Result<Closed, Refusal> {
         if !self.is_at_rest() {
             return Err(self.not_at_rest());
@@ -335,7 +342,11 @@ impl Volume {
     fn closed(&self, new: &NewSnapshot) -> Result<Closed, Refusal> {
         let closed = match new.closed {
             Some(closed) => closed,
-            // 1. Another volume of the request has its cut. 2. This one is rolled back. 3. No instant had both.
+            // The head must be unchanged since the attempt began. Otherwise:
+            //
+            // 1. Another volume of the request is cut.
+            // 2. This volume is rolled back.
+            // 3. The snapshots show a combination that never existed at one instant.
             None if new.head != self.layer => {
                 let words = format!("volume `{}` has changed during the snapshot: try again", self.name);
                 return Err(Refusal::new(Code::StaleNumber, words));

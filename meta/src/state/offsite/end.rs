@@ -1,4 +1,4 @@
-//! How jobs end, and what the cluster learns from them.
+//! Finishes and cancels backup-store jobs, and records their results in the stores and series.
 
 use std::collections::BTreeMap;
 
@@ -17,46 +17,46 @@ use crate::state::history::{ImportStep, Kind};
 use crate::state::{Outcome, Refusal, State};
 
 record! {
-    /// A mover ends a job. The same again is no error.
+    /// Command with which a mover reports that a job has finished. Idempotent.
     #[derive(Default)]
     pub struct FinishJob {
-        /// Which job.
+        /// Id of the finished job.
         pub id: u64,
-        /// How it has ended. The time does not count.
+        /// Result of the job. Its `time_ms` is ignored and replaced by the command's time.
         pub end: Box<End>,
-        /// The id of the store.
+        /// The store's own id, as the mover found it there.
         pub store_id: String,
-        /// The id of the series.
+        /// Id of the backup series that the job worked on.
         pub series: String,
-        /// The run that was confirmed; empty for none.
+        /// Id of the backup run that the job confirmed in the store; empty for none.
         pub run: String,
-        /// By the id of the series.
+        /// Damage that the job found, by series id.
         pub damage: BTreeMap<String, Damage>,
-        /// The volume that a restore has filled.
+        /// For a restore: the volume that the mover has filled.
         pub restored: VolumeId,
     }
 }
 
 record! {
-    /// Ends a job, unless it has ended.
+    /// Command that cancels a backup-store job. Does nothing if the job has already finished.
     pub struct CancelJob {
-        /// Which one.
+        /// Id of the job to cancel.
         pub id: u64,
     }
 }
 
 record! {
-    /// Forgets a store, and cancels its jobs.
+    /// Command that removes a backup store's record and cancels its jobs.
     pub struct ForgetStore {
-        /// Which one.
+        /// Name of the store.
         pub name: String,
     }
 }
 
 record! {
-    /// Forgets series of deleted volumes and of forgotten stores, with their bookmarks.
+    /// Command that removes the backup series of deleted volumes and of removed stores, together with their bookmarks.
     pub struct DropSeries {
-        /// Which ones.
+        /// The series to remove.
         pub keys: Vec<SeriesKey>,
     }
 }
@@ -98,7 +98,8 @@ impl State {
         if store.id.is_empty() {
             store.id.clone_from(&command.store_id);
         }
-        // 1. Two movers have different stores under one name. 2. Each gets a job before the id is known.
+        // Two movers may have different stores configured under one name, and each may get a job before the store's id
+        // is known.
         if store.id != command.store_id {
             let words = format!(
                 "movers have different stores under the name `{}`: compare their URLs",
@@ -153,8 +154,11 @@ impl State {
         Ok(())
     }
 
-    /// *Why not the mover:* 1. It renames the volume, and dies. 2. A guest starts. 3. The next mover finds the name
-    /// taken, and the job fails though it is done.
+    /// Gives a restored volume its final name, and finishes its import. The mover must not do this itself, because:
+    ///
+    /// 1. The mover renames the volume, and dies.
+    /// 2. A guest starts using the volume.
+    /// 3. The next mover finds the name taken, and the job fails although it is complete.
     fn name_restored(&mut self, time_ms: u64, target: &str, id: VolumeId) -> Result<(), Refusal> {
         let volume = self.partial_volume(target).filter(|partial| *partial == id);
         let Some(import) = volume.and_then(|id| self.volumes[&id].history.import) else {
@@ -218,7 +222,8 @@ impl State {
         }
     }
 
-    /// Only a verification of whole series clears their damage: a sweep reads no pack.
+    /// Records the damage that a job found in its store. Only a verification of entire series clears their recorded
+    /// damage, because a sweep does not read the data packs.
     fn note_damage(&mut self, order: &Order, is_read: bool, found: &BTreeMap<String, Damage>) {
         let damaged = &mut self.offsite.stores.get_mut(&order.store).expect("invariant 4").damaged;
         if is_read && order.kind == JobKind::Verify && order.backup.is_empty() {
@@ -229,7 +234,7 @@ impl State {
                 damaged.insert(series.clone(), damage.clone());
             }
         }
-        // Rule BK12: a schedule must renew the damage even if nobody writes the volume.
+        // Rule BK12: the next scheduled backup must upload the damaged data again, even if the volume is unchanged.
         for (id, damage) in found {
             let owner = order.owner.or_else(|| self.names.get(&damage.volume).copied());
             let series = owner.and_then(|owner| self.offsite.series_mut(&order.store, owner));
@@ -247,7 +252,7 @@ impl State {
             .and_then(|it| self.partial_volume(it))
         {
             let (volume, force) = (Selector::Id(partial), true);
-            // If that is refused, the problem `volume-unfinished` tells.
+            // If the deletion is refused, the health problem `volume-unfinished` reports the leftover volume.
             if self.delete_volume(time_ms, &DeleteVolume { volume, force }).is_ok() {
                 self.give_cause("its restore has ended before it was complete");
             }
@@ -261,7 +266,7 @@ impl State {
                 cause: format!("job {id} has ended"),
                 ..Default::default()
             };
-            // Somebody may have locked or cloned it.
+            // The snapshot may have been locked or cloned in the meantime.
             if self.delete_snapshots(time_ms, &delete).is_err() {
                 self.expire_snapshot(owner, layer);
             }
@@ -298,7 +303,8 @@ impl State {
         self.keep_ended(id, job, end);
     }
 
-    /// Whoever has the most ended jobs loses one. So a night's schedule takes no result from somebody who waits.
+    /// Adds a job to the bounded list of finished jobs. When the list is full, the creator with the most entries loses
+    /// its oldest, so that nightly schedules do not push out a result that a caller is waiting for.
     fn keep_ended(&mut self, id: u64, job: Job, end: End) {
         let ended = &mut self.offsite.ended;
         if ended.len() >= ENDED_JOBS_KEPT {
@@ -318,7 +324,7 @@ impl State {
         ended.insert(id, Job { end: Some(end), ..job });
     }
 
-    /// Leaves the snapshot to the leader, which deletes it as soon as it can.
+    /// Marks a snapshot as expired, so that the leader deletes it as soon as possible.
     pub(super) fn expire_snapshot(&mut self, id: VolumeId, layer: Layer) {
         let snapshot = self
             .volumes
@@ -368,8 +374,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// A recovery begins. The jobs in an old copy of the metadata may have been done or cancelled since. This changes
-    /// no table, because the devices may have newer ones.
+    /// Cancels all open jobs at the start of a metadata recovery, because jobs in an old copy of the metadata may have
+    /// finished or been cancelled since. Changes no view table, because the devices may have newer ones.
     pub(in crate::state) fn abandon_jobs(&mut self, time_ms: u64, first_id: u64) {
         for (id, job) in &std::mem::take(&mut self.offsite.open) {
             if let Some((owner, layer)) = job.order.owner.zip(job.snapshot) {

@@ -1,10 +1,11 @@
-//! What the cluster remembers of backups in stores: jobs, the id of each store, and the last success of each series.
-//! The list of backups is only in the store. Invariants:
+//! Replicated state for backups in external stores: the jobs, the id of each store, and the last successful backup of
+//! each series (one volume's backups in one store). The list of backups exists only in the store. Invariants:
 //!
-//! 1. The command that takes a job's snapshot queues the job. The command that ends the job releases the snapshot.
-//! 2. A series has at most one bookmark: that of its last success (rule BK5).
-//! 3. A restore's volume gets its name in the command that ends the job with success, and at no other time.
-//! 4. No job id is used twice, even after a recovery. Each open job has its store.
+//! 1. The command that takes a job's snapshot also queues the job. The command that finishes the job releases the
+//!    snapshot.
+//! 2. A series has at most one bookmark, that of its last successful backup (rule BK5).
+//! 3. A restored volume gets its final name in the command that finishes the job successfully, and at no other time.
+//! 4. Job ids are never reused, even after a metadata recovery. Every open job's store exists.
 
 mod end;
 mod queue;
@@ -28,16 +29,17 @@ use super::history::RequestId;
 use super::map::Map;
 use super::model::{State, Volume};
 
-/// Stands for the metadata. No volume has this id.
+/// Pseudo volume id that denotes the cluster's metadata in backup jobs and series. No real volume has this id.
 pub const METADATA_ID: VolumeId = VolumeId(0);
 
-/// A volume, and the [`Store::number`] of a store.
+/// Key of a backup series: the volume id, and the [`Store::number`] of the backup store.
 pub type SeriesKey = (VolumeId, u64);
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Offsite {
     pub(crate) stores: Map<String, Store>,
-    /// Those of deleted volumes and forgotten stores stay until the leader comes by.
+    /// Backup series by volume and store. Series of deleted volumes and removed stores remain until the leader cleans
+    /// them up.
     pub(crate) series: Map<SeriesKey, Series>,
     pub(crate) last_job: u64,
     pub(crate) open: Map<u64, Job>,
@@ -45,190 +47,192 @@ pub(crate) struct Offsite {
 }
 
 record! {
-    /// A store that has had a job.
+    /// Record of an external backup store, created with the store's first job.
     #[derive(Default)]
     pub struct Store {
-        /// The id of its first job. A store that gets the name of a forgotten one inherits no series.
+        /// Unique number of the store: the id of its first job. So a store that reuses the name of a removed one
+        /// inherits no series.
         pub number: u64,
-        /// What its first success has found there (rule BK9); empty until then.
+        /// The store's own id, as found there by the first successful job (rule BK9); empty until then.
         pub id: String,
-        /// When it got its first job, as Unix time in milliseconds.
+        /// Unix time in milliseconds at which the store's first job was queued.
         pub since_ms: u64,
-        /// Whether this cluster has made a run there.
+        /// Whether this cluster has written a backup run to the store.
         pub is_written: bool,
-        /// How its last sweep has ended.
+        /// Result of the store's last sweep (garbage collection), if any.
         pub sweep: Option<End>,
-        /// By the id of the series.
+        /// Damage that movers have found in the store, by series id.
         pub damaged: BTreeMap<String, Damage>,
     }
 }
 
 record! {
-    /// What a mover has found in a series.
+    /// Damage that a mover has found in a backup series.
     pub struct Damage {
-        /// The name of its volume; empty if its catalog can't be read.
+        /// Name of the series' volume; empty if the series' catalog cannot be read.
         pub volume: String,
-        /// For people.
+        /// Human-readable description of the damage.
         pub message: String,
     }
 }
 
 record! {
-    /// The backups of one volume in one store. Times are Unix times in milliseconds.
+    /// A backup series: the backups of one volume in one store. All times are Unix times in milliseconds.
     #[derive(Default)]
     pub struct Series {
-        /// Its id in the store; empty before the first success.
+        /// Id of the series in the store; empty before the first successful backup.
         pub id: String,
-        /// The last confirmed run (rule BK9).
+        /// Id of the last backup run that the cluster has confirmed (rule BK9).
         pub run: String,
-        /// When it got its first job.
+        /// Unix time in milliseconds at which the series' first job was queued.
         pub since_ms: u64,
-        /// The time in the last name that was given to a backup.
+        /// Timestamp used in the most recently assigned backup name, as Unix time in milliseconds.
         pub named_ms: u64,
-        /// The bookmark of the last success.
+        /// Layer of the bookmark left by the last successful backup, the base for the next incremental one.
         pub mark: Option<Layer>,
-        /// The last success, unless that backup was deleted.
+        /// The last successful backup, unless it has been deleted.
         pub last: Option<Saved>,
-        /// The last success of each schedule.
+        /// The last successful backup of each schedule, by schedule name.
         pub scheduled: BTreeMap<String, Saved>,
-        /// What the last success could not read (rule BK11).
+        /// Bytes of the volume that the last successful backup could not read (rule BK11).
         pub lost_bytes: u64,
-        /// When and why the last backup has failed.
+        /// Time (Unix milliseconds) and cause of the failure, if the last backup failed.
         pub failure: Option<(u64, Failure)>,
     }
 }
 
 record! {
-    /// The state of a volume that a backup has.
+    /// Describes which state of a volume a successful backup contains.
     pub struct Saved {
         /// The backup's name.
         pub backup: String,
-        /// The last time at which the volume is known to have had this state.
+        /// Latest Unix time in milliseconds at which the volume is known to have matched the backup.
         pub time_ms: u64,
-        /// The volume's count of changes, and its size. `None` if the backup may lack something.
+        /// The volume's change count and size in bytes at the time of the backup. `None` if the backup may be
+        /// incomplete.
         pub content: Option<(u64, u64)>,
     }
 }
 
 numbered! {
-    /// What a job does.
+    /// The type of work that a backup-store job performs.
     #[derive(Default)]
     pub enum JobKind {
-        /// Copies a snapshot, or the metadata.
+        /// Copies a snapshot, or the cluster's metadata, to the store.
         #[default]
         Backup = 1,
-        /// Makes a new volume.
+        /// Creates a new volume from a backup.
         Restore = 2,
         /// Deletes a backup.
         Delete = 3,
-        /// Reads backups.
+        /// Reads backups to check their integrity.
         Verify = 4,
-        /// Deletes what no backup of the store needs.
+        /// Garbage-collects the store: deletes data that no backup needs.
         Sweep = 5,
     }
 }
 
 record! {
-    /// What a job shall do. A text that does not apply is empty.
+    /// Parameters of a backup-store job. Strings that do not apply to the job's kind are empty.
     #[derive(Default)]
     pub struct Order {
-        /// Which work.
         pub kind: JobKind,
-        /// The name of the store.
+        /// Name of the backup store.
         pub store: String,
-        /// The id of the series. A backup goes to the series that its volume has when it runs.
+        /// Id of the backup series. A backup job instead uses whichever series its volume has when the job runs.
         pub series: String,
-        /// The name of the volume that owns the series. It tells the tenant.
+        /// Full name of the volume that owns the series. The name also determines the tenant.
         pub volume: String,
-        /// That volume, if it is of this cluster.
+        /// Id of the volume that owns the series, if that volume belongs to this cluster.
         pub owner: Option<VolumeId>,
-        /// The name of the backup.
+        /// Name of the backup to create, restore, delete or verify.
         pub backup: String,
-        /// The schedule that asks.
+        /// Name of the schedule that requested the job; empty for none.
         pub schedule: String,
-        /// How many backups that schedule keeps.
+        /// Number of backups that the requesting schedule retains.
         pub keep: u32,
-        /// The backup shares nothing with earlier ones.
+        /// Whether to make a full backup, which shares no data with earlier ones.
         pub full: bool,
-        /// Of a restore.
+        /// Options of a restore job; `None` for other kinds.
         pub restore: Option<Restore>,
     }
 }
 
 record! {
-    /// How a backup is restored.
+    /// Options for restoring a backup into a new volume.
     #[derive(Default)]
     pub struct Restore {
-        /// The name of the new volume.
+        /// Name of the volume to create.
         pub target: String,
-        /// It becomes the owner of the series.
+        /// Whether the new volume becomes the owner of the backup series.
         pub take_over: bool,
-        /// Reads what the store had at this Unix time in milliseconds.
+        /// If set, reads the store's contents as of this Unix time in milliseconds.
         pub as_of_ms: Option<u64>,
-        /// It has no encryption.
+        /// Whether to create the new volume without encryption.
         pub decrypt: bool,
-        /// Damaged blocks become zeroes.
+        /// Whether damaged blocks are restored as zeroes instead of failing the job.
         pub skip_damaged: bool,
-        /// Its KEK, if not that of the old volume.
+        /// Key-encryption key for the new volume; `None` uses that of the original volume.
         pub kek: Option<String>,
-        /// Its profile, if not the settings of the old volume.
+        /// Placement profile for the new volume; `None` uses the original volume's settings.
         pub profile: Option<String>,
     }
 }
 
 record! {
-    /// Work for a mover.
+    /// A backup-store job (backup, restore, delete, verify or sweep), executed by a mover process.
     pub struct Job {
-        /// What to do.
+        /// The job's kind and parameters.
         pub order: Order,
-        /// The request that made it.
+        /// Id of the request that created the job.
         pub request: RequestId,
-        /// How many jobs that request has made.
+        /// Number of jobs created by the same request, one per volume.
         pub group_volumes: u32,
-        /// The snapshot of the owner that was taken for it.
+        /// Layer of the snapshot that was taken for this job, in the volume `order.owner`.
         pub snapshot: Option<Layer>,
-        /// The volume that a mover has last created for a restore.
+        /// For a restore: the partially filled volume that a mover most recently created for it.
         pub partial: Option<VolumeId>,
-        /// The principal that has asked; empty for the leader.
+        /// Name of the principal that requested the job; empty if the leader did.
         pub creator: String,
-        /// Unix time of the proposer, in milliseconds.
+        /// Time at which the job was queued, as the proposer's Unix time in milliseconds.
         pub created_ms: u64,
-        /// `None` while it is open.
+        /// Result of the job; `None` while it is queued or running.
         pub end: Option<End>,
     }
 }
 
 record! {
-    /// How a job has ended.
+    /// Result of a finished backup-store job.
     #[derive(Default)]
     pub struct End {
-        /// Unix time of the proposer, in milliseconds.
+        /// Time at which the job finished, as the proposer's Unix time in milliseconds.
         pub time_ms: u64,
-        /// `None` for a success.
+        /// Reason why the job failed; `None` if it succeeded.
         pub failure: Option<Failure>,
-        /// Read from the volume, or written to it.
+        /// Bytes read from the volume or written to it.
         pub volume_bytes: u64,
-        /// Uploaded, downloaded or swept.
+        /// Bytes uploaded to, downloaded from, or swept from the store.
         pub store_bytes: u64,
-        /// Unreadable in the cluster, or zeroes in the place of data.
+        /// Bytes that were unreadable in the cluster during a backup, or replaced by zeroes during a restore.
         pub lost_bytes: u64,
-        /// For people.
+        /// Human-readable remark about the result.
         pub note: String,
     }
 }
 
 record! {
-    /// Why a job has not succeeded.
+    /// Reason why a backup-store job did not succeed.
     pub struct Failure {
-        /// The text of a [`Code`].
+        /// The error [`Code`], in its string form.
         pub code: String,
-        /// For people.
+        /// Human-readable error message.
         pub message: String,
     }
 }
 
 impl Store {
-    /// Why the last sweep has failed. Damage is a problem of its own.
+    /// Returns the failure of the store's last sweep. Ignores cancellation, and damaged backups, which are reported as
+    /// a separate problem.
     pub(crate) fn sweep_failure(&self) -> Option<&Failure> {
         let failure = self.sweep.as_ref()?.failure.as_ref();
         failure.filter(|it| !it.is(Code::Cancelled) && !it.is(Code::BackupDamaged))
@@ -251,12 +255,13 @@ impl From<Refusal> for Failure {
 }
 
 impl Series {
-    /// When and why the last backup has failed, unless it was only cancelled.
+    /// Returns the time and cause of the last backup's failure, unless it succeeded or was only cancelled.
     pub(crate) fn failing(&self) -> Option<&(u64, Failure)> {
         self.failure.as_ref().filter(|(_, it)| !it.is(Code::Cancelled))
     }
 
-    /// Has each schedule make its next backup even if nobody writes the volume.
+    /// Marks the recorded backups as possibly incomplete, so that each schedule makes its next backup even if the
+    /// volume is unchanged.
     fn distrust(&mut self) {
         self.scheduled
             .values_mut()
@@ -266,7 +271,7 @@ impl Series {
 }
 
 impl Saved {
-    /// Whether the volume is known to have this state still.
+    /// Returns whether `volume` is known to be unchanged since this backup.
     pub(crate) fn is_current(&self, volume: Option<&Volume>) -> bool {
         volume.is_some_and(|volume| {
             let changes = volume.history.changes;
@@ -297,7 +302,7 @@ impl JobKind {
     }
 }
 
-/// The tenant in the name of a volume; empty for none.
+/// Returns the tenant part of a full volume name (`TENANT/NAME`); empty if there is none.
 pub(crate) fn tenant_of(volume: &str) -> &str {
     volume.split_once('/').map_or("", |(tenant, _)| tenant)
 }
@@ -307,7 +312,8 @@ impl Order {
         self.restore.as_ref().map(|restore| restore.target.as_str())
     }
 
-    /// Rule BK14: whether the caller reaches the series, and the new volume of a restore.
+    /// Returns whether the caller may access the tenant of the job's series and, for a restore, that of the new volume
+    /// (rule BK14).
     pub(crate) fn is_within(&self, access: &Access, rpc: Rpc) -> bool {
         let mut names = self.target().into_iter().chain([self.volume.as_str()]);
         names.all(|name| access.reaches(rpc, tenant_of(name), false))
@@ -322,7 +328,7 @@ impl Offsite {
             .ok_or_else(|| no_job(id))
     }
 
-    /// The jobs that a principal's request has made, in order.
+    /// Returns the sorted ids of the jobs that principal `creator` created with `request`.
     pub(crate) fn jobs_of(&self, creator: &str, request: RequestId) -> Vec<u64> {
         let all = self.open.iter().chain(&self.ended);
         let own = all.filter(|(_, job)| job.request == request && job.creator == creator);
@@ -339,13 +345,13 @@ impl Offsite {
         self.series.get_mut(&(volume, self.stores.get(store)?.number))
     }
 
-    /// The series of a volume, each with the name of its store.
+    /// Iterates over the backup series of `volume`, each with the name of its store.
     pub(crate) fn series_of(&self, volume: VolumeId) -> impl Iterator<Item = (&str, &Series)> {
         let stores = self.stores.iter();
         stores.filter_map(move |(name, store)| Some((name.as_str(), self.series.get(&(volume, store.number))?)))
     }
 
-    /// The open restore that fills a volume of this name.
+    /// Returns the id of the open restore job whose temporary volume is called `name`.
     pub(super) fn restore_into(&self, name: &str) -> Option<u64> {
         let target = name.strip_suffix(RESTORING)?;
         self.open
@@ -376,14 +382,15 @@ pub(crate) fn no_job(id: u64) -> Refusal {
 }
 
 impl State {
-    /// Whether an open restore has made this volume. Movers may change no others.
+    /// Returns whether an open restore job created this volume. Movers may not change any other volume.
     pub(super) fn is_being_restored(&self, id: VolumeId, volume: &Volume) -> bool {
         self.offsite
             .restore_into(&volume.name)
             .is_some_and(|job| self.offsite.open[&job].partial == Some(id))
     }
 
-    /// Gives a new volume to its restore, if a mover has created it. A user's volume is never the job's to delete.
+    /// Links a newly created volume to its restore job, but only if a mover created it. A job must never delete a
+    /// user's volume.
     pub(super) fn note_creator(&mut self, time_ms: u64, caller: &Caller, id: VolumeId) {
         if let Some(job) = self.offsite.restore_into(&self.volumes[&id].name)
             && self.access(caller, time_ms).is_ok_and(|it| it.roles.has(Role::Mover))
@@ -392,7 +399,7 @@ impl State {
         }
     }
 
-    /// Whether the volume of the series was deleted, or its store forgotten.
+    /// Returns whether the series' volume has been deleted, or its store has been removed.
     pub(crate) fn is_orphan(&self, (volume, number): SeriesKey) -> bool {
         self.is_deleted(volume) || self.offsite.stores.values().all(|store| store.number != number)
     }

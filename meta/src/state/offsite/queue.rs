@@ -1,4 +1,4 @@
-//! How jobs begin.
+//! Validates and queues backup-store jobs.
 
 use cairn_api::Code;
 use cairn_api::limits::{STORE_NAME_BYTES_MAX, STORES_MAX};
@@ -16,11 +16,11 @@ use crate::state::tenants::check_volume_name;
 use crate::state::{Outcome, Refusal, State};
 
 record! {
-    /// Queues a job that needs no snapshot. The same request again is no error.
+    /// Command that queues a backup-store job that needs no snapshot. Idempotent by request id.
     pub struct QueueJob {
-        /// The request.
+        /// Request id, used to recognise retries.
         pub request: RequestId,
-        /// What to do.
+        /// The job's kind and parameters.
         pub order: Box<Order>,
     }
 }
@@ -29,13 +29,13 @@ pub(crate) fn check_store_name(name: &str) -> Result<(), Refusal> {
     check_name(name, "store", STORE_NAME_BYTES_MAX)
 }
 
-/// The name of a job's snapshot. It is the same in each repetition of the request.
+/// Returns the name for a backup job's snapshot. It derives from the request id, so every retry gets the same name.
 pub(crate) fn snapshot_name(store: &str, request: RequestId) -> String {
     let bits = u128::from_be_bytes(request.0);
     format!("backup-{store}-{:012x}", (bits ^ (bits >> 64)) % (1 << 48))
 }
 
-/// See [`Saved::content`](super::Saved::content).
+/// Returns the snapshot's change count and size in bytes, if known. See [`Saved::content`](super::Saved::content).
 pub(super) fn content_of(snapshot: &Snapshot) -> Option<(u64, u64)> {
     Some((snapshot.changes?, snapshot.size_bytes))
 }
@@ -59,7 +59,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Checks that a job for each of these volumes can be queued.
+    /// Checks that one job with `order` can be queued for each of `volumes`.
     pub(in crate::state) fn check_order(&self, order: &Order, volumes: &[&str]) -> Result<(), Refusal> {
         self.check_not_recovering()?;
         check_store_name(&order.store)?;
@@ -71,7 +71,8 @@ impl State {
             let words = format!("a cluster has at most {STORES_MAX} stores: `cairn store forget` frees a place");
             return Err(Refusal::new(Code::TooMany, words));
         }
-        // Schedules have a share for each store, and callers one for each tenant. So nobody crowds the others out.
+        // Scheduled jobs have a limit per store, and requested jobs a limit per tenant, so that none can crowd out the
+        // others.
         let alike = open
             .values()
             .map(|job| &job.order)
@@ -126,7 +127,7 @@ impl State {
         restore.profile.iter().try_for_each(|name| self.profile(name).map(drop))
     }
 
-    /// Queues a job for each of the snapshots that a command has just taken.
+    /// Queues one backup job for each of the snapshots that a command has just taken, skipping unchanged volumes.
     pub(in crate::state) fn queue_for_snapshots(
         &mut self,
         time_ms: u64,
@@ -154,8 +155,8 @@ impl State {
         self.queue(time_ms, by, request, jobs);
     }
 
-    /// Whether the schedule's last backup equals the snapshot. A guest that only reads must not make a schedule
-    /// replace its backups.
+    /// Returns whether the schedule's last backup has the same contents as the snapshot, and if so updates that
+    /// backup's timestamp. A guest that only reads must not make a schedule replace its backups.
     fn note_unchanged(&mut self, time_ms: u64, order: &Order, id: VolumeId, layer: Layer) -> bool {
         let content = content_of(&self.volumes[&id].history.snapshots[&layer]);
         let Some(series) = self
@@ -179,7 +180,8 @@ impl State {
     }
 
     fn queue(&mut self, time_ms: u64, by: &str, request: RequestId, jobs: Vec<(Order, Option<Layer>)>) {
-        // Names have whole seconds, and never repeat in a series. The backups of one instant share theirs.
+        // Backup names are timestamps in whole seconds, and must be unique within a series. Backups of the same instant
+        // share one name.
         let known = jobs
             .iter()
             .filter_map(|(order, _)| self.offsite.series_in(&order.store, order.owner?));
@@ -237,7 +239,7 @@ impl Order {
             "job {id} ({} {object}store `{store}`{target}) {fate}",
             self.kind.shown().as_str()
         );
-        // An event that names two tenants is for neither.
+        // An event that mentions two tenants is shown to neither.
         let tenant = Some(tenant_of(volume)).filter(|own| self.target().is_none_or(|name| tenant_of(name) == *own));
         Event {
             name: volume.clone(),

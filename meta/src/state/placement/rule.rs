@@ -1,7 +1,7 @@
-//! What a volume asks of its devices, and why a device can't take a replica.
+//! A volume's placement requirements, and the reasons why a device cannot take a replica.
 //!
-//! Decisions and explanations call the same functions. A decision takes a device without an [`Obstacle`], and an
-//! explanation counts the obstacles of the others.
+//! Placement decisions and their explanations use the same functions. A decision picks a device without an
+//! [`Obstacle`], and an explanation counts the obstacles of the other devices.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +14,7 @@ use crate::state::profiles::{Medium, Profile};
 
 static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
 
-/// Why a device can't take a replica.
+/// Reason why a device cannot take a replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Obstacle {
     Member,
@@ -34,7 +34,7 @@ pub(crate) enum Obstacle {
 }
 
 impl Obstacle {
-    /// The stable code, and what follows a number of devices in a sentence.
+    /// Returns the obstacle's stable code, and a phrase that completes a sentence such as "3 devices are …".
     pub(crate) fn text(self) -> (&'static str, &'static str) {
         match self {
             Obstacle::Member => ("member", "in the group already"),
@@ -54,22 +54,22 @@ impl Obstacle {
         }
     }
 
-    /// Fails with this obstacle if it is there.
+    /// Returns `Err(self)` if `is_there` is true, and `Ok(())` otherwise.
     pub(crate) fn when(self, is_there: bool) -> Result<(), Obstacle> {
         if is_there { Err(self) } else { Ok(()) }
     }
 }
 
-/// How many devices have each obstacle.
+/// Number of devices rejected for each `Obstacle`, used to explain why placement failed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Obstacles {
     pub(crate) counts: BTreeMap<Obstacle, u64>,
-    /// Devices without an obstacle.
+    /// Number of devices that had no obstacle.
     pub(crate) fitting: u64,
 }
 
 impl Obstacles {
-    /// Counts the verdict on one device.
+    /// Counts the result of checking one device, and returns its `Ok` value, if any.
     pub(crate) fn count<T>(&mut self, verdict: Result<T, Obstacle>) -> Option<T> {
         match &verdict {
             Ok(_) => self.fitting += 1,
@@ -91,24 +91,25 @@ impl fmt::Display for Obstacles {
     }
 }
 
-/// What a volume asks of each of its devices.
+/// The requirements that a volume places on its devices: spread, storage medium and node labels.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Rule<'a> {
     pub(crate) spread: Spread,
-    /// `None` allows any.
+    /// Required storage medium; `None` allows any.
     pub(crate) medium: Option<Medium>,
-    /// Whether a profile names the medium. Otherwise a device whose medium is not known yet fits too.
+    /// Whether a profile specifies the medium. If not, a device whose medium is still unknown is accepted too.
     is_strict: bool,
     labels: &'a BTreeMap<String, String>,
 }
 
 impl<'a> Rule<'a> {
-    /// The rule of a volume that exists.
+    /// Returns the placement rule of the existing volume `id`.
     pub(crate) fn of(state: &'a State, id: VolumeId) -> Rule<'a> {
         Rule::on(state, &state.volumes[&id], state.medium_of(id))
     }
 
-    /// The rule of a volume that is on this medium unless its profile names one. A recovery may have lost the profile.
+    /// Returns the placement rule of `volume`, using `medium` unless its profile specifies one. Falls back to the
+    /// volume's own spread if it has no profile, or a metadata recovery has lost it.
     pub(super) fn on(state: &'a State, volume: &Volume, medium: Option<Medium>) -> Rule<'a> {
         match state.settings.profiles.get(&volume.profile) {
             Some(profile) => Rule::of_profile(profile, medium),
@@ -130,7 +131,8 @@ impl<'a> Rule<'a> {
         }
     }
 
-    /// Whether a replica may stay on the device. Returns the device's node.
+    /// Checks that `device` matches the rule's medium and node labels, so that a replica may stay on it. Returns the
+    /// device's node.
     pub(crate) fn fit<'s>(&self, state: &'s State, device: &Device) -> Result<&'s Node, Obstacle> {
         let differs = |own| self.medium.is_some_and(|wanted| wanted != own);
         Obstacle::Medium.when(device.medium().map_or(self.is_strict, differs))?;
@@ -143,7 +145,7 @@ impl<'a> Rule<'a> {
         Ok(node)
     }
 
-    /// Whether the device may get a replica once it is up and has room. Returns where it stands.
+    /// Checks that the device may get a new replica, provided that it is up and has free space. Returns its location.
     pub(crate) fn admit<'s>(&self, state: &'s State, id: &DeviceId, device: &Device) -> Result<Site<'s>, Obstacle> {
         Obstacle::Unusable.when(!device.is_in_use() || device.forgot)?;
         let node = self.fit(state, device)?;
@@ -154,7 +156,7 @@ impl<'a> Rule<'a> {
 }
 
 impl fmt::Display for Rule<'_> {
-    /// As "usable devices on distinct racks, of medium ssd, with the label tier=gold".
+    /// Formats the rule like "usable devices on distinct racks, of medium ssd, with the label tier=gold".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "usable devices on distinct {}s", self.spread.as_str())?;
         self.medium.map_or(Ok(()), |medium| write!(f, ", of medium {medium}"))?;

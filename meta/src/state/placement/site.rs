@@ -1,11 +1,11 @@
-//! Where devices stand, and how close they are to each other.
+//! Locations of devices in the failure domain hierarchy, and the distance between locations.
 
 use cairn_proto::ids::{DeviceId, DeviceUuid, NodeId};
 
 use crate::state::model::{Device, Node, Spread, State};
 
-/// Where a device stands, or one of the failure domains around it. Rooms and racks without a name count as the same
-/// one. Hosts without a name differ by their node.
+/// The location of a device, or one of the failure domains that contain it. Unnamed rooms count as one room, and
+/// likewise for racks. Unnamed hosts are distinguished by their node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Site<'a> {
     device: Option<DeviceUuid>,
@@ -21,7 +21,7 @@ enum Host<'a> {
 }
 
 impl<'a> Site<'a> {
-    /// The host of a node.
+    /// Returns the location of a node's host.
     pub(crate) fn of_node(id: NodeId, node: &'a Node) -> Site<'a> {
         let named = |name: &'a str| Some(name).filter(|name| !name.is_empty());
         Site {
@@ -32,12 +32,12 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// `None` if the device or its node is unknown.
+    /// Returns the location of `device`, or `None` if the device or its node is unknown.
     pub(crate) fn of(state: &'a State, device: &DeviceId) -> Option<Site<'a>> {
         Site::on(state, state.devices.get(device)?.node, device)
     }
 
-    /// The same for a device whose node the caller knows.
+    /// Returns the location of `device`, which `node` serves, or `None` if the node is unknown.
     pub(super) fn on(state: &'a State, node: NodeId, device: &DeviceId) -> Option<Site<'a>> {
         Some(Site {
             device: Some(device.uuid),
@@ -45,7 +45,7 @@ impl<'a> Site<'a> {
         })
     }
 
-    /// The same for a caller that has the records.
+    /// Returns the location of a device, given its record and the record of its node.
     pub(crate) fn of_device(id: &DeviceId, device: &Device, node: &'a Node) -> Site<'a> {
         Site {
             device: Some(id.uuid),
@@ -53,7 +53,7 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// The failure domain that two replicas must not share under this spread.
+    /// Returns the failure domain at level `spread` that contains this location. Two replicas must not share it.
     pub(crate) fn domain(&self, spread: Spread) -> Site<'a> {
         Site {
             device: self.device.filter(|_| spread == Spread::Device),
@@ -63,7 +63,8 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// How many of room, rack and host the two share, counted from the room.
+    /// Returns how many levels (room, rack, host) the two locations share: 0 for different rooms, up to 3 for the same
+    /// host.
     pub(crate) fn closeness(&self, other: &Site<'_>) -> usize {
         if self.room != other.room {
             0
@@ -76,13 +77,13 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Whether it shares its room, its rack or its host with more of the others than `old` does.
+    /// Returns whether this location shares its room, rack or host with more of `others` than `old` does.
     pub(crate) fn is_closer_than(&self, old: &Site<'_>, others: &[Site<'_>]) -> bool {
         let sharing = |site: &Site<'_>, level| others.iter().filter(|other| site.closeness(other) >= level).count();
         (1..=3).any(|level| sharing(self, level) > sharing(old, level))
     }
 
-    /// Its closeness to the nearest of the others.
+    /// Returns the highest `closeness` between this location and any of `others`; 0 if `others` is empty.
     pub(crate) fn nearest(&self, others: &[Site<'_>]) -> usize {
         others.iter().map(|other| self.closeness(other)).max().unwrap_or(0)
     }

@@ -1,4 +1,4 @@
-//! Devices that replace members of groups.
+//! Selects spares: the devices that replace members of existing groups during repair, draining and balancing.
 
 use std::collections::BTreeMap;
 
@@ -14,55 +14,58 @@ pub(crate) struct Spares<'a> {
     state: &'a State,
     is_down: Box<dyn Fn(&DeviceId) -> bool + 'a>,
     reported_bytes: Box<dyn Fn(GroupId) -> Option<u64> + 'a>,
-    /// What is on its way to each device. Its `used_bytes` may have none of that yet.
+    /// Bytes headed for each device. The device's `used_bytes` may not include any of them yet.
     incoming: BTreeMap<DeviceId, Incoming>,
-    /// The fewest bytes for which no device outside these failure domains had room below this level.
+    /// Cache of failed searches: for each (rule, excluded failure domains, fill limit), the smallest replica size for
+    /// which no device had space.
     hopeless: BTreeMap<(Rule<'a>, Vec<Site<'a>>, u64), u64>,
-    /// Counts searches. Each begins at another device.
+    /// Number of searches so far. Used to start each search at a different device.
     searches: u64,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Incoming {
-    /// Of replicas that are being filled.
+    /// Bytes of the replicas that are currently being filled on the device.
     filling_bytes: u64,
-    /// Of replicas that were just chosen.
+    /// Bytes of the replicas that this `Spares` has just assigned to the device.
     given_bytes: u64,
-    /// What these take if their volumes are filled.
+    /// Bytes that the just-assigned replicas would take if their volumes were completely written.
     promised_bytes: u128,
 }
 
-/// What a group asks of the device that replaces a member.
+/// An open place in a group: the requirements for the device (spare) that replaces a member.
 pub(crate) struct Vacancy<'a> {
     rule: Rule<'a>,
-    /// The members that stay.
+    /// The in-sync and joining members that remain in the group.
     members: Vec<DeviceId>,
-    /// Where they stand.
+    /// Locations of the remaining members.
     sites: Vec<Site<'a>>,
-    /// All devices that the group names.
+    /// All devices that the group currently lists, in any role.
     named: Vec<DeviceId>,
-    /// The devices from which the spare must stand apart.
+    /// The devices whose failure domains the spare must avoid.
     others: Vec<DeviceId>,
-    /// Their failure domains, sorted.
+    /// The failure domains of the devices in `others`, sorted.
     taken: Vec<Site<'a>>,
-    /// What the replica takes if its volume is filled.
+    /// Bytes that the replica would take if its volume were completely written.
     promised_bytes: u64,
-    /// What it takes now, at the most.
+    /// Upper bound on the replica's current size in bytes.
     pub(crate) bytes: u64,
-    /// The part of `bytes` that it takes beside the other replicas that were just chosen.
+    /// The part of `bytes` that counts against a device when it is added to other just-assigned replicas.
     share_bytes: u64,
-    /// The spare must stay below so many percent.
+    /// Fill level, in percent of capacity, that the spare must stay below after taking the replica.
     level: u64,
-    /// The spare must stand no closer to the members than this place does.
+    /// If set, the spare must be no closer to the remaining members than this location is.
     no_closer_than: Option<Site<'a>>,
-    /// Whether a device counts that should get no replicas.
+    /// Whether to accept a device that normally gets no replicas, for example because of a drain, its weight or the
+    /// profile.
     overrules_operator: bool,
-    /// The spare must have room for the floor of this volume.
+    /// If set, the spare must be able to guarantee the minimum IOPS (floor) of this volume.
     floor_of: Option<VolumeId>,
 }
 
 impl<'a> Spares<'a> {
-    /// Chooses among the devices that are not down. `reported_bytes` is the size of a group's replicas, if it is known.
+    /// Creates a selector that skips devices for which `is_down` is true. `reported_bytes` returns the size of a
+    /// group's replicas, if known.
     pub(crate) fn new(
         state: &'a State,
         is_down: impl Fn(&DeviceId) -> bool + 'a,
@@ -86,16 +89,16 @@ impl<'a> Spares<'a> {
         }
     }
 
-    /// The place of a member that is to leave its group.
+    /// Returns the requirements for a device to replace the member `leaving` of group `id`.
     pub(crate) fn vacancy(&self, id: GroupId, leaving: DeviceId) -> Vacancy<'a> {
         let group = &self.state.groups[&id];
         let mut left = group.clone();
         for list in [&mut left.in_sync, &mut left.joining, &mut left.stale] {
-            // A member of the rescue set stays named there.
+            // A device in the rescue set stays listed there.
             list.retain(|device| *device != leaving);
         }
         let mut vacancy = Vacancy::between(self.state, id, &left, leaving).of_size((self.reported_bytes)(id));
-        // Only a replica that is missing is worth a device above the level.
+        // Only a missing replica justifies filling a device beyond `CLOSED_PERCENT`.
         let is_sound = !(self.is_down)(&leaving) && self.state.devices[&leaving].state == DeviceState::Active;
         if is_sound && group.in_sync.contains(&leaving) {
             vacancy.level = CLOSED_PERCENT;
@@ -103,7 +106,7 @@ impl<'a> Spares<'a> {
         vacancy
     }
 
-    /// Whether the device can take the place. This function alone decides that.
+    /// Checks whether device `id` can fill `vacancy`. This function alone defines which devices are eligible.
     pub(crate) fn judge(&self, vacancy: &Vacancy<'a>, id: &DeviceId) -> Result<(), Obstacle> {
         Obstacle::Member.when(!vacancy.is_new(id))?;
         self.judge_unless_member(vacancy, id, &self.state.devices[id])
@@ -139,7 +142,8 @@ impl<'a> Spares<'a> {
         Obstacle::NoRoom.when(percent(after, device.capacity_bytes) >= vacancy.level)
     }
 
-    /// What keeps each device from taking the place, and one device for each obstacle. It visits all devices.
+    /// Counts the obstacles that keep devices from filling `vacancy`, and returns one example device per obstacle.
+    /// Scans all devices.
     pub(crate) fn obstacles(
         &self,
         vacancy: &Vacancy<'a>,
@@ -156,23 +160,25 @@ impl<'a> Spares<'a> {
         (obstacles, examples)
     }
 
-    /// The best device for the place, among those that `may` get a replica: one that makes no new replica set if it has
-    /// many already, far from the other members, not nearly full, with the least promised of its capacity.
+    /// Chooses the best device for `vacancy` among those that `may` allows, and reserves the space on it. In order of
+    /// priority, it prefers a device that adds no replica set if it already has many, is far from the other members, is
+    /// not nearly full, and has the least of its capacity promised.
     ///
-    /// A search without result is not repeated for groups in the same failure domains. So `may` must not allow a
-    /// device that it refused in an earlier call.
+    /// A failed search is cached for groups in the same failure domains. So `may` must not allow a device that it
+    /// refused in an earlier call.
     pub(crate) fn choose(&mut self, vacancy: &Vacancy<'a>, may: impl Fn(&DeviceId) -> bool) -> Option<DeviceId> {
         let found = self.search_once(vacancy, &may);
         self.give_to_best(vacancy, found)
     }
 
-    /// Like [`choose`](Self::choose), with any `may` and any vacancy.
+    /// Like [`choose`](Self::choose), but bypasses the cache of failed searches, so it accepts any `may` and any
+    /// vacancy.
     pub(crate) fn choose_anew(&mut self, vacancy: &Vacancy<'a>, may: impl Fn(&DeviceId) -> bool) -> Option<DeviceId> {
         let found = self.search(vacancy, &may);
         self.give_to_best(vacancy, found)
     }
 
-    /// Whether any device can replace the member.
+    /// Returns whether any device can replace the member `lost` of group `id`.
     pub(crate) fn has(&mut self, id: GroupId, lost: DeviceId) -> bool {
         let vacancy = self.vacancy(id, lost);
         self.search_once(&vacancy, &|_| true)
@@ -180,21 +186,21 @@ impl<'a> Spares<'a> {
             .any(|id| vacancy.is_new(id))
     }
 
-    /// Notes that a device gets the replica.
+    /// Reserves space on `spare` for the replica of `vacancy`, so that later choices account for it.
     pub(crate) fn give(&mut self, vacancy: &Vacancy<'a>, spare: DeviceId) {
         let incoming = self.incoming.entry(spare).or_default();
         incoming.given_bytes = incoming.given_bytes.saturating_add(vacancy.share_bytes);
         incoming.promised_bytes += u128::from(vacancy.promised_bytes);
     }
 
-    /// Whether another group has the replica set that this spare would complete.
+    /// Returns whether an existing group already uses the replica set that `spare` would complete.
     pub(crate) fn is_known_set(&self, vacancy: &Vacancy<'a>, spare: &DeviceId) -> bool {
         let mut set = [&vacancy.members[..], &[*spare]].concat();
         set.sort_unstable();
         self.state.duties(spare).copysets.contains_key(&set)
     }
 
-    /// After the loss of a rack, this saves a search of all devices for every group.
+    /// Like `search`, but caches failures. After the loss of a rack, this avoids scanning all devices for every group.
     fn search_once(&mut self, vacancy: &Vacancy<'a>, may: &dyn Fn(&DeviceId) -> bool) -> Vec<DeviceId> {
         let key = (vacancy.rule, vacancy.taken.clone(), vacancy.level);
         if self.hopeless.get(&key).is_some_and(|bytes| vacancy.bytes >= *bytes) {
@@ -207,7 +213,8 @@ impl<'a> Spares<'a> {
         found
     }
 
-    /// A sample of the devices that fit. It may have members of the group, so an empty one holds for other groups too.
+    /// Returns a sample of the devices that fit `vacancy`. Members of the group are not filtered out, so an empty
+    /// result also holds for other groups.
     fn search(&mut self, vacancy: &Vacancy<'a>, may: &dyn Fn(&DeviceId) -> bool) -> Vec<DeviceId> {
         self.searches += 1;
         let state = self.state;
@@ -215,7 +222,8 @@ impl<'a> Spares<'a> {
         let all = devices_from_random(state, state.last_event, self.searches);
         let mut found: Vec<DeviceId> = all.filter_map(fitting).take(PLACEMENT_SAMPLE).collect();
         if let Some(member) = vacancy.members.first().filter(|_| found.len() == PLACEMENT_SAMPLE) {
-            // The sample would seldom have the few devices that complete an existing replica set.
+            // The random sample would rarely include the few devices that complete an existing replica set, so add
+            // them.
             let sets = state.duties(member).copysets.keys();
             let sets = sets.filter(|set| vacancy.members.iter().all(|member| set.contains(member)));
             found.extend(sets.flatten().filter_map(|id| fitting((id, &state.devices[id]))));
@@ -241,7 +249,7 @@ impl<'a> Spares<'a> {
 }
 
 impl<'a> Vacancy<'a> {
-    /// For a replica that takes so many bytes, if that is known.
+    /// Sets the replica's size to `bytes`, if known, in place of the estimated upper bound.
     pub(crate) fn of_size(mut self, bytes: Option<u64>) -> Self {
         if let Some(bytes) = bytes {
             (self.bytes, self.share_bytes) = (bytes, bytes);
@@ -249,9 +257,11 @@ impl<'a> Vacancy<'a> {
         self
     }
 
-    /// The `lost` device does not count if it can't be a member beside the spare: a new disk may stand where the dead
-    /// one stood. An in-sync member leaves in the same change that admits the spare, and a volume with two replicas never
-    /// has a third.
+    /// Builds the vacancy that `lost` leaves in group `id`; `without` is the group minus `lost`.
+    ///
+    /// The failure domain of `lost` is not excluded if that device cannot be a member alongside the spare, so a new
+    /// disk may sit where the dead one was. An in-sync member leaves in the same change that admits the spare, and a
+    /// volume with two replicas never has a third.
     fn between(state: &'a State, id: GroupId, without: &Group, lost: DeviceId) -> Vacancy<'a> {
         let (volume, now, rule) = (
             &state.volumes[&id.volume],
@@ -267,7 +277,7 @@ impl<'a> Vacancy<'a> {
         let mut taken: Vec<Site<'a>> = sites.map(|site| site.domain(rule.spread)).collect();
         taken.sort_unstable();
         let members = [&without.in_sync[..], &without.joining[..]].concat();
-        // An only replica is as large as what its own device holds.
+        // If the leaving replica is the only one, bound its size by the usage of its own device.
         let bytes = bytes_at_most(state, id, if without.in_sync.is_empty() { now } else { without });
         Vacancy {
             rule,
@@ -286,57 +296,63 @@ impl<'a> Vacancy<'a> {
         }
     }
 
-    /// For one of several replicas that take at most `rest` bytes together, and whose single sizes are not known. Its
-    /// share is taken off `rest`. So there may be room for all of them, and still one may have to wait for another.
+    /// Treats this replica as one of several whose individual sizes are unknown, but which total at most `rest` bytes.
+    /// Subtracts its share from `rest`. So all of them may fit, and one may still have to wait for another.
     pub(crate) fn within(mut self, rest: &mut u64) -> Vacancy<'a> {
         self.share_bytes = self.bytes.min(*rest);
         *rest -= self.share_bytes;
         self
     }
 
-    /// The spare must have room for the floor of this volume. A repair does not ask for that.
+    /// Requires the spare to be able to guarantee the minimum IOPS (floor) of `volume`. Repairs do not require this.
     pub(crate) fn keeping_floor(mut self, volume: VolumeId) -> Vacancy<'a> {
         self.floor_of = Some(volume);
         self
     }
 
-    /// The spare must be at least as far from the other members as this site.
+    /// Requires the spare to be at least as far from the other members as `site` is.
     pub(crate) fn no_closer_than(mut self, site: Option<Site<'a>>) -> Vacancy<'a> {
         self.no_closer_than = site;
         self
     }
 
-    /// The spare must stay below so many percent.
+    /// Requires the spare to stay below `level` percent full after taking the replica.
     pub(crate) fn below(mut self, level: u64) -> Vacancy<'a> {
         self.level = level;
         self
     }
 
-    /// For a device that has the replica already, and may have its last good blocks. No drain, weight or profile
-    /// counts.
+    /// Relaxes the requirements for a returning device that already has the replica, and may have its last good blocks.
+    /// Drains, weights and profiles are ignored.
     pub(crate) fn for_late_replica(mut self) -> Vacancy<'a> {
         (self.overrules_operator, self.level, self.bytes, self.share_bytes) = (true, FULL_PERCENT, 0, 0);
         self
     }
 
-    /// Whether the group has nothing on this device, also not in an earlier format that still counts.
+    /// Returns whether the group does not use the disk `spare`, not even in an earlier incarnation that still counts.
     fn is_new(&self, spare: &DeviceId) -> bool {
         !self.named.contains(spare) && self.others.iter().all(|other| other.uuid != spare.uuid)
     }
 }
 
-/// Whether a device stands far enough from the members of the group, and from those that may come back to it.
+/// Returns whether `spare` is in a different failure domain from the group's members, and from devices that may rejoin
+/// the group.
 ///
-/// If there is no such device the group goes on with a replica less. A replica that stands too close is worse: 1. Two replicas
-/// are on one host, and one is on another. 2. The two acknowledge a write. 3. The one host is lost, and the write with
-/// it. With a replica less each write would have been on both hosts.
+/// If no such device exists, the group continues with one replica less. A replica that is too close is worse:
+///
+/// 1. Two replicas are on one host, and the third is on another.
+/// 2. The two on the same host acknowledge a write.
+/// 3. That host is lost, and the write with it.
+///
+/// With one replica less, every write would have been on both hosts.
 pub(crate) fn is_apart(state: &State, id: GroupId, without: &Group, replaced: DeviceId, spare: DeviceId) -> bool {
     let vacancy = Vacancy::between(state, id, without, replaced);
     let site = Site::of(state, &spare);
     vacancy.is_new(&spare) && site.is_some_and(|site| !vacancy.taken.contains(&site.domain(vacancy.rule.spread)))
 }
 
-/// A bound for a replica whose size is not reported: it is no larger than all that a device with one holds.
+/// Returns an upper bound on the size of a replica whose size was not reported: it cannot exceed the used bytes of any
+/// in-sync device, nor the group's full size.
 fn bytes_at_most(state: &State, id: GroupId, group: &Group) -> u64 {
     let devices = group.in_sync.iter().filter_map(|device| state.devices.get(device));
     let if_filled = state.volumes[&id.volume].group_bytes(id.index);

@@ -1,4 +1,5 @@
-//! What a volume's descriptor says, and when it changes.
+//! Builds and parses volume descriptors, and tracks their revision. A descriptor is a signed summary of a volume's
+//! record that devices store for metadata recovery.
 
 use cairn_proto::codec::Reader;
 use cairn_proto::descriptor::Descriptor;
@@ -15,19 +16,21 @@ use crate::state::tenants::check_volume_name;
 use crate::state::volumes::{check_copies, check_size};
 
 record! {
-    /// What a descriptor keeps of a volume's guests.
+    /// The subset of a volume's guest state that is stored in its descriptor.
     pub struct BareGuests {
-        /// See [`Guests::shared`].
+        /// Whether all guests of one export may write. See [`Guests::shared`].
         pub shared: bool,
-        /// The guest that has the disk.
+        /// Name of the guest that has the volume, if any.
         pub name: Option<GuestName>,
-        /// Its export. Without it, a reader there would take the disk (D5).
+        /// Id of the export that serves the guest. Without it, a second guest that only reads on that export would take
+        /// the volume (D5).
         pub export: ExportId,
-        /// Its process id there.
+        /// Process id of the guest on the export's host, if known.
         pub process: Option<u32>,
-        /// Its family. Without it, the VM could not be migrated (D8).
+        /// Family (one run of a VM across its migrations) of the guest. Without it, the VM could not be migrated after
+        /// a recovery (D8).
         pub family: Option<Family>,
-        /// The guests that have lost it.
+        /// Names of the guests that have lost the volume.
         pub lost: Vec<GuestName>,
     }
 }
@@ -57,7 +60,7 @@ impl Guests {
 }
 
 impl State {
-    /// The signed descriptor of a volume; `None` if the volume is not served.
+    /// Returns the descriptor of volume `id`, signed with `root`; `None` if the volume is not in service.
     pub fn descriptor(&self, id: VolumeId, root: &SecretKey) -> Option<Descriptor> {
         Some(
             self.volumes
@@ -68,7 +71,7 @@ impl State {
 }
 
 impl Volume {
-    /// The record without what belongs to one attachment, signed.
+    /// Builds the volume's signed descriptor: its record without the attachment state, notes and snapshots.
     pub fn descriptor(
         &self,
         id: VolumeId,
@@ -95,7 +98,8 @@ impl Volume {
         Descriptor::sign(root, cluster, id, (incarnation, self.revision), &body)
     }
 
-    /// The record in a descriptor; `None` if no volume can be like that. The signature may be of a lost root.
+    /// Decodes the volume record in a descriptor; `None` if it is malformed or has invalid values. Does not check the
+    /// signature, which may be from a lost root key.
     pub(super) fn described(descriptor: &Descriptor) -> Option<Volume> {
         let mut reader = Reader::new(descriptor.body());
         let (volume, guests) = <(Volume, BareGuests)>::decode(&mut reader).ok()?;
@@ -115,16 +119,18 @@ impl Volume {
         is_sound.then_some(volume)
     }
 
-    /// The descriptor has changed. The next holder brings it to the devices.
+    /// Raises the descriptor's revision after a change. The current or next holder delivers the new descriptor to the
+    /// devices.
     pub(crate) fn revise(&mut self) {
         self.revision = Revision(self.revision.0.saturating_add(1));
     }
 
-    /// Name, size or key has changed. If no holder brings the descriptor to the devices, a repair worker does.
+    /// Raises the descriptor's revision after an urgent change, such as of name, size or key. If no holder delivers the
+    /// descriptor to the devices, a repair worker does.
     pub(crate) fn revise_at_once(&mut self) {
         self.revise();
         self.revision_needed = self.revision;
-        // The devices know nothing of a volume that was never attached.
+        // A volume that was never attached is unknown to the devices, so there is nothing to update.
         self.replicas_equal &= self.generation == Generation::NONE;
     }
 }

@@ -1,4 +1,4 @@
-//! The operator's decisions: found volumes are served again, or discarded.
+//! The operator's decisions in a metadata recovery: found volumes are put back into service, or discarded.
 
 use std::collections::BTreeSet;
 
@@ -17,37 +17,41 @@ use crate::state::trash::Trashed;
 use crate::state::{Outcome, Refusal};
 
 record! {
-    /// Ends a recovery, and serves all volumes that are complete.
+    /// Command that finishes a metadata recovery, and puts all volumes with enough replicas back into service.
     pub struct FinishRecovery {
-        /// Devices that are not waited for. They must be switched off.
+        /// Devices that the operator declares lost, so that the recovery does not wait for them. They must be powered
+        /// off.
         pub lost: Vec<DeviceUuid>,
-        /// Volumes that are served although writes may be missing.
+        /// Volumes to put into service even though acknowledged writes may be missing.
         pub accept_loss: Vec<VolumeId>,
     }
 }
 
 record! {
-    /// Serves a volume that was not whole when the recovery ended.
+    /// Command that puts into service a volume that had too few replicas when the metadata recovery finished.
     pub struct AdoptVolume {
-        /// The volume.
+        /// The found volume to put into service.
         pub volume: VolumeId,
-        /// Devices that are not waited for. They must be switched off.
+        /// Devices that the operator declares lost, so that the command does not wait for them. They must be powered
+        /// off.
         pub lost: Vec<DeviceUuid>,
-        /// Whether it is served although writes may be missing.
+        /// Whether to serve the volume even though acknowledged writes may be missing.
         pub accept_loss: bool,
     }
 }
 
 record! {
-    /// Deletes a volume that is not served. Of a served volume it gives up the replicas that may be newer.
+    /// Command that deletes a volume which a recovery found but did not put into service. For a served volume, it
+    /// instead discards the replicas that may be newer.
     pub struct DiscardFound {
-        /// The volume.
+        /// The volume whose replicas are discarded.
         pub volume: VolumeId,
     }
 }
 
 impl State {
-    /// The devices that `finish`, or the adoption of some volume, waits for (M8).
+    /// Returns the devices that must report, or be declared lost, before the recovery can finish or some volume can be
+    /// adopted (M8).
     pub fn missing_devices(&self) -> BTreeSet<DeviceId> {
         let registered = self.devices.keys().copied().filter(|_| self.is_recovering());
         self.missing_of(self.found().values().flat_map(Found::named).chain(registered))
@@ -59,7 +63,7 @@ impl State {
             .collect()
     }
 
-    /// Whether the device was removed, or formatted anew.
+    /// Returns whether the device has been removed or reformatted.
     fn is_gone(&self, id: &DeviceId) -> bool {
         match self.devices.get(id) {
             Some(device) => matches!(device.state, DeviceState::Replaced | DeviceState::Removed),
@@ -159,7 +163,8 @@ impl State {
         Err(Refusal::new(Code::NotEnoughDevices, words))
     }
 
-    /// The devices count as failed, so their replicas are made elsewhere at once. They may register again.
+    /// Marks `devices` as lost and failed, so that their replicas are rebuilt elsewhere immediately. They may register
+    /// again later.
     fn give_up(&mut self, time_ms: u64, devices: BTreeSet<DeviceId>) {
         for id in devices {
             self.recovery.lost.insert(id);
@@ -170,7 +175,7 @@ impl State {
         }
     }
 
-    /// The groups with which the volume would be served.
+    /// Computes the group configurations with which the found volume `id` would be put back into service.
     fn plan(&self, id: VolumeId, accept_loss: bool) -> Result<Vec<Group>, Refusal> {
         let found = self.found().get(&id).ok_or_else(|| not_listed(id))?;
         let known = found
@@ -190,11 +195,13 @@ impl State {
         })
     }
 
-    /// The first configuration of the new incarnation (M5). `None` if no group of this volume can be like that.
+    /// Builds a group's first configuration in the new incarnation from `old`, with a raised epoch (M5). Returns `None`
+    /// if it would have fewer members than the volume has replicas.
     fn raised(&self, volume: &Volume, old: GroupConfig) -> Option<Group> {
         let sorted = |list: &[DeviceId]| Vec::from_iter(BTreeSet::from_iter(list.iter().copied()));
         let in_sync = sorted(&old.in_sync);
-        // A joiner that comes late may have a newer replica, so meta must be asked before it is filled.
+        // A joining member that has not reported may have a newer replica, so the holder must ask the metadata service
+        // before filling it.
         let mut joining = sorted(&old.joining);
         joining.retain(|device| !self.wants_found(device));
         let mut stale = Vec::new();
@@ -237,7 +244,8 @@ impl State {
         (group.in_sync.len() + group.joining.len() + group.stale.len() >= volume.replicas.into()).then_some(group)
     }
 
-    /// A name belongs to the volume that got it last. The others were deleted or renamed after the backup.
+    /// Returns the found volume that got `name` most recently. Others with that name were deleted or renamed after the
+    /// backup.
     fn owner_of_name(&self, name: &str) -> Option<VolumeId> {
         let ids = self.lookup().found_by_name.of(name);
         let records = ids.filter_map(|id| Some((self.found().get(id)?.record.as_ref()?, *id)));
@@ -245,7 +253,7 @@ impl State {
         live.max_by_key(|(volume, _)| volume.named).map(|(_, id)| id)
     }
 
-    /// The name itself if it is free, else `NAME-ID` (M6).
+    /// Returns `name` if it is free for volume `id`, and otherwise `NAME-ID` (M6).
     fn free_name(&self, id: VolumeId, name: &str) -> String {
         let suffixes = [String::new(), format!("-{id}")]
             .into_iter()
@@ -281,7 +289,8 @@ impl State {
             holder: found.holder.filter(|_| !holder_revoked),
             holder_revoked,
             replicas_equal: false,
-            // For rule D4 a recovery is a grant to a guest. An incarnation has 53 bits.
+            // For rule D4, a recovery counts as a grant to a guest and starts a new turn. An incarnation has 53 bits,
+            // so the shift is safe.
             guests: Guests {
                 turn: GuestTurn(self.incarnation.0 << 11),
                 ..old.guests.bare().restored()
@@ -308,7 +317,7 @@ impl State {
             }
             if let Some(known) = found.groups.get(&index) {
                 group.epoch = group.epoch.max(Epoch(known.epoch.0 + u64::from(RECOVERY_STEP)));
-                // These replicas came too late for an earlier recovery.
+                // These replicas were reported too late for an earlier recovery.
                 let newer = known
                     .copies
                     .iter()
@@ -324,7 +333,7 @@ impl State {
     }
 }
 
-/// The record of a device of which only the id is known.
+/// Returns a placeholder record for a device of which only the id is known.
 fn unheard_device() -> Device {
     Device {
         node: NO_NODE,

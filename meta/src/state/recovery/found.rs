@@ -1,4 +1,5 @@
-//! What is known of a volume that is not served, and whether that is enough to serve it.
+//! Collects what a metadata recovery learns about a volume that is out of service, and decides whether that is enough
+//! to serve the volume again.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,59 +15,59 @@ use crate::state::codec::record;
 use crate::state::model::{Holder, Volume};
 
 record! {
-    /// A volume that is not served.
+    /// Everything that a metadata recovery has learned about a volume that is not back in service.
     #[derive(Default)]
     pub struct Found {
-        /// The newest record (M6). Its generation and its holder do not count.
+        /// The newest known record of the volume (M6). Its `generation` and `holder` fields are ignored.
         pub record: Option<Volume>,
-        /// The incarnation that made that record.
+        /// The cluster incarnation that produced `record`.
         pub described_by: ClusterIncarnation,
-        /// The highest revision that anybody has shown.
+        /// Highest descriptor revision seen in any report.
         pub revision: Revision,
-        /// The devices that have ever served the volume.
+        /// Devices that have reported the volume, and so have served it at some time.
         pub sealed_on: BTreeSet<DeviceId>,
-        /// The highest generation that anybody has shown (M4).
+        /// Highest generation seen in any report (M4).
         pub generation: Generation,
-        /// The client that has reported with that generation.
+        /// The client that has reported holding the volume under the highest known generation, if any.
         pub holder: Option<Holder>,
-        /// Its table and its snapshots.
+        /// The volume's recovered view table and snapshots.
         pub history: FoundHistory,
-        /// The groups of which a configuration is known.
+        /// The groups for which a configuration is known, by index.
         pub groups: BTreeMap<GroupIndex, FoundGroup>,
     }
 }
 
 record! {
-    /// A group of a volume that is not served.
+    /// Everything that a metadata recovery has learned about one group of a volume that is not back in service.
     #[derive(Default)]
     pub struct FoundGroup {
-        /// The newest configuration (M5).
+        /// The newest known configuration of the group (M5).
         pub config: GroupConfig,
-        /// The highest epoch that anybody has shown.
+        /// Highest epoch seen in any report.
         pub epoch: Epoch,
-        /// The devices that have a replica.
+        /// The devices that have reported a replica of the group, each with the last configuration that it knows.
         pub copies: BTreeMap<DeviceId, Shown>,
     }
 }
 
 record! {
-    /// The last configuration that a replica was told.
+    /// Identifies the last group configuration that a replica received, as reported to a metadata recovery.
     pub struct Shown {
-        /// Its epoch.
+        /// Epoch of the replica's last configuration.
         pub epoch: Epoch,
-        /// The incarnation that committed it.
+        /// The cluster incarnation that committed the configuration.
         pub incarnation: ClusterIncarnation,
     }
 }
 
-/// How much of a volume the devices have shown.
+/// Degree to which the replicas reported in a metadata recovery cover a volume's data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sight {
-    /// Each acknowledged write is on a device that has reported.
+    /// Every acknowledged write is on a device that has reported.
     Whole,
-    /// There are replicas, but too few.
+    /// Some replicas were reported, but too few to rule out data loss.
     Short,
-    /// No device has shown a replica.
+    /// No device has reported a replica.
     NotSeen,
 }
 
@@ -78,7 +79,7 @@ impl Shown {
         }
     }
 
-    /// Whether the replica may have writes that a group of this origin lacks (M5).
+    /// Returns whether this replica may have writes that a recovered group with `origin` lacks (M5).
     pub(super) fn may_be_newer_than(&self, origin: &Origin) -> bool {
         let missed_recovery = origin.is_recovered() && self.incarnation < origin.incarnation;
         missed_recovery && (self.epoch > origin.found || origin.loss_accepted)
@@ -86,18 +87,19 @@ impl Shown {
 }
 
 impl Found {
-    /// Its name, if a record is known.
+    /// Returns the volume's name, if a record of it is known.
     pub fn name(&self) -> Option<&str> {
         Some(&self.record.as_ref()?.name)
     }
 
-    /// Every device that one of its configurations names.
+    /// Iterates over every device listed in any of the volume's known group configurations.
     pub fn named(&self) -> impl Iterator<Item = DeviceId> {
         let configs = self.groups.values().map(|group| &group.config);
         configs.flat_map(|config| config.named().chain(config.rescue.iter().copied()))
     }
 
-    /// How much of it is there. `heard` are the devices that have reported.
+    /// Returns how completely the reported replicas cover the volume. `heard` is the set of devices that have finished
+    /// reporting.
     pub fn sight(&self, heard: &BTreeSet<DeviceId>) -> Sight {
         let is_whole = |volume: &Volume| indexes(volume).all(|index| self.whole(volume, index, heard).is_some());
         if self.record.as_ref().is_some_and(is_whole) {
@@ -109,7 +111,7 @@ impl Found {
         }
     }
 
-    /// Adds the report of a device, or without one that of a holder.
+    /// Merges a report about the volume. It comes from `device`, or from a holder if `device` is `None`.
     pub(super) fn learn(&mut self, report: &FoundVolume, device: Option<DeviceId>) {
         if report.sealed > self.generation {
             (self.generation, self.holder) = (report.sealed, None);
@@ -127,7 +129,7 @@ impl Found {
                 .as_ref()
                 .is_none_or(|known| (self.described_by, known.revision) < descriptor.age())
             {
-                // A descriptor has no notes. Those of the backup stay.
+                // A descriptor contains no notes, so keep those from the backup.
                 let notes = self.record.take().map(|old| old.notes).unwrap_or_default();
                 (self.record, self.described_by) = (Some(Volume { notes, ..record }), descriptor.age().0);
             }
@@ -151,7 +153,7 @@ impl Found {
         group
     }
 
-    /// The configuration of each group to go on with; `None` if the volume can't be served.
+    /// Returns the configuration that each group should continue with, or `None` if the volume cannot be served.
     pub(super) fn configs(&self, heard: &BTreeSet<DeviceId>, accept_loss: bool) -> Option<Vec<GroupConfig>> {
         let volume = self.record.as_ref()?;
         let config = |index| match self.whole(volume, index, heard) {
@@ -161,7 +163,7 @@ impl Found {
         indexes(volume).map(config).collect()
     }
 
-    /// The group's configuration, if enough of its members show a replica (M7).
+    /// Returns the configuration of group `index` if enough of its members have reported a replica (M7).
     fn whole(&self, volume: &Volume, index: GroupIndex, heard: &BTreeSet<DeviceId>) -> Option<&GroupConfig> {
         let FoundGroup { config, copies, .. } = self.groups.get(&index)?;
         let is_empty = self.generation == Generation::NONE;
@@ -171,16 +173,22 @@ impl Found {
             true => config.in_sync.iter().chain(&config.rescue).all(shows),
             false => showing >= volume.quorums().seal(config.in_sync.len()),
         };
-        // A member drops its replica only when a later configuration has left it out.
+        // A member drops its replica only when a later configuration excludes it, so a dropped replica means that this
+        // one is outdated.
         let has_dropped = |device: &DeviceId| self.sealed_on.contains(device) && !copies.contains_key(device);
-        // 1. Only c has heard that a snapshot is deleted. 2. The snapshot is recovered without c. 3. c returns, and its
-        // replica does not fit the table. 4. The holder can't eject c, so the group waits.
+        // All members that the holder could not eject must have reported. Otherwise:
+        //
+        // 1. Only c has learned that a snapshot was deleted.
+        // 2. The snapshot is recovered without c.
+        // 3. c returns, and its replica does not match the table.
+        // 4. The holder cannot eject c, so the group stalls.
         let needs_all = !self.history.table.is_first() && config.in_sync.len() <= volume.quorums().in_sync_min();
         let knows_table = !needs_all || config.in_sync.iter().all(|device| heard.contains(device));
         (is_whole && knows_table && !config.in_sync.iter().any(has_dropped)).then_some(config)
     }
 
-    /// The replicas that were heard become the in-sync set. A group without a replica begins empty.
+    /// Builds a configuration that accepts data loss: the reported replicas become the in-sync set. A group without any
+    /// replica starts empty.
     fn with_loss(&self, index: GroupIndex, heard: &BTreeSet<DeviceId>) -> Option<GroupConfig> {
         let own = self.groups.get(&index);
         let mut groups = own.into_iter().chain(self.groups.values());
@@ -200,10 +208,14 @@ impl Found {
 }
 
 impl FoundGroup {
-    /// The devices with the newest replicas, or else the members that were heard.
+    /// Returns the devices with the newest reported replicas or, if there are none, the in-sync members that have
+    /// reported.
     ///
-    /// No other replica stands beside one that was in sync. *Why:* 1. a has all data, and b is joining and empty. 2. Both
-    /// count as in sync. 3. The holder hears b alone, and ejects a.
+    /// Replicas that were in sync are never mixed with others. Otherwise:
+    ///
+    /// 1. a has all data, and b is joining and empty.
+    /// 2. Both count as in sync.
+    /// 3. The holder reaches only b, and ejects a.
     fn what_is_left(&self, heard: &BTreeSet<DeviceId>) -> Option<Vec<DeviceId>> {
         let mut left: Vec<DeviceId> = self.copies.keys().filter(|id| heard.contains(id)).copied().collect();
         let sets = [&self.config.in_sync, &self.config.rescue];

@@ -1,5 +1,5 @@
-//! Snapshots and clones after a recovery. Tables come from the devices, origins from descriptors, and the names of
-//! snapshots from a backup.
+//! Restores snapshots and clones in a metadata recovery. View tables come from the devices, clone origins from the
+//! descriptors, and snapshot names from a backup.
 
 use std::collections::BTreeMap;
 
@@ -15,22 +15,23 @@ use crate::state::history::{History, Kind, RequestId, Snapshot};
 use crate::state::model::{State, Volume};
 
 record! {
-    /// What is known of the snapshots of a volume that is not served.
+    /// Everything that a metadata recovery has learned about the snapshots of a volume that is not back in service.
     #[derive(Default)]
     pub struct FoundHistory {
-        /// The newest table. It may have a view that was never committed.
+        /// The newest known view table. It may contain a view that was never committed.
         pub table: ViewTable,
-        /// The generation under which that table was valid.
+        /// The generation under which `table` was valid.
         pub generation: Generation,
-        /// The highest layer number that anybody has shown.
+        /// Highest layer number seen in any report.
         pub last_number: Layer,
-        /// The snapshots and bookmarks of the backup.
+        /// The snapshot and bookmark records from the metadata backup, by layer.
         pub snapshots: BTreeMap<Layer, Snapshot>,
     }
 }
 
 impl FoundHistory {
-    /// Moves table and snapshots out of a record. A newer descriptor may replace the record, and has neither.
+    /// Moves the view table and the snapshots out of `volume`. A newer descriptor, which contains neither, may later
+    /// replace that record.
     pub(super) fn take(volume: &mut Volume) -> FoundHistory {
         FoundHistory {
             table: std::mem::take(&mut volume.history.table),
@@ -50,7 +51,7 @@ impl FoundHistory {
 }
 
 impl History {
-    /// What a descriptor keeps.
+    /// Returns the subset of the history that is stored in a volume descriptor.
     pub(super) fn lasting(&self) -> History {
         History {
             last_number: self.last_number,
@@ -63,14 +64,15 @@ impl History {
 }
 
 impl State {
-    /// Gives a volume its snapshots back. [`link_clones`](Self::link_clones) must follow.
+    /// Restores the view table and snapshots of `volume` from `found`. The caller must then call
+    /// [`link_clones`](Self::link_clones).
     pub(super) fn restore_history(&self, time_ms: u64, id: VolumeId, volume: &mut Volume, found: FoundHistory) {
         let table = self.committed(id, &found.table);
-        // The descriptor and the table may be from different sides of a rollback. The larger size cuts nothing off.
+        // The descriptor and the table may be from different sides of a rollback. Using the larger size loses no data.
         if volume.layer != table.head() {
             volume.size_bytes = volume.extent_bytes();
         }
-        // Rule V11: a device that was not heard may have pages under higher numbers.
+        // Rule V11: a device that has not reported may have pages under higher layer numbers.
         let last_number = found
             .last_number
             .max(volume.history.last_number)
@@ -86,7 +88,7 @@ impl State {
             ..volume.history.lasting()
         };
         volume.note_rewritten();
-        // The table may be older than a clone, and all replicas of that clone may be on devices that were given up.
+        // The table may predate a clone, and all replicas of that clone may be on devices that were declared lost.
         let may_hide_clones = self.recovery.lost.len() >= usize::from(volume.replicas);
         for view in table
             .views()
@@ -100,7 +102,7 @@ impl State {
             };
             let snapshot = volume.history.snapshots.entry(view.layer).or_insert(nameless);
             snapshot.clones.clear();
-            // It may have been made private after the backup.
+            // The snapshot may have been made private after the backup.
             snapshot.public = false;
             snapshot.may_have_clones = view.kept == Kept::WithClones || may_hide_clones;
         }
@@ -109,7 +111,8 @@ impl State {
         }
     }
 
-    /// The table without a view that was not committed. A clone of that view proves that it was committed after all.
+    /// Returns `table` without its uncommitted view, if it has one. The view is kept if it has a clone, which proves
+    /// that it was committed after all.
     fn committed(&self, id: VolumeId, table: &ViewTable) -> ViewTable {
         let is_cloned = |view: &&View| {
             self.origins_in(id)
@@ -122,7 +125,8 @@ impl State {
             .unwrap_or(before)
     }
 
-    /// A holder reports after the recovery, and may know a table that no device had yet.
+    /// Adopts the view table of a holder that reports after the recovery has finished, if it is newer than the one
+    /// found on the devices.
     pub(super) fn note_late_table(&mut self, time_ms: u64, id: VolumeId, table: &ViewTable) {
         let mut volume = self.volumes[&id].clone();
         if table.revision() > volume.history.found_revision {
@@ -136,21 +140,22 @@ impl State {
         }
     }
 
-    /// The origins of a volume's clones, each with the clone's id if that is served.
+    /// Iterates over the origins of all clones of volume `id`, each with the clone's id if that clone is in service.
     fn origins_in(&self, id: VolumeId) -> impl Iterator<Item = (Option<VolumeId>, CloneOrigin)> {
         let ids = self
             .lookup()
             .volumes_by_origin
             .of(id)
             .chain(self.lookup().found_by_origin.of(id));
-        // The running command may have served a clone already.
+        // The command being applied may already have put a clone into service, which the indexes do not show yet.
         ids.filter_map(|id| match self.volumes.get(id) {
             Some(volume) => Some((Some(*id), volume.history.origin?)),
             None => Some((None, self.found().get(id)?.record.as_ref()?.history.origin?)),
         })
     }
 
-    /// Links a served volume with its origin and its clones. Volumes are served again in any order.
+    /// Links the served volume `id` with its origin snapshot and its clones. Both directions are needed, because
+    /// volumes return to service in any order.
     pub(super) fn link_clones(&mut self, id: VolumeId) {
         let own = self.volumes[&id].history.origin.map(|origin| (Some(id), origin));
         for (clone, origin) in Vec::from_iter(self.origins_in(id).chain(own)) {
@@ -161,7 +166,7 @@ impl State {
         }
     }
 
-    /// Refuses to discard a found volume that a served clone needs.
+    /// Checks that the found volume `id` can be discarded: fails if a served clone depends on it.
     pub(super) fn check_is_no_origin(&self, id: VolumeId) -> Result<(), Refusal> {
         let clone = self.lookup().volumes_by_origin.of(id).next();
         match clone
@@ -180,10 +185,11 @@ impl State {
     }
 }
 
-/// The records of a backup that are still true. A hidden snapshot gets a new one: only an operator may delete it now.
+/// Returns the snapshot records from a backup that still match `table`. A hidden snapshot's record is dropped and later
+/// recreated as a normal one, because only an operator may delete it now.
 fn surviving(mut snapshots: BTreeMap<Layer, Snapshot>, table: &ViewTable) -> BTreeMap<Layer, Snapshot> {
     snapshots.retain(|layer, snapshot| {
-        // If the view of a mark is gone, nobody knows whether it had an heir.
+        // If a bookmark's view is gone, it is unknown whether another view inherited its blocks.
         snapshot.view = snapshot.view.filter(|view| table.view_of_layer(*layer) == Some(*view));
         let view = table.view(*layer).filter(|view| view.kept != Kept::No);
         match snapshot.kind {

@@ -1,4 +1,4 @@
-//! Devices and holders that report when their volume is served again already.
+//! Handles recovery reports from devices and holders that arrive after their volume is already back in service.
 
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
@@ -17,7 +17,8 @@ impl State {
             let group = self.groups.get(&GroupId { volume, index: *index });
             match group {
                 Some(group) => !group.has(&device) && Shown::of(config).may_be_newer_than(&group.origin),
-                // The recovery has lost a growth. Only with an accepted loss can its groups have data (rule G3).
+                // The recovery has missed a resize that added this group. Such a group can have data only if a loss was
+                // accepted (rule G3).
                 None => self.groups_of(volume).any(|(_, group)| group.origin.loss_accepted),
             }
         };
@@ -42,7 +43,8 @@ impl State {
         }
     }
 
-    /// The holder may know a size or a key that no device has yet, and its guest goes on with them.
+    /// Accepts a holder that reports after its volume is back in service. Adopts its size and key, which no device may
+    /// have yet, because its guest keeps using them.
     pub(super) fn note_late_holder(&mut self, holder: Holder, report: &FoundVolume) {
         self.outnumber(report);
         let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
@@ -61,7 +63,8 @@ impl State {
         volume.revise_at_once();
         let added = (known..volume.group_count()).map(GroupIndex);
         self.reindex_volume(report.volume);
-        // These groups were never written (rule G3), so any devices will do. A placement could be refused.
+        // These groups were never written (rule G3), so any devices will do. Reuse those of group 0, because a
+        // placement could fail.
         let id = |index| GroupId {
             volume: report.volume,
             index,
@@ -76,10 +79,11 @@ impl State {
         added.for_each(|index| self.put_group(id(index), group.clone()));
     }
 
-    /// Raises the next grant, layer number and epochs above those of an earlier recovery that this one did not see.
+    /// Raises the volume's next generation, layer number and epochs above those in `report`, which may stem from an
+    /// earlier recovery that this one did not see.
     fn outnumber(&mut self, report: &FoundVolume) {
         let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
-        // The bounds keep a broken-into node from using up the generations and epochs of a volume.
+        // The bounds keep a compromised node from exhausting the generations and epochs of a volume.
         let sealed = report.sealed.get();
         let end = volume.generation.get() + LATE_GENERATIONS_MAX;
         let floor = &mut volume.generation_floor;

@@ -1,12 +1,14 @@
-//! Recovery of lost metadata. `proto/RULES.md` has the rules M1 to M10, each with the loss that it prevents.
+//! Recovers lost metadata from the devices, the holders and an optional backup. `proto/RULES.md` has the rules M1 to
+//! M10, each with the data loss that it prevents.
 //!
-//! [`State::recover`] turns every volume into a [`Found`] one. Devices and holders add what they know (`report.rs`).
-//! The operator then has the volumes served again (`finish.rs`). Invariants:
+//! [`State::recover`] takes every volume out of service and turns it into a [`Found`] record. Devices and holders then
+//! report what they know (`report.rs`). Finally the operator puts the volumes back into service (`finish.rs`).
+//! Invariants:
 //!
-//! 1. A volume id is served, found, unknown, deleted or not drawn yet: always exactly one of these.
-//! 2. Only the commands of this module see a found volume. So nothing grants, configures, heals or drops it.
-//! 3. While recovery lasts, no volume is served.
-//! 4. Reports may come in any order, and twice. The result is the same.
+//! 1. A volume id is always in exactly one state: served, found, unknown, deleted, or not yet allocated.
+//! 2. Only the commands of this module see a found volume. So nothing attaches, reconfigures, heals or drops it.
+//! 3. No volume is served while the recovery is in progress.
+//! 4. Reports may arrive in any order, and more than once, with the same result.
 
 mod describe;
 mod finish;
@@ -42,70 +44,73 @@ use crate::state::map::Map;
 use crate::state::model::{Member, State};
 use crate::state::volumes::not_found;
 
-/// The run of a node that has not registered since the recovery.
+/// Placeholder run id for a node that has not registered since the metadata recovery.
 pub const NO_RUN: [u8; 16] = [0; 16];
-/// The node of a device that only a configuration names.
+/// Placeholder node id for a device that is known only from a group configuration.
 pub const NO_NODE: NodeId = NodeId(0);
 
-/// The last recovery, and what all recoveries have left open.
+/// State of the most recent metadata recovery, and everything that earlier recoveries have left unresolved.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Recovery {
-    /// Whether the cluster was ever recovered.
+    /// Whether a metadata recovery has ever been started in this cluster.
     pub has_begun: bool,
-    /// Whether the last recovery is not finished.
+    /// Whether a metadata recovery is in progress.
     pub is_on: bool,
-    /// Whether the cluster key was ever lost, so that old signatures prove nothing.
+    /// Whether the cluster key was ever lost and replaced, so that old signatures cannot be verified.
     pub has_new_root: bool,
-    /// Replaced roots that may have signed something which the old state did not know. Devices may show that.
+    /// Replaced root keys that may have signed records unknown to the old state. Devices may still report such records.
     pub former_roots: Vec<PublicKey>,
-    /// Keys that were listed again and wait for the owner of the cluster key, with their principals (M9).
+    /// Keys readmitted during a recovery that await confirmation by the owner of the cluster key, each with its
+    /// principal's name (M9).
     pub unconfirmed: Map<Fingerprint, String>,
-    /// See [`Restart::source_ms`].
+    /// Unix time in milliseconds of the old state that the recovery started from; 0 if there was none. See
+    /// [`Restart::source_ms`].
     pub source_ms: u64,
-    /// How far the next grant of each volume lies above its highest known generation (M4).
+    /// Distance between each volume's highest known generation and its next granted one (M4).
     pub generation_step: u32,
-    /// Ids that earlier incarnations may have drawn (M3).
+    /// Volume ids that earlier incarnations of the cluster may have allocated (M3).
     pub unknown: UnknownIds,
-    /// The volumes that are not served.
+    /// Volumes that a recovery knows of, but that are not back in service.
     pub found: Map<VolumeId, Found>,
-    /// The last grant that the old state knows, for each volume that had a guest (M4).
+    /// The last attachment known to the old state, for each volume that was held for a guest (M4).
     pub last_grants: Map<VolumeId, LastGrant>,
-    /// The devices that have reported all that they hold.
+    /// Devices that have finished reporting their replicas to the recovery.
     pub heard: BTreeSet<DeviceId>,
-    /// The devices that the operator has given up.
+    /// Devices that the operator has declared lost, so that the recovery does not wait for them.
     pub lost: BTreeSet<DeviceId>,
-    /// Devices whose replicas of a served volume may be newer than what is served (M5).
+    /// For each served volume, the devices whose replicas may be newer than the data being served (M5).
     pub newer: Map<VolumeId, BTreeSet<DeviceId>>,
-    /// The principals that were listed again (M9).
+    /// Names of the principals that were readmitted from their certificates (M9).
     pub returned: BTreeSet<String>,
 }
 
-/// What a recovery begins with.
+/// Parameters for starting a metadata recovery.
 #[derive(Clone, Debug)]
 pub struct Restart {
-    /// The cluster's id, which stays.
+    /// The cluster id, which a recovery does not change.
     pub cluster: ClusterId,
-    /// The new incarnation.
+    /// The new incarnation of the cluster's metadata.
     pub incarnation: ClusterIncarnation,
-    /// The new metadata servers.
+    /// The metadata servers of the recovered cluster, by Raft member id.
     pub members: BTreeMap<u64, Member>,
-    /// Unix time in milliseconds.
+    /// Current Unix time in milliseconds.
     pub time_ms: u64,
-    /// When the old state was true, as Unix time in milliseconds; 0 if there is none.
+    /// Unix time in milliseconds at which the old state (a backup's or a surviving server's) was current; 0 if there is
+    /// no old state.
     pub source_ms: u64,
-    /// A planted bug.
+    /// The deliberate bug to enable, for checking that tests detect it. Normally `Planted::Nothing`.
     pub planted: Planted,
 }
 
 impl State {
-    /// Begins a recovery from this state: an empty one, a backup's, or a survivor's.
+    /// Starts a metadata recovery from this state, which is empty, from a backup, or from a surviving server.
     ///
     /// # Errors
-    /// The state is of another cluster, or is newer than the clock.
+    /// The state belongs to another cluster, or is newer than the clock.
     pub fn recover(mut self, restart: Restart) -> Result<State, Refusal> {
         self.check_restart(&restart)?;
         if self.cluster.replace(restart.cluster).is_none() {
-            // The lost cluster may have been amid an upgrade (rule U4).
+            // The lost cluster may have been in the middle of an upgrade (rule U4).
             self.feature_level = FEATURE_LEVEL.previous();
         }
         self.upgrade = Default::default();
@@ -153,7 +158,8 @@ impl State {
         Ok(())
     }
 
-    /// A volume whose holder has not reported since an earlier recovery keeps its entry.
+    /// Collects the last attachment of each volume. A volume whose holder has not reported since an earlier recovery
+    /// keeps its existing entry.
     fn last_grants(&self) -> Map<VolumeId, LastGrant> {
         let served = self.volumes.iter().map(|(id, it)| (id, &it.holder, it.unclaimed));
         let found = self.found().iter().map(|(id, it)| (id, &it.holder, true));
@@ -191,32 +197,34 @@ impl State {
         self.reindex();
     }
 
-    /// The incarnation of the cluster; 0 before it is created.
+    /// Returns the incarnation of the cluster's metadata, which changes with each recovery; 0 before the cluster is
+    /// created.
     pub fn incarnation(&self) -> ClusterIncarnation {
         self.incarnation
     }
 
-    /// Whether a recovery has begun, and is not finished.
+    /// Returns whether a metadata recovery is in progress.
     pub fn is_recovering(&self) -> bool {
         self.recovery.is_on
     }
 
-    /// The last recovery.
+    /// Returns the state of the most recent metadata recovery.
     pub fn recovery(&self) -> &Recovery {
         &self.recovery
     }
 
-    /// The volumes that are known, and not served.
+    /// Returns the volumes that a metadata recovery knows of, but that are not back in service.
     pub fn found(&self) -> &Map<VolumeId, Found> {
         &self.recovery.found
     }
 
-    /// Whether the device has still to report what it holds.
+    /// Returns whether `device` has yet to report its replicas since the last metadata recovery.
     pub fn wants_found(&self, device: &DeviceId) -> bool {
         self.recovery.has_begun && !self.recovery.heard.contains(device)
     }
 
-    /// Whether a client with this grant may be the holder, and has to report or to wait.
+    /// Returns whether a client with `generation` may be the holder of volume `id` from before a recovery, and so must
+    /// report itself or wait.
     pub fn awaits_holder(&self, id: VolumeId, generation: Generation) -> bool {
         match self.volumes.get(&id) {
             Some(volume) => volume.unclaimed && generation >= volume.generation,
@@ -224,13 +232,13 @@ impl State {
         }
     }
 
-    /// The highest known generation of a volume, served or not.
+    /// Returns the highest known generation of volume `id`, whether it is in service or only found by a recovery.
     pub fn generation_of(&self, id: VolumeId) -> Option<Generation> {
         let served = self.volumes.get(&id).map(|volume| volume.generation);
         served.or_else(|| Some(self.found().get(&id)?.generation))
     }
 
-    /// Whether a volume that is not served may exist all the same (M3).
+    /// Returns whether volume `id` may exist even though it is not in service (M3).
     pub(super) fn is_undecided(&self, id: VolumeId) -> bool {
         self.is_recovering()
             || self.found().contains_key(&id)
@@ -238,20 +246,24 @@ impl State {
             || id.0 > self.last_volume
     }
 
-    /// Whether the device's copy of a recovered group may be neither dropped nor filled (M5).
+    /// Returns whether the replica on `device` of the recovered group `id` may be newer than the served data. Such a
+    /// replica must be neither dropped nor overwritten (M5).
     pub(crate) fn may_be_newer(&self, id: GroupId, device: &DeviceId) -> bool {
         let is_recovered = self.groups.get(&id).is_some_and(|group| group.origin.is_recovered());
         let listed = self.recovery.newer.get(&id.volume);
         is_recovered && (self.wants_found(device) || listed.is_some_and(|devices| devices.contains(device)))
     }
 
-    /// Whether the device keeps a newer replica of some volume. It is no spare until the operator has decided.
+    /// Returns whether `device` keeps a possibly newer replica of some recovered volume. Such a device is not used as a
+    /// spare until the operator has decided.
     pub(crate) fn keeps_newer_copy(&self, device: &DeviceId) -> bool {
         self.recovery.newer.values().any(|devices| devices.contains(device))
     }
 
+    /// Checks that no metadata recovery is in progress.
+    ///
     /// # Errors
-    /// `recovering` while recovery lasts.
+    /// `recovering` while a recovery is in progress.
     pub fn check_not_recovering(&self) -> Result<(), Refusal> {
         let words = "the metadata is being recovered: `cairn meta recover status` says what is left to do";
         match self.is_recovering() {
@@ -260,7 +272,8 @@ impl State {
         }
     }
 
-    /// The device of each replica that waits for the operator's decision. No drain moves these replicas.
+    /// Iterates over the devices with a replica that awaits the operator's decision after a recovery, possibly with
+    /// duplicates. A drain does not move these replicas.
     pub fn kept_copies(&self) -> impl Iterator<Item = &DeviceId> {
         let found = self.found().values().flat_map(|found| found.groups.values());
         found
@@ -268,7 +281,8 @@ impl State {
             .chain(self.recovery.newer.values().flatten())
     }
 
-    /// Refuses to remove devices that have replicas which the operator has not decided about.
+    /// Checks that the devices selected by `goes` can be removed: fails if one has a replica that awaits the operator's
+    /// decision after a recovery.
     pub(super) fn check_keeps_nothing(&self, goes: impl Fn(&DeviceId) -> bool) -> Result<(), Refusal> {
         self.check_not_recovering()?;
         let words = "it has replicas that the recovery has kept: see `cairn meta recover status`";
@@ -279,7 +293,8 @@ impl State {
         }
     }
 
-    /// The refusal for a volume that is not served. `volume-not-found` ends a guest's I/O, so it must be certain.
+    /// Builds the error for a volume that is not in service. `volume-not-found` ends a guest's I/O, so it is used only
+    /// if the volume certainly does not exist.
     pub(super) fn not_served(&self, selector: &Selector) -> Refusal {
         let may_exist = match selector {
             Selector::Id(id) => self.is_undecided(*id),
@@ -297,7 +312,7 @@ impl State {
     }
 }
 
-/// The refusal for the holder's calls until it has reported.
+/// Builds the error for a holder's requests after a metadata recovery, until that holder has reported.
 pub(crate) fn holder_unknown() -> Refusal {
     Refusal::new(
         Code::Recovering,

@@ -1,4 +1,5 @@
-//! Revocations outlast a recovery, and a certificate alone gives no person rights (rule M9).
+//! Access control during a metadata recovery (rule M9): revocations survive the recovery, and a certificate alone does
+//! not restore a person's rights.
 
 use std::collections::BTreeSet;
 
@@ -13,22 +14,24 @@ use crate::state::events::{Event, EventKind};
 use crate::state::{Outcome, Refusal, State};
 
 record! {
-    /// Revokes keys again that a device has kept. The proposer has checked the root's signature.
+    /// Command that restores revocations from a list of revoked keys that a device has kept. The proposer has verified
+    /// the root's signature.
     pub struct RestoreRevoked {
-        /// The keys.
+        /// Fingerprints of the revoked keys.
         pub keys: BTreeSet<Fingerprint>,
     }
 }
 
 record! {
-    /// Gives a principal that was listed again all its roles.
+    /// Command that gives a principal all its roles back after it was readmitted in a metadata recovery.
     pub struct ConfirmPrincipal {
-        /// Which principal.
+        /// Name of the principal to confirm.
         pub name: String,
     }
 }
 
-/// The roles on which running guests depend. They can't wait for a person.
+/// Returns the subset of `roles` that running guests depend on: node and hypervisor. These cannot wait for an
+/// operator's confirmation.
 pub(super) fn host_roles(roles: Roles) -> Roles {
     Roles(roles.0 & Roles::of(&[Role::Node, Role::Hypervisor]).0)
 }
@@ -74,7 +77,8 @@ impl State {
         Ok(Outcome::Principal(principal))
     }
 
-    /// Those of a caller's roles that count.
+    /// Returns the subset of `roles` in effect for `caller`. A principal readmitted in a recovery keeps only its node
+    /// and hypervisor roles until it is confirmed.
     pub(in crate::state) fn confirmed_roles(&self, caller: &Caller, roles: Roles) -> Result<Roles, Refusal> {
         if !self.recovery.unconfirmed.contains_key(&caller.key) {
             return Ok(roles);
@@ -89,8 +93,11 @@ impl State {
             .ok_or(Refusal::new(Code::Unauthenticated, words))
     }
 
-    /// Until a device has told the revoked keys, only the cluster key decides anything. *Why:* 1. An operator is
-    /// revoked after the backup. 2. It calls the recovery first, and creates another credential for itself.
+    /// During a recovery, refuses all commands except reports and those from the cluster key, until a device has
+    /// reported the revoked keys. Otherwise:
+    ///
+    /// 1. An operator is revoked after the backup.
+    /// 2. That operator reaches the recovering cluster first, and creates a new credential.
     pub(in crate::state) fn check_revocations_known(&self, caller: &Caller, command: &Command) -> Result<(), Refusal> {
         let is_report = matches!(
             command,

@@ -1,4 +1,5 @@
-//! What devices, holders and principals tell a recovered cluster.
+//! Applies the reports from which a metadata recovery rebuilds the state: replicas on devices, attachments of holders,
+//! and certificates of principals.
 
 use cairn_api::Code;
 use cairn_proto::found::FoundVolume;
@@ -19,13 +20,13 @@ use crate::state::principals::{Principal, Profile};
 use crate::state::{Outcome, Refusal};
 
 record! {
-    /// A page of what a device holds.
+    /// Command that records one page of a device's report of its replicas, for a metadata recovery.
     pub struct NoteFound {
-        /// The device.
+        /// The reporting device.
         pub device: DeviceId,
-        /// The incarnation that the device had before it listed the first page.
+        /// The cluster incarnation that the device knew before it listed the first page. Must be the current one.
         pub incarnation: ClusterIncarnation,
-        /// What it holds.
+        /// The volumes on this page, with the device's information about each.
         pub volumes: Vec<FoundVolume>,
         /// Whether this is the last page.
         pub last: bool,
@@ -33,35 +34,37 @@ record! {
 }
 
 record! {
-    /// A client holds a volume under a grant from before the recovery. The proposer has checked its capability.
+    /// Command that records that a client holds a volume under a generation granted before the metadata recovery. The
+    /// proposer has verified the client's capability.
     pub struct NoteHolding {
-        /// One run of a client process.
+        /// Client id, which identifies one run of the client process.
         pub client: ClientId,
-        /// What it says of itself.
+        /// The client's self-reported address, for display.
         pub address: String,
-        /// Of its program.
+        /// Feature level that the client's program supports.
         pub level: Level,
-        /// Whether it only repairs the volume.
+        /// Whether the client is a repair worker.
         pub repair_worker: bool,
-        /// What it knows.
+        /// The client's information about the volume: generation, descriptor, group configurations and view table.
         pub volume: FoundVolume,
     }
 }
 
 record! {
-    /// A grant to a guest's client. The client may never have got the answer.
+    /// The last attachment granted to a guest's client before a metadata recovery. The client may never have received
+    /// the response.
     pub struct LastGrant {
-        /// One run of a client process.
+        /// Client id, which identifies one run of the client process.
         pub client: ClientId,
-        /// The principal that runs it.
+        /// Name of the principal that the client authenticated as.
         pub principal: String,
-        /// What was granted.
+        /// The generation that was granted.
         pub generation: Generation,
     }
 }
 
 impl LastGrant {
-    /// `None` for a repair worker.
+    /// Returns the grant record for `holder`, or `None` if it is a repair worker.
     pub(super) fn of(holder: &Holder) -> Option<LastGrant> {
         (!holder.repair_worker).then(|| LastGrant {
             client: holder.client,
@@ -72,21 +75,22 @@ impl LastGrant {
 }
 
 record! {
-    /// Lists the owner of a certificate again (M9). The proposer has checked the root's signature.
+    /// Command that registers a principal again from its certificate, during a metadata recovery (M9). The proposer has
+    /// verified the root's signature.
     pub struct ReadmitPrincipal {
-        /// Its name.
+        /// Name of the principal.
         pub name: String,
-        /// Its key.
+        /// Fingerprint of the certificate's key.
         pub key: Fingerprint,
-        /// What the certificate says.
+        /// Roles and scope stated in the certificate.
         pub profile: Profile,
-        /// When the certificate ends, as Unix time in milliseconds.
+        /// Unix time in milliseconds at which the certificate expires; `None` for never.
         pub expires_ms: Option<u64>,
     }
 }
 
 impl ReadmitPrincipal {
-    /// The command for a certificate with this key and these claims.
+    /// Builds the command from a certificate's key and claims.
     pub fn of(key: Fingerprint, claims: Claims) -> ReadmitPrincipal {
         let Claims {
             name,
@@ -120,7 +124,7 @@ impl State {
         if !self.wants_found(&device) {
             return Ok(Outcome::Done);
         }
-        // A holder can leave nonsense on a device. That must not hold up the other volumes.
+        // Skip invalid reports: a holder can leave garbage on a device, and that must not block the other volumes.
         for report in command.volumes.iter().filter(|report| is_sound(report)) {
             if self.volumes.contains_key(&report.volume) {
                 self.note_late_copy(time_ms, device, report);
@@ -140,7 +144,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// `None` for a volume that was deleted, or that no earlier incarnation can have made.
+    /// Returns the `Found` record of volume `id`, creating it if needed. Returns `None` if the volume was deleted, or
+    /// no earlier incarnation can have created it.
     fn found_mut(&mut self, id: VolumeId) -> Option<&mut Found> {
         let is_new = self.recovery.unknown.contains(id) || (self.last_volume + 1..=self.incarnation.0).contains(&id.0);
         if is_new && self.recovery.has_begun && self.found().len() < 2 * VOLUMES_MAX {
@@ -151,10 +156,12 @@ impl State {
         self.recovery.found.get_mut(&id)
     }
 
-    /// The holder's report, with the last generation that its client was granted.
+    /// Returns the holder's report with its generation raised to the last one granted to that client. Otherwise:
     ///
-    /// *Why:* 1. H holds generation 1, and renews it. 2. Meta grants 2, and the answer is lost. 3. The metadata is
-    /// recovered from a state that knows of 2. 4. H reports 1, and is fenced by its own grant.
+    /// 1. Holder H has generation 1, and renews its attachment.
+    /// 2. The metadata service grants generation 2, and the response is lost.
+    /// 3. The metadata is recovered from a state that knows of generation 2.
+    /// 4. H reports generation 1, and is fenced by its own grant.
     fn with_last_grant(&self, by: &str, command: &NoteHolding) -> FoundVolume {
         let mut report = command.volume.clone();
         if let Some(last) = self.recovery.last_grants.get(&report.volume)
@@ -222,7 +229,8 @@ impl State {
             .ok_or_else(|| Refusal::new(Code::StaleGeneration, words()))
     }
 
-    /// Whether the owner of a valid certificate with this name and key is to be listed again.
+    /// Returns whether the owner of a valid certificate with this `name` and `key` should be registered again by the
+    /// recovery in progress.
     pub fn may_readmit(&self, name: &str, key: Fingerprint) -> bool {
         let has_place = match self.principals.get(name) {
             Some(known) => known.keys().all(|known| known != key),
@@ -241,7 +249,7 @@ impl State {
         if !self.may_readmit(name, *key) {
             return Ok(Outcome::Done);
         }
-        // With the same rights it was a rotation, and a process may still run with the other key.
+        // A known principal with the same rights means a key rotation, and a process may still be using the other key.
         let rotated = self.principals.remove(name).filter(|known| {
             known.profile.roles.without(Role::Meta) == profile.roles && known.profile.tenants == profile.tenants
         });
@@ -255,7 +263,8 @@ impl State {
         };
         self.principals.insert(name.clone(), principal);
         self.recovery.returned.insert(name.clone());
-        // Without a caller it is the command that begins the recovery, which has the cluster key.
+        // Without a caller, this comes from the tool that starts the recovery, which has the cluster key and needs no
+        // confirmation.
         if !by.is_empty() && super::principals::host_roles(profile.roles) != profile.roles {
             self.recovery.unconfirmed.insert(*key, name.clone());
         }

@@ -1,4 +1,5 @@
-//! The volume ids of which a recovered cluster knows nothing.
+//! Tracks the volume ids that may have been allocated before a metadata recovery, but of which the recovered cluster
+//! knows nothing.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -8,10 +9,11 @@ use cairn_proto::ids::VolumeId;
 use crate::state::codec::record;
 
 record! {
-    /// A set of ids. An id leaves it when its volume is found, so a later deletion is final.
+    /// A set of volume ids, stored as ranges, that lost metadata may have allocated. An id is removed when its volume
+    /// is found, so that a later deletion is final.
     #[derive(Default)]
     pub struct UnknownIds {
-        /// The first and the last id of each range. No two ranges overlap.
+        /// Maps the first id of each range to its last id, inclusive. Ranges do not overlap.
         pub ranges: BTreeMap<u64, u64>,
     }
 }

@@ -1,11 +1,12 @@
-//! `Backup`: the state of the leader, in pieces.
+//! Client side of the `Backup` RPC, which streams the leader's metadata state in pieces.
 
 use super::{Boxed, ClientError, MetaClient, error_of, lock, no_answer};
 use crate::admin::BackupRequest;
 use crate::admin::cluster_client::ClusterClient;
 
 impl MetaClient {
-    /// The content of a backup file. The state is at least as new as this call.
+    /// Downloads a metadata backup and returns the content of the backup file. The backup includes every change
+    /// committed before this call.
     #[inline(never)]
     pub fn backup(&self) -> Boxed<'_, Result<Vec<u8>, ClientError>> {
         Box::pin(async {

@@ -15,13 +15,14 @@ use tokio::time::timeout;
 use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::Uri;
 
-/// The name of HTTP/2 in a TLS handshake (RFC 9113, 3.2). Other gRPC clients insist on it.
+/// ALPN protocol id of HTTP/2 (RFC 9113, 3.2). Other gRPC clients require it in the TLS handshake.
 pub const ALPN: &[u8] = b"h2";
-/// How long TCP may take to connect.
+/// Timeout for establishing the TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the server may take to admit the connection.
+/// Timeout for the TLS handshake and the server's first HTTP/2 bytes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest pause before each further attempt, after the server has closed a handshake.
+/// Maximum random backoff before each retry, in milliseconds, after the server closed the connection during the
+/// handshake.
 const DISPLACED_PAUSES_MS: [u64; 4] = [100, 200, 400, 800];
 
 /// Connects a tonic channel to a metadata server of one cluster. The channel's URI is `http://HOST:PORT`.
@@ -29,13 +30,13 @@ const DISPLACED_PAUSES_MS: [u64; 4] = [100, 200, 400, 800];
 pub struct Connector(Arc<cairn_trust::rustls::ClientConfig>);
 
 impl Connector {
-    /// Each connection shows this key.
+    /// Creates a connector whose connections authenticate with `key`.
     pub fn new(identity: &Identity, key: &OwnKey) -> Connector {
         Connector::from(tls::client_config(identity, key, tls::Expect::Meta))
     }
 
-    /// A server has few places for the handshakes of one address. So many commands that start at the same time displace
-    /// each other, and try again after random pauses.
+    /// Connects, retrying with random backoff. A server allows only a few concurrent handshakes per client address, so
+    /// commands that start at the same time can evict each other's connections.
     async fn connect(self, uri: Uri) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         for pause_max_ms in DISPLACED_PAUSES_MS {
@@ -57,9 +58,8 @@ impl Connector {
             let mut stream = TlsConnector::from(self.0.clone())
                 .connect(tls::server_name(), tcp)
                 .await?;
-            // The server sends its HTTP/2 settings when it has admitted the connection. Until then it may drop the
-            // connection as an unauthenticated peer's, and a request that was sent already would have an unknown
-            // outcome.
+            // The server sends its HTTP/2 settings once it has accepted the connection. Until then it may drop the
+            // connection as unauthenticated, and a request that was already sent would have an unknown outcome.
             if stream.fill_buf().await?.is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }

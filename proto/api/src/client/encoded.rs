@@ -1,5 +1,5 @@
-//! Calls whose messages are encoded already. All RPCs share this one instance of tonic's client and of the retry loop.
-//! An instance for each RPC would be compiled again in each crate that calls it.
+//! Sends RPCs whose messages are already encoded as bytes. All RPCs thereby share one instantiation of tonic's client
+//! and of the retry loop; one per RPC would be recompiled in every calling crate.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -10,11 +10,12 @@ use tonic::{Request, Response, Status};
 use super::{Boxed, ClientError, MESSAGE_BYTES_MAX, MetaClient};
 use crate::Code;
 
-/// The call that each server answers for itself, to any role.
+/// Path of the `GetIncarnation` RPC, which any server handles locally, for callers of any role.
 pub(super) const GET_INCARNATION: &str = "/cairn.internal.v1.Clients/GetIncarnation";
 
 impl MetaClient {
-    /// Calls the leader. `repeat`: whether the call may be sent again after an attempt with an unknown outcome.
+    /// Sends a unary RPC to the leader. If `repeat` is set, the RPC may be retried after an attempt with an unknown
+    /// outcome.
     pub(crate) async fn unary<T: prost::Message + Default>(
         &self,
         path: &'static str,
@@ -30,7 +31,7 @@ impl MetaClient {
     }
 }
 
-/// One attempt.
+/// Sends one unary request on `channel`, without retries.
 #[inline(never)]
 pub(super) fn send(
     channel: Channel,

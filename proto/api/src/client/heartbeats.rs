@@ -1,4 +1,4 @@
-//! The way of a node's heartbeats: through the relay that the leader has named, else to the leader.
+//! Routes a node's heartbeats: through the relay server that the leader assigned, or else directly to the leader.
 
 use std::time::Duration;
 
@@ -12,15 +12,16 @@ use crate::limits::{RELAY_ANSWER_MS, RELAY_FALLBACK_MS, RELAY_SHUNNED_HEARTBEATS
 /// Sends the heartbeats of one node.
 #[derive(Debug, Default)]
 pub struct Heartbeats {
-    /// The node's living attachments.
+    /// Tracks the node's live attachments, so that each heartbeat carries only the changes.
     pub held: HeldSender,
     relay: Option<String>,
-    /// So many more heartbeats go to the leader, because a relay has failed.
+    /// Number of upcoming heartbeats to send directly to the leader, because a relay has failed.
     direct: u32,
 }
 
 impl Heartbeats {
-    /// Sends a heartbeat, and fills in its `held`. If the relay brings no answer, the leader gets it at once.
+    /// Fills in `request.held` and sends the heartbeat. If the relay does not respond, immediately resends it to the
+    /// leader.
     pub async fn send(
         &mut self,
         client: &MetaClient,
@@ -35,7 +36,8 @@ impl Heartbeats {
                 Some(answer) => answer,
                 None => {
                     self.direct = RELAY_SHUNNED_HEARTBEATS;
-                    // The leader may be the one that is frozen, and a part of the node's time is used up.
+                    // Use a short timeout: the leader itself may be hung, and the relay attempt has already used part
+                    // of the node's heartbeat deadline.
                     let attempt_timeout = Duration::from_millis(RELAY_FALLBACK_MS);
                     MetaClient {
                         attempt_timeout,
@@ -62,7 +64,7 @@ async fn relayed(client: &MetaClient, relay: &str, request: HeartbeatRequest) ->
         return None;
     };
     let answer: HeartbeatResponse = encoded::decode(answer).ok()?;
-    // A relay hides a change of leader. The node would later wait for a server that is long gone.
+    // A relay hides leader changes. Without this update the node would later wait for a former leader.
     lock(&client.shared.state).leader = Some(answer.leader.clone()).filter(|leader| !leader.is_empty());
     Some(answer)
 }

@@ -1,4 +1,5 @@
-//! A client follows the highest incarnation that it has heard of, and shows its card with each call (rule M1).
+//! Tracks the cluster incarnation, which increases with each recovery of the metadata. The client follows the highest
+//! one it has seen, and attaches its signed card to every request (rule M1).
 
 use bytes::Bytes;
 use cairn_proto::incarnation::IncarnationCard;
@@ -10,12 +11,12 @@ use super::{Attempt, MetaClient, PAUSES, encoded, lock};
 use crate::INCARNATION_KEY;
 use crate::internal::GetIncarnationResponse;
 
-/// The card in the metadata of a request or a refusal. Its signature is not verified.
+/// Extracts the incarnation card from the gRPC metadata of a request or error response. Does not verify its signature.
 pub fn card_in(metadata: &MetadataMap) -> Option<IncarnationCard> {
     IncarnationCard::from_bytes(&metadata.get_bin(INCARNATION_KEY)?.to_bytes().ok()?)
 }
 
-/// Adds the card to the metadata of a request or a refusal.
+/// Adds the incarnation card, if any, to the gRPC metadata of a request or error response.
 pub fn show_card(metadata: &mut MetadataMap, card: Option<&IncarnationCard>) {
     if let Some(card) = card {
         metadata.insert_bin(INCARNATION_KEY, MetadataValue::from_bytes(&card.to_bytes()));
@@ -23,12 +24,13 @@ pub fn show_card(metadata: &mut MetadataMap, card: Option<&IncarnationCard>) {
 }
 
 impl MetaClient {
-    /// The card of the highest incarnation that this client has heard of.
+    /// Returns the card of the highest cluster incarnation that this client has seen.
     pub fn incarnation(&self) -> Option<IncarnationCard> {
         lock(&self.shared.state).incarnation.clone()
     }
 
-    /// Takes a card from anybody. If it is valid and higher, its addresses are tried too from now on.
+    /// Processes an incarnation card from any source. Adopts it if it is validly signed and newer; its server addresses
+    /// are then tried too.
     pub fn hear_of(&self, card: IncarnationCard) {
         let mut state = lock(&self.shared.state);
         if card.replaces(
@@ -40,7 +42,7 @@ impl MetaClient {
         }
     }
 
-    /// Asks every known address for its incarnation. It takes a second at the most.
+    /// Queries every known server for its cluster incarnation, and adopts the highest. Takes at most one second.
     pub async fn survey(&self) {
         let mut asked = JoinSet::new();
         for address in self.order() {

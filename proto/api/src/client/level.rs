@@ -1,4 +1,5 @@
-//! Each call tells the feature level of its program, and each answer that of the cluster.
+//! Exchange of feature levels: each request carries the calling program's level, and each response carries the
+//! cluster's level.
 
 use bytes::Bytes;
 use cairn_proto::level::{FEATURE_LEVEL, Level, LevelError};
@@ -9,30 +10,33 @@ use super::{MetaClient, PAUSES, encoded, lock};
 
 const LEVEL_KEY: &str = "cairn-level";
 
-/// The level in the metadata of a request or an answer.
+/// Extracts the feature level from the gRPC metadata of a request or response. `None` if it is missing or invalid.
 pub fn level_in(metadata: &MetadataMap) -> Option<Level> {
     let level = Level(metadata.get(LEVEL_KEY)?.to_str().ok()?.parse().ok()?);
     (level >= Level::FIRST).then_some(level)
 }
 
-/// Adds the level to the metadata of a request or an answer.
+/// Adds a feature level to the gRPC metadata of a request or response.
 pub fn show_level(metadata: &mut MetadataMap, level: Level) {
     metadata.insert(LEVEL_KEY, level.0.into());
 }
 
 impl MetaClient {
-    /// The level that this program may write: the cluster's as last told, and until then the oldest that it can.
-    /// It falls if the metadata is recovered from an older backup.
+    /// Returns the feature level whose formats this program may write: the last level reported by the cluster or,
+    /// before any response, the oldest level the program supports. The level can decrease if the metadata is recovered
+    /// from an older backup.
     pub fn cluster_level(&self) -> Level {
         lock(&self.shared.state)
             .level
             .clamp(FEATURE_LEVEL.previous(), FEATURE_LEVEL)
     }
 
-    /// Asks the metadata servers whether this program fits the cluster. It takes a second at the most.
+    /// Checks with the metadata servers that this program supports the cluster's feature level. Takes at most one
+    /// second.
     ///
     /// # Errors
-    /// It fits none of those that answer. Silence is no error: a process must be able to start without them.
+    /// The program is incompatible with every server that responds. Getting no response is not an error, because a
+    /// process must be able to start while the servers are down.
     pub async fn check_level(&self) -> Result<(), LevelError> {
         let (mut asked, key) = (JoinSet::new(), self.identity().key());
         for channel in self.order().iter().filter_map(|it| self.channel(it, &key).ok()) {

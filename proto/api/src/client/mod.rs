@@ -1,4 +1,5 @@
-//! How everybody else speaks to the metadata servers: finds the leader, retries what may be retried, gives up in time.
+//! Client of the metadata servers: finds the leader, retries requests that are safe to retry, and enforces a deadline
+//! on each call.
 
 mod backup;
 mod connector;
@@ -34,31 +35,32 @@ use crate::admin::ClusterStatus;
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::{CODE_KEY, Code, LEADER_KEY, REVOKED_KEY};
 
-/// How long one attempt at one member may take.
+/// Default timeout of one attempt against one metadata server.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a call may take in all, unless told otherwise.
+/// Default deadline of a call, including all retries.
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
-/// The first and the longest pause after all members were tried.
+/// Initial and maximum backoff after every server has been tried without success.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(1000));
-/// Members that the client remembers at the most: those it was given and leaders that it was pointed to.
+/// Maximum number of cached gRPC channels, to configured servers and to leaders learned from redirects.
 const CHANNELS_MAX: usize = 32;
-/// A future that is compiled here, once, and not in each crate that awaits it.
+/// A boxed future. Boxing makes its code compile once in this crate instead of in every crate that awaits it.
 pub type Boxed<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Why a call ended without the answer that was asked for.
+/// Error returned by a call to the metadata servers.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{message}{}", if *.outcome_unknown { " (it may have been done all the same: look before you ask again)" } else { "" })]
 pub struct ClientError {
-    /// For programs.
+    /// Stable, machine-readable error code.
     pub code: Code,
-    /// For people: what failed, on what, and what to do next.
+    /// Human-readable message: what failed, on which object, and what to do next.
     pub message: String,
-    /// Whether the change that was asked for may have been made all the same.
+    /// True if the requested change may have been applied despite the error, for example after a timeout.
     pub outcome_unknown: bool,
 }
 
 impl ClientError {
-    /// Whether the credential, or the server's certificate, was refused.
+    /// Returns true for authentication and authorization errors: the client's credential or the server's certificate
+    /// was rejected.
     pub fn is_about_access(&self) -> bool {
         matches!(
             self.code,
@@ -73,13 +75,14 @@ pub struct MetaClient {
     shared: Arc<Shared>,
     deadline: Duration,
     attempt_timeout: Duration,
-    /// Its calls change nothing: see [`check`](Self::check).
+    /// If set, calls are dry runs that change nothing: see [`check`](Self::check).
     is_checking: bool,
 }
 
 struct Shared {
     identity: Identity,
-    /// The addresses that the operator has listed. They are tried last: one may join after the members were told.
+    /// Addresses configured by the operator. They are still tried, after the known members, because a server may have
+    /// joined since the member list was received.
     first: Mutex<Vec<String>>,
     endpoints: Mutex<Vec<String>>,
     state: Mutex<State>,
@@ -89,11 +92,11 @@ struct Shared {
 #[derive(Default)]
 struct State {
     leader: Option<String>,
-    /// The address for which the last call that ran out of time had none left. Later calls begin there: else a few
-    /// silent servers would use up each call, and hide those behind them.
+    /// Address that the last timed-out call had no time left to try. Later calls start there; otherwise a few
+    /// unresponsive servers could use up every deadline, and the remaining servers would never be tried.
     untried: Option<String>,
     incarnation: Option<IncarnationCard>,
-    /// Of the cluster.
+    /// Feature level of the cluster, from the most recent response.
     level: Level,
     channels: BTreeMap<String, ((Fingerprint, RootStep), Channel)>,
 }
@@ -106,20 +109,21 @@ impl fmt::Debug for MetaClient {
     }
 }
 
-/// What became of one attempt.
+/// Outcome of one attempt against one server.
 enum Attempt<T> {
     Done(T),
-    /// The member refused or could not be reached; nothing was done. Perhaps it knows who leads.
+    /// The server was unreachable or could not handle the request, and nothing was applied. Carries the leader's
+    /// address if the server named one.
     Elsewhere(ClientError, Option<String>),
-    /// Sent, and no answer.
+    /// The request was sent, but it is unknown whether it was applied.
     Unknown(ClientError),
-    /// An answer, and it is final.
+    /// The server returned a final error, so the call is not retried.
     Refused(ClientError),
 }
 
 impl MetaClient {
-    /// A client of the members at these addresses (`host:port`). It connects when it is first used. One address of a
-    /// living member is enough: it leads to the leader.
+    /// Creates a client for the metadata servers at `endpoints` (`host:port`). Connects on first use. One running
+    /// server is enough, because it redirects to the leader.
     pub fn new(endpoints: Vec<String>, identity: Identity) -> MetaClient {
         MetaClient {
             shared: Arc::new(Shared {
@@ -135,32 +139,32 @@ impl MetaClient {
         }
     }
 
-    /// A client of the credential's cluster, as the credential's principal.
+    /// Creates a client for the cluster named in `credential`, authenticated as the credential's principal.
     pub fn of(credential: &Credential) -> MetaClient {
         MetaClient::new(credential.meta.clone(), Identity::new(credential))
     }
 
-    /// Who calls. After a rotation of its key the client makes new connections.
+    /// Returns the identity that the client authenticates with. After a key rotation the client opens new connections.
     pub fn identity(&self) -> &Identity {
         &self.shared.identity
     }
 
-    /// How long a call may take in all; 15 s unless told otherwise.
+    /// Sets the deadline of each call, including retries. The default is 15 s.
     pub fn with_deadline(mut self, deadline: Duration) -> MetaClient {
         self.deadline = deadline;
         self
     }
 
-    /// As [`with_deadline`](Self::with_deadline), and one server may take all of that time.
+    /// Like [`with_deadline`](Self::with_deadline), but also lets a single attempt use the entire deadline.
     pub fn with_patience(mut self, deadline: Duration) -> MetaClient {
         (self.deadline, self.attempt_timeout) = (deadline, deadline);
         self
     }
 
-    /// Asks whether a destructive call would be carried out now, and changes nothing.
+    /// Runs a destructive `call` as a dry run: checks whether it would succeed now, and changes nothing.
     ///
     /// # Errors
-    /// The refusal that the call would get.
+    /// The error that the real call would return.
     pub async fn check<T>(
         &self,
         call: impl AsyncFnOnce(&MetaClient) -> Result<T, ClientError>,
@@ -178,23 +182,25 @@ impl MetaClient {
         }
     }
 
-    /// The addresses it tries.
+    /// Returns the addresses of the currently known metadata servers.
     pub fn endpoints(&self) -> Vec<String> {
         lock(&self.shared.endpoints).clone()
     }
 
-    /// The addresses that the operator has listed.
+    /// Returns the server addresses configured by the operator.
     pub fn listed(&self) -> Vec<String> {
         lock(&self.shared.first).clone()
     }
 
-    /// The operator has listed other addresses. They stay in use, whatever members the servers name later.
+    /// Replaces the addresses configured by the operator. They stay in use even if the servers later report a different
+    /// member list.
     pub fn set_listed(&self, addresses: Vec<String>) {
         lock(&self.shared.first).clone_from(&addresses);
         self.set_endpoints(addresses);
     }
 
-    /// From now on these are the members, as a heartbeat or a status said. An empty list changes nothing.
+    /// Replaces the known server addresses with a member list from a heartbeat or status response. An empty list is
+    /// ignored.
     pub fn set_endpoints(&self, endpoints: Vec<String>) {
         if !endpoints.is_empty() {
             *lock(&self.shared.endpoints) = endpoints;
@@ -203,7 +209,7 @@ impl MetaClient {
 }
 
 impl MetaClient {
-    /// How the cluster is, from the leader where there is one, else from any member that answers.
+    /// Returns the cluster status from the leader or, if no leader responds, from the most up-to-date server that does.
     pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
         let mut best: Option<ClusterStatus> = None;
         let mut last_error = None;
@@ -229,14 +235,14 @@ impl MetaClient {
                     queue.extend(self.order());
                     last_error = Some(error);
                 }
-                // A refusal says more than a server that is down.
+                // An access error is more informative than an unreachable server, so keep it.
                 Err(error) => last_error = last_error.filter(ClientError::is_about_access).or(Some(error)),
             }
         }
         best.ok_or_else(|| last_error.unwrap_or_else(no_endpoints))
     }
 
-    /// How the cluster is, as the member at this address sees it. One attempt.
+    /// Returns the cluster status as seen by the server at `address`. Makes one attempt, without retries.
     pub async fn status_of(&self, address: &str) -> Result<ClusterStatus, ClientError> {
         let channel = self.channel(address, &self.identity().key())?;
         let answer = encoded::send(
@@ -292,14 +298,15 @@ impl MetaClient {
                     }
                     Attempt::Elsewhere(error, leader) => {
                         self.forget_leader(&address);
-                        // A pointer is followed at once, but not in a circle.
+                        // Follow a redirect immediately, but limit the count to avoid a loop.
                         if let Some(leader) = leader.filter(|leader| *leader != address && pointed < 3) {
                             pointed += 1;
                             queue.retain(|other| *other != leader);
                             queue.push(leader);
                         }
                         only_unauthenticated_peers &= error.is_about_access();
-                        // A server of another cluster says more than one that is down.
+                        // An access error, such as from a server of another cluster, is more informative than an
+                        // unreachable server.
                         if error.code != Code::Unreachable || !last_error.is_about_access() {
                             last_error = error;
                         }
@@ -359,14 +366,14 @@ impl MetaClient {
                 classify(&status, address)
             }
             Err(_) => {
-                // A connection that swallows requests (a peer that was cut off) is not used again.
+                // Drop the connection: it may be discarding requests, for example after a network partition.
                 lock(&self.shared.state).channels.remove(address);
                 Attempt::Unknown(no_answer(address))
             }
         }
     }
 
-    /// The members in the order of a stack: the leader, as far as known, is on top.
+    /// Returns the addresses to try, as a stack: the last element is tried first, and is the leader if one is known.
     fn order(&self) -> Vec<String> {
         let mut queue = self.endpoints();
         let card = self.incarnation();
@@ -430,7 +437,7 @@ fn classify<T>(status: &Status, address: &str) -> Attempt<T> {
     let error = error_of(status, address);
     let metadata = |key| status.metadata().get(key).and_then(|value| value.to_str().ok());
     if metadata(CODE_KEY).is_none() {
-        // Not from a metadata server's hand: the transport failed, before or after the request was sent.
+        // The error did not come from a metadata server: the transport failed, before or after the request was sent.
         return if never_sent(status) {
             Attempt::Elsewhere(error, None)
         } else {
@@ -441,13 +448,14 @@ fn classify<T>(status: &Status, address: &str) -> Attempt<T> {
         Code::NotLeader => Attempt::Elsewhere(error, metadata(LEADER_KEY).map(str::to_string)),
         Code::Busy | Code::NotReady | Code::MemberChangePending | Code::Superseded => Attempt::Elsewhere(error, None),
         Code::Timeout => Attempt::Unknown(error),
-        // Its log has failed, and another one leads soon. A code that is not known here stands for this one too, and is final.
+        // The server's log has failed, so another server will soon be the leader. Compare the raw text, because unknown
+        // codes also map to `Internal` and are final.
         Code::Internal if metadata(CODE_KEY) == Some(Code::Internal.as_str()) => Attempt::Elsewhere(error, None),
         _ => Attempt::Refused(error),
     }
 }
 
-/// Whether the connection could not even be made.
+/// Returns true if the connection could not be established, so the request was certainly not sent.
 fn never_sent(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {
@@ -459,12 +467,12 @@ fn never_sent(status: &Status) -> bool {
     false
 }
 
-/// The stable code of a metadata server's refusal.
+/// Extracts the stable error code from a gRPC status. `None` if the status has no code or an unknown one.
 pub fn code_of(status: &Status) -> Option<Code> {
     Code::from_text(status.metadata().get(CODE_KEY)?.to_str().ok()?)
 }
 
-/// The error for a server whose certificate this client has refused.
+/// Returns a descriptive error if the call failed because this client rejected the server's certificate.
 fn distrusted(status: &Status, address: &str) -> Option<ClientError> {
     let mut sources = std::iter::successors(status.source(), |&error| error.source());
     let error = sources.find_map(|error| error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref())?;
@@ -518,7 +526,7 @@ fn error_of(status: &Status, address: &str) -> ClientError {
     }
 }
 
-/// The words of the innermost cause: `Connection refused` says more than `transport error`.
+/// Returns the message of the innermost cause: `Connection refused` is more useful than `transport error`.
 fn deepest(status: &Status) -> String {
     let mut words = status.message().to_string();
     let mut source = status.source();

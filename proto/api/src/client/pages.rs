@@ -1,9 +1,10 @@
-//! Whole lists, page by page. Each result is the last page with the items of all pages.
+//! Helpers that fetch every page of a paginated list RPC. Each returns the last page's response, holding the items of
+//! all pages.
 
 use super::{ClientError, MetaClient};
 use crate::admin::*;
 
-/// Defines a method that asks again after the last item until there are no more.
+/// Defines a method that repeats a list RPC, continuing after the last item received, until no items remain.
 macro_rules! all_pages {
     ($(#[$doc:meta])* $name:ident($($arg:ident: $type:ty),*) -> $response:ty = $call:ident.$items:ident, |$last:ident| $request:expr) => {
         $(#[$doc])*
@@ -25,7 +26,7 @@ macro_rules! all_pages {
 
 impl MetaClient {
     all_pages! {
-        /// All volumes outside the trash.
+        /// Lists all volumes that are not in the trash.
         all_volumes() -> ListVolumesResponse = list_volumes.volumes, |last| ListVolumesRequest {
             after: last.map_or(String::new(), |it: &Volume| it.name.clone()),
             ..Default::default()
@@ -33,7 +34,7 @@ impl MetaClient {
     }
 
     all_pages! {
-        /// All volumes with schedules of their own.
+        /// Lists all volumes that have their own schedules.
         all_scheduled_volumes() -> ListVolumesResponse = list_volumes.volumes, |last| ListVolumesRequest {
             after: last.map_or(String::new(), |it: &Volume| it.name.clone()),
             scheduled: true,
@@ -42,14 +43,14 @@ impl MetaClient {
     }
 
     all_pages! {
-        /// All volumes in the trash.
+        /// Lists all volumes in the trash.
         all_trash() -> ListTrashResponse = list_trash.volumes, |last| ListTrashRequest {
             after: last.map_or(0, |it: &Volume| it.id),
         }
     }
 
     all_pages! {
-        /// All snapshots and bookmarks of one volume, or of all volumes.
+        /// Lists all snapshots and bookmarks of `volume`, or of all volumes if it is `None`.
         all_snapshots(volume: Option<VolumeSelector>) -> ListSnapshotsResponse = list_snapshots.snapshots,
         |last| ListSnapshotsRequest {
             volume: volume.clone(),
@@ -59,7 +60,7 @@ impl MetaClient {
     }
 
     all_pages! {
-        /// All jobs, or only the open ones; the newest first.
+        /// Lists all jobs, newest first; only unfinished ones if `open` is set.
         all_jobs(open: bool) -> ListJobsResponse = list_jobs.jobs, |last| ListJobsRequest {
             before: last.map_or(0, |it: &Job| it.id),
             open,
@@ -68,7 +69,7 @@ impl MetaClient {
     }
 
     all_pages! {
-        /// All nodes, by id.
+        /// Lists all storage nodes, ordered by id.
         all_nodes() -> ListNodesResponse = list_nodes.nodes, |last| ListNodesRequest {
             after: last.map_or(0, |it: &Node| it.id),
             limit: 0,
@@ -76,13 +77,13 @@ impl MetaClient {
     }
 
     all_pages! {
-        /// All exports, by name.
+        /// Lists all exports, ordered by name.
         all_exports() -> ListExportsResponse = list_exports.exports, |last| ListExportsRequest {
             after: last.map_or(String::new(), |it: &Export| it.name.clone()),
         }
     }
     all_pages! {
-        /// All devices, by UUID.
+        /// Lists all devices, ordered by UUID.
         all_devices() -> ListDevicesResponse = list_devices.devices, |last| ListDevicesRequest {
             after: last.map_or(String::new(), |it: &Device| it.uuid.clone()),
             limit: 0,
@@ -90,7 +91,7 @@ impl MetaClient {
     }
 
     all_pages! {
-        /// All principals.
+        /// Lists all principals (hosts, people and tools known to the cluster).
         all_principals() -> ListPrincipalsResponse = list_principals.principals, |last| ListPrincipalsRequest {
             after: last.map_or(String::new(), |it: &Principal| it.name.clone()),
             limit: 0,

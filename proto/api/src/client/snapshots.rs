@@ -1,4 +1,4 @@
-//! Calls about snapshots that take more than one request.
+//! Snapshot and rollback operations, which repeat their RPC until the leader reports completion.
 
 use std::time::Duration;
 
@@ -9,10 +9,11 @@ use crate::Code;
 use crate::admin::*;
 
 impl MetaClient {
-    /// Takes snapshots of one instant, and waits for them.
+    /// Takes snapshots of one or more volumes at the same instant, and waits until they are complete.
     ///
     /// # Errors
-    /// The leader's refusal; or `timeout`, with what it waits for. The snapshots may then still be taken for 10 s.
+    /// The leader rejected the request, or `timeout` expired. A timeout error names what the operation was waiting for;
+    /// the snapshots may still be taken within the next 10 s.
     pub async fn take_snapshots(
         &self,
         request: CreateSnapshotsRequest,
@@ -27,10 +28,10 @@ impl MetaClient {
         }
     }
 
-    /// Rolls volumes back, and waits for that.
+    /// Rolls volumes back to snapshots, and waits until the rollback is complete.
     ///
     /// # Errors
-    /// As [`take_snapshots`](Self::take_snapshots).
+    /// See [`take_snapshots`](Self::take_snapshots).
     pub async fn roll_back_and_wait(
         &self,
         request: RollBackRequest,

@@ -1,4 +1,5 @@
-//! `Watch`: the stream on which the leader tells a process of tasks, revoked keys and the metadata servers.
+//! Client side of the `Watch` stream, on which the leader notifies a process of tasks, revoked keys and the current
+//! metadata servers.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -17,28 +18,32 @@ use crate::internal::WatchRequest;
 use crate::internal::clients_client::ClientsClient;
 use crate::limits::WATCH_INTERVAL_MS;
 
-/// How long the stream may be silent before another leader is searched.
+/// Maximum time without a message on the `Watch` stream before the client searches for another leader.
 const SILENCE_MAX: Duration = Duration::from_millis(3 * WATCH_INTERVAL_MS);
 
 impl MetaClient {
-    /// Keeps the revoked keys of this client's identity up to date, and its list of servers. It never ends: drop it.
+    /// Keeps this client's lists of revoked keys and of metadata servers up to date. The future never completes; drop
+    /// it to stop.
     #[inline(never)]
     pub fn watch(&self) -> Boxed<'_, Infallible> {
         Box::pin(self.keep_listening(Vec::new(), None))
     }
 
-    /// As [`watch`](Self::watch), and passes on the tasks for the volumes that this process holds.
+    /// Like [`watch`](Self::watch), but also forwards to `tasks` the leader's tasks for the volumes that `client` has
+    /// attached.
     #[inline(never)]
     pub fn watch_as(&self, client: ClientId, tasks: mpsc::Sender<Vec<Task>>) -> Boxed<'_, Infallible> {
         Box::pin(self.keep_listening(client.0.to_vec(), Some(tasks)))
     }
 
-    /// While this client [watches](Self::watch): the processes whose diagnostics the leader asks for.
+    /// Subscribes to the names of the processes whose diagnostics the leader requests. Updated only while this client
+    /// [watches](Self::watch).
     pub fn wanted_diagnostics(&self) -> tokio::sync::watch::Receiver<Vec<String>> {
         self.shared.wanted_diagnostics.subscribe()
     }
 
-    /// Tells the leader how far this process is with a new root, and takes the next step. `client_id` may be empty.
+    /// Reports this process's progress in a rotation of the root key to the leader, and installs the roots and
+    /// certificate from the response. `client_id` may be empty.
     pub async fn follow_root(&self, client_id: &[u8]) -> Result<(), ClientError> {
         let identity = self.identity();
         let request = RefreshCredentialRequest {
@@ -67,7 +72,7 @@ impl MetaClient {
         loop {
             let ended = tokio::select! {
                 (ended, ()) = async { tokio::join!(self.listen(&mut known, tasks.as_ref()), self.survey()) } => ended,
-                // The next stream shows the new key, which tells meta that the key is in use.
+                // Reopen the stream with the new key, so that meta learns that the key is in use.
                 _ = key.changed() => continue,
             };
             let refusal = ended.as_ref().err().filter(|error| error.is_about_access());
@@ -80,7 +85,8 @@ impl MetaClient {
         }
     }
 
-    /// Follows one stream to its end. The error says why none could be opened.
+    /// Opens one `Watch` stream and processes its notices until it ends. Returns an error if the stream can't be opened
+    /// or a credential refresh fails.
     async fn listen(
         &self,
         known: &mut WatchRequest,
@@ -93,7 +99,7 @@ impl MetaClient {
         loop {
             match tokio::time::timeout(SILENCE_MAX, stream.message()).await {
                 Ok(Ok(Some(notice))) => {
-                    // Roots come first: the list of revoked keys leaves out those of a former root.
+                    // Update the roots first, because the revocation list omits keys that belong to a former root.
                     let is_behind = !self.identity().key().step.reaches(RootStep(notice.root_step));
                     let news = Some((notice.root_step, notice.root_term, self.identity().step_reached()));
                     if (is_behind || notice.root_term != 0) && told != news {
@@ -114,7 +120,7 @@ impl MetaClient {
                         .incarnation()
                         .is_some_and(|card| card.incarnation().0 > known.incarnation)
                     {
-                        // The next call tells this server that it is superseded.
+                        // The next request carries the newer card, which notifies this server that it is superseded.
                         return Ok(());
                     }
                     self.set_endpoints(notice.members);
@@ -122,7 +128,8 @@ impl MetaClient {
                         self.shared.wanted_diagnostics.send_replace(notice.diagnostics_wanted);
                     }
                     if let Some(tasks) = tasks.filter(|_| !notice.tasks.is_empty()) {
-                        // The leader repeats a task that finds no room. A task of a later version is left out.
+                        // If the channel is full, the leader resends the tasks later. Tasks that this version can't
+                        // decode are skipped.
                         let _ = tasks.try_send(notice.tasks.iter().filter_map(|task| task.try_into().ok()).collect());
                     }
                 }

@@ -1,4 +1,5 @@
-//! Wire forms of claims and rulings.
+//! Protobuf conversions for guests, claims (an export's request for a volume on behalf of a guest) and rulings (meta's
+//! responses).
 
 use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
 use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestTurn, RingPosition};
@@ -19,7 +20,7 @@ impl From<Guest> for admin::Guest {
 }
 
 impl admin::Guest {
-    /// The guest; `None` if a field is invalid.
+    /// Converts this protobuf message to a `Guest`. `None` if a field is invalid.
     pub fn known(self) -> Option<Guest> {
         Some(Guest {
             name: self.id.parse().ok()?,
@@ -32,7 +33,7 @@ impl admin::Guest {
 }
 
 impl internal::ClaimVolumeRequest {
-    /// The request for this claim.
+    /// Builds the protobuf request for `claim` on `volume`.
     pub fn of(volume: Option<admin::VolumeSelector>, claim: Claim) -> internal::ClaimVolumeRequest {
         internal::ClaimVolumeRequest {
             volume,
@@ -48,7 +49,7 @@ impl internal::ClaimVolumeRequest {
         }
     }
 
-    /// The claim; `None` if a field is missing or invalid.
+    /// Converts this protobuf request to a `Claim`. `None` if a field is missing or invalid.
     pub fn known(self) -> Option<Claim> {
         Some(Claim {
             run: ClientId(self.client_id.try_into().ok()?),
@@ -86,7 +87,7 @@ impl From<Ruling> for internal::ClaimVolumeResponse {
 }
 
 impl internal::ClaimVolumeResponse {
-    /// The ruling; `None` if this version does not know its verdict.
+    /// Converts this protobuf response to a `Ruling`. `None` if the verdict is unknown to this version.
     pub fn known(self) -> Option<Ruling> {
         Some(Ruling {
             verdict: match self.verdict.as_str() {

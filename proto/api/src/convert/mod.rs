@@ -1,4 +1,4 @@
-//! Wire forms of what both planes name.
+//! Conversions between the types of `cairn_proto` and their protobuf messages.
 
 mod guests;
 mod qos;
@@ -16,7 +16,7 @@ use cairn_proto::views::StampedTable;
 
 use crate::{admin, internal};
 
-/// A device's UUID has so many bytes, not 16.
+/// Error: a device UUID in a protobuf message is not 16 bytes long. Holds the actual length.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a device's UUID has {0} bytes, not 16")]
 pub struct UuidLength(pub usize);
@@ -43,7 +43,7 @@ impl TryFrom<&internal::DeviceId> for DeviceId {
 }
 
 impl internal::GroupConfig {
-    /// The wire form of a group's configuration.
+    /// Converts the configuration of group `index` to its protobuf message.
     pub fn new(index: GroupIndex, config: &GroupConfig) -> internal::GroupConfig {
         let list = |devices: &[DeviceId]| devices.iter().copied().map(internal::DeviceId::from).collect();
         let mut proof = Vec::new();
@@ -67,10 +67,10 @@ impl internal::GroupConfig {
         }
     }
 
-    /// The configuration.
+    /// Converts this protobuf message to a group configuration.
     ///
     /// # Errors
-    /// A list is too long, or a UUID has not 16 bytes.
+    /// A device list is too long, a UUID is not 16 bytes long, or the proof is malformed.
     pub fn read(&self) -> Result<GroupConfig, DecodeError> {
         let device = |id: &internal::DeviceId| DeviceId::try_from(id).map_err(|_| DecodeError::Invalid("device"));
         let list = |ids: &[internal::DeviceId], limit| match ids.len() <= limit {
@@ -104,7 +104,8 @@ impl internal::GroupConfig {
 }
 
 impl internal::Mark {
-    /// The wire form of a question to a device, or of its answer.
+    /// Converts a `Mark` (meta's query about a replica's frozen snapshots, or the response of `device`) to its protobuf
+    /// message.
     pub fn new(device: DeviceId, mark: &Mark) -> internal::Mark {
         internal::Mark {
             device: Some(device.into()),
@@ -117,7 +118,7 @@ impl internal::Mark {
         }
     }
 
-    /// `None` if it names no device or no group.
+    /// Converts this protobuf message to a device id and a `Mark`. `None` if the device or group is missing or invalid.
     pub fn read(&self) -> Option<(DeviceId, Mark)> {
         let [above, cut, frozen] = [self.above, self.cut, self.frozen].map(Version::from_bits);
         let group = GroupId {
@@ -162,7 +163,7 @@ impl TryFrom<&internal::FoundVolume> for FoundVolume {
             let index = u8::try_from(group.index).map_err(|_| DecodeError::Invalid("group"))?;
             Ok((GroupIndex(index), group.read()?))
         };
-        // Each one has a signature to verify.
+        // Limit the count, because each group costs a signature verification.
         if found.groups.len() > usize::from(cairn_proto::limits::GROUPS_PER_VOLUME_MAX) {
             return Err(DecodeError::Invalid("groups"));
         }
@@ -195,7 +196,7 @@ impl From<GroupPhase> for admin::GroupPhase {
 }
 
 impl admin::GroupPhase {
-    /// The phase; `None` if it was not said.
+    /// Converts to the coordinator's `GroupPhase`. `None` if the value is unspecified.
     pub fn known(self) -> Option<GroupPhase> {
         match self {
             admin::GroupPhase::Unspecified => None,
@@ -209,13 +210,13 @@ impl admin::GroupPhase {
 }
 
 impl admin::VolumeSelector {
-    /// Selects whichever volume has this name.
+    /// Builds a selector for the volume that currently has this name. Always returns `Some`, to fit request fields.
     pub fn name(name: &str) -> Option<Self> {
         let by = Some(admin::volume_selector::By::Name(name.to_string()));
         Some(Self { by })
     }
 
-    /// Selects this very volume.
+    /// Builds a selector for the volume with this id. Always returns `Some`, to fit request fields.
     pub fn id(id: u64) -> Option<Self> {
         let by = Some(admin::volume_selector::By::Id(id));
         Some(Self { by })
@@ -229,7 +230,7 @@ impl From<Option<admin::VolumeSelector>> for admin::GetVolumeRequest {
 }
 
 impl admin::ClusterStatus {
-    /// Whether the leader has answered. Only it knows how nodes and volumes are.
+    /// Returns true if this status came from the leader. Only the leader knows the health of nodes and volumes.
     pub fn is_from_leader(&self) -> bool {
         self.leader_id == Some(self.answered_by)
     }

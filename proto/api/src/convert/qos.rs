@@ -1,11 +1,11 @@
-//! Limits, floors and weights.
+//! Protobuf conversions for a volume's QoS settings: rate limits, guaranteed IOPS (floor) and weight.
 
 use cairn_proto::qos::{Qos, Rate, Rates, Share};
 
 use crate::admin::{Burst, Limits};
 
 impl Limits {
-    /// `None` if nothing is set.
+    /// Converts QoS settings to their protobuf message. `None` if all settings are at their defaults.
     pub fn of(qos: Qos) -> Option<Limits> {
         let set = |number: u32| (number > 0).then_some(number);
         let burst = |it: Rate| {
@@ -24,7 +24,7 @@ impl Limits {
         })
     }
 
-    /// `old` with the changes that this names. The result is not checked.
+    /// Returns `old` with every field that is set in `self` overridden. Does not validate the result.
     pub fn applied_to(self, old: Qos) -> Qos {
         let rate = |per_second: Option<u32>, burst: Option<Burst>, old: Rate| {
             let old = if per_second == Some(0) { Rate::default() } else { old };

@@ -1,4 +1,4 @@
-//! Wire forms of tasks, their answers, views and origins.
+//! Protobuf conversions for meta's tasks to holders, the responses to them, view tables and clone origins.
 
 use std::time::Duration;
 

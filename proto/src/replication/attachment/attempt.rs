@@ -1,10 +1,10 @@
-//! An *attempt* to take a snapshot, from the closing of the head to the commit (rules V9, V11 and V17).
+//! The holder's side of a snapshot *attempt*, from closing the head to meta's commit (rules V9, V11 and V17).
 //!
-//! 1. The head is closed when all groups are served. Until then an older holder may still write.
-//! 2. If several volumes take part, acknowledgements are held back until all have closed their heads. That also holds
-//!    back reads of these writes (rule 15).
-//! 3. The holder is ready when each write below the cut has ended. Before that it may give up alone.
-//! 4. After that only meta's views end the attempt.
+//! 1. The head is closed once all groups are served. Until then an older holder may still write.
+//! 2. In a multi-volume snapshot, write acknowledgements are held back until all volumes have closed their heads. That
+//!    also holds back reads of these writes (rule 15).
+//! 3. The holder is ready once every write below the cut has finished. Before that it may abort the attempt on its own.
+//! 4. After that, only a view table from meta can end the attempt.
 
 use std::time::Duration;
 
@@ -17,43 +17,45 @@ use crate::time::Time;
 use crate::units::ByteSize;
 use crate::views::ViewTable;
 
-/// The attempts of an attachment.
+/// State of an attachment's snapshot attempts: the one in progress and the last one that ended.
 #[derive(Default)]
 pub(super) struct Attempts {
     open: Option<Attempt>,
-    /// No attempt begins with this number or a lower one. The reply says how it ended.
+    /// Layer number and outcome of the last attempt that ended. No new attempt may use this number or a lower one.
     ended: Option<(Layer, Reply)>,
-    /// Since when the task with this number has found a group that is not served.
+    /// Layer number of a snapshot task that is waiting for all groups to be served, and the time at which it started
+    /// waiting.
     waiting: Option<(Layer, Time)>,
 }
 
 #[derive(Clone, Copy)]
 struct Attempt {
-    /// The layer of the new head.
+    /// Layer number of the new head.
     number: Layer,
     cut: Version,
-    /// Of the volume at the cut.
+    /// Size of the volume at the cut.
     size: ByteSize,
     stage: Stage,
-    /// When the stage has lasted too long.
+    /// Deadline of the current stage.
     until: Time,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Acknowledgements are held back.
+    /// Write acknowledgements are held back until all volumes of a multi-volume snapshot have closed their heads.
     Holding,
-    /// Writes below the cut are open.
+    /// Waiting for in-flight writes below the cut to finish.
     Writing,
-    /// Meta may commit the snapshot at any moment.
+    /// Reported as ready: meta may commit the snapshot at any moment.
     Ready,
 }
 
-/// The leader answers this with another attempt.
+/// Reply that aborts an attempt and makes the leader start another one.
 const TRY_AGAIN: Reply = Reply::GivenUp { group: None };
 
 impl Attempts {
-    /// An earlier holder may have written in the layers up to this one (rule V11).
+    /// Forbids attempts with layer numbers up to `number`, because an earlier holder may have written to these layers
+    /// (rule V11).
     pub(super) fn forbid(&mut self, number: Layer) {
         self.ended = Some((number, TRY_AGAIN));
     }
@@ -62,7 +64,7 @@ impl Attempts {
         self.open.is_some()
     }
 
-    /// The number of an attempt that has waited too long for its commit.
+    /// Returns the layer number of a ready attempt whose commit by meta has timed out.
     pub(super) fn overdue(&self, now: Time) -> Option<Layer> {
         let overdue = self
             .open
@@ -72,7 +74,7 @@ impl Attempts {
 }
 
 impl Coordinator {
-    /// Does what the leader wants. No write has gone beyond `size`.
+    /// Executes a snapshot or view-table task from the leader. `size` is the volume size; no write has gone beyond it.
     pub(super) fn take_task(&mut self, task: Task, size: ByteSize) {
         if task.generation != self.cx.holder.generation || !self.cx.is_active() {
             return;
@@ -108,7 +110,8 @@ impl Coordinator {
         }
     }
 
-    /// Whether all groups are served. If not, the leader repeats its task, and hears of the group in the end.
+    /// Returns true if all groups are served. If not, the leader repeats its task; after `attempt_timeout` the attempt
+    /// is aborted with a reply that names the unserved group.
     fn check_served(&mut self, number: Layer) -> bool {
         let waiting = self.attempts.waiting.take().filter(|(waits, _)| *waits == number);
         let Some(group) = self.unready_group(Version::ZERO) else {
@@ -129,8 +132,8 @@ impl Coordinator {
             .find(|g| !self.groups[*g].has_ended_writes(cut.seq()))
     }
 
-    /// The write number at which the head would be closed now; `None` if the numbers are used up. It is one above the
-    /// last cut of this attachment, or 1, only if nothing was written since.
+    /// Returns the write number at which a snapshot would close the head now; `None` if the numbers are exhausted. It
+    /// equals this attachment's last cut plus one (or 1) only if nothing was written since.
     pub fn next_cut(&self) -> Option<Seq> {
         let last = self.groups.values().map(|group| group.lowest_cut()).max();
         last.filter(|last| *last < self.cx.limits.writes_max).and_then(Seq::new)
@@ -190,7 +193,7 @@ impl Coordinator {
         }
     }
 
-    /// Says `ready` as soon as each write below the cut has ended (rule V9).
+    /// Reports the snapshot attempt as ready once every write below its cut has finished (rule V9).
     pub(super) fn check_ready(&mut self) {
         if let Some(attempt) = self.attempts.open
             && attempt.stage == Stage::Writing
@@ -202,7 +205,8 @@ impl Coordinator {
         }
     }
 
-    /// A stage has lasted too long.
+    /// Handles the timeout of a snapshot attempt's current stage: aborts the attempt or, if it is ready, arranges for
+    /// meta to end it.
     pub(super) fn attempt_timeout(&mut self) {
         let Some(attempt) = self.attempts.open else { return };
         match attempt.stage {
@@ -215,7 +219,7 @@ impl Coordinator {
         }
     }
 
-    /// The volume is given back: an attempt that is not ready ends.
+    /// Aborts the snapshot attempt, unless it is already ready, because the volume is being released.
     pub(super) fn abandon_attempt(&mut self) {
         if let Some(attempt) = self.attempts.open.filter(|attempt| attempt.stage != Stage::Ready)
             && self.cx.fenced.is_none()
@@ -238,7 +242,8 @@ impl Coordinator {
         self.let_go();
     }
 
-    /// Meta's table, with the view of the open attempt. Ends the attempt if meta has decided about it (rule V17).
+    /// Returns meta's view table plus the view of the snapshot attempt in progress. Ends the attempt if meta has
+    /// committed or superseded it (rule V17).
     pub(super) fn table_with_attempt(&mut self) -> ViewTable {
         let views = self.cx.views.lineage.views.clone();
         match self.attempts.open {
@@ -247,14 +252,14 @@ impl Coordinator {
             Some(attempt) if views.last_number > attempt.number => self.end_attempt(attempt.number, TRY_AGAIN),
             Some(attempt) => match views.table.close_head(attempt.number, attempt.cut) {
                 Ok(table) => return table,
-                // Meta can't commit it either. The table stays until meta has ended the attempt.
+                // Meta can't commit this attempt either. Keep the current table until meta ends the attempt.
                 Err(_) => return self.cx.views.table.clone(),
             },
         }
         views.table
     }
 
-    /// Acknowledges the writes that were held back.
+    /// Acknowledges the writes that were held back during a multi-volume snapshot.
     pub(super) fn let_go(&mut self) {
         for op in self.cx.held_back.take().unwrap_or_default() {
             self.cx.done(op, Ok(Outcome::Written));

@@ -1,4 +1,4 @@
-//! What the groups of an attachment share.
+//! State shared by all groups of an attachment: devices, in-flight requests, timers and the action queue.
 
 use std::collections::VecDeque;
 
@@ -21,33 +21,35 @@ use crate::replication::limits::ReplicationLimits;
 use crate::time::Time;
 use crate::timers::Timers;
 
-/// A group borrows this while it handles an event. It never sees another group.
+/// Attachment-wide state that a group borrows while it handles an event. It gives no access to other groups.
 pub(crate) struct Context {
     pub(crate) settings: VolumeSettings,
     pub(crate) limits: ReplicationLimits,
     pub(crate) grant: Grant,
-    /// How the attachment names itself in each message.
+    /// Volume and generation that identify this attachment in every message.
     pub(crate) holder: Holder,
     pub(crate) now: Time,
     pub(super) pauses: Pauses,
-    /// When the first event came.
+    /// Time of the first event.
     pub(crate) began: Option<Time>,
     pub(crate) members: Members,
     pub(crate) requests: Requests,
     pub(crate) timers: Timers<Timer>,
-    /// What the driver is to do, in order.
+    /// Queue of actions for the driver to execute, in order.
     pub(crate) actions: VecDeque<Action>,
-    /// Groups in which copies may continue after this event.
+    /// Groups whose copies and comparisons may be able to continue after the current event.
     pub(crate) touched: Todo<GroupIndex>,
-    /// The generation that took the volume over, once one was seen.
+    /// The newer generation that took over the volume, once one has been seen.
     pub(crate) fenced: Option<Generation>,
     pub(crate) release: Release,
     pub(crate) meta: MetaContact,
     pub(crate) pace: CopyPace,
     pub(crate) views: ViewState,
-    /// False only while no read waits for a confirmation. It spares each answer a look at all groups.
+    /// False only if no read is waiting for members to confirm the generation. Avoids scanning all groups on every
+    /// response.
     pub(crate) may_hold_reads: bool,
-    /// While other volumes close their heads: writes that are durable, and whose guest must not know it yet.
+    /// During a multi-volume snapshot: durable writes whose acknowledgement is delayed until all volumes have closed
+    /// their heads.
     pub(crate) held_back: Option<Vec<OpToken>>,
 }
 
@@ -79,22 +81,23 @@ impl Context {
         }
     }
 
-    /// Whether configurations may be changed: not after a newer attachment was seen, nor during the release.
+    /// Returns true if configurations may be changed: the attachment is neither fenced nor being released.
     pub(crate) fn is_active(&self) -> bool {
         self.fenced.is_none() && self.release == Release::No
     }
 
-    /// Whether members may get descriptors and configurations. Operations need that until the last one has ended.
+    /// Returns true if descriptors and configurations may be sent to members. This lasts into a release, because
+    /// draining operations depend on it.
     pub(crate) fn may_inform(&self) -> bool {
         self.fenced.is_none() && matches!(self.release, Release::No | Release::Draining)
     }
 
-    /// Adds an entry to the log.
+    /// Queues a notice for the owner to log.
     pub(crate) fn notice(&mut self, notice: Notice) {
         self.actions.push_back(Action::Notice(notice));
     }
 
-    /// An operation has ended.
+    /// Completes an operation. During a multi-volume snapshot, a successful write is held back instead.
     pub(crate) fn done(&mut self, op: OpToken, result: Result<Outcome, OpError>) {
         match (&mut self.held_back, &result) {
             (Some(held), Ok(Outcome::Written)) => held.push(op),
@@ -102,7 +105,7 @@ impl Context {
         }
     }
 
-    /// Sends one message to these devices. `to` has their slots, as in `Sent::to`.
+    /// Queues one message to `devices` and registers the request. `to` holds their slots, as in `Sent::to`.
     pub(crate) fn send(
         &mut self,
         devices: Vec<crate::ids::DeviceId>,
@@ -121,7 +124,7 @@ impl Context {
         request
     }
 
-    /// Checks the health of all members after a while.
+    /// Schedules a health check of all members within `health_interval`.
     pub(crate) fn arm_health(&mut self) {
         if self.is_active() {
             self.timers

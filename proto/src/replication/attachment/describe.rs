@@ -1,4 +1,5 @@
-//! The volume's descriptor (rule 63). A device gets it after its seal, and joins its groups only when it has it.
+//! Distributes the volume's descriptor to the devices (rule 63). A device receives it after its seal, and joins its
+//! groups only once it has stored it.
 
 use super::Coordinator;
 use super::members::MemberId;
@@ -9,26 +10,26 @@ use crate::ids::TableNumber;
 use crate::message::{Describe, Message};
 use crate::views::{StampedTable, TableStamp};
 
-/// How far a device is with the current descriptor, on the current connection.
+/// Progress of delivering the current volume descriptor to a device, on the current connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Describing {
-    /// It has to be sent.
+    /// The descriptor has not been sent yet.
     Due,
-    /// An older one is on its way. The current one follows the answer.
+    /// An older descriptor is in flight. The current one is sent after the response.
     SentOlder,
-    /// It is on its way.
+    /// The current descriptor is in flight.
     Sent,
-    /// The device has it durably.
+    /// The device has stored the current descriptor durably.
     Done,
 }
 
 impl Coordinator {
-    /// The descriptor that members get.
+    /// Returns the volume descriptor that is sent to members.
     pub fn descriptor(&self) -> Option<&Descriptor> {
         self.descriptor.as_deref()
     }
 
-    /// What the holder knows of its volume, for metadata servers that recover (rule 66).
+    /// Builds the holder's report about its volume for a metadata recovery (rule 66).
     pub fn holding(&self) -> FoundVolume {
         let views = &self.cx.views;
         let stamp = TableStamp {
@@ -52,7 +53,8 @@ impl Coordinator {
         }
     }
 
-    /// Takes a descriptor. If it has changed, no member counts until it has the new one.
+    /// Installs a volume descriptor. If it has changed, no member counts towards quorums until it has stored the new
+    /// one.
     pub(super) fn take_descriptor(&mut self, descriptor: Box<Descriptor>) {
         let is_known = self.descriptor.as_ref() == Some(&descriptor);
         self.descriptor = Some(descriptor);
@@ -92,7 +94,7 @@ impl Coordinator {
         );
     }
 
-    /// A device has the descriptor that it was sent.
+    /// Handles a device's confirmation that it has stored the descriptor last sent to it.
     pub(super) fn described(&mut self, m: MemberId) {
         let describing = &mut self.cx.members[m].describing;
         *describing = match *describing {

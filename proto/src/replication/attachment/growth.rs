@@ -1,6 +1,7 @@
-//! Groups that a growth has added (rules G1 to G3). The attachment takes them up while its other groups go on.
+//! Handling of groups added by growing the volume (rules G1 to G3). The attachment brings them up while its other
+//! groups keep serving.
 //!
-//! A group is *open* when a recovery of the metadata would look for it. Operations reach only open groups.
+//! A group is *open* once a metadata recovery would look for it. Operations are passed only to open groups.
 
 use super::Coordinator;
 use crate::ids::{GroupIndex, Seq};
@@ -10,31 +11,32 @@ use crate::replication::config::GroupConfig;
 use crate::replication::group::Group;
 use crate::table::Key;
 
-/// How far an attachment is with added groups.
+/// State for bringing up the groups that a volume resize has added.
 #[derive(Default)]
 pub(super) struct Growth {
-    /// The groups below this index are open.
+    /// Groups below this index are open: a metadata recovery would look for them, so they may receive I/O.
     pub(super) open: usize,
-    /// Operations for other groups.
+    /// Operations queued for groups that are not open yet.
     pub(super) waiting: Vec<(OpToken, Operation)>,
-    /// Where this attachment has last closed the head.
+    /// Write number of the last snapshot cut made by this attachment.
     pub(super) last_cut: Option<Seq>,
 }
 
 impl Coordinator {
-    /// The groups for which operations wait that no group has taken yet. The holder may not know these groups.
+    /// Returns the group of each operation that is queued because its group is not open yet. The holder may not have
+    /// these groups' configurations.
     pub fn awaited_groups(&self) -> impl Iterator<Item = GroupIndex> {
         let (layout, waiting) = (self.cx.settings.layout, self.growth.waiting.iter());
         waiting.map(move |(_, operation)| layout.group_of(operation.range().chunk()))
     }
 
-    /// Takes up those of meta's groups that are new.
+    /// Processes meta's list of group configurations, and creates the groups that a resize has added.
     pub(super) fn take_groups(&mut self, configs: Vec<GroupConfig>) {
         if !self.cx.may_inform() {
             return;
         }
         if configs.len() < self.groups.len() {
-            // A recovery has lost the growth.
+            // A metadata recovery has lost the resize.
             return self.leave_to_next_attachment();
         }
         for (g, config) in self.groups.keys().zip(&configs) {
@@ -48,7 +50,7 @@ impl Coordinator {
             let g = GroupIndex::at(self.groups.len());
             let mut group = Group::new(&mut self.cx, g, config);
             if let Some(cut) = self.growth.last_cut.filter(|_| !self.cx.limits.new_group_below_cut()) {
-                // Rule G2.
+                // New writes must get versions above the last snapshot's cut (rule G2).
                 group.continue_above(&mut self.cx, cut);
             }
             group.meet_sealed(&mut self.cx);
@@ -57,7 +59,7 @@ impl Coordinator {
         }
     }
 
-    /// Keeps an operation until its group is open.
+    /// Queues an operation until its group is open. A read-ahead is skipped instead.
     pub(super) fn await_group(&mut self, op: OpToken, operation: Operation) {
         if matches!(operation, Operation::ReadAhead { .. }) {
             return self.cx.done(op, Ok(Outcome::Skipped));
@@ -69,13 +71,14 @@ impl Coordinator {
         self.growth.waiting.push((op, operation));
     }
 
-    /// Opens all groups once a group that a recovery looks for has the descriptor (rule G3).
+    /// Opens all groups for I/O once the new descriptor is stored by a group that a metadata recovery would look for
+    /// (rule G3).
     pub(super) fn open_groups(&mut self) {
         let open = self.growth.open;
         if open == self.groups.len() {
             return;
         }
-        // Only a holder that had opened a group has told it a watermark.
+        // A watermark proves that an earlier holder had opened the group.
         let is_sought = |g: GroupIndex| g.place() < open || self.groups[g].has_watermark();
         let is_announced = self
             .groups

@@ -1,5 +1,5 @@
-//! The devices of an attachment: connection, seal, latency and read grant of each. Their roles are the groups'
-//! business.
+//! Per-device state of an attachment: connection, seal, latency and read grant. A device's role in each group is
+//! tracked by that group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::replication::limits::{CUT_PAIRS_MAX, ReplicationLimits};
 use crate::table::{Key, Table};
 use crate::time::Time;
 
-/// The number of a device in an attachment.
+/// Index of a device in an attachment's member table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct MemberId(u32);
 
@@ -36,24 +36,24 @@ impl Key for MemberId {
     }
 }
 
-/// All devices that are, or were, members of some group.
+/// All devices that are, or were, members of any group of the volume.
 #[derive(Default)]
 pub(crate) struct Members {
     table: Table<MemberId, Member>,
     by_device: BTreeMap<DeviceId, MemberId>,
-    /// Whether devices were added since the driver was told.
+    /// True if devices were added since the driver was last notified.
     pub(super) have_changed: bool,
-    /// Pairs (source, reader) that could not connect, and when to try again.
+    /// Device pairs (source, fetcher) that could not connect to each other, with the time at which to retry.
     cut: BTreeMap<(MemberId, MemberId), Time>,
 }
 
 impl Members {
-    /// The member that this device is, if there is one.
+    /// Returns the member id of `device`, if it is known.
     pub(crate) fn find(&self, device: DeviceId) -> Option<MemberId> {
         self.by_device.get(&device).copied()
     }
 
-    /// The same, and adds the device if it is new.
+    /// Returns the member id of `device`, adding the device if it is new.
     pub(crate) fn add(&mut self, device: DeviceId, now: Time) -> MemberId {
         self.find(device).unwrap_or_else(|| {
             let member = self.table.push(Member::new(device, now));
@@ -63,7 +63,7 @@ impl Members {
         })
     }
 
-    /// Whether this pair (source, reader) could not connect a short while ago.
+    /// Returns true if this (source, fetcher) pair of devices recently failed to connect to each other.
     pub(crate) fn is_cut(&self, pair: (MemberId, MemberId), now: Time) -> bool {
         self.cut.get(&pair).is_some_and(|until| now < *until)
     }
@@ -101,44 +101,44 @@ impl std::ops::IndexMut<MemberId> for Members {
 /// A device that is a member of at least one group of the volume.
 pub(crate) struct Member {
     pub(crate) device: DeviceId,
-    /// The groups that know it, and its slot in each.
+    /// The groups that track this device, and its slot in each.
     pub(crate) groups: Vec<(GroupIndex, Slot)>,
-    /// The last configuration that has named it, for its seal.
+    /// The most recent group configuration that lists this device; included in its `Seal` request.
     pub(crate) named_in: Option<Box<(GroupIndex, GroupConfig)>>,
-    /// In how many groups it is joining.
+    /// Number of groups in which this device is a joining member.
     pub(crate) joining: usize,
     pub(crate) connected: bool,
-    /// When `connected` changed last.
+    /// Time at which `connected` last changed.
     pub(crate) since: Time,
-    /// Whether the last attempt to connect failed at once.
+    /// True if the last connection attempt failed immediately.
     pub(crate) refused: bool,
-    /// Whether our generation is durable on it, as it said on the current connection.
+    /// True if the device has confirmed, on the current connection, that our generation is durable on it.
     pub(crate) sealed: bool,
     pub(crate) describing: Describing,
     pub(crate) viewing: Viewing,
-    /// The highest commit sequence that was seen of it.
+    /// Highest commit sequence seen from this device.
     pub(crate) commit: CommitSeq,
-    /// The commit sequence that it recovered at its start, by its last hello.
+    /// Commit sequence that the device recovered at startup, from its last `Hello`.
     pub(crate) recovered: Option<CommitSeq>,
-    /// We may read by its grant until then (rule 8).
+    /// Time until which we may rely on this device's read grant (rule 8).
     pub(crate) grant_until: Time,
-    /// Its card for other devices, from the current connection or an earlier one.
+    /// The device's signed address and keys, for fetches by other devices. Kept across reconnects.
     pub(crate) card: Option<Arc<DeviceCard>>,
-    /// Whether it can fetch, as said on the current connection.
+    /// True if the device advertised support for `Fetch` on the current connection.
     pub(crate) can_fetch: bool,
-    /// The latest request that it answered at our generation (rule 17).
+    /// The latest request that the device served under our generation, which confirms reads begun before it (rule 17).
     pub(crate) confirmed: Option<RequestId>,
-    /// The open request that asks it to confirm our generation.
+    /// The in-flight `Confirm` request to this device, if any.
     pub(crate) confirming: Option<RequestId>,
-    /// Of its reads.
+    /// Latency estimate for the device's reads.
     pub(crate) latency: Latency,
-    /// Of its confirmations.
+    /// Latency estimate for the device's `Confirm` requests.
     pub(crate) confirm_latency: Latency,
-    /// Of its writes.
+    /// Latency estimate for the device's writes.
     pub(crate) write_latency: Latency,
-    /// When it last answered a write.
+    /// Time of the device's last response to a write.
     pub(crate) write_sampled: Option<Time>,
-    /// When it last gave an answer that shows its disk at work.
+    /// Time of the last response that showed that the device's disk is making progress.
     pub(crate) progressed: Time,
 }
 
@@ -170,11 +170,11 @@ impl Member {
         }
     }
 
-    /// Notes what a hello says. `Some(expected)` if the device has forgotten something that it had acknowledged (rule
-    /// 27).
+    /// Records the commit sequences from a device's `Hello`. Returns `Some(expected)` if the device has lost commits
+    /// that it had acknowledged (rule 27).
     ///
-    /// After a restart the commit sequence that it *recovered* counts. The current one would hide that a device has
-    /// forgotten something, if it has committed for others since.
+    /// After a restart the *recovered* sequence is compared. The current one could hide the loss, because the device
+    /// may have committed for other clients since.
     pub(crate) fn hello(&mut self, commit: CommitSeq, recovered: CommitSeq) -> Option<CommitSeq> {
         let expected = self.commit;
         let has = match self.recovered {
@@ -190,13 +190,14 @@ impl Member {
         None
     }
 
-    /// It has answered this request at our generation, perhaps with a read grant that lasts until then (rule 8).
+    /// Records that the device served `request` under our generation. `grant_until` is the expiry of the read grant in
+    /// the response, if any (rule 8).
     pub(super) fn confirm(&mut self, request: RequestId, grant_until: Option<Time>) {
         self.confirmed = self.confirmed.max(Some(request));
         self.grant_until = grant_until.map_or(self.grant_until, |until| self.grant_until.max(until));
     }
 
-    /// It has answered a write after so long.
+    /// Records a write response that arrived after the latency `took`.
     pub(crate) fn wrote(&mut self, now: Time, took: Duration) {
         self.write_latency.sample(took);
         self.write_sampled = Some(now);
@@ -206,7 +207,8 @@ impl Member {
         self.commit = self.commit.max(commit);
     }
 
-    /// Whether it confirms a read that began with this request number (rule 17).
+    /// Returns true if the device confirms our generation for a read that started at request id `began`: by a valid
+    /// read grant, or by a response to that or a later request (rule 17).
     pub(crate) fn vouches(&self, now: Time, began: RequestId) -> bool {
         self.has_grant(now) || self.confirmed.is_some_and(|confirmed| confirmed >= began)
     }
@@ -216,7 +218,7 @@ impl Member {
     }
 }
 
-/// How long a member takes to answer.
+/// Moving estimate of a member's response time: mean and mean deviation.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Latency {
     mean_ns: u64,
@@ -235,24 +237,24 @@ impl Latency {
         self.mean_ns = self.mean_ns - self.mean_ns / 8 + took / 8;
     }
 
-    /// It has not answered for that long.
+    /// Raises the mean to at least `span`, the time for which a request has gone without a response.
     pub(crate) fn silent_for(&mut self, span: Duration) {
         self.mean_ns = self
             .mean_ns
             .max(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX / 16));
     }
 
-    /// Whether anything was measured.
+    /// Returns true if at least one sample was recorded.
     pub(crate) fn is_known(&self) -> bool {
         self.mean_ns > 0
     }
 
-    /// Members are ordered by this, fastest first.
+    /// Returns the expected latency in nanoseconds, used to rank members by speed.
     pub(crate) fn expected_ns(&self) -> u64 {
         self.mean_ns
     }
 
-    /// How long to wait for an answer before another member is asked.
+    /// Returns the time to wait for a response before hedging the request to another member.
     pub(crate) fn hedge_after(&self, limits: &ReplicationLimits) -> Duration {
         if self.mean_ns == 0 {
             return limits.hedge_max;
@@ -263,13 +265,13 @@ impl Latency {
 }
 
 impl Context {
-    /// A device refused something: the log gets its words.
+    /// Logs the error message of a device that rejected a request.
     pub(crate) fn refused(&mut self, m: MemberId, words: String) {
         let device = self.members[m].device;
         self.notice(Notice::Refused { device, words });
     }
 
-    /// Asks a device as a whole.
+    /// Sends a device-level request, one that is not specific to a group.
     pub(super) fn ask(&mut self, m: MemberId, message: Message, ask: DeviceQuery) -> RequestId {
         let devices = vec![self.members[m].device];
         self.send(
@@ -281,8 +283,8 @@ impl Context {
         )
     }
 
-    /// A member could not connect to another one, so for a while it is not told to fetch from it. The number of such
-    /// pairs is bounded: of too many, the one that would be tried again first is dropped.
+    /// Records that a (source, fetcher) pair of members could not connect, so that no fetch between them is requested
+    /// for a while. If too many pairs are recorded, the one that expires first is dropped.
     pub(crate) fn note_cut(&mut self, pair: (MemberId, MemberId), failed: &Failed) {
         let (now, pause) = (self.now, self.limits.fetch_pause);
         let cut = &mut self.members.cut;
@@ -309,13 +311,13 @@ impl Context {
         self.ask(m, Message::Seal(seal), DeviceQuery::Seal);
     }
 
-    /// Asks a device whether it is still at our generation.
+    /// Sends a `Confirm` request, to check that the device still serves our generation.
     pub(crate) fn confirm(&mut self, m: MemberId) {
         let message = Message::Confirm(Confirm { holder: self.holder });
         self.members[m].confirming = Some(self.ask(m, message, DeviceQuery::Confirm));
     }
 
-    /// A device is asked again after a while for what it refused.
+    /// Schedules a retry of the requests that a connected device has rejected.
     pub(crate) fn arm_member(&mut self, m: MemberId) {
         if self.members[m].connected {
             self.timers
@@ -325,12 +327,13 @@ impl Context {
 }
 
 impl Coordinator {
-    /// The groups that know a device, and its slots: a copy, because calling the groups may change the list.
+    /// Returns the groups that track a device, with its slot in each. Returns a copy, because calling the groups may
+    /// change the list.
     fn groups_of(&self, m: MemberId) -> Vec<(GroupIndex, Slot)> {
         self.cx.members[m].groups.clone()
     }
 
-    /// A device is connected: asks it for its seal.
+    /// Handles a new connection to a device: checks it for lost commits, then sends it a `Seal`.
     pub(super) fn connected(&mut self, device: DeviceId, commit: CommitSeq, recovered: CommitSeq) {
         let Some(m) = self.cx.members.find(device) else { return };
         let now = self.cx.now;
@@ -353,7 +356,8 @@ impl Coordinator {
         self.cx.seal(m);
     }
 
-    /// Shows a new capability to all connected devices (rule 50). They stay sealed and joined meanwhile.
+    /// Sends a new capability to all connected devices in another `Seal` (rule 50). They stay sealed and joined
+    /// meanwhile.
     pub(super) fn show_capability(&mut self, capability: Capability) {
         assert_eq!(capability.generation, self.cx.grant.generation);
         self.cx.grant.capability = capability;
@@ -364,7 +368,7 @@ impl Coordinator {
         }
     }
 
-    /// Our generation is durable on a device. Only now may it join its groups.
+    /// Handles a device's confirmation that our generation is durable on it. Only now may it join its groups.
     pub(super) fn sealed(&mut self, m: MemberId) {
         if self.cx.fenced.is_some() {
             return;
@@ -378,7 +382,7 @@ impl Coordinator {
         self.watch();
     }
 
-    /// Asks a device again for what it refused.
+    /// Retries the seal or join requests that a device has rejected.
     pub(super) fn retry_member(&mut self, m: MemberId) {
         let member = &self.cx.members[m];
         if !member.connected || !self.cx.may_inform() {
@@ -394,7 +398,8 @@ impl Coordinator {
         self.join_groups(m);
     }
 
-    /// Sends a sealed device what it lacks: first the table and the descriptor, then the configurations of its groups.
+    /// Sends a sealed device any state it lacks: first the view table and the descriptor, then the configurations of
+    /// its groups.
     pub(super) fn join_groups(&mut self, m: MemberId) {
         self.bring_table(m);
         self.describe(m);
@@ -403,14 +408,14 @@ impl Coordinator {
         }
     }
 
-    /// A device has less than it had acknowledged (rule 27).
+    /// Notifies a device's groups that it has lost writes that it had acknowledged (rule 27).
     pub(super) fn forgot(&mut self, m: MemberId) {
         for (group, slot) in self.groups_of(m) {
             self.groups[group].member_forgot(&mut self.cx, slot);
         }
     }
 
-    /// A device has confirmed our generation: reads may have waited for that.
+    /// Completes reads that were waiting for this device to confirm our generation.
     pub(super) fn member_vouched(&mut self, m: MemberId) {
         if !self.cx.may_hold_reads {
             return;
@@ -422,7 +427,7 @@ impl Coordinator {
         self.cx.may_hold_reads = self.groups.values().any(|group| group.holds_reads());
     }
 
-    /// An attempt to connect to a device failed at once: nothing answers there.
+    /// Handles a connection attempt to a device that failed immediately.
     pub(super) fn unreachable(&mut self, device: DeviceId) {
         let Some(m) = self.cx.members.find(device) else { return };
         let member = &mut self.cx.members[m];
@@ -434,7 +439,7 @@ impl Coordinator {
         }
     }
 
-    /// Notes a device's card for other devices, and whether it can fetch.
+    /// Records a device's card, which other devices need to fetch from it, and whether it supports `Fetch`.
     pub(super) fn located(&mut self, device: DeviceId, card: Option<Arc<DeviceCard>>, can_fetch: bool) {
         if let Some(m) = self.cx.members.find(device) {
             self.cx.members[m].card = card.filter(|card| card.device() == device);
@@ -442,7 +447,7 @@ impl Coordinator {
         }
     }
 
-    /// The connection to a device is over.
+    /// Handles the loss of the connection to a device.
     pub(super) fn disconnected(&mut self, device: DeviceId) {
         let Some(m) = self.cx.members.find(device) else { return };
         let now = self.cx.now;
@@ -452,7 +457,7 @@ impl Coordinator {
         self.unjoin(m);
     }
 
-    /// A device can't be used until it is sealed and joined again.
+    /// Marks a device as unusable until it is sealed and joined again, and abandons its in-flight requests.
     pub(super) fn unjoin(&mut self, m: MemberId) {
         self.cx.members[m].sealed = false;
         self.cx.members[m].describing = Describing::Due;

@@ -1,4 +1,4 @@
-//! Questions to meta: one at a time, for all groups together.
+//! The coordinator's requests to meta. Only one is in flight at a time, batched over all groups.
 
 use std::time::Duration;
 
@@ -9,18 +9,18 @@ use crate::replication::api::{Action, MetaQuery, MetaTold};
 use crate::replication::group::Step;
 use crate::time::Time;
 
-/// What groups know of meta.
+/// State of the communication with meta that is shared with the groups.
 #[derive(Default)]
 pub(crate) struct MetaContact {
-    /// Whether to ask for the configurations.
+    /// True if the group configurations should be queried from meta.
     pub(crate) is_wanted: bool,
-    /// False only while no group is changing. It spares each event a look at all groups.
+    /// False only if no group has a configuration change in progress. Avoids scanning all groups on every event.
     pub(crate) may_change: bool,
-    /// When meta answered last; `None` if it did not answer the last question.
+    /// Time of meta's last response; `None` if the last request got none.
     seen: Option<Time>,
 }
 
-/// The question that has no answer yet, and when the next one may be asked.
+/// The in-flight request to meta, and the backoff before the next one.
 #[derive(Default)]
 pub(super) struct Questions {
     open: Option<Question>,
@@ -30,14 +30,14 @@ pub(super) struct Questions {
 
 #[derive(PartialEq, Eq, Debug)]
 enum Question {
-    /// For the configurations.
+    /// A request that is answered with the current group configurations.
     Look,
-    /// For changes of these groups.
+    /// A request to commit configuration changes of these groups.
     Change(Vec<GroupIndex>),
 }
 
 impl Context {
-    /// Whether meta has answered a moment ago.
+    /// Returns true if meta has responded within the last `meta_fresh` interval.
     pub(crate) fn is_meta_fresh(&self) -> bool {
         let fresh = |at: Time| self.now.saturating_since(at) < self.limits.meta_fresh;
         self.meta.seen.is_some_and(fresh)
@@ -45,7 +45,7 @@ impl Context {
 }
 
 impl Coordinator {
-    /// Asks meta the next question, if one is wanted and none is open.
+    /// Sends the next request to meta, if one is needed and none is in flight.
     pub(super) fn ask_meta(&mut self) {
         self.cx.meta.may_change = self.cx.meta.may_change && self.groups.values().any(|group| group.is_changing());
         let is_idle = self.questions.open.is_none() && self.cx.is_active();
@@ -80,7 +80,7 @@ impl Coordinator {
         groups.map(|(g, _)| g).collect()
     }
 
-    /// Takes meta's answer, or the news that there is none.
+    /// Handles meta's response, or the report that meta was unreachable.
     pub(super) fn meta_told(&mut self, told: MetaTold) {
         let Some(question) = self.questions.open.take() else {
             return;
@@ -132,13 +132,13 @@ impl Coordinator {
             Question::Change(asked) => asked.into_iter().for_each(|g| self.groups[g].outcome_unknown()),
         }
         for g in self.groups.keys() {
-            // A wanted change makes writes wait for two quorums: too much while meta is away.
+            // A planned change makes writes wait for two quorums, which is too costly while meta is unreachable.
             self.groups[g].give_change_up(&mut self.cx);
         }
     }
 
-    /// A newer attachment was granted. Even if its holder is dead, meta commits no change for this one any more (rule
-    /// 18).
+    /// Fences this attachment, because meta has granted a newer one. Even if the new holder is dead, meta commits no
+    /// more changes for this one (rule 18).
     fn superseded(&mut self, seen: Generation) {
         self.become_fenced(seen.max(self.cx.holder.generation));
     }

@@ -1,12 +1,13 @@
-//! One attachment of a volume: what concerns the volume as a whole. Each group decides the rest for itself.
+//! The coordinator of one attachment of a volume. This module handles volume-wide concerns; each group handles its own
+//! I/O and membership.
 //!
-//! The way of an event:
-//! 1. [`Coordinator::handle`] takes it. Connections go to [`members`], answers to [`requests`], meta's answers to
-//!    [`meta`].
-//! 2. These call the groups concerned. An operation goes straight to its group: `Group::submit`.
-//! 3. The group decides. A write, for example, is acknowledged in `group/write.rs`, `acknowledge`.
-//! 4. `follow_up` continues copies in groups that have changed, and asks meta for all groups together.
-//! 5. The driver takes what is to be done from [`Coordinator::poll_action`].
+//! Flow of an event:
+//! 1. [`Coordinator::handle`] receives it. Connection events go to [`members`], device responses to [`requests`], and
+//!    meta's responses to [`meta`].
+//! 2. These modules call the affected groups. An I/O operation goes directly to its group: `Group::submit`.
+//! 3. The group decides. For example, a write is acknowledged by `acknowledge` in `group/write.rs`.
+//! 4. `follow_up` continues copies in the groups that changed, and sends one combined request to meta for all groups.
+//! 5. The driver collects the resulting actions from [`Coordinator::poll_action`].
 
 mod attempt;
 pub(crate) mod context;
@@ -34,43 +35,73 @@ use crate::limits::GROUPS_PER_VOLUME_MAX;
 use crate::table::{Key, Table};
 use crate::time::Time;
 
-/// One attachment of one volume: the state machine of its holder.
+/// The replication state machine of a volume's holder, for one attachment. It does no I/O and reads no clock.
 ///
-/// Each grant makes a new one (rule 1), with configurations that were read at the grant or later (rule 2).
+/// Each grant of a generation creates a new coordinator (rule 1), from group configurations that were read at the grant
+/// or later (rule 2).
+///
+/// It owns one `Group` per replication group, and a `Context` that the groups share: the state of each device
+/// (connection, seal, read grant, latency), in-flight requests, timers and queued actions. It also tracks the volume's
+/// descriptor, view table, snapshot attempt, and the single in-flight request to meta.
+///
+/// Inputs are `Event` values: connections opening and closing, device responses, meta's responses and tasks, and I/O
+/// operations from the volume layer. Outputs are `Action` values: messages to devices, requests to meta, completed
+/// operations and log notices.
+///
+/// The owner drives it as follows:
+/// 1. Call `new`, then `with_lineage`, and connect to every device in `devices`.
+/// 2. Pass each event to `handle`, and call `handle_timeout` at the time returned by `poll_timeout`. Time must never go
+///    backwards.
+/// 3. After each call, drain `poll_action` and execute the actions in order.
+/// 4. To detach, pass `Event::Release` and continue until `Action::Released`.
+///
+/// Each connected device is sealed, receives the view table and descriptor, and joins its groups. Each group then
+/// compares its replicas and makes them equal.
+///
+/// A write from start to end:
+/// 1. `Event::Submit` routes the operation to the group that stores its chunk.
+/// 2. The group assigns the next version, and emits `Action::Send` to its in-sync and joining members.
+/// 3. Each `Durable` response arrives as `Event::Answer`, and is routed back to the group by its request id.
+/// 4. Once a write quorum of in-sync members has responded, `Action::Done` completes the operation. A member that
+///    misses the write is caught up later by copying.
+///
+/// Any sign of a newer generation fences the coordinator permanently: all pending and later operations fail with
+/// `OpError::Fenced` (rule 5).
 pub struct Coordinator {
     cx: Context,
     groups: Table<GroupIndex, Group>,
     descriptor: Option<Box<Descriptor>>,
-    /// What meta was asked.
+    /// The in-flight request to meta, and the retry backoff.
     questions: Questions,
     attempts: Attempts,
     growth: Growth,
-    /// The group whose invariants were checked last in turn.
+    /// Group whose invariants were most recently checked in the round-robin rotation.
     checked: GroupIndex,
 }
 
-/// What a timer is for.
+/// Key of a coordinator timer, identifying the work to do when it fires.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Timer {
-    /// An unanswered read of a group is sent to another member too.
+    /// Hedge a group's slow reads by also sending them to another member.
     Hedge(GroupIndex),
-    /// A device is asked again for what it refused.
+    /// Retry the requests that a device rejected.
     Member(members::MemberId),
-    /// Members of a group are asked again for what they refused.
+    /// Retry the requests that members of a group rejected.
     Group(GroupIndex),
-    /// A group has waited long enough for members that are missing at attach, or that hold up the comparison.
+    /// A group's timeout for members that are missing at attach or that delay the replica comparison.
     Timeout(GroupIndex),
-    /// A group begins to serve early, or an early read has waited long enough for a member.
+    /// A group should start serving I/O before its replica comparison ends, or such an early read has timed out on a
+    /// member.
     Early(GroupIndex),
-    /// The health of all members is checked.
+    /// Check the health of all members.
     Health,
-    /// Meta is asked again.
+    /// Retry the request to meta after a backoff.
     Meta,
-    /// Copies that had to wait may begin.
+    /// Start copies that were throttled.
     Pace,
-    /// Devices get their marks, and are asked whether pages are left.
+    /// Notify devices of the snapshots that they have complete, and poll whether pages of deleted views remain.
     Views,
-    /// An attempt to take a snapshot has waited long enough.
+    /// The current stage of a snapshot attempt has timed out.
     Attempt,
 }
 
@@ -85,8 +116,8 @@ impl Key for GroupIndex {
 }
 
 impl Coordinator {
-    /// A coordinator for this grant. `groups` are the configurations in order of the group index, one for each group of
-    /// the volume. Errors: why a configuration can't be served.
+    /// Creates the coordinator for `grant`. `groups` holds the configuration of every group of the volume, ordered by
+    /// group index. Returns an error message if a configuration, the grant or the write quorum is invalid.
     pub fn new(
         settings: VolumeSettings,
         grant: Grant,
@@ -123,38 +154,38 @@ impl Coordinator {
         Ok(coordinator)
     }
 
-    /// The attachment's number.
+    /// Returns the generation of this attachment.
     pub fn generation(&self) -> Generation {
         self.cx.grant.generation
     }
 
-    /// The devices it needs connections to.
+    /// Returns the devices to which the owner must keep connections.
     pub fn devices(&self) -> impl Iterator<Item = DeviceId> {
         self.cx.members.values().map(|member| member.device)
     }
 
-    /// Whether some group's configuration names the device. If none does, the device was replaced.
+    /// Returns true if any group's configuration lists `device`. If none does, the device has been replaced.
     pub fn names(&self, device: DeviceId) -> bool {
         self.groups.values().any(|group| group.names(device))
     }
 
-    /// Whether a newer attachment has taken the volume over.
+    /// Returns true if a newer attachment has taken over the volume.
     pub fn is_fenced(&self) -> bool {
         self.cx.fenced.is_some()
     }
 
-    /// Whether, and why, another attachment should follow this one.
+    /// Returns the most urgent reason, if any, to replace this attachment by one with a new generation.
     pub fn renewal(&self) -> Option<Renewal> {
         let renewals = self.groups.values().filter_map(|group| group.renewal(&self.cx));
         renewals.max()
     }
 
-    /// Each group as metrics and logs see it.
+    /// Returns the status of each group, for metrics and logs.
     pub fn status(&self) -> Vec<GroupStatus> {
         self.groups.values().map(|group| group.status(&self.cx)).collect()
     }
 
-    /// Takes an event.
+    /// Processes one event. Afterwards the caller must drain `poll_action`.
     pub fn handle(&mut self, now: Time, event: Event) {
         self.advance(now);
         let mut about = None;
@@ -201,7 +232,7 @@ impl Coordinator {
         self.follow_up(about);
     }
 
-    /// Does what is due by now.
+    /// Fires all timers that are due at `now`. Afterwards the caller must drain `poll_action`.
     pub fn handle_timeout(&mut self, now: Time) {
         self.advance(now);
         while let Some(timer) = self.cx.timers.pop_due(now) {
@@ -221,12 +252,12 @@ impl Coordinator {
         self.follow_up(None);
     }
 
-    /// The next thing to do.
+    /// Returns the next action for the owner to execute, if any.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.cx.actions.pop_front()
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) is to be called next.
+    /// Returns the time at which [`handle_timeout`](Self::handle_timeout) must be called next, if any timer is set.
     pub fn poll_timeout(&self) -> Option<Time> {
         self.cx.timers.next_at()
     }
@@ -240,7 +271,8 @@ impl Coordinator {
         self.cx.began.get_or_insert(now);
     }
 
-    /// Does what follows from an event. `about` is its group, if it concerned a single one.
+    /// Runs the deferred work after every event: copies, requests to meta, release progress and invariant checks.
+    /// `about` is the event's group, if it affected only one.
     fn follow_up(&mut self, about: Option<GroupIndex>) {
         self.open_groups();
         while let Some(g) = self.cx.touched.pop_first() {
@@ -255,7 +287,8 @@ impl Coordinator {
         self.check_invariants(about);
     }
 
-    /// Gives an operation to its group, and returns that group if it is open.
+    /// Routes an operation to its group, or queues it if that group was added by a resize and is not open for I/O yet.
+    /// Returns the group if it is open.
     fn submit(&mut self, op: OpToken, operation: Operation) -> Option<GroupIndex> {
         let g = self.cx.settings.layout.group_of(operation.range().chunk());
         let is_open = g.place() < self.growth.open;
@@ -269,7 +302,7 @@ impl Coordinator {
         is_open.then_some(g)
     }
 
-    /// Somebody waits until all groups are served.
+    /// Shortens every group's wait for missing members, because a caller is waiting until all groups are served.
     fn hurry(&mut self) {
         self.groups.values_mut().for_each(Group::hurry);
     }
@@ -283,14 +316,14 @@ impl Coordinator {
         self.watch();
     }
 
-    /// Checks the members again after a while, if there is something to watch.
+    /// Schedules another health check if any group has a member that needs monitoring.
     fn watch(&mut self) {
         if self.groups.values().any(|group| group.is_watching(&self.cx)) {
             self.cx.arm_health();
         }
     }
 
-    /// Finds members that have left a list or a copy for another member unanswered for long.
+    /// Flags members that have left a list or copy-source request unanswered for longer than `source_timeout`.
     fn note_silence(&mut self) {
         let late = self.cx.requests.late(self.cx.now, self.cx.limits.source_timeout);
         for g in self.groups.keys() {
@@ -303,7 +336,7 @@ impl Coordinator {
         }
     }
 
-    /// A newer attachment exists: this one is over, as a whole and for good (rule 5).
+    /// Permanently ends the entire attachment and fails all its operations, because a newer one exists (rule 5).
     fn become_fenced(&mut self, seen: Generation) {
         if self.cx.fenced.is_some() || self.cx.limits.ignore_fenced() {
             return;
@@ -320,8 +353,9 @@ impl Coordinator {
         self.cx.members.stop();
     }
 
-    /// Checks what must hold between two events. After an event of a single group, that group and another one in turn
-    /// are checked, so the cost does not grow with the number of groups. After any other event all are checked.
+    /// Asserts the invariants that hold between events. After an event for a single group, checks that group and one
+    /// other in rotation, so that the cost does not grow with the number of groups. After any other event, checks all
+    /// groups.
     fn check_invariants(&mut self, about: Option<GroupIndex>) {
         if let Some(seen) = self.cx.fenced {
             self.check_fenced(seen);

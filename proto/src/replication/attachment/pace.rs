@@ -1,7 +1,7 @@
-//! The pace of copies to members of served groups, so that guests are not slowed down. The owner of the attachments
-//! sets it ([`Pace`]) by what guests feel ([`GuestLoad`]).
+//! Throttles background copies to members of served groups, so that guests are not slowed down. The owner of the
+//! attachments sets the rate ([`Pace`]) based on guest latency ([`GuestLoad`]).
 //!
-//! Copies that a group needs before it is served do not wait: its guests wait for them.
+//! Copies that a group needs before it can be served are not throttled, because guests are waiting for them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,45 +12,46 @@ use crate::ids::GroupIndex;
 use crate::replication::api::Action;
 use crate::time::Time;
 
-/// How fast copies may be.
+/// Rate limit for background copies between replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Pace {
-    /// As fast as the copies in flight allow.
+    /// Unthrottled: limited only by the maximum number of copies in flight.
     #[default]
     Free,
-    /// So many blocks a second; at least one.
+    /// Limited to this number of blocks per second; at least one.
     Blocks(u64),
-    /// No copy begins.
+    /// No new copy is started.
     Paused,
 }
 
-/// Operations of one kind that have ended, and how long they took together.
+/// Count and total latency of the completed operations of one kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Tally {
-    /// How many.
+    /// Number of completed operations.
     pub ops: u64,
-    /// Their time added up, in nanoseconds, from the first request to a member on.
+    /// Sum of their latencies in nanoseconds, each measured from its first request to a member.
     pub nanos: u64,
 }
 
-/// Guests' operations since the last call, and whether there were copies.
+/// Guest I/O statistics and copy activity since the last call to `take_guest_load`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct GuestLoad {
-    /// Small writes, long writes, small reads, long reads. Small ones have up to [`SMALL_BLOCKS_MAX`] blocks.
+    /// Statistics for small writes, large writes, small reads and large reads, in this order. Small means at most
+    /// [`SMALL_BLOCKS_MAX`] blocks.
     pub kinds: [Tally; 4],
-    /// Whether copies were on their way, or wanted, at some moment.
+    /// True if a copy was in flight or waiting at any time in the interval.
     pub copying: bool,
-    /// Whether a copy is on its way now.
+    /// True if a copy is in flight now.
     pub in_flight: bool,
 }
 
-/// The most blocks of a small operation.
+/// Maximum size, in blocks, of an operation that counts as small.
 pub const SMALL_BLOCKS_MAX: u32 = 8;
-/// While nothing is copied, credit is saved up for so long.
+/// Maximum idle time for which the copy throttle accumulates credit.
 const SAVED_MAX: Duration = Duration::from_millis(20);
 
 impl GuestLoad {
-    /// Adds the load of other guests.
+    /// Adds the statistics of `other` to these.
     pub fn add(&mut self, other: &GuestLoad) {
         for (sum, tally) in self.kinds.iter_mut().zip(other.kinds) {
             sum.ops += tally.ops;
@@ -60,7 +61,7 @@ impl GuestLoad {
         self.in_flight |= other.in_flight;
     }
 
-    /// Operations of all kinds.
+    /// Returns the total number of operations of all kinds.
     pub fn ops(&self) -> u64 {
         self.kinds.iter().map(|tally| tally.ops).sum()
     }
@@ -72,11 +73,11 @@ impl GuestLoad {
     }
 }
 
-/// A bucket that fills at the pace. A copy may begin while the credit is not negative.
+/// Token bucket that throttles copies. A copy may start while the credit is not negative.
 #[derive(Clone, Copy, Debug, Default)]
 struct Bucket {
     pace: Pace,
-    /// Nanoblocks that may be copied; negative after a copy that was larger than the credit.
+    /// Credit in billionths of a block; negative after a copy that was larger than the credit.
     credit: i128,
     at: Time,
 }
@@ -101,7 +102,8 @@ impl Bucket {
         self.credit = (self.credit + span(past) * rate).min(span(SAVED_MAX) * rate);
     }
 
-    /// Whether something may be copied now; if not, from when on (`Time::MAX` while paused).
+    /// Checks whether a copy may start now. If not, returns the earliest time at which it may (`Time::MAX` while
+    /// paused).
     fn may_copy(&mut self, now: Time) -> Result<(), Time> {
         self.fill(now);
         match self.pace {
@@ -123,20 +125,20 @@ impl Bucket {
     }
 }
 
-/// The pace of copies, and the load of guests.
+/// The throttle for background copies, and the guest statistics from which the owner sets it.
 #[derive(Default)]
 pub(crate) struct CopyPace {
     bucket: Bucket,
-    /// Groups with copies that wait for their turn.
+    /// Groups whose copies are waiting for the throttle.
     waiting: BTreeSet<GroupIndex>,
-    /// The load of guests since it was last taken.
+    /// Guest statistics since the last call to `take_guest_load`.
     load: GuestLoad,
     /// Whether [`Action::Copying`] was sent.
     told_copying: bool,
 }
 
 impl Context {
-    /// Whether a copy to a member of a served group may begin. If not, the group tries again when it may.
+    /// Returns true if the throttle lets `group` start a background copy. If not, the group is woken up when it does.
     pub(crate) fn may_copy(&mut self, group: GroupIndex) -> bool {
         self.pace.load.copying = true;
         if !std::mem::replace(&mut self.pace.told_copying, true) {
@@ -152,19 +154,19 @@ impl Context {
         false
     }
 
-    /// A copy of so many blocks to a member of a served group has begun.
+    /// Charges a background copy of `blocks` blocks to the throttle.
     pub(crate) fn note_copy(&mut self, blocks: u32) {
         self.pace.bucket.copied(blocks);
     }
 
-    /// An operation has succeeded. `since` is when members were first asked for it.
+    /// Records a successful guest operation in the statistics. `since` is the time of its first request to a member.
     pub(crate) fn note_guest(&mut self, is_read: bool, blocks: u32, since: Time) {
         self.pace.load.note(is_read, blocks, self.now.saturating_since(since));
     }
 }
 
 impl Coordinator {
-    /// The load of guests since the last call; the counts begin anew.
+    /// Returns the guest statistics since the last call, and resets them.
     pub fn take_guest_load(&mut self) -> GuestLoad {
         let in_flight = self.groups.values().any(|group| group.is_copying());
         let mut load = std::mem::take(&mut self.cx.pace.load);
@@ -174,13 +176,13 @@ impl Coordinator {
         load
     }
 
-    /// Sets the pace of copies.
+    /// Sets the rate limit for background copies.
     pub(super) fn set_pace(&mut self, pace: Pace) {
         self.cx.pace.bucket.set(self.cx.now, pace);
         self.pace_changed();
     }
 
-    /// Copies that waited may begin.
+    /// Wakes up the groups whose copies were waiting for the throttle.
     pub(super) fn pace_changed(&mut self) {
         self.cx.timers.cancel(Timer::Pace);
         let waiting = std::mem::take(&mut self.cx.pace.waiting);

@@ -1,5 +1,5 @@
-//! Times in which the holder did not run: its process was stopped, or its host had no CPU for it. They count against
-//! no member (rule 73). A timer that is handled late shows such a pause.
+//! Tracks periods in which the holder did not run, because its process was stopped or got no CPU. These periods do not
+//! count towards any member's timeouts (rule 73). A pause is detected when a timer is handled late.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -9,12 +9,12 @@ use super::context::Context;
 use crate::replication::limits::{PAUSE_MIN, PAUSES_MAX};
 use crate::time::Time;
 
-/// The latest pauses, in order. They do not overlap.
+/// The most recent periods in which the holder's process did not run, in order and non-overlapping.
 #[derive(Default)]
 pub(crate) struct Pauses(VecDeque<Range<Time>>);
 
 impl Pauses {
-    /// The holder runs at `now`, and should have run at `due`.
+    /// Records a pause if `now` is at least `PAUSE_MIN` later than `due`, the time at which the holder should have run.
     pub(super) fn note(&mut self, due: Time, now: Time) {
         if now.saturating_since(due) < PAUSE_MIN {
             return;
@@ -34,12 +34,13 @@ impl Pauses {
 }
 
 impl Context {
-    /// For how long the holder has run since then. Members are judged by this time; read grants never are.
+    /// Returns the time elapsed since `since`, excluding the holder's own pauses. Used for member timeouts, but never
+    /// for read grants.
     pub(crate) fn waited(&self, since: Time) -> Duration {
         self.now.saturating_since(since) - self.pauses.since(since)
     }
 
-    /// When the holder will have [waited](Self::waited) for so long, unless it pauses again.
+    /// Returns the time at which [waited](Self::waited) will reach `span`, unless the holder pauses again.
     pub(crate) fn after_waiting(&self, since: Time, span: Duration) -> Time {
         since + self.pauses.since(since) + span
     }

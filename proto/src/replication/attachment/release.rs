@@ -1,4 +1,5 @@
-//! The release of a volume: all operations end first, then the devices are told (rule 8).
+//! Releasing a volume: waits for all operations to finish, then notifies the devices so that they end the holder's read
+//! grants (rule 8).
 
 use super::Coordinator;
 use super::requests::{DeviceQuery, Purpose};
@@ -6,28 +7,28 @@ use crate::message::{Message, Release as Done};
 use crate::replication::api::Action;
 use crate::time::Time;
 
-/// How far the release is.
+/// Progress of releasing (detaching) the volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Release {
-    /// Not wanted yet.
+    /// No release has been requested.
     No,
-    /// Waits until all operations have ended.
+    /// Waiting for all operations to finish.
     Draining,
-    /// The devices were told.
+    /// `Release` requests have been sent to the devices.
     Asked,
-    /// All devices have answered, or can't.
+    /// Every device has responded or disconnected.
     Done,
 }
 
 impl Release {
-    /// Whether the volume is being given back, or was.
+    /// Returns true if the release is in progress or finished.
     pub(crate) fn has_begun(self) -> bool {
         self != Release::No
     }
 }
 
 impl Coordinator {
-    /// The volume is to be given back.
+    /// Starts releasing the volume.
     pub(super) fn start_release(&mut self) {
         if self.cx.release == Release::No {
             self.abandon_attempt();
@@ -35,7 +36,8 @@ impl Coordinator {
         }
     }
 
-    /// Releases the devices once every operation has ended, and says so when they have answered.
+    /// Advances the release: sends `Release` to the devices once every operation has finished, and emits
+    /// `Action::Released` once they have responded.
     pub(super) fn check_release(&mut self) {
         if self.cx.release == Release::Draining {
             if self.groups.values().any(|group| group.is_busy()) || !self.growth.waiting.is_empty() {
@@ -43,12 +45,13 @@ impl Coordinator {
             }
             self.cx.release = Release::Asked;
             for m in self.cx.members.keys() {
-                // From here on no grant is used: nothing can be submitted any more.
+                // No read grant is needed from here on, because nothing more can be submitted.
                 self.cx.members[m].grant_until = Time::ZERO;
                 if self.cx.members[m].sealed && self.cx.fenced.is_none() {
                     let holder = self.cx.holder;
                     let groups = self.cx.members[m].groups.iter();
-                    // A watermark tells the next holder that the group was open (rule G3).
+                    // Send watermarks only for open groups: the next holder takes one as proof that the group was open
+                    // (rule G3).
                     let groups = groups.filter(|(g, _)| usize::from(g.0) < self.growth.open);
                     let stable = groups.filter_map(|(g, slot)| Some((*g, self.groups[*g].stable_for(*slot)?)));
                     let stable = stable.collect();

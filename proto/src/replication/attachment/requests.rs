@@ -1,4 +1,4 @@
-//! Requests that have no answer yet: what each is for, and so where its answer goes.
+//! Tracks in-flight requests to devices, and routes each response or failure to the code that sent the request.
 
 use std::collections::hash_map::Entry;
 
@@ -12,40 +12,40 @@ use crate::replication::api::RequestId;
 use crate::replication::group::{Ask, Mask, ReadFailure, Slot};
 use crate::time::Time;
 
-/// What a request is for.
+/// Purpose of an in-flight request, used to route its response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Purpose {
-    /// For a device as a whole.
+    /// A device-level request, not specific to a group.
     Device(MemberId, DeviceQuery),
-    /// For a member of a group.
+    /// A request to members of one group.
     Group(GroupIndex, Ask),
 }
 
-/// What a device as a whole is asked.
+/// Kind of a device-level request, one that is not specific to a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DeviceQuery {
-    /// To make our generation durable.
+    /// Make our generation durable.
     Seal,
-    /// To keep the volume's descriptor.
+    /// Store the volume's descriptor.
     Describe,
-    /// To work with the table of this number.
+    /// Install the view table with this number.
     Views(TableNumber),
-    /// Whether it is still at our generation.
+    /// Confirm that the device still serves our generation.
     Confirm,
-    /// To forget this attachment.
+    /// End this attachment's read grant.
     Release,
 }
 
-/// A request that some device has not answered.
+/// An in-flight request for which at least one device's response is outstanding.
 #[derive(Clone, Copy)]
 pub(crate) struct Sent {
     pub(crate) purpose: Purpose,
     pub(crate) at: Time,
-    /// Members whose answer is missing, by their slots in the group; slot 0 for a device as a whole.
+    /// Group slots of the members that have not responded yet. A device-level request uses slot 0.
     pub(crate) to: Mask,
 }
 
-/// All requests that have no answer yet.
+/// All in-flight requests to devices, by request id.
 pub(crate) struct Requests {
     next: u64,
     sent: Map<RequestId, Sent>,
@@ -61,7 +61,7 @@ impl Default for Requests {
 }
 
 impl Requests {
-    /// The number of the next request.
+    /// Returns the id that the next request will get.
     pub(crate) fn next(&self) -> RequestId {
         RequestId(self.next)
     }
@@ -73,7 +73,7 @@ impl Requests {
         request
     }
 
-    /// Requests about a group, in no order.
+    /// Iterates over the in-flight requests of `group`, in arbitrary order.
     pub(crate) fn of_group(&self, group: GroupIndex) -> impl Iterator<Item = (Ask, &Sent)> {
         self.sent.values().filter_map(move |sent| match sent.purpose {
             Purpose::Group(index, ask) if index == group => Some((ask, sent)),
@@ -81,17 +81,18 @@ impl Requests {
         })
     }
 
-    /// When a request was sent, if it has no answer yet.
+    /// Returns the time at which `request` was sent, if it is still in flight.
     pub(crate) fn sent_at(&self, request: RequestId) -> Option<Time> {
         self.sent.get(&request).map(|sent| sent.at)
     }
 
-    /// Whether such a request has no answer yet.
+    /// Returns true if a request whose purpose satisfies `is_meant` is in flight.
     pub(super) fn is_asked(&self, is_meant: impl Fn(Purpose) -> bool) -> bool {
         self.sent.values().any(|sent| is_meant(sent.purpose))
     }
 
-    /// Stops waiting for a member's answers in this group. Returns what it was asked, in order.
+    /// Stops waiting for all responses of one member of `group`. Returns the abandoned requests in the order they were
+    /// sent.
     pub(crate) fn forget_member(&mut self, group: GroupIndex, slot: Slot) -> Vec<Ask> {
         let mut lost = Vec::new();
         for (request, sent) in &mut self.sent {
@@ -107,7 +108,7 @@ impl Requests {
         lost.into_iter().map(|(_, ask)| ask).collect()
     }
 
-    /// One answer fewer is missing.
+    /// Marks the response from `slot` as received, and removes the request if it was the last one.
     fn answered(&mut self, request: RequestId, slot: Slot) {
         if let Entry::Occupied(mut sent) = self.sent.entry(request) {
             sent.get_mut().to.remove(slot);
@@ -117,7 +118,7 @@ impl Requests {
         }
     }
 
-    /// Requests that have been open for so long, in order.
+    /// Returns the requests that have been in flight for at least `timeout`, oldest first.
     pub(super) fn late(&self, now: Time, timeout: std::time::Duration) -> Vec<(RequestId, Sent)> {
         let late = self
             .sent
@@ -138,7 +139,7 @@ impl Requests {
 }
 
 impl Coordinator {
-    /// The member that a purpose names by this slot.
+    /// Resolves `slot` of a request with the given purpose to a member id.
     fn member_at(&self, purpose: Purpose, slot: Slot) -> MemberId {
         match purpose {
             Purpose::Device(member, _) => member,
@@ -146,7 +147,8 @@ impl Coordinator {
         }
     }
 
-    /// Takes an answer. Returns its group, if the answer was awaited and concerns one.
+    /// Handles a device's response. Returns the request's group, if the response was expected and the request belongs
+    /// to a group.
     pub(super) fn answered(
         &mut self,
         device: DeviceId,
@@ -174,7 +176,7 @@ impl Coordinator {
         }
     }
 
-    /// Handles an answer by what was asked.
+    /// Dispatches a successful response according to the purpose of its request.
     fn route(&mut self, m: MemberId, slot: Slot, purpose: Purpose, at: Time, message: Message) {
         if let Purpose::Group(group, _) = purpose {
             self.groups[group].heard(&mut self.cx, slot);
@@ -203,8 +205,8 @@ impl Coordinator {
         }
     }
 
-    /// Notes the device's commit count. Returns a newer generation if the answer shows one: that is as good as a
-    /// refusal (rule 5).
+    /// Records the commit sequence in a response, and returns any newer generation found in its block versions. That
+    /// fences us just like an explicit rejection (rule 5).
     fn newer_generation(&mut self, m: MemberId, message: &Message) -> Option<Generation> {
         let ours = self.cx.holder.generation;
         let member = &mut self.cx.members[m];
@@ -227,7 +229,7 @@ impl Coordinator {
         }
     }
 
-    /// A member refused a request.
+    /// Handles a `Failed` response from a member.
     fn request_failed(&mut self, m: MemberId, slot: Slot, purpose: Purpose, failed: &Failed) {
         match failed.kind {
             FailureKind::Fenced => {
@@ -240,7 +242,7 @@ impl Coordinator {
                 self.become_fenced(failed.seen);
             }
             FailureKind::NotSealed | FailureKind::NoReplica => {
-                // The device has forgotten its seal or its copy: it joins again, and is then compared.
+                // The device has lost its seal or its replica, so it must rejoin and be compared again.
                 self.request_lost(m, slot, purpose, ReadFailure::Lost);
                 let is_seal = matches!(purpose, Purpose::Device(_, DeviceQuery::Seal));
                 if !is_seal && self.cx.members[m].sealed {
@@ -264,7 +266,7 @@ impl Coordinator {
                 }
                 _ => self.request_lost(m, slot, purpose, ReadFailure::Later),
             },
-            // `Outdated` passes when the recovered metadata servers have answered.
+            // `Outdated` is transient too: it clears once the recovered metadata servers have responded.
             FailureKind::Starting | FailureKind::TooManyInFlight | FailureKind::Outdated => {
                 self.request_lost(m, slot, purpose, ReadFailure::Later);
                 self.cx.arm_member(m);
@@ -280,7 +282,7 @@ impl Coordinator {
         }
     }
 
-    /// A request was refused, or will not be answered. What waits for it is asked again, or of another member.
+    /// Handles a request that was rejected or will get no response, by arranging a retry on the same or another member.
     fn request_lost(&mut self, m: MemberId, slot: Slot, purpose: Purpose, failure: ReadFailure) {
         match purpose {
             Purpose::Device(_, DeviceQuery::Seal) => self.cx.arm_member(m),
@@ -295,7 +297,7 @@ impl Coordinator {
         }
     }
 
-    /// This device will not answer what it was asked.
+    /// Abandons all in-flight requests to a device, because it will not respond to them.
     pub(super) fn forget_requests(&mut self, m: MemberId) {
         let mut lost: Vec<(RequestId, Slot)> = Vec::new();
         for (request, sent) in &self.cx.requests.sent {
@@ -304,7 +306,7 @@ impl Coordinator {
         }
         lost.sort_unstable();
         for (request, slot) in lost {
-            // A request that was lost before this one may have ended it.
+            // Handling an earlier lost request may already have removed this one.
             let Some(purpose) = self.cx.requests.sent.get(&request).map(|sent| sent.purpose) else {
                 continue;
             };

@@ -1,7 +1,8 @@
-//! The table of views: which one the holder works with, and how it reaches the devices (rules V8, V15 and V16).
+//! Maintains the holder's current view table (the volume's snapshots and head), and distributes it to the devices
+//! (rules V8, V15 and V16).
 //!
-//! A new table goes out at once, ahead of every request that depends on it. Everything else is sent by
-//! `look_at_views`, which runs on a timer while something is left to do. So guests' I/O pays nothing for it.
+//! A new table is sent immediately, ahead of every request that depends on it. All other updates are sent by
+//! `look_at_views`, which runs on a timer while work remains, so guest I/O bears no cost for them.
 
 use std::time::Duration;
 
@@ -18,84 +19,85 @@ use crate::replication::lineage::{Amendment, Lineage};
 use crate::tasks::VolumeViews;
 use crate::views::{View, ViewTable};
 
-/// What the groups know of the volume's views.
+/// The attachment's state of the volume's views (snapshots and head), shared with the groups.
 #[derive(Default)]
 pub(crate) struct ViewState {
-    /// What meta has committed.
+    /// Snapshot and clone state as committed by meta.
     pub(crate) lineage: Lineage,
-    /// The incarnation that said so.
+    /// Cluster incarnation from which `lineage` was received.
     incarnation: ClusterIncarnation,
-    /// Meta's table, with the view of the open attempt.
+    /// The table in use: meta's view table, plus the view of any snapshot attempt in progress.
     pub(crate) table: ViewTable,
-    /// Counts the tables that were sent.
+    /// Sequence number of the current table, as sent to devices.
     pub(crate) number: TableNumber,
-    /// Whether some device may have another table than the first one. If not, no table is sent.
+    /// True if some device may have a table other than a new volume's initial one. If false, no table is sent.
     is_needed: bool,
-    /// Whether meta may close the dead spans of its table at any moment. No device begins to join then (rule V15).
+    /// True while meta may reassign the table's dead spans (layers of deleted views) to the head at any moment. No
+    /// device may start joining meanwhile (rule V15).
     pub(crate) closes_spans: bool,
-    /// What meta is asked for next.
+    /// The next change of the snapshot or clone state to request from meta.
     pub(super) amendment: Option<Amendment>,
-    /// The time from one look to the next.
+    /// Current backoff between runs of `look_at_views`.
     pause: Duration,
-    /// For a planted bug: the head of the table that the devices still have.
+    /// Only for the planted bug `LateTable`: the head of the old table that the devices still have.
     pub(crate) late_head: Option<Layer>,
 }
 
-/// How far a device is with the current table, on the current connection.
+/// Progress of delivering the current view table to a device, on the current connection.
 #[derive(Default)]
 pub(crate) struct Viewing {
-    /// Whether it has the table, or will have it before any later request.
+    /// True if the device has the table, or will receive it before any later request.
     is_sent: bool,
-    /// `Views` messages without an answer.
+    /// Number of `Views` requests in flight.
     open: usize,
-    /// The *whole* marks of the last one.
+    /// Per-group "synced through" versions (`Views::whole`) sent in the last `Views` request.
     pub(crate) marks: Vec<(GroupIndex, Version)>,
-    /// The answer to the last one.
+    /// The response to the last `Views` request, once received.
     answer: Option<Viewed>,
-    /// Marks under this table number may still arrive from a connection that is over.
+    /// Table number under which a `Views` request from a closed connection may still reach the device.
     strays: Option<TableNumber>,
 }
 
 impl Viewing {
-    /// Whether the device has the table durably, and no pages left to remove.
+    /// Returns true if the device has the table durably, and has removed all pages of deleted views.
     pub(crate) fn is_tidy(&self) -> bool {
         self.answer.as_ref().is_some_and(|answer| !answer.pages_left)
     }
 
-    /// Whether a durable checkpoint of the device has this commit.
+    /// Returns true if a durable checkpoint on the device includes `commit`.
     pub(crate) fn has_checkpoint(&self, commit: CommitSeq) -> bool {
         self.answer.as_ref().is_some_and(|answer| answer.checkpointed >= commit)
     }
 
-    /// The device needs the table again.
+    /// Marks the table as needing to be resent to the device.
     pub(super) fn forget(&mut self) {
         (self.is_sent, self.answer) = (false, None);
     }
 }
 
 impl Context {
-    /// The view that is written.
+    /// Returns the layer of the head, the view that receives writes.
     pub(crate) fn head(&self) -> Layer {
         self.views.table.head()
     }
 
-    /// Whether a view shows the blocks that were born in `layer`, unless they were overwritten (rule V12).
+    /// Returns true if `view` contains the blocks written in `layer`, unless they were overwritten since (rule V12).
     pub(crate) fn inherits(&self, view: Layer, layer: Layer) -> bool {
         view == layer || (self.views.table.descends_from(view, layer) && !self.limits.holders_of_one_layer())
     }
 
-    /// How many blocks the origin has; zero without an origin.
+    /// Returns the size in blocks of the clone's origin; zero if the volume has no origin.
     pub(crate) fn origin_blocks(&self) -> u64 {
         let size = self.views.lineage.origin_size;
         size.map_or(0, |size| size.0.div_ceil(BLOCK_BYTES as u64))
     }
 
-    /// Whether the origin's blocks are to be copied.
+    /// Returns true if the volume is a clone that is being flattened, by copying its origin's blocks.
     pub(crate) fn flattens(&self) -> bool {
         self.views.lineage.flattens && self.views.lineage.origin_size.is_some()
     }
 
-    /// Devices or meta may have to be told something about the views.
+    /// Schedules `look_at_views` with minimal delay, because devices or meta may need an update about the views.
     pub(crate) fn look_at_views_soon(&mut self) {
         if self.views.is_needed && self.may_inform() {
             self.views.pause = VIEWS_PAUSE_MIN;
@@ -105,7 +107,8 @@ impl Context {
 }
 
 impl Coordinator {
-    /// Gives a new coordinator what meta has said at the grant or later. It must come before the first event.
+    /// Initializes a new coordinator with the snapshot and clone state that meta reported at the grant or later. Must
+    /// be called before the first event.
     #[must_use]
     pub fn with_lineage(mut self, lineage: Lineage) -> Coordinator {
         assert!(self.cx.began.is_none(), "the lineage comes before the first event");
@@ -127,30 +130,31 @@ impl Coordinator {
         self
     }
 
-    /// What meta has committed, as far as the holder knows.
+    /// Returns the snapshot and clone state committed by meta, as last known to the holder.
     pub fn lineage(&self) -> &Lineage {
         &self.cx.views.lineage
     }
 
-    /// The revision of meta's table, if each in-sync replica has that table, is whole up to every cut, and has no pages
-    /// left to remove.
+    /// Returns the revision of meta's view table if it is fully applied: every in-sync replica has it, is synced
+    /// through every cut, and has removed the pages of deleted views. Otherwise `None`.
     pub fn told(&self) -> Option<TableRevision> {
         let views = &self.cx.views;
         let is_told = !views.is_needed || self.groups.values().all(|group| group.is_told(&self.cx));
         (is_told && !self.attempts.is_open()).then(|| views.table.revision())
     }
 
-    /// Whether a holder is still needed: for a snapshot, for the devices' tables, or to flatten the volume.
+    /// Returns true if the volume still needs a holder for background work: a snapshot, distributing the view table, or
+    /// flattening.
     pub fn has_chores(&self) -> bool {
         self.told().is_none() || self.cx.views.closes_spans || self.cx.flattens()
     }
 
-    /// How far the walk over the origin's blocks is, in bytes.
+    /// Returns the progress of flattening: the number of origin bytes processed so far.
     pub fn flattened_bytes(&self) -> u64 {
         self.groups.values().map(|group| group.flattened_blocks()).sum::<u64>() * BLOCK_BYTES as u64
     }
 
-    /// Takes an answer of meta.
+    /// Applies the snapshot and clone state from a response of meta.
     pub(super) fn take_lineage(&mut self, incarnation: ClusterIncarnation, mut lineage: Lineage) {
         if !self.cx.may_inform() || incarnation < self.cx.views.incarnation {
             return;
@@ -162,13 +166,13 @@ impl Coordinator {
         self.take_views(lineage.views);
         let views = &mut self.cx.views;
         if !is_recovered {
-            // Answers may overtake each other. An origin does not return, and nobody calls a flattening off.
+            // Responses may be reordered. A removed origin never returns, and flattening is never cancelled.
             lineage.origin_size = lineage.origin_size.and(views.lineage.origin_size);
             lineage.flattens |= views.lineage.flattens;
         }
         if (views.lineage.origin_size, views.lineage.flattens) != (lineage.origin_size, lineage.flattens) {
             (views.lineage.origin_size, views.lineage.flattens) = (lineage.origin_size, lineage.flattens);
-            // Only `Viewed` tells of checkpoints.
+            // Flattening needs `Views` requests, because only their responses report checkpoints.
             views.is_needed |= lineage.flattens;
             self.groups.keys().for_each(|g| self.cx.touched.insert(g));
             self.cx.look_at_views_soon();
@@ -180,7 +184,8 @@ impl Coordinator {
         views.table.revision() < known.table.revision() || views.last_number < known.last_number
     }
 
-    /// Takes meta's views, unless newer ones are known. They may end the open attempt (rule V17).
+    /// Adopts meta's views, unless newer ones are already known. This may end the snapshot attempt in progress (rule
+    /// V17).
     pub(super) fn take_views(&mut self, mut views: VolumeViews) {
         if self.is_outdated(&views) {
             return;
@@ -190,7 +195,7 @@ impl Coordinator {
             return self.leave_to_next_attachment();
         }
         self.cx.views.closes_spans &= views.table.revision() == known.revision();
-        // Answers may overtake each other.
+        // Responses may be reordered, so keep the newer values.
         let before = &self.cx.views.lineage.views;
         views.rewritten = views.rewritten.max(before.rewritten);
         if views.proof.origin < before.proof.origin
@@ -208,14 +213,15 @@ impl Coordinator {
         self.switch_table(table);
     }
 
-    /// A recovery has made views or groups that don't fit this attachment. The next one compares the members (rule 66).
+    /// Stops serving until a new attachment replaces this one, because a metadata recovery produced views or groups
+    /// that don't match it. The new attachment compares the members (rule 66).
     pub(super) fn leave_to_next_attachment(&mut self) {
         for g in self.groups.keys() {
             self.groups[g].await_renewal(&mut self.cx);
         }
     }
 
-    /// Works with this table from now on.
+    /// Switches to `table` and sends it to the devices.
     pub(super) fn switch_table(&mut self, table: ViewTable) {
         if table == self.cx.views.table {
             return;
@@ -239,7 +245,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends the table under a new number.
+    /// Sends the view table to all sealed devices under a new table number.
     fn send_table_to_all(&mut self) {
         self.cx.views.number.0 += 1;
         self.cx.views.late_head = None;
@@ -250,14 +256,15 @@ impl Coordinator {
         }
     }
 
-    /// Sends the table to a sealed device that lacks it (rule V8).
+    /// Sends the view table to a sealed device that lacks it (rule V8).
     ///
-    /// Marks that may come late need a new number first, so that the device refuses them:
+    /// If a "synced through" mark from an old connection may still arrive, the table first gets a new number, so that
+    /// the device rejects that mark. Otherwise:
     ///
-    /// - A mark is unread when the connection ends. The device joins with an empty copy. Then it reads the mark, and
-    ///   answers readers of snapshots with zeroes.
-    /// - The mark zero is unread. The device is filled and gets its mark, and the holder leaves. Then the device reads
-    ///   the zero, and serves no snapshot any more.
+    /// - A mark is still unread when the connection closes. The device rejoins with an empty replica. It then reads the
+    ///   mark, and serves zeroes to snapshot readers.
+    /// - A mark of zero is still unread. The device is filled and gets its real mark, and the holder leaves. The device
+    ///   then reads the zero, and stops serving snapshots.
     pub(super) fn bring_table(&mut self, m: MemberId) {
         let member = &self.cx.members[m];
         if !self.cx.views.is_needed || !member.sealed || member.viewing.is_sent || !self.cx.may_inform() {
@@ -304,7 +311,7 @@ impl Coordinator {
         self.cx.flattens() && self.groups.values().all(|group| group.is_filled())
     }
 
-    /// A device has the table with this number durably.
+    /// Handles a device's confirmation that it has stored view table `number` durably.
     pub(super) fn viewed(&mut self, m: MemberId, number: TableNumber, answer: Viewed) {
         let member = &mut self.cx.members[m];
         member.saw_commit(answer.commit);
@@ -314,7 +321,7 @@ impl Coordinator {
         }
     }
 
-    /// A device has refused the table with this number, or will not answer.
+    /// Handles a `Views` request for table `number` that was rejected or will get no response.
     pub(super) fn views_lost(&mut self, m: MemberId, number: TableNumber, failure: ReadFailure) {
         let viewing = &mut self.cx.members[m].viewing;
         viewing.open -= 1;
@@ -328,15 +335,17 @@ impl Coordinator {
         self.cx.arm_member(m);
     }
 
-    /// A device has refused a request because of its table. Returns whether the device lacks the current one.
+    /// Handles a device's rejection of a request for a view table mismatch. Returns true if the device lacks the
+    /// current table.
     pub(super) fn has_other_table(&mut self, m: MemberId) -> bool {
-        // After a recovery meta may not know that an earlier holder has sent tables.
+        // After a metadata recovery, meta may not know that an earlier holder sent tables.
         self.cx.views.is_needed = true;
         self.cx.arm_member(m);
         !self.cx.members[m].viewing.is_sent
     }
 
-    /// Tells devices their marks, asks them how far they are, and finds what to propose to meta.
+    /// Periodic view maintenance: sends devices their "synced through" marks, polls their progress, and chooses the
+    /// next change to propose to meta.
     pub(super) fn look_at_views(&mut self) {
         if !self.cx.may_inform() {
             return;
@@ -360,7 +369,7 @@ impl Coordinator {
         let marks = self.marks_of(m);
         let viewing = &self.cx.members[m].viewing;
         if viewing.open > VIEWS_OPEN_MAX {
-            // The device hangs. It gets no more tables until it has answered a seal.
+            // The device is hung. Send it no more tables until it has responded to a new seal.
             self.unjoin(m);
             self.cx.arm_member(m);
         } else if !viewing.is_sent {
@@ -390,7 +399,7 @@ impl Coordinator {
     }
 }
 
-/// Whether deletions alone can have made this table of the earlier one.
+/// Returns true if `table` can be derived from `earlier` by deleting views alone.
 fn follows(table: &ViewTable, earlier: &ViewTable) -> bool {
     let was_there = |view: &View| earlier.view(view.layer).is_some_and(|old| old.cut == view.cut);
     table.views().iter().all(was_there)

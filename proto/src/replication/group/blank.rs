@@ -1,7 +1,8 @@
-//! Whether blocks are *blank*: they read as zeroes, so zeroes need not be written over them (rule 54).
+//! Checks whether blocks are *blank*: they already read as zeroes, so a zeroing write can be skipped (rule 54).
 //!
-//! The answer *yes* is a read, and keeps the rules of reads. The answer *no* only causes a write, which is always
-//! right. So every doubt and every failure ends in *no* at once, and zeroes still replace what nobody can read.
+//! A positive result counts as a read, and obeys the rules for reads. A negative result only causes a write, which is
+//! always correct. Any doubt or failure therefore gives a negative result immediately, and zeroing still overwrites
+//! unreadable blocks.
 
 use std::ops::Range;
 
@@ -17,15 +18,16 @@ use crate::replication::attachment::context::Context;
 use crate::replication::limits::{BLANK_AHEAD_CHUNKS, BLANK_RUNS_MAX};
 use crate::units::BlockRange;
 
-/// The layer of all cursors in this file. It stands for the head, whose number may change during a question.
+/// Placeholder layer for all cursors in this file. It stands for the head, whose number may change while a check is in
+/// flight.
 const LAYER: Layer = Layer(0);
 
-/// What a read has that asks whether its blocks are blank.
+/// Extra state of a read that checks whether its blocks are blank (absent or zero).
 #[derive(Clone, Copy)]
 pub(super) struct Check {
-    /// The group's next write number when the read began.
+    /// The group's next write number at the time the read started.
     next_seq: u64,
-    /// Members that were asked for the following chunks too.
+    /// Members whose list request also covers the following chunks.
     ahead: Mask,
 }
 
@@ -38,20 +40,20 @@ impl Check {
     }
 }
 
-/// The blocks of a group that were found blank last.
+/// Cached result of the last check that found a range of the group's blocks blank (absent or zero).
 pub(super) struct Finding {
     blocks: Range<Cursor>,
-    /// The finding holds until a write takes this number.
+    /// The cached result is valid until a write uses this write number.
     next_seq: u64,
 }
 
 impl Group {
-    /// Answers from the last finding, or asks one more member.
+    /// Continues a blank check: completes it from the cached result if possible, otherwise queries one more member.
     pub(super) fn ask_blank(&mut self, cx: &mut Context, read: u64) {
         let (range, asked) = (self.io.reads[&read].range, self.io.reads[&read].asked);
         let holders = self.head_holders(cx, range);
         let is_sure = self.is_write_quorum(&cx.settings, holders) && !self.lost.touches(range);
-        // An absent block of a clone shows the origin.
+        // In a clone, an absent block reads as the origin's data rather than as zeroes.
         if !is_sure || cx.origin_blocks() > 0 {
             return self.end_blank(cx, read, false);
         }
@@ -62,10 +64,10 @@ impl Group {
             return self.end_blank(cx, read, true);
         }
         let Some(slot) = self.best_reader(cx, holders.minus(asked), range) else {
-            // A whole quorum was asked. A write would wait for one of these members too.
+            // An entire quorum has been queried. Keep waiting, since a write would need one of these members too.
             return;
         };
-        // Looking ahead pays only for a client that sweeps over the volume.
+        // Listing ahead pays off only for a client that sweeps over the volume.
         let is_sweep = finding.is_some() && range.end() == BLOCKS_PER_CHUNK;
         let knows_all = self.io.writes.is_empty() && self.replicas[slot].is_complete() && self.lost.is_empty();
         let member = &cx.members[self.member_at(slot)];
@@ -95,7 +97,7 @@ impl Group {
         );
     }
 
-    /// A member has sent the first page of its list.
+    /// Completes a blank check from the first page of a member's block list.
     pub(super) fn blank_listed(&mut self, cx: &mut Context, read: u64, slot: Slot, page: &Collected) {
         let state = &self.io.reads[&read];
         let (range, Check { next_seq, ahead }) = (state.range, state.blank.expect("the caller looked"));
@@ -108,7 +110,7 @@ impl Group {
         self.end_blank(cx, read, is_blank);
     }
 
-    /// Gives the answer. Only *yes* waits until members vouch for it.
+    /// Completes a blank check. Only a positive result must wait for members to confirm our generation.
     pub(super) fn end_blank(&mut self, cx: &mut Context, read: u64, is_blank: bool) {
         let result = Ok(Outcome::Blank(is_blank));
         if is_blank {
@@ -128,7 +130,8 @@ fn start_of(layer: Layer, range: BlockRange) -> Cursor {
     }
 }
 
-/// Up to where a member is asked.
+/// Returns the end position of the list request for a blank check, extended over the following chunks if `looks_ahead`
+/// is set.
 fn list_end(cx: &Context, layer: Layer, range: BlockRange, looks_ahead: bool) -> Cursor {
     if !looks_ahead {
         return Cursor::behind(layer, &range);
@@ -137,7 +140,7 @@ fn list_end(cx: &Context, layer: Layer, range: BlockRange, looks_ahead: bool) ->
     Cursor::behind(layer, &BlockRange::whole(ChunkIndex(range.chunk().0 + chunks)))
 }
 
-/// The first place that a page does not show to be blank.
+/// Returns the first position that `page` does not prove to be blank, at most `asked_until`.
 fn blank_until(page: &Collected, asked_until: Cursor) -> Cursor {
     let others = page.runs.iter().enumerate().filter(|(count, run)| {
         *count >= BLANK_RUNS_MAX || !matches!(run.state.content, Content::Absent | Content::Zero)

@@ -1,14 +1,14 @@
-//! Changes of the configuration (rules 10, 12, 16 to 20 and 32): when meta is asked for one, and what follows from its
-//! answer. Which members are wanted is decided in `health`, `compare` and `stand_in`.
+//! Changes of a group's configuration (rules 10, 12, 16 to 20 and 32): when a change is proposed to meta, and how the
+//! outcome is applied. `health`, `compare` and `stand_in` decide which members the group should have.
 //!
-//! 1. A change is **wanted**. From here on writes need the quorums of both in-sync sets, and only members of both are
-//!    read. It can still be given up. Nothing is wanted unless meta has just answered something: a change whose outcome
-//!    is unknown costs availability for as long as meta is away.
-//! 2. It is **asked** for when every acknowledged write is known to be durable on enough members of the new in-sync set
-//!    (rule 19). For an ejection, enough of the members that stay must also have answered something that was sent after
-//!    it was wanted (rule 32).
-//! 3. Meta answers, and the configuration that it names is adopted. If there is no answer, the same is asked for again
-//!    until the outcome is known. That is harmless: meta recognises a repetition by epoch, generation and sets.
+//! 1. A change is **wanted** (planned). From here on writes need quorums of both the old and the new in-sync set, and
+//!    only members of both are read. The change can still be abandoned. No change is planned unless meta has responded
+//!    recently, because a change with an unknown outcome reduces availability for as long as meta is unreachable.
+//! 2. It is **asked** for (proposed) once every acknowledged write is known to be durable on enough members of the new
+//!    in-sync set (rule 19). For an ejection, enough of the remaining members must also have responded to a request
+//!    sent after the change was planned (rule 32).
+//! 3. Meta responds, and the configuration that it returns is adopted. Without a response, the proposal is retried
+//!    until the outcome is known. That is safe: meta recognises a duplicate by its epoch, generation and member sets.
 
 use super::{Group, Mask, Phase, ReadFailure, Replica, Role, Slot, WriteState};
 use crate::ids::DeviceId;
@@ -17,31 +17,32 @@ use crate::replication::attachment::context::Context;
 use crate::replication::config::GroupConfig;
 use crate::replication::limits::SLOTS_MAX;
 
-/// A configuration that is to follow the committed one.
+/// A pending change to the group's committed configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Change {
-    /// `I′`.
+    /// The proposed in-sync set, `I′`.
     pub(super) in_sync: Mask,
-    /// `J′`.
+    /// The proposed joining set, `J′`.
     pub(super) joining: Mask,
     pub(super) step: Step,
-    /// The number of the first request that was sent after the change was wanted.
+    /// Id of the first request sent after the change was planned. Responses from this id on prove that a member is
+    /// still alive.
     pub(super) since: RequestId,
 }
 
-/// How far a change is. Its quorum applies from the first step on.
+/// Progress of a configuration change. The new quorum is required from the first step on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
-    /// Meta was not asked yet, because rule 19 or 32 does not allow it. Can be given up.
+    /// Planned but not yet proposed to meta, because rule 19 or 32 is not satisfied yet. Can still be abandoned.
     Wanted,
-    /// Meta was asked for it.
+    /// Proposed to meta; the response is outstanding.
     Asked,
-    /// Meta was asked, and the outcome is unknown: it is asked again until that is known.
+    /// Proposed to meta with an unknown outcome. The proposal is retried until the outcome is known.
     Unknown,
 }
 
 impl Group {
-    /// Decides anew whether another configuration is wanted.
+    /// Re-evaluates which configuration the group should have, and plans or abandons a change accordingly.
     pub(super) fn reconsider(&mut self, cx: &mut Context) {
         let settled = self.change.is_some_and(|change| change.step != Step::Wanted);
         if !cx.is_active() || settled || self.awaits_renewal || cx.now < self.change_paused {
@@ -70,7 +71,7 @@ impl Group {
         });
     }
 
-    /// The planted bug: what is wanted is taken for committed.
+    /// Only for the planted bug `EjectWithoutCommit`: adopts a planned configuration as if meta had committed it.
     fn adopt_unasked(&mut self, cx: &mut Context, in_sync: Mask, joining: Mask) {
         let devices = |mask: Mask| self.devices_at(cx, mask);
         let config = GroupConfig {
@@ -82,7 +83,7 @@ impl Group {
         self.adopt(cx, config);
     }
 
-    /// Gives up a change that meta was not asked for yet.
+    /// Abandons the planned configuration change, unless it has already been proposed to meta.
     pub(crate) fn give_change_up(&mut self, cx: &mut Context) {
         if self.change.is_some_and(|change| change.step == Step::Wanted) {
             self.change = None;
@@ -90,7 +91,7 @@ impl Group {
         }
     }
 
-    /// The `I′` and `J′` that would be better than `I` and `J`.
+    /// Returns the in-sync and joining sets that the group should change to, or `None` if the current ones are fine.
     fn wish(&self, cx: &Context) -> Option<(Mask, Mask)> {
         match self.phase {
             Phase::Comparing(_) => match self.reconciled_in_sync(cx) {
@@ -102,12 +103,12 @@ impl Group {
         }
     }
 
-    /// Whether meta may be asked for the wanted change (rules 19 and 32).
+    /// Returns true if the planned configuration change may now be proposed to meta (rules 19 and 32).
     pub(crate) fn is_ready(&self, cx: &Context) -> bool {
         let Some(change) = self.change.filter(|change| change.step == Step::Wanted) else {
             return false;
         };
-        // A recovery finds each configuration through members that have the one before (rule 64).
+        // A metadata recovery finds each configuration through members that have stored the previous one (rule 64).
         let informed = self.informed.and(change.in_sync).len();
         if change.in_sync == self.in_sync {
             return informed > 0;
@@ -124,7 +125,8 @@ impl Group {
                 let joiners = change.in_sync.minus(self.in_sync);
                 level.len() + joiners.iter().filter(|slot| self.is_equal_joiner(cx, *slot)).count() >= needed
             });
-            // These members have all that was compared. Early writes may still be on their way to them.
+            // These members have all compared blocks, but writes made during the comparison may still be in flight to
+            // them.
             let mut acknowledged = self.io.writes.values().filter(|write| write.acknowledged);
             let has_writes = acknowledged.all(|write| change.in_sync.minus(write.pending).len() >= needed);
             return has_writes && (stands_in || self.reconciled_in_sync(cx) == Some(change.in_sync));
@@ -138,9 +140,9 @@ impl Group {
         sound.len() >= needed && acknowledged.all(|write| write.durable.and(sound).len() >= needed)
     }
 
-    /// Whether enough of the members that an ejection leaves have answered since it was wanted (rule 32). One of them
-    /// may have been lost unnoticed. Without it the group could not be served any more, not even when the ejected
-    /// member comes back.
+    /// Returns true if enough of the members that remain after an ejection have responded since it was planned (rule
+    /// 32). Otherwise one of them may have failed unnoticed, and the group could no longer be served, even after the
+    /// ejected member returns.
     fn is_left_alive(&self, cx: &Context, change: Change) -> bool {
         if change.in_sync.len() > self.in_sync.len() {
             return true;
@@ -149,7 +151,8 @@ impl Group {
         change.in_sync.iter().filter(confirmed).count() >= cx.settings.quorums.in_sync_min()
     }
 
-    /// Asks the members that an ejection leaves for a sign of life, if it is still missing.
+    /// Sends `Confirm` as a liveness check to the members that remain after a planned ejection, unless enough have
+    /// already responded.
     pub(crate) fn ask_left(&mut self, cx: &mut Context) {
         let Some(change) = self.change else {
             return;
@@ -171,22 +174,22 @@ impl Group {
         slots.iter().map(member).collect()
     }
 
-    /// Whether another configuration is wanted, or was asked for.
+    /// Returns true if a configuration change is planned or has been proposed to meta.
     pub(crate) fn is_changing(&self) -> bool {
         self.change.is_some()
     }
 
-    /// How far the change is, if there is one.
+    /// Returns the progress of the pending configuration change, if there is one.
     pub(crate) fn change_step(&self) -> Option<Step> {
         self.change.map(|change| change.step)
     }
 
-    /// The change that meta is asked for now.
+    /// Marks the pending configuration change as proposed, and returns the request to send to meta.
     pub(crate) fn propose(&mut self, cx: &Context) -> ConfigChange {
         let change = self.change.as_mut().expect("the caller looked");
         change.step = Step::Asked;
         let change = *change;
-        // Rule 20, whatever led here.
+        // Enforce rule 20 (minimum in-sync set size), regardless of how the change was planned.
         let shrinks = change.in_sync.len() < self.in_sync.len();
         assert!(
             !shrinks || change.in_sync.len() >= cx.settings.quorums.in_sync_min(),
@@ -202,22 +205,22 @@ impl Group {
         }
     }
 
-    /// Meta was asked for the change, and the outcome is unknown.
+    /// Records that the proposed configuration change got no response from meta, so its outcome is unknown.
     pub(crate) fn outcome_unknown(&mut self) {
-        // A group that awaits the next attachment has dropped its change.
+        // A group that is waiting for a new attachment has already dropped its change.
         if !self.awaits_renewal {
             self.change.as_mut().expect("it was asked for").step = Step::Unknown;
         }
     }
 
-    /// Meta has told the configuration.
+    /// Handles a configuration reported by meta, and adopts it if it supersedes the current one.
     pub(crate) fn config_told(&mut self, cx: &mut Context, config: GroupConfig) {
         if self.is_replaced_by(&config) {
             self.adopt(cx, config);
         }
     }
 
-    /// Meta has answered: what waited for that may go on.
+    /// Resumes the work that was waiting for a recent response from meta.
     pub(crate) fn meta_answered(&mut self, cx: &mut Context) {
         self.reconsider(cx);
         if self.phase.is_comparing() {
@@ -225,11 +228,12 @@ impl Group {
         }
     }
 
-    /// Meta has decided about the change.
+    /// Applies meta's decision on the proposed configuration change.
     pub(crate) fn change_answered(&mut self, cx: &mut Context, outcome: ChangeOutcome) {
         match outcome {
             ChangeOutcome::Committed(config) => {
-                // Meta defers an admission until the devices have confirmed it (rule T3).
+                // Unchanged members mean that meta has deferred an admission until the devices confirm it (rule T3), so
+                // back off.
                 if (&config.in_sync, &config.joining) == (&self.config.in_sync, &self.config.joining) {
                     self.change_paused = cx.now + cx.limits.meta_retry_max / 2;
                 }
@@ -252,7 +256,7 @@ impl Group {
         }
     }
 
-    /// A configuration is committed, and counts from now on.
+    /// Makes a committed configuration the current one, and adds, admits and removes members accordingly.
     fn adopt(&mut self, cx: &mut Context, config: GroupConfig) {
         if !self.can_adopt(cx, &config) {
             return self.await_renewal(cx);
@@ -275,7 +279,7 @@ impl Group {
         self.config = config;
         self.queue_early_reads();
         if !cx.limits.answer_without_config() {
-            // First of all: a member that leaves may end writes and reads.
+            // This must come first, because removing a member below may complete writes and reads.
             self.forget_informed();
         }
         self.set_members(cx, in_sync, joining);
@@ -311,9 +315,9 @@ impl Group {
         self.watch(cx);
     }
 
-    /// Gives a device a slot, and adds a new device to the attachment. `config` is the group's configuration, or the
-    /// next one. When all slots are taken, one of a device that `config` does not name is given away. Only a stale
-    /// device may get none.
+    /// Assigns a slot to `device`, and adds the device to the attachment if it is new. `config` is the group's current
+    /// or next configuration. If all slots are taken, reuses that of a device not listed in `config`. Only a stale
+    /// device may end up without a slot.
     pub(super) fn place_device(&mut self, cx: &mut Context, device: DeviceId, config: &GroupConfig) {
         let m = cx.members.add(device, cx.now);
         cx.members[m].named_in = Some(Box::new((self.index, config.clone())));
@@ -339,7 +343,7 @@ impl Group {
         cx.members[m].groups.push((self.index, slot));
     }
 
-    /// Checks that nothing refers to a slot before it is given to another device.
+    /// Asserts that nothing refers to `slot`, before it is reused for another device.
     fn check_unused(&self, slot: Slot) {
         assert!(
             !self.writers().or(self.vouchers()).contains(slot),
@@ -352,7 +356,7 @@ impl Group {
         assert!(!self.io.writes.values().any(open), "no write names the slot");
     }
 
-    /// These are the members from now on.
+    /// Sets the in-sync and joining sets, and updates each device's count of groups that it is joining.
     pub(super) fn set_members(&mut self, cx: &mut Context, in_sync: Mask, joining: Mask) {
         for slot in self.joining.iter() {
             cx.members[self.replicas[slot].member].joining -= 1;
@@ -363,7 +367,7 @@ impl Group {
         (self.in_sync, self.joining) = (in_sync, joining);
     }
 
-    /// A device is no member any more: its answers are not awaited, and what was known of it is forgotten (rule 23).
+    /// Removes a device from the group: stops waiting for its responses, and discards all state about it (rule 23).
     fn leave(&mut self, cx: &mut Context, slot: Slot) {
         self.give_up_fetches_from(slot);
         for ask in cx.requests.forget_member(self.index, slot) {
@@ -392,7 +396,7 @@ impl Group {
             read.damaged.remove(slot);
         }
         for replica in self.replicas.values_mut() {
-            // Its slot may be another device's when the comparison goes on.
+            // The slot may belong to another device by the time the comparison continues.
             replica.compare.take_if(|compare| compare.source() == slot);
         }
         let replica = &mut self.replicas[slot];
@@ -407,7 +411,8 @@ impl Group {
         (health.troubled_since, health.well_since, health.admitted_at) = (None, None, None);
     }
 
-    /// A device joins (rule 21): it gets every write from now on, and what it missed is compared and copied.
+    /// Adds a device as a member (rule 21). It receives every write from now on; what it missed is found by comparison
+    /// and copied.
     fn enter(&mut self, cx: &mut Context, slot: Slot) {
         let role = if self.in_sync.contains(slot) {
             Role::InSync
@@ -421,7 +426,7 @@ impl Group {
         let replica = &mut self.replicas[slot];
         for write in self.io.writes.values_mut() {
             if write.acknowledged {
-                // Its data is dropped, and the member that this one is compared with may not have it yet.
+                // The write's data has been dropped, and the new member's comparison source may not have the write yet.
                 replica.dirty.insert(write.layer, write.range);
             } else {
                 write.owed.insert(slot);
@@ -429,7 +434,8 @@ impl Group {
         }
     }
 
-    /// The quorums have changed: open writes and reads may end, or need other members.
+    /// Re-evaluates in-flight writes and reads after the quorums have changed: they may be complete, or need other
+    /// members.
     pub(super) fn requorum(&mut self, cx: &mut Context) {
         if cx.fenced.is_some() {
             return;

@@ -1,9 +1,10 @@
-//! Comparison (rules 9 to 11): at attach the members of a group are compared block by block, and a member that lacks
-//! the highest version of a block gets a copy. Members that hold this up are skipped (rule 31). Guests wait only for a
-//! short comparison; `early` serves them during a long one.
+//! Replica comparison at attach (rules 9 to 11). The members of a group are compared block by block, and a member that
+//! lacks a block's highest version (its *base*) gets a copy. Members that delay this are skipped (rule 31). Guests wait
+//! only for a short comparison; `early` serves them during a long one.
 //!
-//! Members list what they hold in pages, in order; one page of each is held at a time. What a member lacks goes into
-//! its dirty map. Comparing pauses while that is full, so memory is bounded whatever the size of the group.
+//! Members list their block versions in order, page by page; one page per member is held at a time. Blocks that a
+//! member lacks go into its dirty map. The comparison pauses while that map is full, so memory is bounded regardless of
+//! the group's size.
 
 use std::time::Duration;
 
@@ -21,43 +22,43 @@ use crate::replication::limits::{EARLY_REPAIRS_MIN, HANG_MAX};
 use crate::time::Time;
 use crate::units::BlockRange;
 
-/// The comparison of the sealed members of a group.
+/// State of a running comparison of the block versions on a group's sealed members.
 pub(super) struct Comparison {
-    /// Tells answers to this comparison from answers to an earlier one.
+    /// Distinguishes responses to this comparison from responses to an earlier one.
     pub(super) id: u64,
-    /// The compared members: at least `S(I)` members of `I`.
+    /// The members being compared: at least a seal quorum, `S(I)`, of the in-sync set.
     slots: Vec<Slot>,
-    /// All of them hold every version up to here, and list only newer or damaged blocks (rule 30). Only a
-    /// copy of flatten may be missing, while the origin stands in for it.
+    /// All compared members hold every version up to this one, so they list only newer or damaged blocks (rule 30).
+    /// Only blocks copied by flattening may be missing, while the clone's origin still provides them.
     above: Version,
-    /// Writes above this version began after it did.
+    /// Last version assigned before the comparison started. Writes with higher versions started after it.
     cut: Version,
     had_open_writes: bool,
-    /// In the order of `slots`.
+    /// The block list of each compared member, in the order of `slots`.
     streams: Vec<Stream>,
-    /// All chunks before this one are merged.
+    /// Progress: the lists have been merged for all chunks before this one.
     chunk: ChunkIndex,
     merged: bool,
 }
 
 impl Comparison {
-    /// Whether the lists of all members were merged to the end.
+    /// Returns true if all members' block lists have been merged to the end.
     pub(super) fn is_merged(&self) -> bool {
         self.merged
     }
 
-    /// The chunk that is being merged.
+    /// Returns the chunk that is currently being compared.
     pub(super) fn chunk(&self) -> ChunkIndex {
         self.chunk
     }
 
-    /// The compared members.
+    /// Returns the members being compared.
     pub(super) fn participants(&self) -> Mask {
         self.slots.iter().copied().collect()
     }
 }
 
-/// Whether this comparison must wait for the answer to this request.
+/// Returns true if the comparison with id `comparison` must wait for the response to the request `ask`.
 fn holds_up(ask: Ask, comparison: u64) -> bool {
     match ask {
         Ask::Reconcile { id } => id == comparison,
@@ -67,7 +68,7 @@ fn holds_up(ask: Ask, comparison: u64) -> bool {
 }
 
 impl Group {
-    /// Enough members are sealed and joined: compare these.
+    /// Starts comparing the replicas of `participants`, which must be sealed and joined and form a seal quorum.
     pub(super) fn start_reconcile(&mut self, cx: &mut Context, participants: Mask) {
         let joined = self.joined().and(self.in_sync);
         assert_eq!(
@@ -88,8 +89,8 @@ impl Group {
         let id = self.next_job;
         self.next_job += 1;
         let stable = participants.iter().map(|slot| self.replicas[slot].stable);
-        // While a clone has its origin, a hole reads the same as a copy of flatten, and the walk fills it. A full
-        // device takes no such copy, so the group must not wait for one.
+        // While a clone has its origin, a hole reads the same as a block copied by flattening, which will fill it
+        // later. A full device rejects such copies, so the group must not wait for them.
         let floor = match cx.origin_blocks() {
             0 => Version::ZERO,
             _ => Version::OF_ORIGIN,
@@ -112,7 +113,7 @@ impl Group {
         self.ask_pages(cx);
         self.arm_timeout(cx);
         self.serve_early_from(cx, cx.now + cx.limits.early_after);
-        // Members that were behind get the open writes now.
+        // Members that were behind can receive the in-flight writes now.
         self.send_open_writes(cx);
     }
 
@@ -121,8 +122,8 @@ impl Group {
         cx.timers.set(Timer::Timeout(self.index), at);
     }
 
-    /// Skips members that have made no progress for long while the others answer (rule 31). A device that is stuck, or
-    /// a host that is frozen, must not hold up the volume (promise 4), even while its connection still stands.
+    /// Skips members that have made no progress in the comparison for a long time while the others respond (rule 31). A
+    /// stuck device or frozen host must not block the volume (promise 4), even if its connection stays open.
     pub(super) fn skip_stalled(&mut self, cx: &mut Context) {
         let Some(reconcile) = self.phase.comparison() else {
             return;
@@ -148,13 +149,13 @@ impl Group {
             }
         }
         if !self.is_awaited(cx, stalled) {
-            // Guests are served early, so the others have all the time that members of a served group have.
+            // Guest I/O is not blocked, so slow members get the same long timeout as in a served group.
             late = late.or(stalled);
             stalled = stalled.and(hanging);
         }
         let others_answer = late.minus(stalled).is_empty();
-        // A silent member may answer in a moment. It is worth waiting for, because a device that stands in must be
-        // filled first; but not for ever.
+        // An unresponsive member may respond soon. It is worth waiting for, up to a limit, because a replacement device
+        // would have to be filled first.
         let enough = if stalled.minus(hanging).is_empty() {
             self.needed_to_go_on(cx)
         } else {
@@ -167,8 +168,8 @@ impl Group {
         }
     }
 
-    /// For how long a member has made no progress on a request that was sent at `at`. Other work that it does for this
-    /// attachment counts as progress (rule 73), but not for ever: one sector may hang.
+    /// Returns the time for which a member has made no progress on a request sent at `at`. Its other work for this
+    /// attachment counts as progress (rule 73), but only up to `HANG_MAX`, because a single sector may hang.
     pub(super) fn silent_for(&self, cx: &Context, slot: Slot, at: Time) -> Duration {
         match cx.waited(at) {
             waited if waited >= HANG_MAX || cx.limits.impatient() => waited,
@@ -176,8 +177,8 @@ impl Group {
         }
     }
 
-    /// Begins the comparison anew without these members, if enough others are there and meta can be asked to eject
-    /// them.
+    /// Restarts the comparison without the members in `slots`, provided that at least `enough` others are available and
+    /// meta is reachable to eject them. Returns true if it did.
     pub(super) fn go_on_comparing_without(
         &mut self,
         cx: &mut Context,
@@ -185,10 +186,10 @@ impl Group {
         why: Skipped,
         enough: usize,
     ) -> bool {
-        // Without meta no member can be ejected, so it is no use to skip one.
+        // No member can be ejected without meta, so skipping one would be pointless.
         let fresh = cx.is_meta_fresh();
         cx.meta.is_wanted |= !fresh && !slots.is_empty();
-        // Members that came since are compared too, and those that refused before and may take part by now.
+        // Also include members that have joined since, and those that rejected requests earlier but may have recovered.
         let refused = self.slots(|replica| replica.joined && replica.skipped == Some(Skipped::Refused));
         let willing = refused.iter().filter(|slot| !self.is_refusing(cx, *slot));
         let willing = willing.collect::<Mask>().and(self.in_sync).minus(self.ignored);
@@ -208,7 +209,7 @@ impl Group {
         true
     }
 
-    /// The fewest members that must be compared before the others can be ejected.
+    /// Returns the minimum number of members that must be compared before the others can be ejected.
     pub(super) fn compared_min(&self, cx: &Context) -> usize {
         let (settings, in_sync) = (&cx.settings, self.in_sync.len());
         settings
@@ -217,7 +218,7 @@ impl Group {
             .max(settings.quorums.in_sync_min().min(in_sync))
     }
 
-    /// The next comparison begins without this member.
+    /// Excludes a member from the next comparison, and logs that.
     fn skip(&mut self, cx: &mut Context, slot: Slot, why: Skipped) {
         let replica = &mut self.replicas[slot];
         replica.skipped = Some(why);
@@ -225,7 +226,7 @@ impl Group {
         cx.notice(Notice::Skipped { group, device });
     }
 
-    /// A member has answered something: if it was skipped as silent, it is taken back.
+    /// Handles any response from a member: if it was skipped as unresponsive, it is included in the comparison again.
     pub(crate) fn heard(&mut self, cx: &mut Context, slot: Slot) {
         let skipped = &mut self.replicas[slot].skipped;
         if skipped.take_if(|why| *why == Skipped::Silent).is_some() {
@@ -250,7 +251,8 @@ impl Group {
         }
     }
 
-    /// Asks a member what it holds above a version.
+    /// Sends a `Collect` request, for a member to list its blocks between two positions with versions greater than
+    /// `above`.
     pub(super) fn collect(
         &mut self,
         cx: &mut Context,
@@ -270,7 +272,7 @@ impl Group {
         self.send(cx, Mask::one(slot), Class::Repair, collect, ask);
     }
 
-    /// A page of what a member holds.
+    /// Handles a page of a member's block list for the comparison `id`.
     pub(super) fn reconcile_page(&mut self, cx: &mut Context, id: u64, slot: Slot, page: Collected) {
         let reconcile = self.phase.comparison_mut();
         let Some(reconcile) = reconcile.filter(|reconcile| reconcile.id == id) else {
@@ -290,8 +292,8 @@ impl Group {
         self.touch(cx);
     }
 
-    /// Continues the comparison. While a dirty map is full, copies go first. At the end the group is served, or the
-    /// ejection of the other members is wanted.
+    /// Advances the comparison, pausing for copies while a dirty map is full. At the end, either serves the group or
+    /// plans to eject the members that were not compared.
     pub(super) fn go_on_reconcile(&mut self, cx: &mut Context) {
         let has_room =
             |group: &Group, participants: Mask| participants.iter().all(|slot| group.replicas[slot].dirty.has_room());
@@ -325,7 +327,7 @@ impl Group {
         }
     }
 
-    /// Puts a segment into the dirty maps of the members that lack its base.
+    /// Marks a segment of blocks as dirty on each member that lacks its highest version.
     fn note_differences(&mut self, cx: &mut Context, segment: &Segment) {
         let reconcile = self.phase.comparison().expect("the caller merges its lists");
         let (above, cut, participants) = (reconcile.above, reconcile.cut, reconcile.participants());
@@ -337,7 +339,7 @@ impl Group {
         if !has_damage && Group::is_tracked(&self.io.writes, cx, base, cut) {
             return;
         }
-        // Up to the watermark only damage is listed: a member that does not list a block has the base's version of it.
+        // Up to the watermark only damaged blocks are listed, so a member that omits a block has its highest version.
         let is_base = |state: &BlockState| {
             (state.version == base && !is_damaged(state)) || (base <= above && *state == BlockState::ABSENT)
         };
@@ -346,7 +348,7 @@ impl Group {
             self.note_lost(cx, layer, range, base);
         }
         for (slot, state) in participants.iter().zip(states) {
-            // The version of a lost block is copied, so that it stays lost whichever members are left (rule 37).
+            // A lost block's version is copied too, so that it stays lost whichever members remain (rule 37).
             if !(is_base(state) || (is_lost && state.version == base)) {
                 self.replicas[slot].dirty.insert(layer, range);
             }
@@ -356,7 +358,8 @@ impl Group {
         }
     }
 
-    /// No member can read this version of these blocks. An early write may have replaced it since members were asked.
+    /// Records that no member can read `version` of these blocks. Allows for a write during the comparison having
+    /// replaced it since the members were listed.
     pub(super) fn note_lost(&mut self, cx: &Context, layer: Layer, range: BlockRange, version: Version) {
         let before_writes = Version::new(cx.holder.generation, Seq::default());
         match self.has_written_early() {
@@ -365,13 +368,14 @@ impl Group {
         }
     }
 
-    /// Whether writes have been under way during this comparison.
+    /// Returns true if any write has been in flight during the current comparison.
     pub(super) fn has_written_early(&self) -> bool {
         let has_written = |it: &Comparison| it.had_open_writes || it.cut.seq().get() + 1 < self.next_seq;
         self.phase.comparison().is_some_and(has_written)
     }
 
-    /// These members are equal now.
+    /// Finishes the comparison once `participants` are equal: serves the group, restarts with members that arrived
+    /// late, or plans to eject the rest.
     fn reconciled(&mut self, cx: &mut Context, participants: Mask) {
         if self.in_sync == participants {
             if self.change.is_none() {
@@ -385,13 +389,14 @@ impl Group {
         if settled || came.is_empty() || !few && self.opening.restarts >= cx.limits.reconcile_restarts_max {
             return self.reconsider(cx);
         }
-        // Members that came meanwhile are compared too, instead of ejected.
+        // Compare the members that arrived in the meantime too, instead of ejecting them.
         self.opening.restarts += 1;
         (self.change, self.phase) = (None, Phase::Waiting);
         self.update_phase(cx);
     }
 
-    /// The `I′` without the members that were not compared, once the copies among the others are durable (rule 10).
+    /// Returns the new in-sync set that excludes the members that were not compared. `None` if all were compared, or
+    /// until the copies among the compared members are durable (rule 10).
     pub(super) fn reconciled_in_sync(&self, cx: &Context) -> Option<Mask> {
         let reconcile = self.phase.comparison().filter(|reconcile| reconcile.merged)?;
         let participants = reconcile.participants();
@@ -401,7 +406,8 @@ impl Group {
         (equal && enough && participants != self.in_sync).then_some(participants)
     }
 
-    /// A member was lost, or its answer: the comparison starts anew when enough members are there.
+    /// Aborts the comparison because a member or one of its responses was lost. It restarts once enough members are
+    /// available.
     pub(super) fn reconcile_lost(&mut self, cx: &mut Context) {
         if !self.phase.is_comparing() {
             return;

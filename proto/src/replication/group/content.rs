@@ -1,5 +1,5 @@
-//! Content that is read from several members, and written again under a new version: by a write-back (rule 70), or to
-//! undo a refused write (rule 40).
+//! Combines read responses from several members into content that is rewritten under a new version: for a write-back
+//! (rule 70), or to undo a write that failed for lack of space (rule 40).
 
 use bytes::Bytes;
 
@@ -15,21 +15,21 @@ use crate::replication::attachment::context::Context;
 use crate::replication::lineage::OriginBlocks;
 use crate::units::BlockRange;
 
-/// The newest version of each block of a range, in the answers so far.
+/// The newest version of each block of a range, over the read responses received so far.
 #[derive(Default)]
 pub(super) struct Answers(Vec<Newest>);
 
-/// The newest version of one block.
+/// The newest version of one block among the read responses.
 pub(super) struct Newest {
     pub(super) state: BlockState,
-    /// Empty unless it is data.
+    /// The block's content; empty unless its state is `Data`.
     bytes: Bytes,
-    /// Whether all answers were the same.
+    /// True if all responses reported the same state for this block.
     pub(super) is_agreed: bool,
 }
 
 impl Answers {
-    /// Adds an answer whose checksums are right.
+    /// Merges in a read response whose checksums have been verified.
     pub(super) fn add(&mut self, answer: &ReadAnswer) {
         let mut data = 0..;
         for (i, state) in answer.blocks.iter().copied().enumerate() {
@@ -54,7 +54,7 @@ impl Answers {
         }
     }
 
-    /// Whether no member could read the newest version of some block.
+    /// Returns true if the newest version of some block is unreadable on every member that responded.
     pub(super) fn has_damage(&self) -> bool {
         self.0.iter().any(|block| block.state.content == Content::Damaged)
     }
@@ -63,7 +63,7 @@ impl Answers {
         outcome(&self.0)
     }
 
-    /// The content of those blocks of the range that are to be written again.
+    /// Returns the content of the blocks of `range` that `is_wanted` selects for rewriting.
     pub(super) fn content(&self, range: BlockRange, is_wanted: impl Fn(&Newest) -> bool) -> OldContent {
         let (mut content, mut start) = (OldContent::default(), range.start());
         for run in self.0.chunk_by(|a, b| is_wanted(a) == is_wanted(b)) {
@@ -86,16 +86,17 @@ fn outcome(blocks: &[Newest]) -> ReadOutcome {
     }
 }
 
-/// Runs of content, each for one write. `None` stands where nothing was ever written.
+/// Content to rewrite, as runs of blocks with one write per run. `None` marks a run that was never written.
 ///
-/// In a clone such a run is read from the origin first. A discard would not do: flattening would leave it absent.
+/// In a clone, such a run is read from the origin first. Writing a discard would be wrong, because flattening would
+/// leave the blocks absent.
 #[derive(Default)]
 pub(super) struct OldContent {
     parts: Vec<(BlockRange, Option<WriteData>)>,
 }
 
 impl OldContent {
-    /// Adds the blocks of a range, none of them damaged. `bytes` has the content of those that are data.
+    /// Adds the blocks of `range`, none of which may be damaged. `bytes` holds the content of the data blocks.
     fn add(&mut self, range: BlockRange, blocks: &[BlockState], bytes: &[Bytes]) {
         let kind = |block: &BlockState| (std::mem::discriminant(&block.content), *block == BlockState::ABSENT);
         let (mut start, mut data_before) = (range.start(), 0);
@@ -126,13 +127,14 @@ impl OldContent {
         self.parts.is_empty()
     }
 
-    /// The next blocks that must be read from the origin.
+    /// Returns the next range that must be read from the clone's origin, if any.
     pub(super) fn wanted(&self, cx: &Context) -> Option<BlockRange> {
         let mut unwritten = self.parts.iter().filter(|(_, data)| data.is_none());
         unwritten.find_map(|(range, _)| within_origin(cx, *range))
     }
 
-    /// Takes what the origin has at the start of a range that was [wanted](Self::wanted).
+    /// Fills in `blocks` read from the clone's origin, which cover a prefix of a range returned by
+    /// [wanted](Self::wanted).
     pub(super) fn take_origin(&mut self, wanted: BlockRange, blocks: OriginBlocks) {
         let place = self.parts.iter().position(|(part, _)| part.overlaps(&wanted));
         let (part, _) = self.parts.swap_remove(place.expect("it was wanted"));
@@ -148,7 +150,7 @@ impl OldContent {
         }
     }
 
-    /// The writes, once nothing is wanted of the origin.
+    /// Converts the content into writes. Call only when nothing more is needed from the origin.
     pub(super) fn into_writes(self) -> impl ExactSizeIterator<Item = (BlockRange, WriteData)> {
         let write = |(range, data): (BlockRange, Option<WriteData>)| (range, data.unwrap_or(WriteData::Discard));
         self.parts.into_iter().map(write)

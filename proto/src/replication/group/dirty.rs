@@ -6,11 +6,11 @@ use crate::ids::{ChunkIndex, Layer};
 use crate::limits::BLOCKS_PER_CHUNK;
 use crate::units::BlockRange;
 
-/// A set of blocks, kept as runs. So scattered writes cost the same on a volume of any size. It always has every block
-/// that was put in; without room for more runs it has whole chunks instead.
+/// A set of blocks, stored as runs, so that scattered writes cost the same on a volume of any size. It always contains
+/// every inserted block; at the run limit it over-approximates by adding entire chunks.
 #[derive(Clone, Debug)]
 pub(super) struct DirtyMap {
-    /// The end of each run, by its start. Runs neither overlap nor touch.
+    /// Maps the start of each run to its exclusive end. Runs neither overlap nor touch.
     runs: BTreeMap<(ChunkIndex, Layer, u32), u32>,
     runs_max: usize,
     blocks: u64,
@@ -29,17 +29,18 @@ impl DirtyMap {
         self.runs.is_empty()
     }
 
-    /// How many blocks are in it.
+    /// Returns the number of blocks in the set.
     pub(super) fn blocks(&self) -> u64 {
         self.blocks
     }
 
-    /// Whether further blocks count as whole chunks.
+    /// Returns true if the run limit is reached, so that further inserts may add entire chunks.
     pub(super) fn is_full(&self) -> bool {
         self.runs.len() >= self.runs_max
     }
 
-    /// Whether a comparison may add more. It leaves most of the room to the writes that the member misses meanwhile.
+    /// Returns true if a comparison may add more runs. Most of the capacity is reserved for writes that the member
+    /// misses in the meantime.
     pub(super) fn has_room(&self) -> bool {
         self.runs.len() < self.runs_max.div_ceil(32)
     }
@@ -57,8 +58,8 @@ impl DirtyMap {
         }
     }
 
-    /// Puts back blocks that were [taken](Self::take), even without room. If they became a whole chunk instead, taking
-    /// and putting back might never end.
+    /// Reinserts blocks that were [taken](Self::take), ignoring the run limit. If they were widened to an entire chunk,
+    /// the cycle of taking and reinserting might never end.
     pub(super) fn put_back(&mut self, layer: Layer, range: BlockRange) {
         let (mut start, mut end) = (range.start(), range.end());
         while let Some((from, to)) = { self.touching(layer, range).next() } {
@@ -68,7 +69,7 @@ impl DirtyMap {
         self.add_run((range.chunk(), layer, start), end);
     }
 
-    /// Takes blocks out. They stay if that would split a run, and there is no room for another one.
+    /// Removes blocks, unless that would split a run while the map is at its run limit.
     pub(super) fn remove(&mut self, layer: Layer, range: BlockRange) {
         let is_split = |(start, end)| start < range.start() && range.end() < end;
         if !(self.is_full() && self.overlapping(layer, range).any(is_split)) {
@@ -76,7 +77,7 @@ impl DirtyMap {
         }
     }
 
-    /// Takes blocks out, even without room. The caller bounds how much is out at a time.
+    /// Removes blocks, ignoring the run limit. The caller must bound how much it has taken at a time.
     pub(super) fn take(&mut self, layer: Layer, range: BlockRange) {
         let chunk = range.chunk();
         while let Some((start, end)) = { self.overlapping(layer, range).next() } {
@@ -86,7 +87,7 @@ impl DirtyMap {
         }
     }
 
-    /// Moves the blocks of each layer to another one, or drops them.
+    /// Moves each layer's blocks to the layer that `to` returns, or drops them if it returns `None`.
     pub(super) fn move_layers(&mut self, to: impl Fn(Layer) -> Option<Layer>) {
         self.blocks = 0;
         for ((chunk, layer, start), end) in std::mem::take(&mut self.runs) {
@@ -96,12 +97,12 @@ impl DirtyMap {
         }
     }
 
-    /// The layers that have blocks, once for each run.
+    /// Iterates over the layer of every run; a layer may appear repeatedly.
     pub(super) fn layers(&self) -> impl Iterator<Item = Layer> {
         self.runs.keys().map(|(_, layer, _)| *layer)
     }
 
-    /// The layers that have blocks in this chunk.
+    /// Iterates over the distinct layers that have blocks in `chunk`.
     pub(super) fn layers_of(&self, chunk: ChunkIndex) -> impl Iterator<Item = Layer> {
         let first_from = move |key| {
             let ((found, layer, _), _) = self.runs.range(key..).next()?;
@@ -112,7 +113,7 @@ impl DirtyMap {
         })
     }
 
-    /// Whether one of several layers has a block of the range.
+    /// Returns true if the set has a block of `range` in any layer that satisfies `is_meant`.
     pub(super) fn intersects_any(&self, range: BlockRange, is_meant: impl Fn(Layer) -> bool) -> bool {
         !self.is_empty()
             && self
@@ -124,7 +125,7 @@ impl DirtyMap {
         self.overlapping(layer, range).next().is_some()
     }
 
-    /// Sets `left` to false for each block of the range that is in the set.
+    /// Clears the flag in `left` (one per block of `range`) for each block that is in the set.
     pub(super) fn take_out(&self, layer: Layer, range: BlockRange, left: &mut [bool]) {
         let index = |block: u32| (block.clamp(range.start(), range.end()) - range.start()) as usize;
         for (start, end) in self.overlapping(layer, range) {
@@ -132,7 +133,7 @@ impl DirtyMap {
         }
     }
 
-    /// The first run of at most `max` blocks at or after a position.
+    /// Returns the first run at or after the given position, truncated to `max` blocks.
     pub(super) fn run_from(
         &self,
         chunk: ChunkIndex,
@@ -147,7 +148,7 @@ impl DirtyMap {
         BlockRange::new(chunk, start, max.min(end - start)).map(|range| (layer, range))
     }
 
-    /// Start and end of each run that overlaps or touches the range, the last one first.
+    /// Iterates over the start and end of each run that overlaps or is adjacent to `range`, in reverse order.
     fn touching(&self, layer: Layer, range: BlockRange) -> impl Iterator<Item = (u32, u32)> {
         let chunk = range.chunk();
         let runs = self.runs.range((chunk, layer, 0)..=(chunk, layer, range.end())).rev();

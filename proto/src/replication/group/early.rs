@@ -1,14 +1,17 @@
-//! Early I/O (rules 69 to 71): guests are served while the members are still compared, or waited for.
+//! Early I/O (rules 69 to 71): serves guests while the group is still comparing its replicas or waiting for missing
+//! members.
 //!
-//! A write needs no comparison, because its generation is higher than all that members have. A read asks every member
-//! of `I`, and takes the newest version of each block from at least `S(I)` answers. Unless all of `I` agree, it writes
-//! that content back under this generation before it returns it. Otherwise:
+//! A write needs no comparison, because its generation is higher than that of any stored version. A read queries every
+//! in-sync member, and takes the newest version of each block from at least a seal quorum, `S(I)`, of responses. Unless
+//! all in-sync members agree, it writes that content back under this generation before returning it. Otherwise, with
+//! holders H1 to H3 and members a, b, c:
 //!
-//! 1. H1 dies when `v` is on c alone.
-//! 2. H2 hears a and b, returns the old value, and dies before c is ejected.
-//! 3. H3 hears b and c, and `v` is back.
+//! 1. H1 dies while write `v` is on c alone.
+//! 2. H2 reads a and b, returns the old value, and dies before c is ejected.
+//! 3. H3 reads b and c, and `v` reappears.
 //!
-//! None of this depends on how far the comparison is. What can't be done early is *deferred* until the group is served.
+//! None of this depends on the progress of the comparison. Operations that can't run early are *deferred* until the
+//! group is served.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,27 +29,28 @@ use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::time::Time;
 use crate::units::BlockRange;
 
-/// The early operations of a group, other than writes.
+/// A group's early reads (those running before its replica comparison has finished) and deferred operations.
 #[derive(Default)]
 pub(super) struct Early {
-    /// No two of them overlap: each might write another content back.
+    /// In-flight early reads, by read number. They never overlap, because each might write back different content.
     reads: BTreeMap<u64, EarlyRead>,
-    /// Operations that could not be done early. They are tried again after a pause.
+    /// Operations that could not run before the comparison finished. They are retried after a pause.
     deferred: VecDeque<(OpToken, Operation)>,
 }
 
 impl Early {
-    /// How many operations.
+    /// Returns the number of early reads and deferred operations.
     pub(super) fn len(&self) -> usize {
         self.reads.len() + self.deferred.len()
     }
 
-    /// Whether an early read has a block of this range. Nothing else may touch the block then.
+    /// Returns true if an in-flight early read overlaps `range`. No other operation may start on these blocks
+    /// meanwhile.
     pub(super) fn overlaps(&self, range: BlockRange) -> bool {
         self.reads.values().any(|read| read.range.overlaps(&range))
     }
 
-    /// Ends them all.
+    /// Consumes the state and yields the tokens of all early reads and deferred operations.
     pub(super) fn into_ops(self) -> impl Iterator<Item = OpToken> {
         let reads = self.reads.into_values().map(|read| read.op);
         reads.chain(self.deferred.into_iter().map(|(op, _)| op))
@@ -56,30 +60,30 @@ impl Early {
 struct EarlyRead {
     op: OpToken,
     range: BlockRange,
-    /// The number of the first request that was sent after it began.
+    /// Id of the first request sent after this read started.
     began: RequestId,
     began_at: Time,
-    /// Members that were asked.
+    /// Members to which the read was sent.
     asked: Mask,
-    /// Those of them that owe their answer.
+    /// Members whose response is still outstanding.
     awaited: Mask,
-    /// Those of them that gave a good answer.
+    /// Members that returned a usable response.
     heard: Mask,
     answers: Answers,
     stage: Stage,
 }
 
 enum Stage {
-    /// Members are asked.
+    /// Waiting for the members' read responses.
     Asking,
-    /// These blocks of the write-back are read from the origin.
+    /// Reading this range from the clone's origin, to complete the content for the write-back.
     Origin(OriginRead, BlockRange, OldContent),
-    /// So many writes of the write-back are not acknowledged yet.
+    /// Writing back; `left` writes are not acknowledged yet.
     Writing { left: usize },
 }
 
 impl Group {
-    /// Guests are served from then on at the latest, whether the members are equal or not.
+    /// Schedules early I/O to start no later than `at`, even if the replicas are not equal by then.
     pub(super) fn serve_early_from(&mut self, cx: &mut Context, at: Time) {
         if self.opening.early_at.is_none_or(|known| at < known) && !cx.limits.no_early_io() {
             self.opening.early_at = Some(at);
@@ -87,7 +91,7 @@ impl Group {
         }
     }
 
-    /// Whether an operation may begin now, though the group is not served.
+    /// Returns true if operations may start now as early I/O, although the group is not served yet.
     fn is_early(&self, cx: &Context) -> bool {
         matches!(self.phase, Phase::Waiting | Phase::Comparing(_))
             && self.opening.early_at.is_some_and(|at| at <= cx.now)
@@ -95,26 +99,28 @@ impl Group {
             && self.is_write_quorum(&cx.settings, self.joined().and(self.informed))
     }
 
-    /// Whether somebody waits until the group is served, if these members do not answer. Otherwise the group can be
-    /// patient with them (rule 73).
+    /// Returns true if a caller is blocked until the group is served, assuming that the members in `silent` never
+    /// respond. If not, these members get a longer timeout (rule 73).
     pub(super) fn is_awaited(&self, cx: &Context, silent: Mask) -> bool {
         let can_write = self.is_write_quorum(&cx.settings, self.joined().minus(silent));
         self.opening.is_awaited || (self.is_busy() && !can_write) || cx.limits.impatient()
     }
 
-    /// A snapshot, a rollback or a reader of snapshots waits until the group is served.
+    /// Records that a snapshot, rollback or snapshot reader is waiting for the group to be served, which shortens the
+    /// timeouts for missing members.
     pub(crate) fn hurry(&mut self) {
         self.opening.is_awaited |= !self.phase.is_serving();
     }
 
-    /// Some early read has waited long enough, or can ask another member. Or early I/O begins.
+    /// Handles the early I/O timer: re-evaluates early reads that timed out or can query another member, and starts
+    /// early I/O if it is due.
     pub(crate) fn look_at_early(&mut self, cx: &mut Context) {
         let reads: Vec<u64> = self.io.early.reads.keys().copied().collect();
         reads.into_iter().for_each(|read| self.decide_early(cx, read));
         self.touch(cx);
     }
 
-    /// Starts the queued operations that can start.
+    /// Starts all queued operations that can run now, normally or as early I/O.
     pub(super) fn go_on_early(&mut self, cx: &mut Context) {
         if self.io.queued.is_empty() {
             return;
@@ -139,8 +145,9 @@ impl Group {
         }
     }
 
-    /// While a member is missing, a write that another one refuses can't be undone. The comparison must copy it there,
-    /// out of that device's small reserve. So few blocks are open at a time.
+    /// Returns true if another early data write may start. While a member is missing, a write that a full member
+    /// rejects can't be undone; the comparison must copy it there using that device's small reserve. The number of
+    /// unacknowledged blocks is therefore limited.
     fn takes_early_data(&self) -> bool {
         let open = || self.io.open_writes.iter().map(|range| range.count()).sum::<u32>();
         self.witnesses() == self.in_sync || open() < EARLY_WRITE_BLOCKS_MAX
@@ -151,15 +158,15 @@ impl Group {
         let is_long = self.opening.early_at.is_some_and(is_long);
         match operation {
             Operation::Read { range } if !self.lost.touches(range) => self.start_early_read(cx, op, range),
-            // Each refused write may cost a full member some of its reserve.
+            // Each rejected write may use up part of a full member's reserve.
             Operation::Write { .. } if !self.has_full_member(cx) => self.start(cx, op, operation),
             Operation::Zero { .. } | Operation::Discard { .. } | Operation::Confirm { .. } => {
                 self.start(cx, op, operation);
             }
-            // These two answers are always right.
+            // These two conservative results ("not blank", "has data") are always safe.
             Operation::Blank { .. } => cx.done(op, Ok(Outcome::Blank(false))),
             Operation::Status { range } if is_long => cx.done(op, Ok(Outcome::Status(vec![(range.count(), true)]))),
-            // Clones ask for lists that no guest waits for.
+            // Clones request lists that no guest waits for, so don't shorten the timeouts yet.
             Operation::List { .. } if !is_long => {
                 self.io.early.deferred.push_back((op, operation));
                 self.arm_retry(cx);
@@ -168,7 +175,7 @@ impl Group {
         }
     }
 
-    /// Whether a quorum may need a member that was full a while ago.
+    /// Returns true if a write quorum can't be formed without a member that was recently full.
     fn has_full_member(&self, cx: &Context) -> bool {
         let with_room = self.slots(|replica| replica.joined && cx.now >= replica.health.full_until);
         !self.is_write_quorum(&cx.settings, with_room)
@@ -186,13 +193,13 @@ impl Group {
         self.touch(cx);
     }
 
-    /// Deferred operations are queued again.
+    /// Moves the deferred operations back into the queue.
     pub(super) fn queue_deferred(&mut self) {
         self.io.queued.append(&mut self.io.early.deferred);
     }
 
-    /// Early reads that have written nothing begin anew: the answers that they have were of other members, or may be
-    /// newer than the base.
+    /// Requeues the early reads that have not started a write-back. Their responses came from a different member set,
+    /// or may be newer than the versions chosen by the comparison.
     pub(super) fn queue_early_reads(&mut self) {
         self.io.early.reads.retain(|_, read| {
             let is_writing = matches!(read.stage, Stage::Writing { .. });
@@ -204,8 +211,8 @@ impl Group {
         });
     }
 
-    /// Members of `I` whose answers count: they have not lost anything that they had acknowledged (rule 27). A copy
-    /// that was made at this attach counts only if all are so: then the volume is new.
+    /// Returns the in-sync members whose read responses are trustworthy: those that have not lost acknowledged writes
+    /// (rule 27). Replicas created at this attach count only if all are, in which case the volume is new.
     pub(super) fn witnesses(&self) -> Mask {
         let joined = self.joined().and(self.in_sync);
         let with_past = joined.minus(self.slots(|replica| replica.is_new));
@@ -250,7 +257,7 @@ impl Group {
         self.send(cx, to, Class::Guest, message, Ask::EarlyRead { read });
     }
 
-    /// A member has answered an early read; `None` if it has refused, or will not answer.
+    /// Handles a member's response to an early read. `answer` is `None` if it rejected the read or will not respond.
     pub(super) fn early_answered(&mut self, cx: &mut Context, read: u64, slot: Slot, answer: Option<ReadAnswer>) {
         self.replicas[slot].is_late = false;
         let state = self.io.early.reads.get_mut(&read);
@@ -258,7 +265,7 @@ impl Group {
             return;
         };
         state.awaited.remove(slot);
-        // What was spoilt on the way is no answer (rule 39).
+        // A response that was corrupted in transit counts as no response (rule 39).
         let is_good = |answer: &ReadAnswer| {
             let is_damaged = |block: &u32| answer.blocks[*block as usize].content == Content::Damaged;
             answer.blocks.len() == state.range.count() as usize
@@ -271,7 +278,8 @@ impl Group {
         self.decide_early(cx, read);
     }
 
-    /// Goes on with a read whose members have all answered, or were waited for long enough.
+    /// Advances an early read once all queried members have responded or timed out: completes it, queries more members,
+    /// or defers it.
     fn decide_early(&mut self, cx: &mut Context, read: u64) {
         let state = self.io.early.reads.get(&read);
         let Some(state) = state.filter(|state| matches!(state.stage, Stage::Asking)) else {
@@ -291,7 +299,7 @@ impl Group {
             }
         }
         if heard.len() >= needed {
-            // Later reads do not wait for these members, until they have answered.
+            // Later reads do not wait for these members until they have responded.
             awaited.iter().for_each(|slot| self.replicas[slot].is_late = true);
             return self.settle(cx, read);
         }
@@ -301,16 +309,17 @@ impl Group {
         }
     }
 
-    /// Returns the newest versions if no later holder can find others. Else writes them back first (rule 70).
+    /// Completes an early read with the newest versions, provided that no later holder could find different ones.
+    /// Otherwise writes them back first (rule 70).
     fn settle(&mut self, cx: &mut Context, read: u64) {
         let state = &self.io.early.reads[&read];
         if state.answers.has_damage() {
-            // Only a comparison tells whether the block is lost (rule 37).
+            // Only a full comparison can determine whether the block is lost (rule 37).
             return self.defer_read(cx, read);
         }
         let is_everybody =
             self.vouchers().minus(state.heard).is_empty() && self.opening.repairs.are_covered_by(state.heard);
-        // No write of these blocks is open (rule 15). So a version of this generation was acknowledged.
+        // No write of these blocks is in flight (rule 15), so any version of this generation was acknowledged.
         let is_settled = |block: &Newest| {
             (is_everybody && block.is_agreed)
                 || block.state.version.generation() == cx.holder.generation
@@ -322,7 +331,7 @@ impl Group {
         }
     }
 
-    /// Writes content back, or first asks the origin for a part of it.
+    /// Starts the write-back of an early read, first reading any missing part of `content` from the clone's origin.
     fn write_back(&mut self, cx: &mut Context, read: u64, content: OldContent) {
         if self.has_full_member(cx) || self.next_seq > cx.limits.writes_max || !self.is_early(cx) {
             return self.defer_read(cx, read);
@@ -344,14 +353,14 @@ impl Group {
         }
     }
 
-    /// The early read that has asked this of the origin.
+    /// Returns the early read that issued the origin read `asked`, if any.
     pub(super) fn early_asker(&self, asked: OriginRead) -> Option<u64> {
         let is_asker = |state: &EarlyRead| matches!(state.stage, Stage::Origin(own, ..) if own == asked);
         let mut reads = self.io.early.reads.iter();
         reads.find(|(_, state)| is_asker(state)).map(|(read, _)| *read)
     }
 
-    /// The origin has answered an early read.
+    /// Continues an early read's write-back with the blocks read from the clone's origin.
     pub(super) fn early_origin_read(&mut self, cx: &mut Context, read: u64, blocks: Option<OriginBlocks>) {
         let state = self.io.early.reads.get_mut(&read).expect("the caller has it");
         match (std::mem::replace(&mut state.stage, Stage::Asking), blocks) {
@@ -363,7 +372,7 @@ impl Group {
         }
     }
 
-    /// A write of a write-back is acknowledged.
+    /// Handles the acknowledgement of one write of a write-back, and completes the early read after the last one.
     pub(super) fn written_back_part(&mut self, cx: &mut Context, read: u64) {
         let state = self.io.early.reads.get_mut(&read).expect("it waits for its writes");
         let Stage::Writing { left } = &mut state.stage else {

@@ -1,8 +1,8 @@
-//! Flattening a clone: each block that the oldest view lacks is copied from the origin, as version 1.
+//! Flattens a clone: each block missing from the oldest view is copied from the origin, as version 1.
 //!
-//! Version 1 is below every write, so a copy needs no lock against the guest. No attach compares it while the origin
-//! is there, even without a watermark. Therefore *each* member lists its own holes and must take each replica. The walk
-//! begins anew whenever a member's content is unknown.
+//! Version 1 is older than every write, so these copies need no locking against guest I/O. While the origin exists, no
+//! attach compares version 1, even without a watermark. Therefore *each* member lists its own holes and must accept
+//! every copy. The walk over the origin restarts whenever a member's content is unknown.
 
 use super::{Ask, DirtyMap, Group, Mask, Slot};
 use crate::block::{BlockState, Content, Cursor};
@@ -17,40 +17,40 @@ use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::time::Time;
 use crate::units::BlockRange;
 
-/// A group's walk over the blocks of the origin.
+/// Progress of flattening in one group: a walk that copies the origin's blocks into the clone's holes.
 #[derive(Default)]
 pub(super) struct Flatten {
-    /// No member has a hole in so many blocks, counted over the chunks of this group.
+    /// Number of blocks from the start of this group's chunks in which no member has a hole left.
     done: u64,
     step: Option<Step>,
-    /// No step begins until then, because one has failed.
+    /// Time before which no new step starts, because the last one failed.
     paused: Time,
-    /// The last blocks of which the log knows that the origin can't read them.
+    /// The range most recently logged as unreadable in the origin, to avoid logging it twice.
     unreadable: Option<BlockRange>,
-    /// At the end of the walk: for each member, a commit that has all the copies.
+    /// Set once the walk has finished: for each member, a commit sequence that includes all the copies.
     filled: Option<Vec<(Slot, CommitSeq)>>,
 }
 
-/// The filling of the blocks that one list covers.
+/// One step of flattening: fills the holes in the range covered by one list request.
 struct Step {
-    /// Tells answers to this step from answers to an earlier one.
+    /// Distinguishes responses to this step from responses to an earlier one.
     id: u64,
     range: BlockRange,
-    /// Blocks that some member lacks, and that were not sent yet.
+    /// Blocks that some member lacks and that have not been sent yet.
     holes: DirtyMap,
-    /// Members that have not answered the list, or the last replica.
+    /// Members that have not yet responded to the list request or to the latest copy.
     awaited: Mask,
-    /// The open question to the origin.
+    /// The in-flight read from the origin, and its range.
     reading: Option<(OriginRead, BlockRange)>,
 }
 
 impl Flatten {
-    /// The answers to the current step don't count.
+    /// Discards the current flattening step, so that its responses are ignored and it is repeated.
     pub(super) fn repeat_step(&mut self) {
         self.step = None;
     }
 
-    /// Whether members are at work for the walk.
+    /// Returns true if flattening has requests in flight to members.
     pub(super) fn is_copying(&self) -> bool {
         self.step.as_ref().is_some_and(|step| !step.awaited.is_empty())
     }
@@ -61,21 +61,23 @@ impl Flatten {
 }
 
 impl Group {
-    /// Blocks of the origin that the walk has passed.
+    /// Returns the number of origin blocks that flattening has processed in this group.
     pub(crate) fn flattened_blocks(&self) -> u64 {
         let passed = |step: &Step| u64::from(step.range.count()).saturating_sub(step.holes.blocks());
         let filling = self.flatten.step.as_ref().filter(|step| !step.holes.is_empty());
         self.flatten.done + filling.map_or(0, passed)
     }
 
-    /// Whether no member has a hole, and no refused write may still need the origin.
+    /// Returns true if flattening has filled every hole on all members, and no undo of a rejected write may still need
+    /// the origin.
     pub(crate) fn is_filled(&self) -> bool {
         self.flatten.filled.is_some()
             && self.knows_members()
             && self.io.writes.values().all(|write| write.undo.is_none())
     }
 
-    /// Members whose replicas are not known to be in a checkpoint. A cache that lies may lose them unnoticed.
+    /// Returns the members whose flattening copies are not known to be in a checkpoint. A disk cache that lies about
+    /// flushes could lose these copies unnoticed.
     pub(crate) fn without_checkpoint(&self, cx: &Context) -> Mask {
         let filled = self.flatten.filled.iter().flatten();
         let safe = filled.filter(|(slot, commit)| cx.members[self.member_at(*slot)].viewing.has_checkpoint(*commit));
@@ -86,13 +88,13 @@ impl Group {
         self.phase.is_serving() && self.joining.is_empty() && self.slots(|replica| replica.stale).is_empty()
     }
 
-    /// Continues the walk.
+    /// Advances flattening: reads the next hole's blocks from the origin, or starts the next step.
     pub(super) fn go_on_flatten(&mut self, cx: &mut Context) {
         if !cx.flattens() || !cx.is_active() || !self.knows_members() {
             self.flatten = Flatten::default();
             return;
         }
-        // A resync copy may yet turn a block into a hole.
+        // Wait for resyncs to finish, because a resync copy may still turn a block into a hole.
         let able =
             self.slots(|replica| replica.joined && !replica.silent && (!replica.resync || replica.is_complete()));
         if self.flatten.filled.is_some() || !self.in_sync.minus(able).is_empty() {
@@ -121,7 +123,7 @@ impl Group {
         self.list_holes(cx);
     }
 
-    /// Begins the next step, or ends the walk.
+    /// Starts the next flattening step by requesting the members' block lists, or finishes the walk.
     fn list_holes(&mut self, cx: &mut Context) {
         let per_chunk = u64::from(BLOCKS_PER_CHUNK);
         let mut chunks = cx.settings.layout.chunks(self.index, VOLUME_BYTES_MAX);
@@ -169,7 +171,7 @@ impl Group {
         }
     }
 
-    /// A member has listed what it has. The step ends where the shortest list does.
+    /// Handles a member's block list for a flattening step. The step is truncated to the end of the shortest list.
     pub(super) fn holes_listed(&mut self, cx: &mut Context, id: u64, slot: Slot, page: &Collected) {
         let Some(step) = self.flatten.step.as_mut().filter(|step| step.id == id) else {
             return;
@@ -182,7 +184,7 @@ impl Group {
             };
             step.range = listed;
         }
-        // The origin can mend a damaged copy of itself.
+        // A damaged block that came from the origin can be repaired by copying it from the origin again.
         let is_hole = |state: BlockState| {
             state.version == Version::ZERO || (state.version == Version::OF_ORIGIN && state.content == Content::Damaged)
         };
@@ -201,7 +203,7 @@ impl Group {
         self.flatten_answered(cx, id, slot);
     }
 
-    /// Asks for blocks of the origin.
+    /// Requests `range` from the clone's origin, and returns the id of that read.
     pub(super) fn read_origin(&mut self, cx: &mut Context, range: BlockRange) -> OriginRead {
         let read = OriginRead {
             group: self.index,
@@ -212,7 +214,8 @@ impl Group {
         read
     }
 
-    /// Blocks of the origin are there, for the walk, for an early read or for a refused write.
+    /// Handles the result of an origin read, which belongs to flattening, an early read, or the undo of a rejected
+    /// write.
     pub(crate) fn origin_read(&mut self, cx: &mut Context, read: OriginRead, blocks: Option<OriginBlocks>) {
         if let Some(asker) = self.early_asker(read) {
             return self.early_origin_read(cx, asker, blocks);
@@ -266,7 +269,7 @@ impl Group {
         self.send(cx, to, Class::Repair, copy, Ask::Fill { id });
     }
 
-    /// A member has answered the list, or has the last replica durably.
+    /// Records that a member has responded to a flattening step's list request, or has made its latest copy durable.
     pub(super) fn flatten_answered(&mut self, cx: &mut Context, id: u64, slot: Slot) {
         if let Some(step) = self.flatten.step.as_mut().filter(|step| step.id == id) {
             step.awaited.remove(slot);
@@ -274,7 +277,7 @@ impl Group {
         }
     }
 
-    /// A step has failed. It is repeated after a pause.
+    /// Abandons a failed flattening step, and retries it after a pause.
     pub(super) fn flatten_failed(&mut self, cx: &mut Context, id: u64) {
         if self.flatten.step.take_if(|step| step.id == id).is_some() {
             self.flatten.paused = cx.now + cx.limits.retry_pause;
@@ -283,7 +286,7 @@ impl Group {
     }
 }
 
-/// The part of a range that the origin has.
+/// Returns the part of `range` that lies within the origin's size, if any.
 pub(super) fn within_origin(cx: &Context, range: BlockRange) -> Option<BlockRange> {
     let count = cx
         .origin_blocks()
@@ -292,7 +295,7 @@ pub(super) fn within_origin(cx: &Context, range: BlockRange) -> Option<BlockRang
     BlockRange::new(range.chunk(), range.start(), count as u32)
 }
 
-/// The part of a range that an answer of the origin covers.
+/// Returns the prefix of the requested range `asked` that the origin's response covers.
 pub(super) fn covered(asked: BlockRange, blocks: &OriginBlocks) -> BlockRange {
     let (count, most) = match blocks {
         OriginBlocks::Zeroes(count) => (*count, asked.count()),
@@ -305,7 +308,8 @@ pub(super) fn covered(asked: BlockRange, blocks: &OriginBlocks) -> BlockRange {
     BlockRange::new(asked.chunk(), asked.start(), count).expect("a part of the range")
 }
 
-/// A block of the origin as the clone keeps it. An absent block would be read from the origin again.
+/// Converts the state of an origin block to the state stored in the clone. Holes become zero blocks, because an absent
+/// block would be read from the origin again.
 pub(super) fn of_origin(block: &BlockState) -> BlockState {
     let content = if block.content.is_hole() {
         Content::Zero

@@ -1,6 +1,6 @@
-//! The health of members (rule 14), and which members a served group wants. A member that is away, too slow or too far
-//! behind for long is to be ejected. An ejected device that is well again joins anew. Short spells without trouble
-//! don't count, and each ejection makes the next pause longer, so that no device comes and goes all the time.
+//! Tracks the health of members (rule 14), and decides which members a served group should have. A member that stays
+//! unreachable, too slow or too far behind is ejected. An ejected device rejoins once it is healthy again. To prevent
+//! flapping, brief healthy periods are ignored, and each ejection lengthens the pause before rejoining.
 
 use std::time::Duration;
 
@@ -12,14 +12,15 @@ use crate::replication::attachment::members::Member;
 use crate::time::Time;
 
 impl Group {
-    /// Checks the members again after a while, if there is something to watch.
+    /// Schedules another health check if any member needs monitoring.
     pub(super) fn watch(&self, cx: &mut Context) {
         if self.is_watching(cx) {
             cx.arm_health();
         }
     }
 
-    /// Whether some member must be checked again.
+    /// Returns true if the group needs periodic health checks, for example because a member is lagging or I/O is in
+    /// flight.
     pub(crate) fn is_watching(&self, cx: &Context) -> bool {
         let writers = self.writers();
         let few = writers.len() < usize::from(cx.settings.replicas) && writers.len() < self.replicas.len();
@@ -34,7 +35,7 @@ impl Group {
                 || health.troubled_since.is_some()
                 || health.refuses.is_some()
         };
-        // A member that leaves an open write or a confirmation unanswered may be the one that its quorum waits for.
+        // A member that does not respond to a write or a confirmation may be the one that the quorum is waiting for.
         let open = !self.io.open_writes.is_empty() || !self.io.held_reads.is_empty();
         open || few
             || self.flatten.is_busy()
@@ -45,7 +46,8 @@ impl Group {
             || writers.iter().any(lagging)
     }
 
-    /// Checks how the members are doing, and does what follows from that.
+    /// Runs the periodic health check: updates each member's health, and plans ejections, admissions or skips
+    /// accordingly.
     pub(crate) fn look_at_members(&mut self, cx: &mut Context) {
         for slot in self.writers().iter() {
             let troubled = self.is_troubled(cx, slot);
@@ -56,7 +58,7 @@ impl Group {
         }
         self.reconsider(cx);
         match self.phase {
-            // A device may be well enough by now to stand in.
+            // A device may by now be healthy enough to replace a missing member.
             Phase::Waiting => self.update_phase(cx),
             Phase::Comparing(_) => {
                 self.call_back(cx);
@@ -68,8 +70,8 @@ impl Group {
         self.want_returned(cx);
     }
 
-    /// A member that can't keep up with early writes never becomes equal. The comparison goes on without it, at the
-    /// time when a served group would eject it (rule 14).
+    /// Restarts the comparison without a member that can't keep up with early writes, since it would never become
+    /// equal. Uses the timeout after which a served group would eject it (rule 14).
     fn skip_troubled(&mut self, cx: &mut Context) {
         let compared = self.phase.comparison().map(Comparison::participants);
         let is_slow = |slot: &Slot| self.is_late(cx, *slot) && (self.replicas[*slot].behind || self.is_slow(cx, *slot));
@@ -85,14 +87,14 @@ impl Group {
         !counts || replica.behind || self.is_refusing(cx, slot) || self.is_slow(cx, slot)
     }
 
-    /// Whether a member has just refused to list its blocks, or to give or take a copy.
+    /// Returns true if a member has very recently rejected a request to list its blocks, or to supply or accept a copy.
     pub(super) fn is_refusing(&self, cx: &Context, slot: Slot) -> bool {
         let refuses = self.replicas[slot].health.refuses;
         refuses.is_some_and(|refuses| cx.now.saturating_since(refuses.last) <= cx.limits.retry_pause * 2)
     }
 
-    /// Whether the group is not served because this in-sync member has refused for long, or was skipped for refusing.
-    /// If rule 20 forbids its ejection, only meta can help: it names a device that stands in.
+    /// Returns true if the group is not served because this in-sync member has long been rejecting requests, or was
+    /// skipped for that. If rule 20 forbids ejecting it, only meta can help, by assigning a replacement device.
     pub(super) fn is_held_up_by(&self, cx: &Context, slot: Slot) -> bool {
         let replica = &self.replicas[slot];
         let is_long = |refuses: Refuses| cx.now.saturating_since(refuses.since) >= cx.limits.eject_after;
@@ -102,7 +104,7 @@ impl Group {
             && (refuses || replica.skipped == Some(Skipped::Refused))
     }
 
-    /// Whether a member takes much longer than a quorum does: a grey failure.
+    /// Returns true if a member is much slower than a quorum of the group: a grey failure.
     fn is_slow(&self, cx: &Context, slot: Slot) -> bool {
         let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
         let member = &cx.members[self.replicas[slot].member];
@@ -114,12 +116,14 @@ impl Group {
         let late = self.io.writes.values().filter(|write| write.pending.contains(slot));
         let late = late.map(|write| write.began).min().map_or(0, |at| nanos(cx.waited(at)));
         let writing = |member: &Member| member.write_latency.expected_ns();
-        // Reads that wait for its confirmation hold back the writes behind them, so no write may be left to show it.
+        // Measure confirmations too: reads waiting for one block the writes behind them, so no write may reveal the
+        // slowness.
         let confirming = |member: &Member| {
             let sent = member.confirming.and_then(|request| cx.requests.sent_at(request));
             sent.map_or(0, |at| nanos(cx.waited(at)))
         };
-        // A confirmation queues behind the reads of all volumes. Writes of an idle hour ago are no measure for it.
+        // A confirmation queues behind the reads of all volumes, so write latencies from an idle period are not a fair
+        // baseline.
         let answering = |member: &Member| {
             let usual = member.latency.expected_ns().max(member.confirm_latency.expected_ns());
             writing(member).max(usual).max(confirming(member))
@@ -128,7 +132,8 @@ impl Group {
             || self.is_far_slower(cx, slot, confirming(member), answering)
     }
 
-    /// Whether `took_ns` is far above what a quorum usually takes. Only members that have answered a write count.
+    /// Returns true if `took_ns` is far above the usual latency of a quorum. Only members that have responded to a
+    /// write contribute to that baseline.
     fn is_far_slower(&self, cx: &Context, slot: Slot, took_ns: u64, usual_ns: impl Fn(&Member) -> u64) -> bool {
         let members = self.in_sync.iter().map(|slot| &cx.members[self.replicas[slot].member]);
         let known = members.filter(|member| member.write_latency.is_known());
@@ -138,23 +143,24 @@ impl Group {
             return false;
         };
         let bound_among = |members: usize, least: Duration| {
-            // If fewer members than a quorum have answered writes, the slowest of these counts.
+            // If fewer members than a quorum have write latencies, use the slowest of them.
             let usual = usual.get(cx.settings.quorums.write(members) - 1).unwrap_or(slowest);
             let least = u64::try_from(least.as_nanos()).unwrap_or(u64::MAX);
             least.max(usual.saturating_mul(u64::from(cx.limits.slow_factor)))
         };
-        // Where one replica is enough, the quorum may be all members. Then a slow member would set its own bound.
+        // If a single replica is allowed, the quorum may be all members, and a slow member would then set its own
+        // bound.
         let members = self.in_sync.len();
         let bound = bound_among(members, cx.limits.slow_min).min(bound_among(members - 1, cx.limits.slow_needed_min));
-        // A slow member must get below half of the bound to count as well again.
+        // Hysteresis: a slow member must get below half of the bound to count as healthy again.
         match self.replicas[slot].health.troubled_since {
             Some(_) => took_ns > bound / 2,
             None => took_ns > bound,
         }
     }
 
-    /// The `I′` and `J′` that a served group wants, one step at a time: first members in trouble leave, then equal ones
-    /// are admitted, then devices that are well again join.
+    /// Returns the next in-sync and joining sets for a served group, one change at a time. In order of priority: remove
+    /// unhealthy members, admit caught-up joiners, let recovered devices join.
     pub(super) fn wish_while_serving(&self, cx: &Context) -> Option<(Mask, Mask)> {
         let (in_sync, joining) = (self.in_sync, self.joining);
         if let Some(left) = self.without_troubled(cx) {
@@ -168,7 +174,8 @@ impl Group {
             let one = Mask::one(slot);
             let (all, joining) = (in_sync.or(one), joining.minus(one));
             let moved = all.minus(self.gives_place_to(cx, slot));
-            // If a copy moves, its old device stays while the others are too few for the quorum of all (rule 35).
+            // In a replica move, the old device stays while the others are too few for the quorum of the combined set
+            // (rule 35).
             let quorum_of = if cx.limits.only_copy_swapped() { moved } else { all };
             let can_go_on = self.joined().and(moved).len() >= cx.settings.quorums.write(quorum_of.len());
             return Some((if can_go_on { moved } else { all }, joining));
@@ -176,7 +183,7 @@ impl Group {
         if self.has_surplus(cx) && in_sync.iter().all(|slot| self.is_equal(cx, slot)) {
             return Some((in_sync.minus(self.surplus(cx)), joining));
         }
-        // If there are `R` members already, only a device to which a copy moves may join.
+        // If the group already has its target number of replicas, only the destination of a replica move may join.
         let full = self.is_full(cx);
         let wanted = |slot: &Slot| !full || !self.gives_place_to(cx, *slot).is_empty();
         let slot = self
@@ -186,19 +193,19 @@ impl Group {
         Some((in_sync, joining.or(Mask::one(slot))))
     }
 
-    /// Whether a member is well and has all that the others have.
+    /// Returns true if a member is healthy and has everything that the others have.
     fn is_equal(&self, cx: &Context, slot: Slot) -> bool {
         let replica = &self.replicas[slot];
         replica.joined && replica.is_complete() && !replica.behind && !self.is_troubled(cx, slot)
     }
 
-    /// Whether more than `R` members are in sync: the old device of a copy that has moved was still needed, because
-    /// another member was away (rule 35).
+    /// Returns true if there are more in-sync members than the replication factor. This happens when the source of a
+    /// replica move was still needed, because another member was unavailable (rule 35).
     pub(super) fn has_surplus(&self, cx: &Context) -> bool {
         self.in_sync.len() > usize::from(cx.settings.replicas)
     }
 
-    /// The member that leaves then: the old device of the copy that has moved, if it is known.
+    /// Chooses the surplus member to eject: the source of the replica move if known, otherwise the last in-sync member.
     fn surplus(&self, cx: &Context) -> Mask {
         let in_sync = self.in_sync;
         let mut gives_place = in_sync.iter().map(|slot| self.gives_place_to(cx, slot));
@@ -206,18 +213,18 @@ impl Group {
         gives_place.find(|from| !from.is_empty()).unwrap_or(last)
     }
 
-    /// Whether a joiner has been in trouble for too long.
+    /// Returns true if a member has been unhealthy for at least `eject_after`.
     pub(super) fn is_late(&self, cx: &Context, slot: Slot) -> bool {
         let health = &self.replicas[slot].health;
         health.is_troubled_for(cx, cx.limits.eject_after)
     }
 
-    /// Whether there are `R` members, joining ones included.
+    /// Returns true if the group has its target number of replicas, counting joining members.
     pub(super) fn is_full(&self, cx: &Context) -> bool {
         self.writers().len() >= usize::from(cx.settings.replicas)
     }
 
-    /// The member of `I` whose replica is to move to this device, if there is one.
+    /// Returns the in-sync member whose replica is moving to the device in `slot`; empty if there is none.
     pub(super) fn gives_place_to(&self, cx: &Context, slot: Slot) -> Mask {
         let device = |slot: Slot| cx.members[self.replicas[slot].member].device;
         let Some(moving) = self.config.moving.filter(|moving| moving.to == device(slot)) else {
@@ -229,7 +236,8 @@ impl Group {
             .collect()
     }
 
-    /// `I` without members that have been in trouble for too long, if enough members stay and can write.
+    /// Returns the in-sync set without the members that have been unhealthy for too long. `None` if there are none, or
+    /// if the remaining members could not form a write quorum.
     fn without_troubled(&self, cx: &Context) -> Option<Mask> {
         let mut troubled: Vec<(Time, Slot)> = Vec::new();
         for slot in self.in_sync.iter() {
@@ -261,16 +269,16 @@ impl Group {
             return false;
         }
         if !self.config.stale.contains(&member.device) {
-            // Another device has replaced it.
+            // The device is no longer listed, because another device has replaced it.
             return false;
         }
         let well = cx.now.saturating_since(member.since) >= cx.limits.well_after;
         well && cx.now >= replica.health.rejoin_at && member.joining < cx.limits.joining_groups_max
     }
 
-    /// A member can't list its blocks, or can't give or take a copy: a part of its index is lost, its device fails, or
-    /// it is full. That may pass, so it is asked again, but the group waits no longer for it than for a silent one.
-    /// During a comparison it is skipped (rule 31); later it counts as in trouble.
+    /// Records that a member failed to list its blocks, or to supply or accept a copy, because part of its index is
+    /// lost, its disk is failing, or it is full. The request is retried, but the group waits no longer than for an
+    /// unresponsive member. During a comparison the member is skipped (rule 31); afterwards it counts as unhealthy.
     pub(super) fn could_not(&mut self, cx: &mut Context, slot: Slot, ask: Ask) {
         if matches!(
             ask,
@@ -294,7 +302,7 @@ impl Group {
         }
     }
 
-    /// Silent members may answer by now.
+    /// Clears every member's unresponsive flag, because it may have responded by now.
     pub(crate) fn forgive_silence(&mut self, cx: &mut Context) {
         for slot in self.replicas.keys() {
             if std::mem::take(&mut self.replicas[slot].silent) {
@@ -303,18 +311,18 @@ impl Group {
         }
     }
 
-    /// Members have left this unanswered for long. If it was to fill another member of a served group, they are
-    /// *silent*: they are asked for no more lists or copies until they have answered, and count as refusing. So there
-    /// are never many such requests.
+    /// Handles a request that the members in `to` have not responded to for a long time. If it was meant to fill
+    /// another member of a served group, they are marked `silent`: they get no more list or copy requests until they
+    /// respond, and count as rejecting requests. This bounds the number of stuck requests.
     ///
-    /// Only reading is given up: a copy that may still be written stays open (rule 43). Guests' reads are sent to other
-    /// members too, and writes need only a quorum.
+    /// Only the read side of a copy is abandoned; a copy that may still be written stays in flight (rule 43). Guest I/O
+    /// is unaffected, because reads are hedged and writes need only a quorum.
     pub(crate) fn note_silence(&mut self, cx: &mut Context, ask: Ask, to: Mask, at: Time) {
         let fills = matches!(
             ask,
             Ask::Compare { .. } | Ask::Survey { .. } | Ask::CopyRead { .. } | Ask::Holes { .. } | Ask::Fill { .. }
         );
-        // A member that holds up the comparison of all is skipped instead (rule 31).
+        // A member that delays the comparison of the entire group is skipped instead (rule 31).
         let is_silent = |slot: &Slot| self.silent_for(cx, *slot, at) >= cx.limits.source_timeout;
         let silent: Mask = to.iter().filter(is_silent).collect();
         if !fills || !self.phase.is_serving() || silent.is_empty() {
@@ -330,8 +338,8 @@ impl Group {
         self.touch(cx);
     }
 
-    /// Members of `I` that have been away, refusing or silent for so long that the group does not wait for their blocks
-    /// any more (rule 38).
+    /// Returns the in-sync members that have been unreachable, unresponsive or rejecting requests for so long that the
+    /// group no longer waits for their blocks (rule 38).
     pub(super) fn given_up(&self, cx: &Context) -> Mask {
         let is_given_up = |slot: &Slot| {
             let replica = &self.replicas[*slot];
@@ -343,7 +351,7 @@ impl Group {
 }
 
 impl Health {
-    /// Notes whether the member is in trouble now.
+    /// Records the result of a health check. The unhealthy period ends only after `well_after` without trouble.
     fn note(&mut self, now: Time, troubled: bool, well_after: Duration) {
         if troubled {
             self.troubled_since.get_or_insert(now);
@@ -356,12 +364,12 @@ impl Health {
         }
     }
 
-    /// Whether it is in trouble now, and has been for so long.
+    /// Returns true if the member is unhealthy now, and has been for at least `span`.
     pub(super) fn is_troubled_for(&self, cx: &Context, span: Duration) -> bool {
         self.trouble().is_some_and(|since| cx.waited(since) >= span)
     }
 
-    /// Since when it has been in trouble, if it is now.
+    /// Returns the start of the current unhealthy period; `None` if the member is healthy now.
     fn trouble(&self) -> Option<Time> {
         self.troubled_since.filter(|_| self.well_since.is_none())
     }

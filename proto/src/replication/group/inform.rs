@@ -1,5 +1,6 @@
-//! Members that have the committed configuration and the current descriptor are *informed*. Only their answers count
-//! (rules 63 and 64). This file also decides what follows from a recovered configuration (rule 66).
+//! Tracks which members are *informed*: they have stored the committed configuration and the current descriptor. Only
+//! informed members count towards quorums (rules 63 and 64). Also decides whether the attachment can continue under a
+//! configuration from a metadata recovery (rule 66).
 
 use super::{Group, Mask, Slot, Step};
 use crate::ids::Version;
@@ -8,12 +9,12 @@ use crate::replication::attachment::context::Context;
 use crate::replication::config::GroupConfig;
 
 impl Group {
-    /// The committed configuration.
+    /// Returns the group's committed configuration.
     pub(crate) fn config(&self) -> &GroupConfig {
         &self.config
     }
 
-    /// Takes another signature of the committed configuration: the root may have been replaced.
+    /// Adopts a new signature for the unchanged committed configuration, as issued after a rotation of the root key.
     pub(crate) fn renew_proof(&mut self, cx: &mut Context, config: &GroupConfig) {
         if config.proof.is_some() && config.proof != self.config.proof && config.unsigned() == self.config.unsigned() {
             self.config = config.clone();
@@ -21,22 +22,24 @@ impl Group {
         }
     }
 
-    /// The configuration or the descriptor has changed: no member counts until it has joined again.
+    /// Stops counting all members towards quorums until they rejoin, because the configuration or the descriptor has
+    /// changed.
     pub(crate) fn forget_informed(&mut self) {
         (self.informed, self.informing) = (Mask::NONE, Mask::NONE);
     }
 
-    /// Whether any `S(I)` members would show the current descriptor.
+    /// Returns true if enough members have the current descriptor that any seal quorum, `S(I)`, includes one of them.
     pub(crate) fn is_described(&self, cx: &Context) -> bool {
         self.is_confirm_quorum(&cx.settings, self.informed)
     }
 
-    /// Whether a holder had told some member a watermark before it joined.
+    /// Returns true if some member reported a stable watermark from an earlier holder when it joined.
     pub(crate) fn has_watermark(&self) -> bool {
         self.replicas.values().any(|replica| replica.stable > Version::ZERO)
     }
 
-    /// A member has answered a join. If that is out of date by now, the member gets another one.
+    /// Handles a member's response to `Join`. Sends another `Join` if the configuration or descriptor has changed in
+    /// the meantime.
     pub(super) fn join_answered(&mut self, cx: &mut Context, slot: Slot) {
         if self.informing.remove(slot) {
             self.informed.insert(slot);
@@ -46,13 +49,13 @@ impl Group {
         }
     }
 
-    /// Whether a configuration that meta has told replaces the committed one.
+    /// Returns true if `config`, received from meta, is valid and newer than the committed configuration.
     pub(super) fn is_replaced_by(&self, config: &GroupConfig) -> bool {
         config.age() > self.config.age() && config.problem().is_none()
     }
 
-    /// Whether this attachment can go on under a newer configuration. It knows what the members of `I` have, and those
-    /// of an `I′` that it has asked for. A recovery may name any others.
+    /// Returns true if this attachment can continue under the newer `config`. It knows the content only of the current
+    /// in-sync set and of one that it has proposed, whereas a metadata recovery may choose any other members.
     pub(super) fn can_adopt(&self, cx: &Context, config: &GroupConfig) -> bool {
         let in_sync = self.slots(|replica| config.in_sync.contains(&cx.members[replica.member].device));
         let asked = self.change.filter(|change| change.step != Step::Wanted);
@@ -61,7 +64,8 @@ impl Group {
         !self.awaits_renewal && (!is_recovered || (is_own && in_sync.len() == config.in_sync.len()))
     }
 
-    /// From now on no answer counts. The next attachment compares the members, and repeats the open operations.
+    /// Stops counting all responses and requests a new attachment, which will compare the members and repeat the
+    /// pending operations.
     pub(crate) fn await_renewal(&mut self, cx: &mut Context) {
         (self.awaits_renewal, self.change) = (true, None);
         self.forget_informed();

@@ -1,4 +1,5 @@
-//! The lists of what members hold: they come page by page, in order, and are merged.
+//! Merges the block lists of several members, which arrive page by page in block order, into segments that can be
+//! compared.
 
 use std::collections::VecDeque;
 
@@ -9,10 +10,10 @@ use crate::message::Collected;
 use crate::units::BlockRange;
 use crate::views::ViewTable;
 
-/// The list of one member.
+/// The paginated block list of one member.
 pub(super) struct Stream {
     runs: VecDeque<Run>,
-    /// Where the next page starts; `None` after the last.
+    /// Start position of the next page; `None` after the last page.
     from: Option<Cursor>,
     asked: bool,
 }
@@ -37,7 +38,8 @@ impl Stream {
         self.runs.is_empty() && self.from.is_some()
     }
 
-    /// Where the next page starts, if one is needed and was not asked for yet.
+    /// Returns the position from which to request the next page, if one is needed and not already requested. Marks it
+    /// as requested.
     pub(super) fn ask(&mut self) -> Option<Cursor> {
         if !self.is_starved() || self.asked {
             return None;
@@ -46,7 +48,7 @@ impl Stream {
         self.from
     }
 
-    /// Takes a page. False if it is not in order, or the next page would not start later.
+    /// Appends a received page. Returns false if its runs are out of order or its next-page cursor does not advance.
     pub(super) fn take(&mut self, page: Collected) -> bool {
         let Some(from) = self.from else { return false };
         self.asked = false;
@@ -57,7 +59,7 @@ impl Stream {
                 layer: run.layer,
                 block: run.range.start(),
             };
-            // The first run may begin before the position that was asked for.
+            // The first run may start before the requested position.
             let same_chunk = (start.chunk, start.layer) == (at.chunk, at.layer);
             if start < at && !(same_chunk && run.range.end() > at.block) {
                 return false;
@@ -85,7 +87,7 @@ impl Stream {
         Some((cursor, run))
     }
 
-    /// Drops what lies before the end of a range.
+    /// Consumes the part of the list that lies before the end of `range`.
     fn advance(&mut self, layer: Layer, range: BlockRange) {
         let Some(run) = self.runs.front_mut() else { return };
         if run.layer != layer || run.range.chunk() != range.chunk() || run.range.start() >= range.end() {
@@ -101,14 +103,14 @@ impl Stream {
     }
 }
 
-/// A run of blocks, and the state that all of them have on each member.
+/// A run of blocks that has a single state on each compared member, with these states.
 pub(super) struct Segment {
     pub(super) layer: Layer,
     pub(super) range: BlockRange,
     pub(super) states: [BlockState; MEMBERS_MAX],
 }
 
-/// The next segment; `None` when a page is needed first, or at the end.
+/// Merges the next segment from `streams`. `None` if a stream needs another page first, or all have ended.
 pub(super) fn next_segment(streams: &mut [Stream]) -> Option<Segment> {
     if streams.iter().any(Stream::is_starved) {
         return None;
@@ -142,7 +144,7 @@ pub(super) fn next_segment(streams: &mut [Stream]) -> Option<Segment> {
     })
 }
 
-/// Whether each run of a page is of a view of the table.
+/// Returns true if every run in `page` belongs to a view of `table`.
 pub(super) fn names_views(page: &Collected, table: &ViewTable) -> bool {
     page.runs.iter().all(|run| table.view(run.layer).is_some())
 }

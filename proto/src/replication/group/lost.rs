@@ -1,8 +1,8 @@
-//! Blocks whose newest version in some view is damaged on every member that has it (rule 37).
+//! Tracks lost blocks: those whose newest version in some view is damaged on every member that has it (rule 37).
 //!
-//! When a view merges with a later one, the later one may have a good version of a lost block. The holder does not
-//! know that. So the block stays *buried*: it counts as lost until a member shows a version above the old cut.
-//! The same holds for a block that a comparison finds lost, while early writes may have replaced it.
+//! When a view merges with a later one, the later one may have a good version of a lost block, but the holder does not
+//! know that. The block is therefore kept as *buried*: it counts as lost until a member reports a version above the old
+//! cut. This also applies to a block that a comparison finds lost while early writes may have replaced it.
 
 use super::DirtyMap;
 use crate::ids::{Layer, Version};
@@ -10,10 +10,11 @@ use crate::replication::limits::{BURIED_MAX, LOST_RUNS_MAX};
 use crate::units::BlockRange;
 use crate::views::ViewTable;
 
-/// The lost blocks of a group, each in the view in which it was born.
+/// The lost blocks of a group, each recorded under the view in which it was written.
 pub(super) struct Lost {
     sure: DirtyMap,
-    /// Blocks that are lost unless they have a version above the cut.
+    /// Blocks that are presumed lost, keyed by a cut. A version above the cut proves that a block was overwritten
+    /// since.
     buried: Vec<(Version, DirtyMap)>,
 }
 
@@ -37,7 +38,7 @@ impl Lost {
         self.sure.insert(layer, range);
     }
 
-    /// These blocks are lost, unless they were written since with a version above the cut.
+    /// Marks blocks as presumed lost, until a member reports a version of them above `cut`.
     pub(super) fn bury(&mut self, cut: Version, layer: Layer, range: BlockRange) {
         if self.buried.len() < BURIED_MAX && self.buried.iter().all(|(known, _)| *known != cut) {
             self.buried.push((cut, DirtyMap::new(LOST_RUNS_MAX)));
@@ -51,7 +52,8 @@ impl Lost {
         self.saw(layer, range, Version::MAX);
     }
 
-    /// An in-sync member has this version of the blocks.
+    /// Records that an in-sync member has `version` of these blocks, which clears those presumed lost below that
+    /// version.
     pub(super) fn saw(&mut self, layer: Layer, range: BlockRange, version: Version) {
         self.buried.retain_mut(|(cut, blocks)| {
             if version > *cut {
@@ -61,27 +63,27 @@ impl Lost {
         });
     }
 
-    /// Whether a block of the range is lost or buried in this view.
+    /// Returns true if a block of `range` is lost or presumed lost in the view `layer`.
     pub(super) fn intersects(&self, layer: Layer, range: BlockRange) -> bool {
         self.maps().any(|blocks| blocks.intersects(layer, range))
     }
 
-    /// The same in any view.
+    /// Returns true if a block of `range` is lost or presumed lost in any view.
     pub(super) fn touches(&self, range: BlockRange) -> bool {
         self.maps().any(|blocks| blocks.intersects_any(range, |_| true))
     }
 
-    /// Whether a block of the range is lost in this view, and not just buried.
+    /// Returns true if a block of `range` is definitely lost in the view `layer`, not just presumed lost.
     pub(super) fn is_sure(&self, layer: Layer, range: BlockRange) -> bool {
         self.sure.intersects(layer, range)
     }
 
-    /// Gives the blocks of views that are gone to their heirs.
+    /// Moves the lost blocks of views that were deleted between `old` and `new` to the views that inherit their blocks.
     pub(super) fn merge_views(&mut self, old: &ViewTable, new: &ViewTable) {
         let heir = |layer: Layer| new.view_of_layer(layer);
         for view in old.views() {
             let meets_later = || old.children(view.layer).any(|child| heir(child) == heir(view.layer));
-            // Beyond the bound a block stays lost for sure. The next comparison corrects that.
+            // Beyond `BURIED_MAX`, blocks stay marked as definitely lost. The next comparison corrects that.
             if self.sure.layers().any(|layer| layer == view.layer) && meets_later() && self.buried.len() < BURIED_MAX {
                 let mut blocks = self.sure.clone();
                 blocks.move_layers(|layer| (layer == view.layer).then_some(layer));

@@ -1,9 +1,9 @@
-//! Slots of a group, and sets of them.
+//! Slots, the small indexes by which a group refers to its devices, and bit sets of slots.
 
 use crate::replication::limits::SLOTS_MAX;
 use crate::table::Key;
 
-/// The number by which a group knows a device.
+/// Index of a device in a group's replica table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Slot(u8);
 
@@ -24,7 +24,7 @@ impl std::fmt::Debug for Slot {
     }
 }
 
-/// A set of slots.
+/// A set of a group's members, as a bit mask of their slots.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Mask(u32);
 
@@ -45,7 +45,7 @@ impl Mask {
         self.0 |= Mask::one(slot).0;
     }
 
-    /// Returns whether it was in the set.
+    /// Removes `slot`, and returns true if it was in the set.
     pub(crate) fn remove(&mut self, slot: Slot) -> bool {
         let was = self.contains(slot);
         self.0 &= !Mask::one(slot).0;

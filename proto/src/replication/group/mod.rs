@@ -1,19 +1,33 @@
-//! One group of a volume: its members, what each lacks, and the I/O of its blocks. A group changes only its own state,
-//! and borrows what all groups share as [`Context`].
+//! The state machine of one replication group of a volume: its members, the blocks that each lacks, and the I/O to its
+//! blocks. A group modifies only its own state, and borrows the attachment-wide state as [`Context`].
 //!
-//! The attachment calls the `pub(crate)` methods of [`Group`]. `requests` hands each answer to the file that asked.
-//! Afterwards `catch_up` in `copy` continues comparisons and copies.
+//! The attachment calls the `pub(crate)` methods of [`Group`]. `requests` routes each response to the submodule that
+//! sent the request. After each event, `catch_up` in `copy` continues comparisons and copies.
 //!
-//! What is decided where:
-//! - `seal`: when members are compared, and when the group is served; `compare`: what they get to be equal
-//! - `early`: how guests are served meanwhile
+//! `Group` owns the committed configuration and any pending change, one `Replica` per device (with the dirty map of
+//! blocks it lacks), the in-flight reads and writes, the write number counter, and the stable watermark. Its inputs are
+//! operations (`submit`), member events (`member_sealed`, `member_left`), responses (`answered`), timers and meta's
+//! decisions. It emits messages, completions and notices through the `Context`.
+//!
+//! Life cycle: the group waits until enough members are sealed and joined, compares their block versions, copies the
+//! newest version to those that lack it, and is then *served*. If the comparison takes long, guest I/O is served
+//! *early*, with reads sent to all in-sync members. A newer generation ends the group permanently.
+//!
+//! A write gets the next version and is sent to all in-sync and joining members. It is acknowledged once it is durable
+//! on a write quorum of the in-sync set. Blocks that a member missed go into its dirty map, and are copied in the
+//! background. A read goes to one member known to have the newest version, and is returned once enough members confirm
+//! that this holder is still current.
+//!
+//! Responsibilities of the submodules:
+//! - `seal`: when members are compared, and when the group is served; `compare`: which copies make them equal
+//! - `early`: guest I/O during the comparison
 //! - `write`: when a write is acknowledged (`acknowledge`); `undo`: when it fails
 //! - `read`: which member is read, and when no replica can be read (`read_out_of_members`); `vouch`: whether the result
 //!   may be returned; `blank`: whether zeroes must be written
-//! - `inform`: whose answers count
-//! - `copy`: what is copied to a member, and from where
-//! - `views`: what snapshots change; `flatten`: what a clone copies from its origin
-//! - `health`, `stand_in`: which members are wanted; `change`: when meta is asked for them
+//! - `inform`: which members count towards quorums
+//! - `copy`: which blocks are copied to a member, and from which source
+//! - `views`: the effects of snapshots; `flatten`: copying a clone's origin
+//! - `health`, `stand_in`: which membership changes are needed; `change`: when they are proposed to meta
 
 mod blank;
 mod change;
@@ -68,49 +82,50 @@ pub(crate) struct Group {
     phase: Phase,
     opening: Opening,
     io: Io,
-    /// Members, and devices that were or may become one. A slot is given to another device only when no other is left,
-    /// and only if its device is no member and the configuration does not name it.
+    /// State of each current, former or prospective member, by slot. A slot is reused only when no free one is left,
+    /// and only if its device is not a member and is not listed in the configuration.
     replicas: Table<Slot, Replica>,
-    /// `I`.
+    /// The in-sync set `I`.
     in_sync: Mask,
-    /// `J`.
+    /// The joining set `J`.
     joining: Mask,
-    /// In-sync members whose answers we ignore until they are ejected. A joiner was resynced without them, so their
-    /// newer blocks could be overwritten (rule 34).
+    /// In-sync members whose responses are ignored until they are ejected. A joining member was resynced without them,
+    /// so their newer blocks could be overwritten (rule 34).
     ignored: Mask,
-    /// Members that have `config` and the current descriptor durably (rules 63 and 64).
+    /// Members that have durably stored `config` and the current descriptor (rules 63 and 64).
     informed: Mask,
-    /// Members that are informed when they answer their open join.
+    /// Members that will be added to `informed` when their in-flight `Join` succeeds.
     informing: Mask,
-    /// Whether a recovery has made a configuration that only another attachment can serve (rule 66).
+    /// True if a metadata recovery produced a configuration that only a new attachment can serve (rule 66).
     awaits_renewal: bool,
     change: Option<Change>,
-    /// No change is wanted until then, because meta refused one.
+    /// Time before which no configuration change is planned, because meta rejected the last one.
     change_paused: Time,
-    /// The write number of the next write.
+    /// Write number to assign to the next write.
     next_seq: u64,
-    /// Unused write numbers below the last cut. They put back what refused writes of the closed view had replaced.
+    /// Write numbers reserved below the last snapshot cut, for undoing writes to the closed view that failed for lack
+    /// of space.
     below_cut: Range<u64>,
     flatten: Flatten,
     /// Blocks whose newest version is damaged on every member that has it (rule 37).
     lost: Lost,
-    /// Blocks that were found damaged on a member.
+    /// Number of blocks found damaged on a member.
     damage_found: u64,
-    /// Damaged blocks that were repaired.
+    /// Number of damaged blocks that were repaired.
     damage_repaired: u64,
-    /// Blocks that early reads have written back (rule 70).
+    /// Number of blocks written back by reads during replica comparisons (rule 70).
     written_back: u64,
-    /// The stable watermark: every member of `I` has everything up to this version (rule 30).
+    /// The stable watermark: every in-sync member has all writes up to this version (rule 30).
     stable: Version,
-    /// The watermark above which the members were compared at attach.
+    /// Version above which the replicas were compared at attach.
     compared_above: Version,
     next_job: u64,
-    /// The phase and the missing members that the log knows.
+    /// The phase and the missing members that were last logged.
     told: Option<(GroupPhase, Mask)>,
 }
 
 impl Group {
-    /// A group as an attachment finds it.
+    /// Creates a group in its initial phase, `Sealing`, from its committed configuration.
     pub(crate) fn new(cx: &mut Context, index: GroupIndex, config: GroupConfig) -> Group {
         let sets = [
             (config.in_sync.clone(), Role::InSync),
@@ -163,12 +178,12 @@ impl Group {
         group
     }
 
-    /// Whether the configuration names a device.
+    /// Returns true if the group's configuration lists `device` as in-sync, joining or stale.
     pub(crate) fn names(&self, device: DeviceId) -> bool {
         self.config.names(device)
     }
 
-    /// Whether, and why, another attachment should follow this one.
+    /// Returns the reason, if any, why this group needs the attachment to be replaced by one with a new generation.
     pub(crate) fn renewal(&self, cx: &Context) -> Option<Renewal> {
         if self.awaits_renewal {
             return Some(Renewal::Required);
@@ -179,22 +194,22 @@ impl Group {
         (self.next_seq > cx.limits.renew_after).then_some(Renewal::NumbersEnd)
     }
 
-    /// Whether some operation has not ended.
+    /// Returns true if any operation is queued or in flight.
     pub(crate) fn is_busy(&self) -> bool {
         let io = &self.io;
         io.queued.len() + io.early.len() + io.reads.len() + io.open_writes.len() > 0
     }
 
-    /// Whether members are filled while guests are served.
+    /// Returns true if the group is served and has background copies in flight.
     pub(crate) fn is_copying(&self) -> bool {
         self.phase.is_serving()
             && (self.flatten.is_copying() || self.replicas.values().any(|replica| !replica.jobs.is_empty()))
     }
 
-    /// Takes an operation. It waits until the group is served, or serves early.
+    /// Starts an operation, or queues it until the group is served or starts early I/O.
     pub(crate) fn submit(&mut self, cx: &mut Context, op: OpToken, operation: Operation) {
         let is_served = self.phase.is_serving() && !self.io.draining && !self.io.early.overlaps(operation.range());
-        // A lost block may be found again in another version.
+        // Don't read ahead over lost blocks: they may later be recovered with a different version.
         if matches!(operation, Operation::ReadAhead { range } if !is_served || self.lost.touches(range)) {
             return cx.done(op, Ok(Outcome::Skipped));
         }
@@ -217,12 +232,12 @@ impl Group {
         }
     }
 
-    /// Copies and early I/O may continue after this event.
+    /// Schedules this group's copies and early I/O to be continued after the current event.
     fn touch(&self, cx: &mut Context) {
         cx.touched.insert(self.index);
     }
 
-    /// The attachment is over, and with it every operation.
+    /// Fences the group and fails every pending operation with `error`, because the attachment has ended.
     pub(crate) fn end(&mut self, cx: &mut Context, error: OpError) {
         (self.phase, self.change) = (Phase::Fenced, None);
         self.flatten = Flatten::default();
@@ -245,52 +260,57 @@ impl Group {
         }
     }
 
-    /// Members that have answered our Join on the current connection.
+    /// Returns the members that have acknowledged our `Join` on the current connection.
     fn joined(&self) -> Mask {
         self.slots(|replica| replica.joined)
     }
 
-    /// Members of `I` to compare at attach: those that have joined and are neither skipped nor ignored.
+    /// Returns the in-sync members to compare at attach: those that have joined and are neither skipped nor ignored.
     fn present(&self) -> Mask {
         self.in_sync
             .minus(self.ignored)
             .and(self.slots(|replica| replica.joined && replica.skipped.is_none()))
     }
 
-    /// Whether nothing can raise the base any more (rule 21).
+    /// Returns true if the base (each block's newest version from earlier holders) is final: no member can still reveal
+    /// a newer one (rule 21).
     fn is_base_final(&self) -> bool {
         self.phase.is_serving() || !self.ignored.is_empty()
     }
 
-    /// `I ∪ J`: these members get every write.
+    /// Returns the members that receive every write: the in-sync and joining sets, `I ∪ J`.
     fn writers(&self) -> Mask {
         self.in_sync.or(self.joining)
     }
 
-    /// Members that may be read: `I`, or `I ∩ I′` while a change is under way (rule 16).
+    /// Returns the members that may be read: the in-sync set `I`, intersected with the proposed set `I′` during a
+    /// configuration change (rule 16).
     fn readable(&self) -> Mask {
         self.change
             .map_or(self.in_sync, |change| self.in_sync.and(change.in_sync))
     }
 
-    /// Members that can vouch for reads: `I`, or `I ∪ I′` while a change is under way (rule 17).
+    /// Returns the members that can confirm reads: the in-sync set `I`, plus the proposed set `I′` during a
+    /// configuration change (rule 17).
     fn vouchers(&self) -> Mask {
         self.change
             .map_or(self.in_sync, |change| self.in_sync.or(change.in_sync))
     }
 
-    /// Whether these members are a quorum of `I`, and of `I′` while a change is under way.
+    /// Returns true if `mask` is a quorum of the in-sync set, and also of the proposed in-sync set during a
+    /// configuration change. `quorum` maps a set's size to its quorum size.
     fn is_quorum(&self, mask: Mask, quorum: impl Fn(usize) -> usize) -> bool {
         let of = |set: Mask| mask.and(set).len() >= quorum(set.len());
         of(self.in_sync) && self.change.is_none_or(|change| of(change.in_sync))
     }
 
-    /// Whether a write that is durable on these members may be acknowledged (rule 12).
+    /// Returns true if a write that is durable on the members in `mask` may be acknowledged (rule 12).
     fn is_write_quorum(&self, settings: &VolumeSettings, mask: Mask) -> bool {
         self.is_quorum(mask, |members| settings.quorums.write(members))
     }
 
-    /// Whether a read for which these members vouch may be returned (rules 17 and 64).
+    /// Returns true if a read may be returned once the members in `mask` have confirmed our generation (rules 17 and
+    /// 64).
     fn is_confirm_quorum(&self, settings: &VolumeSettings, mask: Mask) -> bool {
         self.is_quorum(mask.and(self.informed), |members| settings.quorums.confirm(members))
     }
@@ -300,37 +320,37 @@ impl Group {
         picked.map(|(slot, _)| slot).collect()
     }
 
-    /// Whether this block of a range is known to be lost.
+    /// Returns true if the block at offset `block` within `range` is known to be lost.
     fn is_lost(&self, layer: Layer, range: BlockRange, block: u32) -> bool {
         let block = BlockRange::new(range.chunk(), range.start() + block, 1).expect("within the range");
         self.lost.intersects(layer, block)
     }
 
-    /// Whether lost blocks may be read, if a member can read them again. Not while a device may be admitted: it may
-    /// have a later version that nobody was told of, and that would show after an older one was read.
+    /// Returns true if a lost block may be returned should a member manage to read it again. False while a device may
+    /// be admitted: it may hold a later, unacknowledged version, which would surface after the older one was read.
     fn may_find_lost(&self) -> bool {
         self.joining.is_empty() && self.change.is_none() && !self.io.draining
     }
 
-    /// Whether a write that is not acknowledged overlaps the range.
+    /// Returns true if an unacknowledged write overlaps `range`.
     fn is_written(&self, range: BlockRange) -> bool {
         self.io.open_writes.iter().any(|open| open.overlaps(&range))
     }
 
-    /// A write of this range is acknowledged or given up.
+    /// Removes `range` from the unacknowledged writes, because its write was acknowledged or abandoned.
     fn close_write(&mut self, range: BlockRange) {
         let slot = self.io.open_writes.iter().position(|open| *open == range);
         self.io.open_writes.swap_remove(slot.expect("a write ends once"));
     }
 
-    /// Members that may not have every write yet that overlaps the range.
+    /// Returns the members that may still lack a write that overlaps `range`.
     fn awaited(&self, range: BlockRange) -> Mask {
         let writes = self.io.writes.values().filter(|write| write.range.overlaps(&range));
         writes.fold(Mask::NONE, |mask, write| mask.or(write.awaited()))
     }
 
-    /// Members that have joined and are known to hold the newest acknowledged version of every block of the range (rule
-    /// 16).
+    /// Returns the joined members that are known to hold the newest acknowledged version of every block of `range` in
+    /// `layer` (rule 16).
     fn holders(&self, layer: Layer, range: BlockRange) -> Mask {
         let hold = self.keepers(layer, range);
         if self.io.writes.is_empty() {
@@ -340,14 +360,16 @@ impl Group {
         }
     }
 
-    /// The same for all that the head shows of the range, also what it inherits (rule V12).
+    /// Returns the joined members known to hold the newest acknowledged version of every block of `range` in the head,
+    /// including blocks inherited from snapshots (rule V12).
     fn head_holders(&self, cx: &Context, range: BlockRange) -> Mask {
         let hold =
             self.slots(|replica| replica.joined && replica.holds_all(range, |layer| cx.inherits(cx.head(), layer)));
         hold.and(self.sources()).minus(self.awaited(range))
     }
 
-    /// For each block of a range, whether this member holds the newest acknowledged version that the head shows.
+    /// Returns, for each block of `range`, whether the member in `slot` holds the newest acknowledged version visible
+    /// in the head.
     fn held(&self, cx: &Context, slot: Slot, range: BlockRange) -> Vec<bool> {
         let replica = &self.replicas[slot];
         let is_able = replica.joined && !replica.stale && self.sources().contains(slot);
@@ -366,19 +388,20 @@ impl Group {
         held
     }
 
-    /// Whether all members are complete, and the log knows it.
+    /// Returns true if no member lacks any block, and none is still logged as behind.
     fn is_caught_up(&self) -> bool {
         let mut writers = self.writers().iter().map(|slot| &self.replicas[slot]);
         writers.all(|replica| replica.is_complete() && !replica.told_behind)
     }
 
-    /// Members that have joined and will hold these blocks when open writes have ended.
+    /// Returns the joined members that will hold these blocks once in-flight writes have finished.
     fn keepers(&self, layer: Layer, range: BlockRange) -> Mask {
         let hold = self.slots(|replica| replica.joined && replica.holds(layer, range));
         hold.and(self.sources())
     }
 
-    /// Members whose content may be used: during a comparison only the compared ones (rule 10).
+    /// Returns the members whose content may be used. During a replica comparison these are only its participants (rule
+    /// 10).
     fn sources(&self) -> Mask {
         match self.phase.comparison() {
             Some(reconcile) => reconcile.participants(),
@@ -386,15 +409,15 @@ impl Group {
         }
     }
 
-    /// Notes that a member may have an old version of these blocks. Acknowledged writes of them are not awaited from it
-    /// any more: their late answers would say nothing of the newer write.
+    /// Marks blocks as dirty on a member, because it may have an old version of them. Also stops waiting for its
+    /// responses to acknowledged writes of these blocks, since a late response would say nothing about the newer write.
     fn miss(&mut self, slot: Slot, layer: Layer, range: BlockRange) {
         let replica = &mut self.replicas[slot];
         replica.dirty.insert(layer, range);
         if replica.lag_ops == 0 {
             return;
         }
-        // A write that is not awaited any more counts as missed too, with all its blocks.
+        // A write whose response is no longer awaited counts as missed too, with all its blocks.
         let mut missed = vec![range];
         while let Some(range) = missed.pop() {
             for write in self.io.writes.values_mut() {
@@ -409,7 +432,7 @@ impl Group {
         self.io.writes.retain(|write| !write.is_over());
     }
 
-    /// A write of these blocks is durable on a member: it does not lack them any more.
+    /// Clears blocks from a member's dirty and damaged sets, because a write of them is now durable there.
     fn has_now(&mut self, slot: Slot, layer: Layer, range: BlockRange) {
         let replica = &mut self.replicas[slot];
         if !replica.dirty.is_empty() {
@@ -421,10 +444,10 @@ impl Group {
         }
     }
 
-    /// The members that may be told the stable watermark (rule 30). A member that is told one must have everything up
-    /// to it for good. So none is told that is incomplete, because it joins or has forgotten something.
+    /// Returns the members to which the stable watermark may be sent (rule 30). A recipient must permanently hold
+    /// everything up to it, which excludes members that are joining or have lost writes.
     fn stable_members(&self) -> Mask {
-        // An open join may make the copy anew.
+        // An in-flight `Join` may recreate the replica as an empty one.
         let known = self.in_sync.and(self.informed);
         match self.phase.is_serving() {
             true => self.slots(|replica| replica.joined && replica.is_complete()).and(known),
@@ -432,13 +455,13 @@ impl Group {
         }
     }
 
-    /// The stable watermark, if this member may be told it.
+    /// Returns the stable watermark, if it may be sent to the member in `slot`.
     pub(crate) fn stable_for(&self, slot: Slot) -> Option<Version> {
         self.stable_members().contains(slot).then_some(self.stable)
     }
 
-    /// Raises the stable watermark to just below the first write that some member has not answered. It does not
-    /// wait for a joining member to be filled.
+    /// Raises the stable watermark to just below the oldest write that still awaits some member's response. Does not
+    /// wait for joining members to be filled.
     fn advance_stable(&mut self, generation: crate::ids::Generation) {
         let all_in_sync = self.phase.is_serving()
             && self

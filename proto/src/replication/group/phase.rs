@@ -1,4 +1,5 @@
-//! The phases of a group. Data that only one phase needs lives in it, and ends with it.
+//! The phases of a group, from attach to normal service. State that only one phase needs is stored in that phase's
+//! variant.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -16,18 +17,18 @@ use crate::units::BlockRange;
 pub(super) enum Phase {
     /// Too few members are sealed for the attachment to be complete (rule 6).
     Sealing,
-    /// Enough members are sealed. The group waits for others, or for the outcome of a change.
+    /// Enough members are sealed. The group is waiting for the others, or for the outcome of a configuration change.
     Waiting,
-    /// Members are compared and made equal (rules 9 to 11).
+    /// The replicas are being compared and made equal (rules 9 to 11).
     Comparing(Comparison),
-    /// Guests' I/O is served.
+    /// The replica comparison has finished, and guest I/O is served normally.
     Serving,
     /// A newer attachment has taken over (rule 5).
     Fenced,
 }
 
 impl Phase {
-    /// As logs and metrics see it.
+    /// Returns the phase as reported in logs and metrics.
     pub(super) fn name(&self) -> GroupPhase {
         match self {
             Phase::Sealing => GroupPhase::Sealing,
@@ -42,7 +43,7 @@ impl Phase {
         matches!(self, Phase::Serving)
     }
 
-    /// Whether the attachment is complete (rule 6), and not over.
+    /// Returns true if enough members have been sealed to complete the attachment (rule 6), and it is not fenced.
     pub(super) fn is_complete(&self) -> bool {
         !matches!(self, Phase::Sealing | Phase::Fenced)
     }
@@ -51,7 +52,7 @@ impl Phase {
         matches!(self, Phase::Comparing(_))
     }
 
-    /// The comparison that is under way.
+    /// Returns the replica comparison in progress, if any.
     pub(super) fn comparison(&self) -> Option<&Comparison> {
         match self {
             Phase::Comparing(comparison) => Some(comparison),
@@ -67,39 +68,40 @@ impl Phase {
     }
 }
 
-/// What is remembered until a group is served.
+/// State that a group needs only until it is served.
 #[derive(Default)]
 pub(super) struct Opening {
-    /// Since when enough members of `I` are there to go on without the others.
+    /// Time since which enough in-sync members have been available to continue without the others.
     pub(super) enough_since: Option<Time>,
-    /// How often the comparison began anew because a member came late.
+    /// Number of times the comparison restarted because a member arrived late.
     pub(super) restarts: u32,
     pub(super) repairs: Repairs,
-    /// From when on guests are served early (rule 69).
+    /// Time from which guest I/O is served even though the comparison has not finished (rule 69).
     pub(super) early_at: Option<Time>,
-    /// Whether somebody waits for what can't be done early.
+    /// True if a caller is waiting for an operation that needs the comparison to finish.
     pub(super) is_awaited: bool,
 }
 
-/// Guests' operations.
+/// A group's queued and in-flight guest operations.
 #[derive(Default)]
 pub(super) struct Io {
-    /// Operations that wait until the group is served or serves early, or until an early read of their blocks ends.
+    /// Operations waiting for the group to be served or to start early I/O, or for an early read of their blocks to
+    /// finish.
     pub(super) queued: VecDeque<(OpToken, Operation)>,
     pub(super) early: Early,
-    /// Writes by number, until they are acknowledged and answered by every member that got them.
+    /// Writes by write number, kept until they are acknowledged and every recipient has responded.
     pub(super) writes: Numbered<WriteState>,
-    /// The ranges of writes that are not acknowledged.
+    /// The ranges of all unacknowledged writes.
     pub(super) open_writes: Vec<BlockRange>,
-    /// The number of the next read.
+    /// Id to assign to the next read.
     pub(super) next_read: u64,
     pub(super) reads: Numbered<ReadState>,
-    /// Reads that have their result and wait until enough members vouch for it.
+    /// Reads that have their result and are waiting for enough members to confirm our generation.
     pub(super) held_reads: BTreeSet<u64>,
-    /// What was found blank last (rule 54).
+    /// The range most recently found to be blank (absent or zero), cached for later checks (rule 54).
     pub(super) blank: Option<Finding>,
-    /// Whether some read has no member to ask.
+    /// True if some read has no member that it can be sent to.
     pub(super) reads_wait: bool,
-    /// Whether the group stops serving, to compare its members again.
+    /// True while the group is draining its in-flight writes in order to compare its members again.
     pub(super) draining: bool,
 }

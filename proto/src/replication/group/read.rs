@@ -1,5 +1,6 @@
-//! Reads (rules 16 and 17). The fastest member that holds the newest acknowledged version of every block is asked, and
-//! another one too if the answer is late. What comes is verified. Whether it may be returned is decided in `vouch`.
+//! Reads in a served group (rules 16 and 17). A read goes to the fastest member that holds the newest acknowledged
+//! version of every block, and is hedged to another member if the response is late. Checksums are verified. `vouch`
+//! decides whether the result may be returned.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,37 +24,38 @@ use crate::table::Key;
 use crate::time::Time;
 use crate::units::BlockRange;
 
-/// A read that has not ended.
+/// State of an in-flight read, block status query or blank check.
 pub(super) struct ReadState {
     pub(super) op: OpToken,
     pub(super) range: BlockRange,
-    /// The number of the first request that was sent after it began.
+    /// Id of the first request sent after this read started.
     pub(super) began: RequestId,
-    /// Members that were asked and have not answered.
+    /// Members whose response to this read is outstanding.
     pub(super) asked: Mask,
-    /// Members that were asked and gave no good answer for all of it.
+    /// Members that were tried and did not return good data for the entire range.
     pub(super) tried: Mask,
-    /// Those that have a damaged block of it; only the others are asked again later.
+    /// Members that have a damaged block in the range. Unlike other tried members, they are not retried later.
     pub(super) damaged: Mask,
-    /// When it was submitted to a group that is served.
+    /// Time at which the read was started in a served group.
     pub(super) submitted_at: Time,
-    /// Answers with a wrong checksum from members that call the blocks good (rule 39).
+    /// Number of responses with a wrong checksum on blocks that the member reported as good (rule 39).
     doubts: u8,
     pub(super) asked_at: Time,
     pub(super) hedge_at: Option<Time>,
-    /// The good blocks so far, once an answer did not have all of them.
+    /// The good blocks collected so far, once a response has provided only some of them.
     good: Option<Vec<Option<(BlockState, Bytes)>>>,
-    /// For members that hold only a part of it: which blocks each of them held when it was asked.
+    /// For each queried member that holds only part of the range: which blocks it held when it was queried.
     parts: BTreeMap<Slot, Vec<bool>>,
-    /// For a status: what each member that was asked has listed so far. The first complete list is the answer.
+    /// For a block status query: the list received so far from each queried member. The first complete list is the
+    /// result.
     status: Option<BTreeMap<Slot, StatusSoFar>>,
-    /// For a status that is an [`Operation::List`].
+    /// For an [`Operation::List`]: its exclusive lower version bound.
     above: Option<Version>,
-    /// Lost blocks that answers have shown to be part of the head, each with the view in which it was born.
+    /// Lost blocks that responses have shown to be visible in the head, each with the view in which it was written.
     lost: Vec<(Layer, BlockRange)>,
-    /// Whether it is an [`Operation::ReadAhead`].
+    /// True for an [`Operation::ReadAhead`].
     is_ahead: bool,
-    /// For the question whether the blocks are blank.
+    /// Set if this read checks whether the blocks are blank (absent or zero).
     pub(super) blank: Option<Check>,
     pub(super) result: Option<Result<Outcome, OpError>>,
 }
@@ -82,7 +84,8 @@ impl ReadState {
         }
     }
 
-    /// Whether it is known to need a lost block. Only an answer tells whether the head inherits one.
+    /// Returns true if the read is known to need a lost block. Whether the head inherits a snapshot's lost block is
+    /// known only from a response.
     fn is_lost(&self, cx: &Context, lost: &Lost) -> bool {
         let is_still_lost = |(layer, block): &(Layer, BlockRange)| {
             cx.views
@@ -93,7 +96,8 @@ impl ReadState {
         self.status.is_none() && (lost.is_sure(cx.head(), self.range) || self.lost.iter().any(is_still_lost))
     }
 
-    /// Notes which blocks of an answer are lost. `part` has those that the member holds, unless it holds all.
+    /// Records which blocks of a read response are lost. `part` flags the blocks that the member holds; `None` means
+    /// all.
     fn note_lost(&mut self, cx: &Context, lost: &mut Lost, answer: &ReadAnswer, part: Option<&[bool]>) {
         let blocks = blocks_of(self.range).zip(&answer.blocks).enumerate();
         for (_, (block, state)) in blocks.filter(|(i, _)| part.is_none_or(|part| part[*i])) {
@@ -106,29 +110,29 @@ impl ReadState {
     }
 }
 
-/// How often a read is sent again after a wrong checksum before that member counts as tried.
+/// Maximum number of retries of a read after checksum mismatches, before the member counts as tried.
 const DOUBTS_MAX: u8 = 3;
 
-/// The fewest blocks of a long read.
+/// Minimum size, in blocks, of a read that is routed by stripe instead of to the fastest member.
 const LONG_BLOCKS_MIN: u32 = 32;
-/// A stripe of 1 MiB: all long reads of it go to the same member.
+/// Blocks per stripe (1 MiB). All large reads within one stripe go to the same member.
 const STRIPE_BLOCKS: u32 = 256;
 
-/// Why a member gave no answer to a read.
+/// Reason why a member returned no result for a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReadFailure {
-    /// Its connection is over.
+    /// The connection to the member has closed.
     Lost,
-    /// It can't answer now.
+    /// The member can't serve the request now; retry later.
     Later,
-    /// Its device can't read the blocks.
+    /// The member's disk can't read the blocks.
     Unreadable,
 }
 
 struct StatusSoFar {
     from: Cursor,
     runs: Vec<(u32, Listed)>,
-    /// The first block that is not in `runs`.
+    /// Offset of the first block not yet covered by `runs`.
     next: u32,
 }
 
@@ -145,7 +149,8 @@ impl StatusSoFar {
         }
     }
 
-    /// Where the next page starts. The head may have another number than at the last page.
+    /// Returns the start of the next page to request. Updates its layer, because the head's number may have changed
+    /// since the last page.
     fn ask(&mut self, head: Layer) -> Cursor {
         self.from.layer = head;
         self.from
@@ -197,7 +202,8 @@ impl Group {
         self.ask_read(cx, read);
     }
 
-    /// Returns what an early read has found, once enough members vouch for a read that began with this request number.
+    /// Completes an early read with `found`, once enough members have confirmed our generation for a read that started
+    /// at request id `began`.
     pub(super) fn return_read(
         &mut self,
         cx: &mut Context,
@@ -216,7 +222,7 @@ impl Group {
         self.finish_read(cx, read);
     }
 
-    /// Asks the fastest member that may answer and was not asked yet.
+    /// Sends the read to the best eligible member that has not been tried yet.
     pub(super) fn ask_read(&mut self, cx: &mut Context, read: u64) {
         let Some(state) = self.io.reads.get(&read) else { return };
         if state.result.is_some() {
@@ -245,8 +251,8 @@ impl Group {
         self.ask_reader(cx, read, slot);
     }
 
-    /// No other member holds all of it. Members that do so together are asked, each for its part: the fastest first,
-    /// and no more than needed. A status comes from the member that holds most, and the rest counts as data.
+    /// Splits a read over several members when no remaining member holds the entire range. Uses the fastest first, and
+    /// no more than needed. A block status query goes only to the member that holds the most; the rest counts as data.
     fn ask_for_parts(&mut self, cx: &mut Context, read: u64) {
         let state = &self.io.reads[&read];
         let others = self.joined().and(self.sources()).minus(state.tried).minus(state.asked);
@@ -277,7 +283,7 @@ impl Group {
         }
     }
 
-    /// Sends a read to this member; for a status, the request for the next page of its list.
+    /// Sends the read to the member in `slot`. For a block status query, requests the next page of its list.
     fn ask_reader(&mut self, cx: &mut Context, read: u64, slot: Slot) {
         let layer = cx.head();
         let (holder, index) = (cx.holder, self.index);
@@ -312,16 +318,17 @@ impl Group {
         let state = self.io.reads.get_mut(&read).expect("it was there");
         state.asked.insert(slot);
         state.asked_at = cx.now;
-        // A list may take a device longer than the reads by which latency is measured, and so may blocks that it could
-        // not read before.
+        // Use the longest hedge delay for lists and previously unreadable blocks: both may take longer than the reads
+        // on which the latency estimate is based.
         let takes_long = state.status.is_some() || is_lost;
         let hedge_after = if takes_long { cx.limits.hedge_max } else { hedge_after };
         state.hedge_at = Some(cx.now + hedge_after);
         cx.timers.set_if_earlier(Timer::Hedge(self.index), cx.now + hedge_after);
     }
 
-    /// The member to ask: the fastest. But long reads of the same part of a volume go to the same member, unless it is
-    /// much slower. So sequential reads use all devices, and each device finds what it has compacted for them.
+    /// Chooses the member to read from: normally the fastest. Large reads of one stripe always go to the same member,
+    /// unless it is much slower. Sequential reads thus use all devices, and each device serves the data that it has
+    /// compacted for them.
     pub(super) fn best_reader(&self, cx: &Context, candidates: Mask, range: BlockRange) -> Option<Slot> {
         let expected_ns = |slot: Slot| {
             let member = &cx.members[self.replicas[slot].member];
@@ -334,14 +341,14 @@ impl Group {
         let stripe = (range.chunk().0 + range.start() / STRIPE_BLOCKS) as usize;
         let slots = self.replicas.len();
         let usual = candidates.iter().min_by_key(|slot| (slot.place() + stripe) % slots)?;
-        // Zero says that nothing was measured yet.
+        // Zero means that no latency has been measured yet.
         let least = expected_ns(fastest);
         let is_slow = least > 0 && expected_ns(usual) > least.saturating_mul(2);
         Some(if is_slow { fastest } else { usual })
     }
 
-    /// Asks other members for reads that take unusually long. All reads share a timer, because nearly all have ended
-    /// when it is due.
+    /// Hedges all overdue reads by sending them to another member. All reads share one timer, because nearly all
+    /// complete before it fires.
     pub(crate) fn hedge_reads(&mut self, cx: &mut Context) {
         let now = cx.now;
         let due = self
@@ -357,19 +364,19 @@ impl Group {
         }
     }
 
-    /// No member is left to ask. If all have a damaged block, no good copy exists, and the read fails. If the block is
-    /// known to be lost, the read fails too. But it waits for a missing member that may have the block, and for one that
-    /// is away and not given up yet.
+    /// Handles a read that has no member left to try. It fails if all members have a damaged block, or if a block is
+    /// known to be lost. It waits instead for a missing member that may have the block, or for an unreachable one that
+    /// has not been given up on.
     fn read_out_of_members(&mut self, cx: &mut Context, read: u64) {
         let all = self.in_sync;
-        // A member that is away may be able to read a lost block by now, because an error may pass.
+        // An unreachable member may be able to read a lost block by now, because read errors can be transient.
         let away = match self.may_find_lost() {
             true => all.minus(self.joined()).minus(self.given_up(cx)),
             false => Mask::NONE,
         };
         let state = self.io.reads.get_mut(&read).expect("the caller has it");
         if state.is_ahead {
-            // A member that is only slow gets the longest hedge. Otherwise the guest would read the same blocks again.
+            // Give a merely slow member the longest hedge delay. Otherwise the guest would read the same blocks again.
             let until = state.asked_at + cx.limits.hedge_max;
             if !state.asked.is_empty() && cx.now < until {
                 state.hedge_at = Some(until);
@@ -381,7 +388,7 @@ impl Group {
         let may_come = all.iter().any(|slot| self.replicas[slot].may_have_lost);
         let is_lost = state.is_lost(cx, &self.lost) && !may_come;
         if is_lost && !away.minus(state.damaged).is_empty() {
-            // No event wakes the read when the member is given up. So a timer does.
+            // No event wakes the read when the member is given up on, so use a timer.
             self.io.reads_wait = true;
             return self.arm_retry(cx);
         }
@@ -392,7 +399,7 @@ impl Group {
         self.io.reads_wait |= state.asked.is_empty();
     }
 
-    /// The members that were asked take unusually long: asks another one.
+    /// Sends an overdue read to another member as well, and raises the latency estimates of the members that are late.
     fn hedge_read(&mut self, cx: &mut Context, read: u64) {
         let Some(state) = self.io.reads.get_mut(&read) else {
             return;
@@ -410,10 +417,11 @@ impl Group {
         self.ask_read(cx, read);
     }
 
-    /// Puts all reads back into the queue of operations, even if members were asked for them.
+    /// Moves all reads back into the operation queue, including those already sent to members. Read-aheads are skipped
+    /// instead.
     pub(super) fn queue_reads(&mut self, cx: &mut Context) {
         self.io.held_reads.clear();
-        // The comparison that follows may raise the base.
+        // The following comparison may reveal newer versions, which invalidates the cached blank range.
         self.io.blank = None;
         for state in std::mem::take(&mut self.io.reads).into_values() {
             let range = state.range;
@@ -433,8 +441,8 @@ impl Group {
         }
     }
 
-    /// Whether a read has waited for a while for a block that no member of `I` is known to hold. That happens when
-    /// all their dirty maps are coarse there.
+    /// Returns true if a read has been waiting for a block that no in-sync member is known to hold. This happens when
+    /// all their dirty maps over-approximate there.
     pub(crate) fn has_starved_read(&self, cx: &Context) -> bool {
         let is_held = |block: BlockRange| {
             let is_shown = |layer| cx.inherits(cx.head(), layer);
@@ -451,7 +459,7 @@ impl Group {
         self.io.reads_wait && self.io.reads.values().any(is_starved)
     }
 
-    /// Asks a member for every read that has no open request.
+    /// Sends every read that has no request in flight to a member.
     pub(super) fn ask_idle_reads(&mut self, cx: &mut Context) {
         self.io.reads_wait = false;
         let idle: Vec<u64> = {
@@ -465,12 +473,13 @@ impl Group {
         self.finish_held_reads(cx);
     }
 
-    /// Whether reads wait until members vouch for them.
+    /// Returns true if any read is waiting for members to confirm our generation.
     pub(crate) fn holds_reads(&self) -> bool {
         !self.io.held_reads.is_empty()
     }
 
-    /// Ends reads that have their result, if enough members vouch for them by now.
+    /// Completes the reads that were waiting for confirmation of our generation, if enough members have now confirmed
+    /// it.
     pub(crate) fn finish_held_reads(&mut self, cx: &mut Context) {
         if self.io.held_reads.is_empty() {
             return;
@@ -481,7 +490,8 @@ impl Group {
         }
     }
 
-    /// A member's answer to a read.
+    /// Handles a member's read response: verifies the checksums, then completes the read, retries it, or merges the
+    /// good blocks.
     pub(super) fn read_answered(&mut self, cx: &mut Context, read: u64, slot: Slot, answer: ReadAnswer) {
         let volume = cx.settings.id;
         let may_find_lost = self.may_find_lost();
@@ -510,8 +520,8 @@ impl Group {
         if cx.limits.answer_unverified() {
             bad.retain(|i| answer.blocks[*i as usize].content == Content::Damaged);
         }
-        // The member has verified what it sent, so the content was spoilt on the way: this member is asked again, then
-        // others are. A block that a member calls good is never noted as damaged for that (rule 39).
+        // The member verified the data before sending, so it was corrupted in transit: retry, first with this member
+        // and then with others. A block that a member reports as good is never marked damaged for this (rule 39).
         let denied = |block: &u32| answer.blocks[*block as usize].content != Content::Damaged;
         if bad.iter().any(denied) && state.doubts < DOUBTS_MAX {
             state.doubts += 1;
@@ -528,7 +538,8 @@ impl Group {
         self.merge(cx, read, slot, answer, &bad, part.as_deref());
     }
 
-    /// Puts the good blocks of several members together. From one that holds only a part, only that part is used.
+    /// Merges the good blocks of a response with those from other members. `bad` lists unusable blocks; if `part` is
+    /// given, only the blocks it flags are used.
     fn merge(
         &mut self,
         cx: &mut Context,
@@ -575,10 +586,10 @@ impl Group {
         }
         if good.iter().any(Option::is_none) {
             if !bad.is_empty() {
-                // A member that held only a part may have more of it later.
+                // A member that held only part of the range may have more of it later.
                 self.arm_retry(cx);
             } else if !state.asked.is_empty() {
-                // The rest is on its way.
+                // Responses for the remaining blocks are still in flight.
                 return;
             }
             return self.ask_read(cx, read);
@@ -590,7 +601,7 @@ impl Group {
         self.finish_read(cx, read);
     }
 
-    /// A page of a member's list, for a status.
+    /// Handles a page of a member's block list for a block status query, change list or blank check.
     pub(super) fn status_answered(&mut self, cx: &mut Context, read: u64, slot: Slot, page: &Collected) {
         let Some(state) = self.io.reads.get_mut(&read) else {
             return;
@@ -628,7 +639,8 @@ impl Group {
         }
         state.result = Some(Ok(match state.above {
             None => Outcome::Status(with_data(&runs)),
-            // The member may have an old version of a lost block. A rollback may have left the line of `above`.
+            // Report everything as data if the member may have an old version of a lost block, or if after a rollback
+            // the head no longer descends from `above`.
             Some(above) if self.lost.touches(range) || !is_on_path(cx, above) => {
                 Outcome::Listed(vec![(range.count(), Listed::Data)])
             }
@@ -637,7 +649,8 @@ impl Group {
         self.finish_read(cx, read);
     }
 
-    /// The next page comes from the same member: pages of different members don't fit together.
+    /// Requests the next page of a block list from the same member, because pages from different members can't be
+    /// combined.
     fn go_on_listing(&mut self, cx: &mut Context, read: u64, slot: Slot) {
         let state = &self.io.reads[&read];
         if state.parts.contains_key(&slot) || self.head_holders(cx, state.range).contains(slot) {
@@ -647,7 +660,7 @@ impl Group {
         }
     }
 
-    /// A member could not answer a read.
+    /// Handles a member's failure to serve a read, by trying another member or scheduling a retry.
     pub(super) fn read_failed(&mut self, cx: &mut Context, read: u64, slot: Slot, failure: ReadFailure) {
         let Some(state) = self.io.reads.get_mut(&read) else {
             return;
@@ -676,7 +689,7 @@ impl Group {
         }
     }
 
-    /// Members that could not answer a while ago are asked again.
+    /// Retries idle reads, including on members that failed earlier, except those with damaged blocks.
     pub(super) fn retry_reads(&mut self, cx: &mut Context) {
         for state in self.io.reads.values_mut() {
             if state.asked.is_empty() {
@@ -686,7 +699,8 @@ impl Group {
         self.ask_idle_reads(cx);
     }
 
-    /// Ends a read that has its result, if enough members vouch for it; asks them otherwise.
+    /// Completes a read that has its result, if enough members have confirmed our generation. Otherwise holds the read
+    /// and requests their confirmation.
     pub(super) fn finish_read(&mut self, cx: &mut Context, read: u64) {
         let Some(state) = self.io.reads.get(&read) else {
             return;
@@ -713,7 +727,7 @@ impl Group {
     }
 }
 
-/// Takes the blocks that a member holds out of `missing`. Returns whether there were any.
+/// Clears the flags in `missing` for the blocks that a member holds. Returns true if any flag was cleared.
 fn cover(missing: &mut [bool], held: &[bool]) -> bool {
     let mut helps = false;
     for (missing, held) in missing.iter_mut().zip(held) {
@@ -723,7 +737,7 @@ fn cover(missing: &mut [bool], held: &[bool]) -> bool {
     helps
 }
 
-/// Whether a version belongs to the head, or to a view from which it descends.
+/// Returns true if `version` belongs to the head or one of its ancestors.
 fn is_on_path(cx: &Context, version: Version) -> bool {
     let table = &cx.views.table;
     table
@@ -731,7 +745,7 @@ fn is_on_path(cx: &Context, version: Version) -> bool {
         .is_some_and(|view| table.descends_from(table.head(), view))
 }
 
-/// A list as runs with and without data.
+/// Reduces a block list to runs of (block count, has data).
 fn with_data(runs: &[(u32, Listed)]) -> Vec<(u32, bool)> {
     let alike = runs.chunk_by(|a, b| (a.1 == Listed::Data) == (b.1 == Listed::Data));
     alike
@@ -739,7 +753,8 @@ fn with_data(runs: &[(u32, Listed)]) -> Vec<(u32, bool)> {
         .collect()
 }
 
-/// The list of a member that holds only a part: the rest may not be a hole, so it counts as data.
+/// Corrects the block list of a member that holds only part of the range: blocks not flagged in `held` may have data,
+/// so they count as data.
 fn with_unlisted(runs: &[(u32, Listed)], held: &[bool]) -> Vec<(u32, Listed)> {
     let listed = runs
         .iter()
@@ -752,7 +767,7 @@ fn with_unlisted(runs: &[(u32, Listed)], held: &[bool]) -> Vec<(u32, Listed)> {
     runs.map(|run| (run.len() as u32, run[0])).collect()
 }
 
-/// The blocks of an answer that can't be used: damaged at the member, or with a wrong checksum.
+/// Returns the offsets of the unusable blocks in a read response: those damaged on the member or with a wrong checksum.
 pub(super) fn bad_blocks(volume: VolumeId, range: BlockRange, answer: &ReadAnswer) -> Vec<u32> {
     let mut bad = Vec::new();
     let mut data = answer.bytes.iter().flat_map(|piece| piece.chunks_exact(BLOCK_BYTES));

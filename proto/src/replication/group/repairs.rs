@@ -1,8 +1,8 @@
-//! Repair copies of a comparison that was given up (rule 68).
+//! Tracks in-flight repair copies of an aborted replica comparison (rule 68).
 //!
-//! Such a copy may still arrive. It does no harm while the base is at least as new as the copy. So the next comparison
-//! needs the member from which the copy came. Without that member another attachment follows: devices refuse the copy
-//! once they know a newer generation (rule 3).
+//! Such a copy may still arrive. It is harmless if the next comparison finds a version at least as new, so that
+//! comparison must include the copy's source. If the source is missing, a new attachment takes over: devices reject the
+//! copy once they know a newer generation (rule 3).
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use crate::frame::Class;
 use crate::message::Message;
 use crate::replication::attachment::context::Context;
 
-/// The copies that were sent before the group is served, and may still arrive.
+/// The copies sent before the group was served that may still reach their targets.
 #[derive(Default)]
 pub(super) struct Repairs {
-    /// The source of each one that is awaited, by its job.
+    /// Source member of each in-flight copy, by job id.
     open: BTreeMap<u64, Slot>,
-    /// The sources of those whose answer will not come.
+    /// Sources of the copies that will never get a response, but may still be applied.
     unanswered: Mask,
-    /// Whether one of these sources has lost some of what it had (rule 27).
+    /// True if the source of such a copy has lost acknowledged writes (rule 27).
     has_source_forgotten: bool,
 }
 
@@ -27,31 +27,32 @@ impl Repairs {
         self.open.values().copied().collect::<Mask>().or(self.unanswered)
     }
 
-    /// A copy is durable.
+    /// Stops tracking a copy, because it is durable.
     pub(super) fn done(&mut self, job: u64) {
         self.open.remove(&job);
     }
 
-    /// A copy was refused, or will not be answered.
+    /// Handles a copy that was rejected or will get no response. In the latter case it may still be applied, so its
+    /// source is remembered.
     pub(super) fn failed(&mut self, job: u64, failure: ReadFailure) {
         if let Some(source) = self.open.remove(&job).filter(|_| failure == ReadFailure::Lost) {
             self.unanswered.insert(source);
         }
     }
 
-    /// A member has less than it had.
+    /// Records that the member in `slot` has lost acknowledged writes.
     pub(super) fn forgot(&mut self, slot: Slot) {
         self.has_source_forgotten |= self.sources().contains(slot);
     }
 
-    /// Whether a comparison of these members finds a base that no late replica can raise.
+    /// Returns true if comparing `members` finds versions at least as new as any delayed copy.
     pub(super) fn are_covered_by(&self, members: Mask) -> bool {
         !self.has_source_forgotten && self.sources().minus(members).is_empty()
     }
 }
 
 impl Group {
-    /// Sends the copy of a job to its target.
+    /// Sends a job's copy request to its target, and tracks it if the group is not served yet.
     pub(crate) fn send_copy(&mut self, cx: &mut Context, target: Slot, job: u64, copy: Message) {
         if !self.phase.is_serving() {
             let source = self.replicas[target].jobs[&job].source;
@@ -61,13 +62,14 @@ impl Group {
         self.send(cx, Mask::one(target), Class::Repair, copy, what);
     }
 
-    /// Whether these members may be compared. If not, the group waits for the others, or for the next attachment.
+    /// Returns true if comparing only `members` is safe despite delayed repair copies. If not, the group waits for the
+    /// other members or requests a new attachment.
     pub(super) fn may_compare(&mut self, cx: &mut Context, members: Mask) -> bool {
         if self.opening.repairs.are_covered_by(members) || cx.limits.late_repair_ignored() {
             return true;
         }
         if !cx.is_meta_fresh() {
-            // Without meta no attachment can follow, and the missing member may return.
+            // A new attachment needs meta. Meanwhile the missing member may return.
             cx.meta.is_wanted = true;
             self.arm_retry(cx);
         } else if !self.awaits_renewal {

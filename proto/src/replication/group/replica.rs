@@ -1,4 +1,4 @@
-//! What a group knows of each of its devices.
+//! Per-device state within a group: the device's role, the blocks it lacks, its in-flight copies, and its health.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,107 +17,112 @@ use crate::units::BlockRange;
 /// The role of a device in a group, as committed by meta.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Role {
-    /// In `I`.
+    /// Member of the in-sync set `I`, which counts towards quorums.
     InSync,
-    /// In `J`.
+    /// Member of the joining set `J`, which is still being filled.
     Joining,
-    /// It was a member, and may be one again.
+    /// A former member, which may join again.
     Out,
 }
 
 pub(super) struct Replica {
-    /// Its number in the attachment.
+    /// Index of the device in the attachment's member table.
     pub(super) member: MemberId,
     pub(super) role: Role,
-    /// Whether it has answered our Join on the current connection.
+    /// True if the device has acknowledged our `Join` on the current connection.
     pub(super) joined: bool,
-    /// The stable watermark that it named when it joined (rule 30).
+    /// The stable watermark that the device reported when it joined (rule 30).
     pub(super) stable: Version,
-    /// The highest cut up to which it is known to have every version.
+    /// Highest snapshot cut through which the replica is known to have every version.
     pub(super) whole: Version,
-    /// Why the comparison at attach goes on without it (rule 31).
+    /// Reason why the replica comparison at attach continues without this member, if it does (rule 31).
     pub(super) skipped: Option<Skipped>,
-    /// Its dirty map: blocks of which it may have an older version than the newest acknowledged one (rule 14).
+    /// Dirty map: blocks for which this replica may be older than the newest acknowledged version (rule 14).
     pub(super) dirty: DirtyMap,
-    /// Whether its content is unknown until it was compared with a complete member.
+    /// True if the replica's content is unknown until it has been compared with a complete member.
     pub(super) stale: bool,
-    /// Whether it gets resync copies, because it may have writes that nobody was told of (rule 21).
+    /// True if the replica gets resync copies, which can overwrite higher versions, because it may hold writes that
+    /// were never acknowledged (rule 21).
     pub(super) resync: bool,
-    /// Whether it has lost something that it had acknowledged, and was not compared since (rule 27).
+    /// True if the replica has lost acknowledged writes and has not been compared since (rule 27).
     pub(super) has_forgotten: bool,
-    /// Whether this attachment has made its copy, and has not compared it since.
+    /// True if this attachment created the replica and has not compared it since.
     pub(super) is_new: bool,
-    /// Whether an early read has gone on without it, and it has answered none since.
+    /// True if an early read timed out on this member, and it has not responded to one since.
     pub(super) is_late: bool,
-    /// Whether a joiner that stands in has such writes, and they must still be replaced (rule 34).
+    /// True if this joining member, a replacement for a missing one, holds never-acknowledged writes that must still be
+    /// overwritten (rule 34).
     pub(super) higher: bool,
-    /// Its comparison with a complete member, while `stale`.
+    /// The running comparison of this replica with a complete member, while `stale` is set.
     pub(super) compare: Option<Compare>,
-    /// All chunks before this one were compared. A comparison that is interrupted goes on here.
+    /// Progress of this replica's comparison: all earlier chunks are done. An interrupted comparison resumes here.
     pub(super) compared: ChunkIndex,
-    /// Copies on their way to it. It lacks their blocks, though they are no longer in `dirty`.
+    /// In-flight copies to this replica, by job id. It still lacks their blocks, although they are no longer in
+    /// `dirty`.
     pub(super) jobs: BTreeMap<u64, Job>,
-    /// No copies to it until then, because one failed.
+    /// Time before which no copy to this replica starts, because the last one failed.
     pub(super) copy_paused: Option<Time>,
-    /// Where in `dirty` the next copy is looked for.
+    /// Position in `dirty` from which to search for the next blocks to copy.
     pub(super) copy_from: (ChunkIndex, Layer, u32),
-    /// Up to this block of a chunk the long holes are known and on their way; the rest is copied as data.
+    /// Position in a chunk up to which long holes have been found and sent. The remaining dirty blocks before it are
+    /// copied as data.
     pub(super) surveyed: Option<(ChunkIndex, Layer, u32)>,
-    /// Blocks that were copied to it since it was last compared.
+    /// Number of blocks copied to this replica since its last comparison began.
     pub(super) copied_blocks: u64,
-    /// Blocks that it holds and can't read (rule 36).
+    /// Blocks that this replica stores but can't read (rule 36).
     pub(super) damaged: Noted,
-    /// Whether it may have lost blocks. All members are compared as soon as it is in sync and can be asked (rule 38).
+    /// True if this replica may hold a good copy of blocks that are marked as lost. All members are compared as soon as
+    /// it is in sync and reachable (rule 38).
     pub(super) may_have_lost: bool,
-    /// Whether it has left a list or a copy for another member unanswered for long.
+    /// True if this member has timed out on a list or read request needed to fill another member.
     pub(super) silent: bool,
-    /// How often in a row what was read from it for a copy was spoilt on the way.
+    /// Number of consecutive copy reads from this member that were corrupted in transit.
     pub(super) spoilt: u64,
-    /// Acknowledged writes that it has not answered.
+    /// Number of writes that are acknowledged to the guest but still await this member's response.
     pub(super) lag_ops: usize,
-    /// Their bytes.
+    /// Total size of the writes counted in `lag_ops`.
     pub(super) lag_bytes: u64,
-    /// Write requests that it has not answered, also those whose answer is not needed any more.
+    /// Number of write requests in flight to this member, including those whose response is no longer needed.
     pub(super) unanswered: usize,
-    /// Whether it gets no more data, because it left too much unanswered (rule 14).
+    /// True if this member is sent no more writes for now, because too many await its response (rule 14).
     pub(super) behind: bool,
-    /// Whether a log knows that it is full.
+    /// True if it has already been logged that this member is full.
     pub(super) told_full: bool,
-    /// Whether a log knows that it lacks something.
+    /// True if it has already been logged that this member has fallen behind.
     pub(super) told_behind: bool,
     pub(super) health: Health,
 }
 
-/// How a member held up the comparison at attach.
+/// Reason why a member was excluded from the replica comparison at attach.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Skipped {
-    /// It did not answer: the first answer takes it back.
+    /// The member was unresponsive. Its next response includes it again.
     Silent,
-    /// It refused to take part, though it may answer all else. It is taken back only when the others are too few
-    /// without it.
+    /// The member rejected the comparison's requests, though it may serve all others. It is included again only if too
+    /// few other members remain.
     Refused,
 }
 
-/// Whether a device can be relied on to be a member.
+/// Health history of a device, used to decide when to eject it and when it may rejoin.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Health {
-    /// Since when it is in trouble; short spells of being well don't count.
+    /// Start of the current unhealthy period. Brief healthy intervals do not reset it.
     pub(super) troubled_since: Option<Time>,
-    /// Since when it has been well.
+    /// Start of the current healthy interval.
     pub(super) well_since: Option<Time>,
-    /// Since when it has been in sync, if it joined under this attachment.
+    /// Time at which the device was admitted to the in-sync set, if that happened under this attachment.
     pub(super) admitted_at: Option<Time>,
-    /// From then on it may join again.
+    /// Earliest time at which the ejected device may rejoin.
     pub(super) rejoin_at: Time,
-    /// The length of the last such pause.
+    /// The most recent backoff between an ejection and `rejoin_at`.
     pub(super) rejoin_pause: Duration,
-    /// It can't say what it holds, or can't take copies.
+    /// Set while the device keeps rejecting requests to list its blocks or to handle copies.
     pub(super) refuses: Option<Refuses>,
-    /// Until then it is expected to have no space for new data.
+    /// Time until which the device is assumed to have no space for new data.
     pub(super) full_until: Time,
 }
 
-/// A series of refusals.
+/// Times of the first and the latest rejection in a series from one device.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Refuses {
     pub(super) since: Time,
@@ -161,15 +166,15 @@ impl Replica {
         }
     }
 
-    /// Forgets what was known of it, except its health (rule 23).
+    /// Resets all state about this replica except its health history (rule 23).
     pub(super) fn reset(&mut self, role: Role, limits: &ReplicationLimits) {
         let health = self.health;
         *self = Replica::new(self.member, role, limits);
         self.health = health;
     }
 
-    /// Forgets what it holds and lacks, before members are compared. Keeps where copies continue, and how it behaved of
-    /// late.
+    /// Discards the knowledge of which blocks this replica holds and lacks, before a new comparison. Keeps its copy
+    /// position, connection state and recent behaviour.
     pub(super) fn forget_blocks(&mut self, limits: &ReplicationLimits) {
         *self = Replica {
             joined: self.joined,
@@ -197,12 +202,12 @@ impl Replica {
         };
     }
 
-    /// It was compared, and has what the others have.
+    /// Marks the replica as trustworthy again, because it was compared and has everything that the others have.
     pub(super) fn trust(&mut self) {
         (self.has_forgotten, self.is_new) = (false, false);
     }
 
-    /// Its content is unknown from now on: it must be compared with a complete member.
+    /// Marks the replica's content as unknown, so that it is compared with a complete member.
     pub(super) fn distrust(&mut self) {
         (self.stale, self.resync, self.higher) = (true, true, false);
         (self.compare, self.compared) = (None, ChunkIndex(0));
@@ -210,7 +215,8 @@ impl Replica {
         self.copied_blocks = 0;
     }
 
-    /// The next run of blocks to copy to it: at most `max` blocks where the long holes are known, else the whole run.
+    /// Returns the next dirty run to copy to this replica. It is limited to `max` blocks where long holes have already
+    /// been searched for; elsewhere the entire run is returned.
     pub(super) fn next_run(&self, max: u32) -> Option<(Layer, BlockRange)> {
         let (chunk, layer, block) = self.copy_from;
         let (layer, range) = self.dirty.run_from(chunk, layer, block, max)?;
@@ -222,25 +228,27 @@ impl Replica {
             .run_from(range.chunk(), layer, range.start(), BLOCKS_PER_CHUNK)
     }
 
-    /// Whether another replica to it may begin. Small ones count as a part of a whole copy, so that scattered blocks do
-    /// not wait for each other's round trips.
+    /// Returns true if another copy to this replica may start. Small copies count as a fraction of a full-size one, so
+    /// that scattered blocks do not wait for each other's round trips.
     pub(super) fn takes_copy(&self, limits: &ReplicationLimits) -> bool {
         let least = limits.copy_blocks.div_ceil(SMALL_COPIES_PER_COPY);
         let weight = |job: &Job| job.range.count().clamp(least, limits.copy_blocks) as usize;
         self.jobs.values().map(weight).sum::<usize>() < limits.copies_in_flight * limits.copy_blocks as usize
     }
 
-    /// Whether it is known to hold the newest acknowledged version of every block, except for writes on their way.
+    /// Returns true if the replica is known to hold the newest acknowledged version of every block, apart from writes
+    /// in flight.
     pub(super) fn is_complete(&self) -> bool {
         !self.stale && !self.higher && self.dirty.is_empty() && self.jobs.is_empty()
     }
 
-    /// The same for one range.
+    /// Returns true if the replica is known to be up to date for `range` in `layer`, apart from writes in flight.
     pub(super) fn holds(&self, layer: Layer, range: BlockRange) -> bool {
         self.holds_all(range, |other| other == layer)
     }
 
-    /// The same in each of several layers.
+    /// Returns true if the replica is known to be up to date for `range` in every layer that satisfies `is_meant`,
+    /// apart from writes in flight.
     pub(super) fn holds_all(&self, range: BlockRange, is_meant: impl Fn(Layer) -> bool) -> bool {
         !self.stale
             && !self.dirty.intersects_any(range, &is_meant)

@@ -1,4 +1,4 @@
-//! What members of a group were asked, and where their answers go.
+//! The kinds of requests that a group sends to its members, and the routing of their responses and failures.
 
 use super::{Group, Mask, ReadFailure, Slot};
 use crate::frame::Class;
@@ -9,54 +9,54 @@ use crate::replication::attachment::members::MemberId;
 use crate::replication::attachment::requests::Purpose;
 use crate::time::Time;
 
-/// What a member of a group is asked.
+/// Purpose of a request to a group member, with the ids needed to route its response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Ask {
-    /// To join the group.
+    /// Join the group.
     Join,
-    /// To write.
+    /// Store the write with number `seq`, which carries `bytes` bytes of data.
     Write { seq: u64, bytes: u64 },
-    /// For the old content of a write that is to be undone.
+    /// Read the old content, in order to undo write `seq` after full members rejected it.
     UndoRead { seq: u64 },
-    /// For a guest's read.
+    /// Serve a guest's read or block status query.
     Read { read: u64 },
-    /// For a guest's read before the group is served.
+    /// Serve a guest's read before the replica comparison has finished.
     EarlyRead { read: u64 },
-    /// What it has, for the comparison of all members.
+    /// List block versions, for the comparison of all members.
     Reconcile { id: u64 },
-    /// What it has, for the comparison of one member with another.
+    /// List block versions, for the comparison of `target` with a complete member.
     Compare { target: Slot, id: u64 },
-    /// Which parts of a range are holes.
+    /// List a range that `target` lacks, to find the holes in it.
     Survey { target: Slot, job: u64 },
-    /// For blocks to copy to another member.
+    /// Read blocks in order to copy them to `target`.
     CopyRead { target: Slot, job: u64 },
-    /// To fetch blocks from another member.
+    /// Fetch blocks directly from another member.
     CopyFetch { target: Slot, job: u64 },
-    /// To take a copy.
+    /// Write the blocks of a copy job.
     CopyWrite { target: Slot, job: u64 },
-    /// Which blocks of the origin it lacks.
+    /// List a range of a clone, to find the origin blocks that flattening must still copy.
     Holes { id: u64 },
-    /// To take blocks of the origin.
+    /// Write blocks that flattening has read from the clone's origin.
     Fill { id: u64 },
 }
 
 impl Group {
-    /// Sends one message to members.
+    /// Sends one message to the members in `to`, and registers it under the purpose `ask`.
     pub(super) fn send(&self, cx: &mut Context, to: Mask, class: Class, message: Message, ask: Ask) -> RequestId {
         let devices = to.iter().map(|slot| cx.members[self.member_at(slot)].device);
         let devices = devices.collect();
         cx.send(devices, to, class, message, Purpose::Group(self.index, ask))
     }
 
-    /// The device at a slot.
+    /// Returns the attachment-wide id of the device in `slot`.
     pub(crate) fn member_at(&self, slot: Slot) -> MemberId {
         self.replicas[slot].member
     }
 
-    /// A member has answered what it was asked at `at`.
+    /// Dispatches a member's successful response to the request `ask`, which was sent at `at`.
     pub(crate) fn answered(&mut self, cx: &mut Context, slot: Slot, ask: Ask, at: Time, message: Message) {
         let m = self.member_at(slot);
-        // Other answers may come from a process whose disk hangs.
+        // Only these responses prove disk progress; a process whose disk hangs can still send the others.
         if matches!(message, Message::Durable(_)) || matches!(ask, Ask::Reconcile { .. } | Ask::Compare { .. }) {
             cx.members[m].progressed = cx.now;
         }
@@ -93,14 +93,15 @@ impl Group {
         }
     }
 
-    /// A member refused a request, for a reason that says nothing of its device as a whole.
+    /// Handles a member's rejection of a request, for errors that concern only this request rather than the entire
+    /// device.
     pub(crate) fn request_refused(&mut self, cx: &mut Context, slot: Slot, ask: Ask, failed: &Failed) {
         match (failed.kind, ask) {
             (FailureKind::NoSpace, Ask::Write { seq, .. }) => self.write_refused(cx, seq, slot),
             (FailureKind::NoSpace, _) => {
                 self.tell_full(cx, slot);
                 if self.phase.is_comparing() {
-                    // The comparison can't end with it.
+                    // The comparison can't finish with a member that has no space for copies.
                     self.could_not(cx, slot, ask);
                 }
                 self.request_lost(cx, slot, ask, ReadFailure::Later);
@@ -130,7 +131,8 @@ impl Group {
         }
     }
 
-    /// The planted bug: a refusal for a newer generation ends only the write that was refused.
+    /// Only for the planted bug `IgnoreFenced`: a `Fenced` response fails just the rejected write instead of the entire
+    /// attachment.
     pub(crate) fn fail_alone(&mut self, cx: &mut Context, slot: Slot, ask: Ask) {
         let Ask::Write { seq, .. } = ask else {
             return self.request_lost(cx, slot, ask, ReadFailure::Later);
@@ -144,7 +146,7 @@ impl Group {
         }
     }
 
-    /// A request was refused, or will not be answered. What waits for it is asked again, or of another member.
+    /// Handles a request that was rejected or will get no response, by arranging a retry on the same or another member.
     pub(crate) fn request_lost(&mut self, cx: &mut Context, slot: Slot, ask: Ask, failure: ReadFailure) {
         let m = self.member_at(slot);
         match ask {
@@ -159,8 +161,8 @@ impl Group {
             Ask::Read { read } => self.read_failed(cx, read, slot, failure),
             Ask::EarlyRead { read } => self.early_answered(cx, read, slot, None),
             Ask::Reconcile { id } => {
-                // A skipped member leaves its list unanswered until it is ejected. That must not end a later
-                // comparison.
+                // A skipped member's list request stays outstanding until it is ejected. Its loss must not abort a
+                // later comparison.
                 if self.phase.comparison().map(|reconcile| reconcile.id) == Some(id) {
                     self.reconcile_lost(cx);
                 }

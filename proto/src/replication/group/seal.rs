@@ -1,4 +1,4 @@
-//! How members join a group (rules 3, 4 and 6), and when it goes from one phase to the next.
+//! Joins sealed devices to a group (rules 3, 4 and 6), and moves the group through its phases until it is served.
 
 use super::compare::Comparison;
 use super::{Ask, Group, Mask, Opening, Phase, Role, Slot, Step};
@@ -12,20 +12,21 @@ use crate::replication::attachment::describe::Describing;
 use crate::time::Time;
 
 impl Group {
-    /// Our generation is durable on a member's device.
+    /// Handles a member's device becoming sealed for our generation, by sending it a `Join`.
     pub(crate) fn member_sealed(&mut self, cx: &mut Context, slot: Slot) {
         self.join(cx, slot);
         self.update_phase(cx);
     }
 
-    /// The group is new in its attachment. Some of its members may be sealed already.
+    /// Joins the members whose devices are already sealed, for a group that was just added to the attachment.
     pub(crate) fn meet_sealed(&mut self, cx: &mut Context) {
         for slot in self.slots(|replica| cx.members[replica.member].sealed).iter() {
             self.member_sealed(cx, slot);
         }
     }
 
-    /// Asks a member to join the group, if its device is sealed and has the descriptor. One join is open at a time.
+    /// Sends `Join` to a member that needs it, once its device is sealed and has the descriptor. At most one `Join` per
+    /// member is in flight.
     pub(crate) fn join(&mut self, cx: &mut Context, slot: Slot) {
         let replica = &self.replicas[slot];
         let role = match replica.role {
@@ -48,13 +49,13 @@ impl Group {
         self.send(cx, Mask::one(slot), Class::Guest, join, Ask::Join);
     }
 
-    /// Whether a member was asked to join and has not answered.
+    /// Returns true if a `Join` request to the member in `slot` is in flight.
     fn is_asked(&self, cx: &Context, slot: Slot) -> bool {
         let mut asked = cx.requests.of_group(self.index);
         asked.any(|(ask, sent)| ask == Ask::Join && sent.to.contains(slot))
     }
 
-    /// A member has joined the group.
+    /// Handles a member's `Joined` response.
     pub(super) fn member_joined(&mut self, cx: &mut Context, slot: Slot, answer: &Joined) {
         let replica = &mut self.replicas[slot];
         if matches!(self.phase, Phase::Fenced) || replica.role == Role::Out {
@@ -62,7 +63,7 @@ impl Group {
         }
         if answer.created {
             self.opening.repairs.forgot(slot);
-            // The mark has gone with the old copy.
+            // The replica was recreated, so its "synced through" mark is gone.
             let marks = &mut cx.members[replica.member].viewing.marks;
             marks
                 .iter_mut()
@@ -78,7 +79,7 @@ impl Group {
         self.join_answered(cx, slot);
         if answer.created {
             let replica = &mut self.replicas[slot];
-            // Without a write of this attachment, the volume may be new.
+            // If this attachment has not written yet, an empty replica may just mean that the volume is new.
             replica.is_new = true;
             replica.has_forgotten |= self.next_seq > 1 || self.phase.is_serving();
             if self.phase.is_serving() {
@@ -95,7 +96,8 @@ impl Group {
         self.update_phase(cx);
     }
 
-    /// A member that had joined has taken another configuration. It may have replaced a spoilt copy by an empty one.
+    /// Handles a `Joined` response from a member that had already joined, after a configuration or descriptor change.
+    /// The device may have replaced a corrupt replica with an empty one.
     fn member_joined_again(&mut self, cx: &mut Context, slot: Slot, answer: &Joined) {
         if answer.created {
             self.replicas[slot].stable = answer.stable;
@@ -107,8 +109,8 @@ impl Group {
         self.touch(cx);
     }
 
-    /// A member can be compared now. If the others are equal, and only wait for its ejection, it need not be ejected
-    /// any more: all are compared anew.
+    /// Restarts the comparison with all members if the one in `slot` has become available while the others, already
+    /// equal, were only waiting for its ejection.
     pub(super) fn take_late(&mut self, cx: &mut Context, slot: Slot) {
         if self.comes_late(cx, slot) {
             self.opening.restarts += 1;
@@ -116,7 +118,8 @@ impl Group {
         }
     }
 
-    /// Whether a member completes `I` while the others are equal and meta was not asked for an ejection yet.
+    /// Returns true if the member in `slot` was the last missing in-sync member, the others are already equal, and its
+    /// ejection has not been proposed to meta yet.
     fn comes_late(&self, cx: &Context, slot: Slot) -> bool {
         let unasked = self.change.is_none_or(|change| change.step == Step::Wanted);
         let patient = self.opening.restarts < cx.limits.reconcile_restarts_max || !cx.is_meta_fresh();
@@ -128,7 +131,7 @@ impl Group {
             && self.in_sync.minus(self.present()).is_empty()
     }
 
-    /// Brings the phase of a group up to date with its members.
+    /// Re-evaluates the group's phase from the state of its members, and starts the comparison when possible.
     pub(crate) fn update_phase(&mut self, cx: &mut Context) {
         if matches!(self.phase, Phase::Sealing | Phase::Waiting) {
             let sealed = |slot: &Slot| cx.members[self.replicas[*slot].member].sealed;
@@ -142,19 +145,19 @@ impl Group {
         self.tell_phase(cx);
     }
 
-    /// The attachment of a group is complete (rule 6): its members are compared when all are there, or when the missing
-    /// ones have been waited for long enough.
+    /// Starts the replica comparison once all members are available or the missing ones have timed out. Requires that
+    /// enough members are sealed (rule 6).
     fn go_on_without(&mut self, cx: &mut Context) {
         if self.change.is_some_and(|change| change.step == Step::Wanted) {
             self.change = None;
         }
         if self.change.is_some() {
-            // The outcome of the change must be known first (rule 11).
+            // The outcome of the pending configuration change must be known first (rule 11).
             return;
         }
         let enough = self.needed_to_go_on(cx);
         if self.present().len() < enough {
-            // There are too few members to skip one.
+            // Too few members remain, so include the skipped ones again.
             self.replicas.values_mut().for_each(|replica| replica.skipped = None);
         }
         let present = self.present();
@@ -171,13 +174,13 @@ impl Group {
         let is_patient = missing.iter().any(may_work) && !self.is_awaited(cx, missing);
         let until = usual.max(is_patient.then(|| cx.after_waiting(since, cx.limits.eject_after)));
         if let Some(until) = until.filter(|until| *until > cx.now) {
-            // Somebody may begin to wait meanwhile.
+            // Wake up before the deadline, because a caller may start waiting in the meantime and shorten it.
             let next = usual.filter(|usual| *usual > cx.now);
             let next = next.unwrap_or(until.min(cx.now + cx.limits.health_interval));
             cx.timers.set(Timer::Timeout(self.index), next);
             return;
         }
-        // The planted bug spares a comparison that stalled copies have asked for: they would ask again without end.
+        // The planted bug must not skip a comparison requested by stalled copies, or they would request it forever.
         let is_clean = |slot| self.replicas[slot].dirty.is_empty();
         if cx.limits.skip_reconcile() && missing.is_empty() && self.in_sync.iter().all(is_clean) {
             self.serve(cx);
@@ -186,13 +189,14 @@ impl Group {
         }
     }
 
-    /// The wait is over for members that are missing at attach, or that hold up the comparison.
+    /// Handles the timeout for members that are missing at attach or that delay the replica comparison.
     pub(crate) fn timeout_over(&mut self, cx: &mut Context) {
         self.skip_stalled(cx);
         self.update_phase(cx);
     }
 
-    /// How long guests wait for a member that is missing at attach. Enough others have been there since `since`.
+    /// Returns the time until which guests wait for a member that is missing at attach. `since` is the time at which
+    /// enough other members were available.
     fn timeout(&self, cx: &Context, slot: Slot, since: Time) -> Time {
         let limits = &cx.limits;
         let member = &cx.members[self.replicas[slot].member];
@@ -207,7 +211,8 @@ impl Group {
         cx.after_waiting(since, timeout)
     }
 
-    /// Every member is known to be equal to the base: from now on I/O is served (rule 11).
+    /// Starts normal service, now that every in-sync member is known to have the newest version of every block (rule
+    /// 11).
     pub(super) fn serve(&mut self, cx: &mut Context) {
         let skip = cx.limits.skip_reconcile();
         assert!(cx.fenced.is_none(), "a fenced attachment serves nothing");
@@ -236,7 +241,7 @@ impl Group {
         self.watch(cx);
     }
 
-    /// Tells the log when the phase or the missing members have changed.
+    /// Logs the group's phase and its missing members, if either has changed.
     pub(super) fn tell_phase(&mut self, cx: &mut Context) {
         let phase = self.phase.name();
         let missing = match self.phase {
@@ -256,8 +261,8 @@ impl Group {
         cx.notice(notice);
     }
 
-    /// A member's device has less than it had acknowledged (rule 27): nothing is read from it until it was compared,
-    /// and its answers to writes that are still open don't count any more.
+    /// Handles a member's device having lost acknowledged writes (rule 27). Nothing is read from it until it has been
+    /// compared, and its responses to unacknowledged writes no longer count.
     pub(crate) fn member_forgot(&mut self, cx: &mut Context, slot: Slot) {
         self.opening.repairs.forgot(slot);
         let replica = &mut self.replicas[slot];
@@ -278,14 +283,14 @@ impl Group {
         self.tell_behind(cx, slot);
     }
 
-    /// A member can't be used until it has joined again. [`member_left`](Self::member_left) follows when its requests
-    /// are dropped.
+    /// Marks a member as unusable until it rejoins. The caller must then drop its requests and call
+    /// [`member_left`](Self::member_left).
     pub(crate) fn member_unjoined(&mut self, slot: Slot) {
         self.replicas[slot].joined = false;
         self.give_up_fetches_from(slot);
     }
 
-    /// A member can't be used any more: the others go on without it.
+    /// Continues the group's I/O and comparison without a member that has become unusable.
     pub(crate) fn member_left(&mut self, cx: &mut Context, slot: Slot) {
         if cx.fenced.is_some() {
             return;

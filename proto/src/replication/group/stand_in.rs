@@ -1,18 +1,21 @@
-//! Standing in (rules 33, 34 and 47). Fewer than `W` members of `I` may be there at attach. They are too few to eject
-//! the others (rule 20), so nothing is served (rule 11). If they complete the attachment (rule 6), they have everything
-//! that was acknowledged. Then a device outside `I` can be made equal to them and admitted, and the missing members can
-//! be ejected.
+//! Replaces missing in-sync members with another device, a *stand-in* (rules 33, 34 and 47). At attach, fewer than a
+//! write quorum `W` of the in-sync set `I` may be available. These are too few to eject the others (rule 20), so the
+//! group can't be served (rule 11). But if they form a seal quorum (rule 6), they hold every acknowledged write. A
+//! device outside `I` can then be made equal to them and admitted, after which the missing members can be ejected.
 //!
-//! 1. The members of `I` that are there are compared, as always. When they are equal, they are *level*.
-//! 2. A joiner is compared with them, and gets what it lacks as *repair* copies. These never take a block back. So a
-//!    missing member that comes now is compared too, from the beginning, and may raise the base.
-//! 3. The joiner may have writes that nobody was told of. They must be replaced (rule 21), by resync copies, and these
-//!    would undo what a late member brings. So from then on the missing members are *ignored* until they are ejected.
-//! 4. When the joiner is equal, it is admitted (rules 19 and 22). Then all are compared anew, and the missing members
-//!    are ejected.
-//! 5. An ignored member may come back before that, and be needed: the joiner may be full, or lost. This attachment
-//!    can't listen to the member again, because a late resync copy could undo what it brings. Devices refuse such a
-//!    copy once they know a newer generation (rule 3). So another attachment follows, and ignores nobody (rule 47).
+//! 1. The available members of `I` are compared as usual. Once equal, they are called *level*.
+//! 2. A joining device is compared with them, and gets the blocks it lacks as *repair* copies. These never roll a block
+//!    back. A missing member that returns now can therefore still be included in a restarted comparison, and may
+//!    contribute newer versions.
+//! 3. The joining device may hold writes that were never acknowledged. They must be overwritten by resync copies (rule
+//!    21), which could undo newer versions from a returning member. From then on the missing members are therefore
+//!    *ignored* until they are ejected.
+//! 4. Once the joining device is equal, it is admitted (rules 19 and 22). Then all members are compared again, and the
+//!    missing ones are ejected.
+//! 5. An ignored member may return before that and be needed, because the joining device may be full or lost. This
+//!    attachment can't use the member again, since a delayed resync copy could undo its newer versions. Devices reject
+//!    such a copy once they know a newer generation (rule 3), so a new attachment takes over, which ignores no member
+//!    (rule 47).
 
 use super::{Group, Mask, Phase, Role, Slot, Step};
 use crate::replication::api::Action;
@@ -20,8 +23,9 @@ use crate::replication::attachment::context::Context;
 use crate::time::Time;
 
 impl Group {
-    /// The members of `I` that were compared and are equal, if they are too few to eject the others. If none of them
-    /// can read some block, missing members that may have it are waited for first.
+    /// Returns the compared in-sync members if they are equal but too few to eject the others, so that a replacement
+    /// device is needed. If some block is unreadable on all of them, first waits for the missing members, which may
+    /// have it.
     pub(super) fn level(&self, cx: &Context) -> Option<Mask> {
         let reconcile = self.phase.comparison().filter(|reconcile| reconcile.is_merged())?;
         let level = reconcile.participants();
@@ -31,14 +35,14 @@ impl Group {
         (few && equal && (self.lost.is_empty() || self.opening.enough_since.is_some_and(waited))).then_some(level)
     }
 
-    /// Whether there is a device that could stand in for a missing member.
+    /// Returns true if some device is available to replace a missing member.
     pub(super) fn has_stand_in(&self, cx: &Context) -> bool {
         self.joining.iter().any(|slot| self.is_at_hand(cx, slot))
             || self.replicas.keys().any(|slot| self.may_rejoin(cx, slot))
     }
 
-    /// How many members of `I` are enough to go on without the others: to eject these, or to have a device stand in
-    /// first.
+    /// Returns the number of in-sync members needed to continue without the others: a seal quorum if a replacement
+    /// device is available, otherwise enough to eject the others.
     pub(super) fn needed_to_go_on(&self, cx: &Context) -> usize {
         match self.has_stand_in(cx) {
             true => cx.settings.quorums.seal(self.in_sync.len()),
@@ -46,11 +50,10 @@ impl Group {
         }
     }
 
-    /// A member was skipped because a device was to stand in for it. If that device is lost, the member is needed
-    /// again.
+    /// Restarts the comparison if a member was skipped in favour of a replacement device that is no longer available.
     pub(super) fn call_back(&mut self, cx: &mut Context) {
         if !self.lost.is_empty() {
-            // Members that may have lost blocks may have been waited for long enough.
+            // The wait for missing members that may hold lost blocks may have expired.
             self.touch(cx);
         }
         let compared = self.phase.comparison().map(|reconcile| reconcile.participants().len());
@@ -63,8 +66,8 @@ impl Group {
         }
     }
 
-    /// Ignored members that are back while the group is not served (rule 47). None while meta may be admitting the
-    /// joiner that stands in for them.
+    /// Returns the ignored members that have reconnected while the group is not served (rule 47). Empty while meta may
+    /// be admitting their replacement.
     pub(super) fn returned(&self, cx: &Context) -> Mask {
         let is_asked = self.change.is_some_and(|change| change.step != Step::Wanted);
         let is_over = matches!(self.phase, Phase::Serving | Phase::Fenced);
@@ -74,7 +77,7 @@ impl Group {
         self.joined().and(self.ignored)
     }
 
-    /// Asks for another attachment if ignored members are back.
+    /// Requests a new attachment if ignored members have returned.
     pub(super) fn want_returned(&mut self, cx: &mut Context) {
         if !self.returned(cx).is_empty() {
             cx.actions.push_back(Action::Renew);
@@ -86,7 +89,7 @@ impl Group {
         replica.joined && !replica.behind && !self.is_refusing(cx, slot)
     }
 
-    /// Whether a joiner is equal to the members that it was compared with.
+    /// Returns true if a joining member is available and has caught up with the members it was compared with.
     pub(super) fn is_equal_joiner(&self, cx: &Context, slot: Slot) -> bool {
         let replica = &self.replicas[slot];
         replica.role == Role::Joining
@@ -95,7 +98,8 @@ impl Group {
             && self.informed.contains(slot)
     }
 
-    /// The `I′` and `J′` of the next step towards a device that stands in.
+    /// Returns the in-sync and joining sets for the next step towards replacing a missing member, if a change is
+    /// needed.
     pub(super) fn wish_for_stand_in(&self, cx: &Context) -> Option<(Mask, Mask)> {
         self.level(cx)?;
         let (in_sync, joining) = (self.in_sync, self.joining);
@@ -109,7 +113,7 @@ impl Group {
         if joining.iter().any(|slot| self.is_at_hand(cx, slot)) {
             return None;
         }
-        // If there are `R` members already, only a device to which a copy moves may join.
+        // If the group already has its target number of replicas, only the destination of a replica move may join.
         let full = self.is_full(cx);
         let wanted = |slot: &Slot| !full || !self.gives_place_to(cx, *slot).is_empty();
         let slot = self
@@ -119,11 +123,12 @@ impl Group {
         Some((in_sync, joining.or(Mask::one(slot))))
     }
 
-    /// Ignores the missing members as soon as only resync copies can make a joiner equal (rule 34).
+    /// Starts ignoring the missing in-sync members as soon as only resync copies can make a joining member equal (rule
+    /// 34).
     pub(super) fn ignore_missing(&mut self, cx: &mut Context) {
         let Some(level) = self.level(cx) else { return };
         if !cx.is_meta_fresh() {
-            // Without meta no device can be admitted, so the missing members are still needed.
+            // No device can be admitted without meta, so the missing members are still needed.
             cx.meta.is_wanted |= self.replicas.values().any(|replica| replica.higher);
             return;
         }

@@ -1,4 +1,4 @@
-//! The status of a group for metrics and logs, and what must hold after each event.
+//! Reports a group's status for metrics and logs, and checks its invariants after each event.
 
 use super::{Group, Role, Slot};
 use crate::replication::api::{GroupStatus, MemberRole, MemberStatus, Operation};
@@ -6,7 +6,7 @@ use crate::replication::attachment::context::Context;
 use crate::replication::limits::SMALL_COPIES_PER_COPY;
 
 impl Group {
-    /// The group as metrics and logs see it.
+    /// Returns the group's status, for metrics and logs.
     pub(crate) fn status(&self, cx: &Context) -> GroupStatus {
         let is_named = |slot: &Slot| {
             let replica = &self.replicas[*slot];
@@ -31,7 +31,7 @@ impl Group {
         }
     }
 
-    /// How far the slowest comparison is; `None` without one.
+    /// Returns the chunk index reached by the slowest running comparison; `None` if none is running.
     fn compared_chunks(&self) -> Option<u32> {
         let stale = self.replicas.values().filter(|replica| replica.stale);
         let all = self.phase.comparison().map(|comparison| comparison.chunk());
@@ -65,7 +65,7 @@ impl Group {
         }
     }
 
-    /// What must hold between two events.
+    /// Asserts the group's invariants, which must hold between events.
     pub(crate) fn check(&self, cx: &Context) {
         if self.phase.is_serving() && !self.io.draining {
             let waits_for_turn = |(_, operation): &(_, Operation)| self.io.early.overlaps(operation.range());

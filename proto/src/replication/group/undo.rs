@@ -1,9 +1,10 @@
-//! Writes that full members refuse (rule 40).
+//! Handles writes that members reject because they are full (rule 40).
 //!
-//! A write is never acknowledged below its quorum. And an error must not leave its blocks between two contents: a later
-//! read could return the new one from the member that took it, and then the old one. So the guest gets the error only
-//! when the write shows nowhere. Either no member took it, or the old content was written over it again, durable on a
-//! quorum, before anyone could read. DESIGN.md, "Full devices", has the steps.
+//! A write is never acknowledged without its quorum. But an error must not leave the replicas with different contents
+//! either: a later read could return the new content from the member that accepted it, and then the old content. The
+//! guest therefore gets the error only once the write is visible nowhere. Either no member accepted it, or the old
+//! content was rewritten over it, durably on a quorum, before any read could see it. DESIGN.md, "Full devices", has the
+//! steps.
 
 use super::content::{Answers, OldContent};
 use super::read::bad_blocks;
@@ -17,28 +18,31 @@ use crate::replication::limits::FULL_REMEMBERED;
 use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::units::BlockRange;
 
-/// How far the old content of a refused write is back in place.
+/// Progress of undoing a write that full members rejected, by restoring the old content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Undo {
-    /// The old content is read from members that refused the write. These have not answered yet.
+    /// Reading the old content from members that rejected the write. Holds those that have not responded yet.
     Reading(Mask),
-    /// These blocks were never written in the clone, and are read from the origin.
+    /// Reading this range from the clone's origin, because it was never written in the clone.
     Origin(OriginRead, BlockRange),
-    /// It is written again, as a newer version.
+    /// Rewriting the old content under a newer version.
     Writing {
-        /// Parts that are not durable yet.
+        /// Number of restoring writes that are not durable yet.
         left: usize,
     },
 }
 
 impl Group {
-    /// The members that get a write before all others: those that were full, while it has no quorum without them.
+    /// Returns the members that must receive `write` before the others: those that were recently full, if the quorum
+    /// needs them.
     ///
-    /// If they refuse, nothing has to be put back. That matters where the head inherits blocks: 1. b and c are full;
-    /// a takes writes. 2. Each put-back takes new space of their reserve. 3. The reserve ends, and the guest hangs.
+    /// If they reject it, nothing has to be undone. That matters when the head inherits blocks from a snapshot or
+    /// origin: 1. Members b and c are full, while a accepts writes. 2. Each undo takes new space from their reserve. 3.
+    /// The reserve runs out, and the guest hangs.
     pub(super) fn first_takers(&self, cx: &Context, write: &WriteState) -> Option<Mask> {
         let inherits = cx.views.table.views().len() > 1 || cx.origin_blocks() > 0;
-        // Not for long: no replica comes from a member that is owed a write, and the quorum may need a joining one.
+        // Hold the others back only briefly: a member that still lacks a write can't be a copy source, and the quorum
+        // may need a joining member.
         if !inherits
             || cx.now >= write.began + cx.limits.retry_pause
             || write.bytes == 0
@@ -53,7 +57,7 @@ impl Group {
         (!full.is_empty() && !self.is_write_quorum(&cx.settings, self.vouchers().minus(full))).then_some(full)
     }
 
-    /// A member has no space for a write.
+    /// Handles a member's rejection of write `seq` for lack of space.
     pub(super) fn write_refused(&mut self, cx: &mut Context, seq: u64, slot: Slot) {
         self.write_answered(cx, slot);
         self.tell_full(cx, slot);
@@ -74,22 +78,23 @@ impl Group {
         } else {
             write.refused.insert(slot);
             if let (Waiter::Read(_), Some(message)) = (write.waiter, &mut write.message) {
-                // A read must not fail for lack of space. No further write-back begins, so the reserve is enough.
+                // A read must not fail for lack of space, so let its write-back use the reserve. No further write-back
+                // starts, so the reserve suffices.
                 message.puts_back = true;
             }
-            // A member that is behind gets the data too, if the others can't be a quorum any more.
+            // Resend, so that a member that is behind also gets the data if the others can no longer form a quorum.
             self.send_write(cx, seq);
         }
         self.arm_retry(cx);
         self.end_if_done(cx, seq);
     }
 
-    /// Decides about a write that some member refused.
+    /// Decides how to proceed with a write that some member rejected as full: keep waiting, fail it, or undo it first.
     pub(super) fn decide_refused(&mut self, cx: &mut Context, seq: u64) {
         let write = &self.io.writes[&seq];
         let others = self.vouchers().minus(write.refused);
         if self.is_write_quorum(&cx.settings, others) || !write.pending.is_empty() || write.undo.is_some() {
-            // It may still get its quorum, or it is not known yet which members have it.
+            // The write may still reach its quorum, or it is not known yet which members have it.
             return;
         }
         let Waiter::Op(op) = write.waiter else {
@@ -102,7 +107,7 @@ impl Group {
         let is_data = matches!(write.message.as_ref().map(|m| &m.data), Some(WriteData::Data { .. }));
         let sources = self.old_sources(cx, seq);
         if !is_data || sources.is_empty() {
-            // No member has the old content for sure: the write waits for its quorum.
+            // No member is certain to have the old content, so the write keeps waiting for its quorum.
             self.hurry();
             return self.arm_retry(cx);
         }
@@ -118,8 +123,8 @@ impl Group {
         self.send(cx, sources, Class::Guest, read, Ask::UndoRead { seq });
     }
 
-    /// Members whose newest version is what a refused write has replaced; none if that is not sure. Before the group is
-    /// served it takes `S(I)` of them, as for an early read (rule 71).
+    /// Returns the members from which to read the content that a rejected write replaced; empty if no member is certain
+    /// to have it. Before the group is served a seal quorum, `S(I)`, is required, as for an early read (rule 71).
     fn old_sources(&self, cx: &Context, seq: u64) -> Mask {
         let write = &self.io.writes[&seq];
         let (layer, range, untouched) = (write.layer, write.range, write.refused.minus(write.doubtful));
@@ -144,7 +149,8 @@ impl Group {
         self.touch(cx);
     }
 
-    /// A member has answered with the old content of a refused write. After the last one it is written again.
+    /// Handles a member's response with the old content of a rejected write. After the last response, starts restoring
+    /// that content.
     pub(super) fn undo_read(&mut self, cx: &mut Context, seq: u64, slot: Slot, answer: Option<ReadAnswer>) {
         let volume = cx.settings.id;
         let Some(write) = self.io.writes.get_mut(&seq) else {
@@ -174,7 +180,7 @@ impl Group {
         self.put_back(cx, seq, old);
     }
 
-    /// Writes the old content, or first asks the origin for a part of it.
+    /// Restores the old content of rejected write `seq`, first reading any missing part from the clone's origin.
     fn put_back(&mut self, cx: &mut Context, seq: u64, old: OldContent) {
         let wanted = old.wanted(cx);
         let asked = wanted.map(|range| Undo::Origin(self.read_origin(cx, range), range));
@@ -190,7 +196,7 @@ impl Group {
         }
     }
 
-    /// The origin has answered. A refused write may have waited for that.
+    /// Continues the undo of a rejected write that was waiting for the origin read `read`, if there is one.
     pub(super) fn undo_origin_read(&mut self, cx: &mut Context, read: OriginRead, blocks: Option<OriginBlocks>) {
         let asker = self.io.writes.iter().find_map(|(seq, write)| match write.undo {
             Some(Undo::Origin(asked, range)) if asked == read => Some((*seq, range)),
@@ -207,7 +213,8 @@ impl Group {
         self.put_back(cx, seq, old);
     }
 
-    /// A part of the old content is durable on a quorum again.
+    /// Records that one restoring write is durable on a quorum. After the last one, fails the original write with
+    /// `NoSpace`.
     pub(super) fn undone_part(&mut self, cx: &mut Context, seq: u64) {
         let write = self.io.writes.get_mut(&seq).expect("it is being undone");
         let Some(Undo::Writing { left }) = &mut write.undo else {
@@ -223,7 +230,7 @@ impl Group {
         self.give_up_write(cx, seq, op);
     }
 
-    /// Refused writes and copies are tried again.
+    /// Handles the retry timer: resends rejected writes, and retries reads, copies and deferred operations.
     pub(crate) fn retry(&mut self, cx: &mut Context) {
         for replica in self.replicas.values_mut() {
             replica.told_full = false;
@@ -237,8 +244,8 @@ impl Group {
                 write.owed = write.owed.or(write.refused);
                 write.refused = Mask::NONE;
             } else {
-                // Wait for the others, which may refuse too. If the first were asked again before that, it would never
-                // be known that all refuse.
+                // Wait for the other members, which may reject it too. Resending earlier could prevent ever learning
+                // that all of them reject it.
                 again |= !write.refused.is_empty();
             }
         }

@@ -1,4 +1,5 @@
-//! What snapshots mean for a group: cuts, *whole* marks, and views that merge (rules V9, V14 and V16).
+//! A group's handling of snapshots: choosing the cut, tracking the cut through which each replica is synced, and
+//! merging deleted views (rules V9, V14 and V16).
 
 use super::{Group, Role, Slot};
 use crate::ids::{Layer, Seq, Version};
@@ -8,7 +9,8 @@ use crate::replication::attachment::context::Context;
 use crate::views::ViewTable;
 
 impl Group {
-    /// The lowest write number at which the head can be closed. It leaves room to put back each open write (rule 40).
+    /// Returns the lowest write number at which a snapshot can close the head. Reserves numbers for undoing every
+    /// unacknowledged write (rule 40).
     pub(crate) fn lowest_cut(&self) -> u64 {
         let blocks = self
             .io
@@ -18,7 +20,8 @@ impl Group {
         self.next_seq + blocks.map(u64::from).sum::<u64>()
     }
 
-    /// The head is closed at this write number.
+    /// Makes new writes continue above the snapshot cut `cut`. The skipped write numbers are reserved for undoing
+    /// earlier writes.
     pub(crate) fn continue_above(&mut self, cx: &mut Context, cut: Seq) {
         self.below_cut = self.next_seq..cut.get() + 1;
         self.next_seq = self.below_cut.end;
@@ -27,19 +30,20 @@ impl Group {
         }
     }
 
-    /// Whether the group is served, and each write up to this number has ended.
+    /// Returns true if the group is served and every write numbered up to `cut` has finished.
     pub(crate) fn has_ended_writes(&self, cut: Seq) -> bool {
         let mut below = self.io.writes.iter().take_while(|(seq, _)| **seq <= cut.get());
         self.phase.is_serving() && !self.awaits_renewal && below.all(|(_, write)| write.acknowledged)
     }
 
-    /// The cut up to which a device has every version. `None` leaves the mark that the device has.
+    /// Computes the mark to send to a device: the highest cut through which its replica has every version. `None`
+    /// leaves the device's current mark unchanged.
     pub(crate) fn mark(&mut self, cx: &Context, slot: Slot) -> Option<Version> {
         let replica = &mut self.replicas[slot];
         if replica.role != Role::InSync || replica.stale {
             return Some(Version::ZERO);
         }
-        // An open join may make the copy anew.
+        // An in-flight `Join` may recreate the replica as an empty one.
         if !self.phase.is_serving() || !replica.joined || !self.informed.contains(slot) {
             return None;
         }
@@ -63,7 +67,8 @@ impl Group {
         Some(replica.whole).filter(|whole| *whole > Version::ZERO)
     }
 
-    /// Whether each in-sync member has the table and its last bookmark durably, and no pages left to remove.
+    /// Returns true if every in-sync member has durably stored the view table and a mark covering the last cut, and has
+    /// removed all pages of deleted views.
     pub(crate) fn is_told(&self, cx: &Context) -> bool {
         self.in_sync.iter().all(|slot| {
             let viewing = &cx.members[self.member_at(slot)].viewing;
@@ -72,14 +77,15 @@ impl Group {
         })
     }
 
-    /// Whether no member has pages left to remove, and no device is about to become a member (rule V15).
+    /// Returns true if every member has removed all pages of deleted views, and no device is about to become a member
+    /// (rule V15).
     pub(crate) fn is_tidy(&self, cx: &Context) -> bool {
         let is_tidy = |slot| cx.members[self.member_at(slot)].viewing.is_tidy();
         self.phase.is_serving() && !self.awaits_renewal && self.change.is_none() && self.writers().iter().all(is_tidy)
     }
 
-    /// Views of the `old` table are gone: their heirs get all that is known of them (rule V14). No list and no replica
-    /// under way counts any more (rule V16). This sends nothing, because the new table must go first.
+    /// Moves all state about views deleted since the table `old` to the views that inherit their blocks (rule V14), and
+    /// invalidates in-flight lists and copies (rule V16). Sends nothing, because the new table must be sent first.
     pub(crate) fn merge_views(&mut self, cx: &mut Context, old: &ViewTable) {
         let table = cx.views.table.clone();
         let heir = |layer: Layer| table.view_of_layer(layer);

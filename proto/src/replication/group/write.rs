@@ -1,5 +1,5 @@
-//! Writes (rules 12 to 14). A write goes to all members at once, and is acknowledged when a quorum has it durably: see
-//! `acknowledge`. What the other members lack goes into their dirty maps.
+//! The write path of a group (rules 12 to 14). A write is sent to all members in parallel, and is acknowledged once it
+//! is durable on a quorum: see `acknowledge`. Members that miss it get its blocks added to their dirty maps.
 
 use bytes::Bytes;
 
@@ -15,49 +15,52 @@ use crate::replication::attachment::context::Context;
 use crate::time::Time;
 use crate::units::BlockRange;
 
-/// What waits for the end of a write.
+/// The party to notify when a write finishes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Waiter {
-    /// The volume layer.
+    /// An operation submitted by the volume layer.
     Op(OpToken),
-    /// A refused write, whose old content this one restores in part.
+    /// The rejected write with this number, part of whose old content this write restores.
     Undo(u64),
-    /// An early read, whose content this one writes back in part.
+    /// The early read with this id, part of whose result this write writes back.
     Read(u64),
 }
 
-/// A write that some member has not answered.
+/// State of a write that is unacknowledged or still awaits some member's response.
 pub(super) struct WriteState {
     pub(super) waiter: Waiter,
-    /// Its view in the current table.
+    /// The view that the write belongs to, in the current view table.
     pub(super) layer: Layer,
     pub(super) range: BlockRange,
     pub(super) bytes: u64,
-    /// When it was first sent.
+    /// Time at which the write was first sent.
     pub(super) began: Time,
-    /// What is sent, the same bytes each time (rule 1). `None` once acknowledged: members that lack it get copies.
+    /// The request, which is identical on every resend (rule 1). Dropped on acknowledgement; members that still lack
+    /// the write get copies instead.
     pub(super) message: Option<Write>,
     pub(super) acknowledged: bool,
-    /// Members that were sent it on the current connection and have not answered.
+    /// Members to which the write was sent on the current connection and that have not responded.
     pub(super) pending: Mask,
-    /// Members that were not sent it, or on a connection that is over.
+    /// Members to which the write must still be sent, or resent because their connection closed.
     pub(super) owed: Mask,
     pub(super) durable: Mask,
-    /// Members that have answered that there is no space.
+    /// Members that rejected the write for lack of space.
     pub(super) refused: Mask,
-    /// Members that were sent it on a connection that is over: they may have it, or still apply it.
+    /// Members to which the write was sent on a connection that has since closed. They may have it, or may still apply
+    /// it.
     pub(super) doubtful: Mask,
-    /// Whether a member that may have it has left the group: if it joins again, it may show what no other has.
+    /// True if a member that may have the write has left the group. If it rejoins, it may be the only one with this
+    /// content.
     pub(super) left_with: bool,
     pub(super) undo: Option<Undo>,
-    /// The old content, while members are asked for it.
+    /// While undoing this write: the old content, collected from members' read responses.
     pub(super) answers: Answers,
-    /// The old content, while a part of it is read from the origin.
+    /// While undoing this write: the old content, held while part of it is read from the clone's origin.
     pub(super) old: OldContent,
 }
 
 impl WriteState {
-    /// Members that may not have it yet.
+    /// Returns the members that may not have this write yet.
     pub(super) fn awaited(&self) -> Mask {
         if self.acknowledged {
             self.pending
@@ -72,7 +75,7 @@ impl WriteState {
 }
 
 impl Group {
-    /// Starts a write of the volume layer.
+    /// Starts a write, zero or discard operation submitted by the volume layer.
     pub(super) fn start_operation_write(&mut self, cx: &mut Context, op: OpToken, operation: Operation) {
         let (range, data) = match operation {
             Operation::Write {
@@ -94,7 +97,7 @@ impl Group {
         self.start_write(cx, Waiter::Op(op), cx.head(), range, data);
     }
 
-    /// Gives a write its version and sends it to all members.
+    /// Assigns a version to a write and sends it to all members.
     pub(super) fn start_write(
         &mut self,
         cx: &mut Context,
@@ -162,7 +165,8 @@ impl Group {
         self.watch(cx);
     }
 
-    /// Sends a write to the members in `owed`. A member that is behind gets it only if the others make no quorum.
+    /// Sends a write to the members in its `owed` set. A member that is behind gets it only if the others can't form a
+    /// quorum.
     pub(super) fn send_write(&mut self, cx: &mut Context, seq: u64) {
         let Some(write) = self.io.writes.get(&seq) else { return };
         let Some(message) = write.message.as_ref().filter(|_| write.undo.is_none()) else {
@@ -182,7 +186,8 @@ impl Group {
         if to.is_empty() {
             return;
         }
-        // As things are now: a member that comes back may have forgotten what it was told before.
+        // Choose the watermark's recipients on every send: a member that has reconnected may have lost writes since the
+        // last one.
         let (told, stable) = match Seq::new(seq - 1).filter(|_| cx.limits.stable_too_early()) {
             Some(last) => (to, Version::new(cx.holder.generation, last)),
             None if cx.limits.joiner_told_stable() => (to, self.stable),
@@ -207,7 +212,7 @@ impl Group {
         }
     }
 
-    /// Sends open writes to members in `owed`, after one came back or was lost.
+    /// Sends all unacknowledged writes to the members that still need them, after a member has returned or was lost.
     pub(super) fn send_open_writes(&mut self, cx: &mut Context) {
         let open: Vec<u64> = {
             let writes = self.io.writes.iter();
@@ -219,7 +224,7 @@ impl Group {
         }
     }
 
-    /// A member has a write durably, or a newer one (rule 13).
+    /// Handles a member's response that write `seq`, or a newer one, is durable (rule 13).
     pub(super) fn write_durable(&mut self, cx: &mut Context, seq: u64, slot: Slot) {
         self.write_answered(cx, slot);
         let Some(write) = self.io.writes.get_mut(&seq) else {
@@ -230,7 +235,7 @@ impl Group {
         }
         write.durable.insert(slot);
         let (layer, range, bytes, acknowledged) = (write.layer, write.range, write.bytes, write.acknowledged);
-        // Members may have been left out until a full one has taken the write.
+        // The write may have been withheld from the other members until this recently full one accepted it.
         if !write.owed.is_empty() && self.replicas[slot].health.full_until > Time::ZERO {
             self.send_write(cx, seq);
         }
@@ -242,24 +247,26 @@ impl Group {
         self.has_now(slot, layer, range);
         let complete = |slot: Slot| self.replicas[slot].is_complete();
         if self.io.reads_wait || !self.writers().iter().all(complete) {
-            // Copies or reads may have waited for this member.
+            // Copies or reads may have been waiting for this member.
             self.touch(cx);
         }
         self.end_if_done(cx, seq);
     }
 
-    /// A member has answered a write request, or refused it. If it was behind and has now answered nearly everything,
-    /// it gets data again, that of open writes too: another member that was to make their quorum may have fallen
-    /// silent.
+    /// Accounts for a member's response to a write, successful or not. If the member was behind and has now nearly
+    /// caught up, it gets writes again, including unacknowledged ones: another member needed for their quorum may have
+    /// become unresponsive.
     pub(super) fn write_answered(&mut self, cx: &mut Context, slot: Slot) {
         if self.ends_being_behind(cx, slot) {
             self.send_open_writes(cx);
         }
     }
 
-    /// Counts a write request as over, however it has ended. Returns whether the member was behind until now.
+    /// Counts a write request to a member as finished, whatever its outcome. Returns true if the member thereby stops
+    /// being behind.
     ///
-    /// A refusal counts too. A member that is behind may get no further write, so it would stay behind for ever.
+    /// Rejections count too. A member that is behind may get no further write, so it would otherwise stay behind
+    /// forever.
     fn ends_being_behind(&mut self, cx: &mut Context, slot: Slot) -> bool {
         let resume_at = cx.limits.lag_ops_max / 8;
         let replica = &mut self.replicas[slot];
@@ -272,8 +279,8 @@ impl Group {
         resumes
     }
 
-    /// A member has refused a write for now, or its connection is over. Open writes go to it again after a pause, or
-    /// when it has joined again.
+    /// Handles a write that a member rejected temporarily or whose connection closed. An unacknowledged write is resent
+    /// after a pause or once the member has rejoined; an acknowledged one is marked dirty.
     pub(super) fn write_lost(&mut self, cx: &mut Context, seq: u64, slot: Slot) {
         self.ends_being_behind(cx, slot);
         let Some(write) = self.io.writes.get_mut(&seq) else {
@@ -296,13 +303,13 @@ impl Group {
         self.end_if_done(cx, seq);
     }
 
-    /// Acknowledges a write that has its quorum, and drops one that every member has answered.
+    /// Acknowledges a write that has reached its quorum, and drops its state once every member has responded.
     pub(super) fn end_if_done(&mut self, cx: &mut Context, seq: u64) {
         let Some(write) = self.io.writes.get(&seq) else {
             return;
         };
         if !write.acknowledged {
-            // A write that is being undone ends with its undo, even if a smaller quorum has it by now.
+            // Once the undo is being written, the write must fail, even if a quorum that has since shrunk now has it.
             let undone = matches!(write.undo, Some(Undo::Writing { .. }));
             if self.is_durable(cx, write.durable) && !undone {
                 self.acknowledge(cx, seq);
@@ -318,7 +325,7 @@ impl Group {
         }
     }
 
-    /// Whether a write that these members have durably is to be acknowledged (rules 12 and 64).
+    /// Returns true if a write that is durable on the members in `durable` should be acknowledged (rules 12 and 64).
     fn is_durable(&self, cx: &Context, durable: Mask) -> bool {
         if cx.limits.ack_at_one_copy() {
             return !durable.is_empty();
@@ -329,7 +336,7 @@ impl Group {
         self.is_write_quorum(&cx.settings, durable.and(self.informed))
     }
 
-    /// A quorum has a write durably: every write that succeeds is acknowledged here (rule 12).
+    /// Acknowledges a write that is durable on a quorum (rule 12). Every successful write completes here.
     fn acknowledge(&mut self, cx: &mut Context, seq: u64) {
         let write = self.io.writes.get_mut(&seq).expect("the caller has it");
         assert!(
@@ -366,7 +373,7 @@ impl Group {
         }
     }
 
-    /// Tells the waiter of a write how it ended.
+    /// Reports a write's result to its waiter.
     pub(super) fn end_write(&mut self, cx: &mut Context, waiter: Waiter, result: Result<(), OpError>) {
         match waiter {
             Waiter::Op(op) => cx.done(op, result.map(|()| Outcome::Written)),
@@ -378,7 +385,7 @@ impl Group {
         }
     }
 
-    /// A member leaves too much unanswered: it gets no more data, and what it lacks is copied later (rule 14).
+    /// Stops sending writes to a member that has too many outstanding. The blocks it misses are copied later (rule 14).
     fn fall_behind(&mut self, cx: &mut Context, slot: Slot) {
         self.forgo_answers(slot);
         self.replicas[slot].behind = true;
@@ -386,7 +393,7 @@ impl Group {
         self.tell_behind(cx, slot);
     }
 
-    /// Stops waiting for a member's answers to acknowledged writes, and notes that it lacks them.
+    /// Stops waiting for a member's responses to acknowledged writes, and marks their blocks as dirty on it.
     pub(super) fn forgo_answers(&mut self, slot: Slot) {
         let pending: Vec<(Layer, BlockRange)> = {
             let writes = self.io.writes.values();
@@ -404,18 +411,18 @@ impl Group {
         );
     }
 
-    /// The version below all writes that are still to come.
+    /// Returns the last version assigned. All future writes to the head get higher ones.
     pub(super) fn last_version(&self, cx: &Context) -> Version {
         let last = Seq::new(self.next_seq - 1).expect("write numbers are bounded");
         Version::new(cx.holder.generation, last)
     }
 
-    /// Whether a comparison may pass over a version, because the dirty maps say who lacks it: it is a write that
-    /// has ended, and began after the comparison did, above `cut`.
+    /// Returns true if a comparison may skip `version`, because the dirty maps already record which members lack it.
+    /// That holds for a finished write that started after the comparison did, that is, above `cut`.
     ///
-    /// An open write counts like any other version (rule 71). Otherwise: 1. `u` is acknowledged by a and c. 2. `v`
-    /// replaces it on a, and is on its way to b. 3. The comparison passes over the block, and c is ejected. 4. The
-    /// holder dies. The next one hears b alone, which has neither.
+    /// An unacknowledged write is compared like any other version (rule 71). Otherwise: 1. Write `u` is acknowledged by
+    /// members a and c. 2. Write `v` replaces it on a, and is in flight to b. 3. The comparison skips the block, and c
+    /// is ejected. 4. The holder dies. The next one reaches only b, which has neither write.
     pub(super) fn is_tracked(writes: &Numbered<WriteState>, cx: &Context, version: Version, cut: Version) -> bool {
         let is_open = || {
             writes
@@ -425,7 +432,7 @@ impl Group {
         version > cut && (!is_open() || cx.limits.open_write_not_compared())
     }
 
-    /// Tells the log once that a member lacks something.
+    /// Logs, once, that an in-sync member has fallen behind.
     pub(super) fn tell_behind(&mut self, cx: &mut Context, slot: Slot) {
         let replica = &mut self.replicas[slot];
         let told = replica.told_behind || replica.role != Role::InSync;
@@ -437,7 +444,7 @@ impl Group {
     }
 }
 
-/// The content of one block of an answer's pieces.
+/// Returns block number `index` of a response's data, which is split into `pieces`.
 pub(super) fn block_of(pieces: &[Bytes], index: usize) -> Option<Bytes> {
     let mut offset = index * crate::limits::BLOCK_BYTES;
     for piece in pieces {

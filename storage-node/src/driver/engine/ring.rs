@@ -1,10 +1,10 @@
-//! The engine `io_uring`: one ring, and the table that owns the memory of its operations in flight.
+//! The `io_uring` I/O engine: one ring, and a table that owns the memory of the operations in flight.
 //!
-//! All of the crate's `unsafe` is here. The argument is always the same: every address that the kernel is given points
-//! into memory that an entry of the in-flight table owns, that memory does not move while the entry is in the table (it
-//! is on the heap, behind a `Vec`, `Box` or `Bytes` that is not touched), every file descriptor is kept open by the
-//! entry, and the entry leaves the table only when the kernel has said that the operation is over. If the ring goes
-//! away before that, the memory is leaked.
+//! All of the crate's `unsafe` code is here, and the safety argument is always the same. Every address given to the
+//! kernel points into memory owned by an entry of the in-flight table. That memory does not move while the entry is in
+//! the table, because it is on the heap, behind a `Vec`, `Box` or `Bytes` that is not touched. The entry keeps every
+//! file descriptor open, and leaves the table only when the kernel has reported the operation complete. If the ring is
+//! dropped before that, the memory is leaked.
 #![allow(unsafe_code)]
 
 use std::collections::VecDeque;
@@ -32,10 +32,10 @@ const EINTR: i32 = 4;
 const EAGAIN: i32 = 11;
 const EBUSY: i32 = 16;
 const ETIME: i32 = 62;
-/// The offset of a read or write on something that has no place, as a socket.
+/// Offset value for reads and writes on files that are not seekable, such as sockets.
 const NO_OFFSET: u64 = u64::MAX;
 
-/// A piece of memory as the kernel wants it told: the layout of `struct iovec`.
+/// A buffer description with the layout of the kernel's `struct iovec`.
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct IoVec {
@@ -44,7 +44,7 @@ struct IoVec {
 }
 
 impl IoVec {
-    /// To be written from only.
+    /// Describes a buffer that the kernel may only read.
     fn of(bytes: &[u8]) -> IoVec {
         IoVec {
             base: bytes.as_ptr().cast_mut(),
@@ -60,7 +60,7 @@ impl IoVec {
     }
 }
 
-/// What the in-flight table owns.
+/// An operation in flight, which owns the memory and file descriptors that the kernel uses for it.
 enum InFlight {
     Read {
         since: Time,
@@ -78,7 +78,7 @@ enum InFlight {
         buffers: Vec<Bytes>,
         vectors: Vec<IoVec>,
         left: usize,
-        /// Durable when it ends.
+        /// Whether the write uses `RWF_DSYNC`, so that it is durable on completion.
         durable: bool,
     },
     Flush {
@@ -104,20 +104,20 @@ enum InFlight {
     },
 }
 
-/// An io_uring with its in-flight table.
+/// An io_uring instance and the table of its operations in flight.
 pub(super) struct Ring {
     ring: IoUring,
     in_flight: Slab<InFlight>,
-    /// Entries that the submission queue had no room for.
+    /// Entries that did not fit in the submission queue.
     overflow: VecDeque<squeue::Entry>,
-    /// Calls of `io_uring_enter`.
+    /// Number of `io_uring_enter` calls so far.
     enters: u64,
 }
 
 impl Ring {
-    /// A new ring, to be used by this thread only.
+    /// Creates a ring that only the calling thread may use.
     pub(super) fn new() -> io::Result<Ring> {
-        // Kernels before 6.1 do not know the second and third flags: then without them.
+        // Kernels before 6.1 lack the second and third flags, so fall back to a plain ring.
         let ring = IoUring::builder()
             .setup_single_issuer()
             .setup_defer_taskrun()
@@ -146,7 +146,7 @@ impl Ring {
         }
     }
 
-    /// Operations that have not ended.
+    /// Returns the number of operations in flight.
     pub(super) fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
@@ -161,7 +161,7 @@ impl Ring {
         self.in_flight.iter().filter_map(since).min()
     }
 
-    /// Gives an operation to the device.
+    /// Queues a disk operation on `file`.
     pub(super) fn disk(&mut self, now: Time, file: &Arc<OwnedFd>, op: DiskOp) {
         let (since, file) = (now, file.clone());
         let byte = |at: DeviceBlock| at.0 * BLOCK_BYTES as u64;
@@ -207,7 +207,7 @@ impl Ring {
         }
     }
 
-    /// Receives on a connection.
+    /// Queues a receive from `socket` into the buffers of `reader`.
     pub(super) fn receive(&mut self, conn: ConnId, socket: &Rc<OwnedFd>, mut reader: Target) {
         let vectors = Box::new(reader.room().map(IoVec::of_mut));
         assert!(vectors[0].len + vectors[1].len > 0, "no room to receive into");
@@ -219,7 +219,7 @@ impl Ring {
         });
     }
 
-    /// Sends pieces of memory, one after the other.
+    /// Queues a vectored send of `pieces` on `socket`.
     pub(super) fn send(&mut self, conn: ConnId, socket: &Rc<OwnedFd>, pieces: Vec<Bytes>) {
         let vectors = pieces.iter().map(|bytes| IoVec::of(bytes)).collect();
         self.start(InFlight::Send {
@@ -230,7 +230,7 @@ impl Ring {
         });
     }
 
-    /// Waits for an eventfd.
+    /// Queues a read of the eventfd `event`, which completes with `Completion::Woken`.
     pub(super) fn wait_for(&mut self, event: &Rc<OwnedFd>) {
         self.start(InFlight::Wake {
             _event: event.clone(),
@@ -243,7 +243,7 @@ impl Ring {
         self.submit_entry(key);
     }
 
-    /// Queues the entry of an operation that is in the table.
+    /// Queues the submission entry for the operation stored under `key` in the in-flight table.
     fn submit_entry(&mut self, key: usize) {
         let entry = entry_of(&mut self.in_flight[key]).user_data(key as u64);
         if !self.overflow.is_empty() || !self.push(&entry) {
@@ -252,12 +252,12 @@ impl Ring {
     }
 
     fn push(&mut self, entry: &squeue::Entry) -> bool {
-        // SAFETY: every address in the entry points into memory, and every descriptor is one, that the entry of the
-        // in-flight table named by its user data owns, and that one stays until the kernel completes the operation.
+        // SAFETY: all memory and descriptors that the submission entry refers to are owned by the in-flight table entry
+        // named by its user data, which stays in the table until the kernel completes the operation.
         unsafe { self.ring.submission().push(entry) }.is_ok()
     }
 
-    /// Gives the kernel what is queued, without waiting.
+    /// Submits the queued operations to the kernel without waiting.
     pub(super) fn submit(&mut self) -> io::Result<()> {
         if self.ring.submission().is_empty() {
             return Ok(());
@@ -274,7 +274,7 @@ impl Ring {
         Ok(self.ring.submission().taskrun() || !self.ring.completion().is_empty())
     }
 
-    /// Gives the kernel what is queued, and waits until something has ended or so much time has passed.
+    /// Submits the queued operations, and waits until one completes or `timeout` expires.
     pub(super) fn submit_and_wait(&mut self, timeout: Duration) -> io::Result<()> {
         let timespec = types::Timespec::new()
             .sec(timeout.as_secs())
@@ -289,7 +289,7 @@ impl Ring {
             }
             self.enters += 1;
             if !self.overflow.is_empty() {
-                // More than one queue full: hand over without waiting.
+                // More entries remain than fit in the submission queue, so submit without waiting.
                 match self.ring.submit() {
                     Ok(_) => continue,
                     Err(error) if is_passing(&error) => return Ok(()),
@@ -304,7 +304,7 @@ impl Ring {
         }
     }
 
-    /// What has ended next.
+    /// Returns the next completed operation, if any.
     pub(super) fn completion(&mut self) -> Option<Completion> {
         loop {
             let entry = self.ring.completion().next()?;
@@ -322,7 +322,8 @@ impl Ring {
         }
     }
 
-    /// Whether only a part of an operation is done and the rest is to be asked for.
+    /// Records the progress of operation `key`, and returns whether it must be resubmitted because it was interrupted
+    /// or only partly done.
     fn goes_on(&mut self, key: usize, result: &Result<usize, i32>) -> bool {
         let operation = &mut self.in_flight[key];
         if matches!(result, Err(errno) if matches!(*errno, EINTR | EAGAIN)) {
@@ -379,12 +380,12 @@ impl InFlight {
     }
 }
 
-/// The kernel could not wait or take more right now.
+/// Whether an `io_uring_enter` error is transient: a timeout, a signal, or a temporary lack of resources.
 fn is_passing(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(ETIME | EINTR | EAGAIN | EBUSY))
 }
 
-/// Takes bytes that are written from the front.
+/// Removes `count` written bytes from the front of `buffers`.
 fn advance(buffers: &mut Vec<Bytes>, mut count: usize) {
     let whole = buffers
         .iter()
@@ -402,7 +403,7 @@ fn advance(buffers: &mut Vec<Bytes>, mut count: usize) {
     }
 }
 
-/// The submission entry of an operation, with addresses into what the operation owns.
+/// Builds the submission entry for `operation`. Its addresses point into memory that the operation owns.
 fn entry_of(operation: &mut InFlight) -> squeue::Entry {
     let fd = |fd: &OwnedFd| types::Fd(fd.as_raw_fd());
     match operation {
@@ -444,7 +445,7 @@ fn entry_of(operation: &mut InFlight) -> squeue::Entry {
     }
 }
 
-/// `RWF_DSYNC`: as if the file were open with `O_DSYNC`.
+/// `RWF_DSYNC`: makes one write behave as if the file were open with `O_DSYNC`.
 const RWF_DSYNC: i32 = 2;
 
 fn ended(operation: InFlight, result: Result<usize, i32>) -> Completion {
@@ -456,7 +457,7 @@ fn ended(operation: InFlight, result: Result<usize, i32>) -> Completion {
     match operation {
         InFlight::Read { token, buf, done, .. } => match result {
             Ok(_) if done == buf.len() => disk(token, Ok(buf.freeze())),
-            // It ends before the device does: the file was cut.
+            // End of file before the end of the device: the file was truncated.
             Ok(_) => disk(token, Err(EIO)),
             Err(errno) => disk(token, Err(errno)),
         },
@@ -472,11 +473,11 @@ fn ended(operation: InFlight, result: Result<usize, i32>) -> Completion {
     }
 }
 
-/// Puts another file in the place of one that somebody has open, as a disk that fails does.
+/// Makes the open `descriptor` refer to the file `by`, to simulate a failing disk.
 #[cfg(test)]
 pub(crate) fn replace_file(descriptor: std::os::fd::RawFd, by: &std::fs::File) {
     use std::os::fd::FromRawFd;
-    // SAFETY: it stays open, and its owner closes it: here it is not.
+    // SAFETY: the descriptor stays open, and only its owner closes it; `ManuallyDrop` prevents a close here.
     let mut theirs = std::mem::ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(descriptor) });
     rustix::io::dup2(by, &mut theirs).expect("both are open");
 }

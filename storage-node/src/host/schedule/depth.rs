@@ -1,7 +1,9 @@
-//! How many requests of loud guests, and of each other class, the store may have.
+//! Adaptive queue depth limit: the number of requests that the store may have in flight for *loud* guests (those with
+//! much I/O outstanding), and for each other traffic class. *Quiet* guests are exempt.
 //!
-//! A low depth costs throughput, because fewer writes share a commit. So it shrinks only while that can help some guest.
-//! Service times alone are no reason: they also rise with a lone guest's own load, and with the noise of a virtual disk.
+//! A low depth costs throughput, because fewer writes share a commit, so the depth shrinks only while that can help
+//! some guest. High service times alone are not a reason: they also rise with a single guest's own load, and with the
+//! noise of a virtual disk.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,41 +19,42 @@ use crate::host::limits::{
     SERVICE_SAMPLES_MAX, SERVICE_TIME_GOOD,
 };
 
-/// The depth, and the measurements that it follows.
+/// The adaptive queue depth limit, and the measurements from which it is computed.
 pub(super) struct Depth {
     medium: Medium,
     max: usize,
     depth: usize,
     interval_end: Time,
-    /// The volumes that had a guest's request in the store within [`GUEST_KEPT`].
+    /// Load of each volume that had a guest request in the store within the last [`GUEST_KEPT`].
     guests: BTreeMap<VolumeId, Guest>,
-    /// Whether the store got a copy in this interval.
+    /// Whether a repair request was submitted to the store in the current interval.
     has_copies: bool,
-    /// Of quiet guests' reads and writes.
+    /// Read and write service times of quiet (lightly loaded) guests.
     quiet: [ServiceTimes; 2],
-    /// Of loud guests' reads and writes.
+    /// Read and write service times of loud (heavily loaded) guests.
     loud: [ServiceTimes; 2],
 }
 
 #[derive(Default)]
 struct Guest {
-    /// The cost of its requests in the store.
+    /// Total cost of the guest's requests in flight in the store.
     in_store: u64,
-    /// The highest cost that it had waiting and in the store: in this interval, and in the one before.
+    /// Peak total cost of the guest's queued and in-flight requests, in the current and in the previous interval.
     peaks: [u64; 2],
     last_request: Time,
-    /// The cost of its requests that have ended in this interval.
+    /// Total cost of the guest's requests completed in the current interval.
     served: u64,
-    /// The sum of their service times.
+    /// Sum of the service times of the guest's requests completed in the current interval.
     waited_nanos: u64,
 }
 
 #[derive(Default)]
 struct ServiceTimes {
-    /// The last ones of this interval.
+    /// The most recent service times of the current interval, as a ring buffer.
     samples: Vec<Duration>,
     count: usize,
-    /// The lowest p90 that no lower depth could have improved, and when it was measured.
+    /// The lowest p90 service time measured when a lower queue depth could not have improved it, and the time of that
+    /// measurement.
     baseline: Option<(Duration, Time)>,
 }
 
@@ -69,7 +72,7 @@ impl Depth {
         }
     }
 
-    /// Whether a class may have another request in the store beside these.
+    /// Whether the depth limit allows another request of a class that already has `limited` in flight.
     pub(super) fn has_room(&self, limited: Size) -> bool {
         self.depth >= self.max
             || (limited.requests < self.depth.max(self.medium.depth_min())
@@ -82,7 +85,8 @@ impl Depth {
             .is_some_and(|guest| guest.peak() >= self.medium.loud_cost())
     }
 
-    /// The store gets a request, and `backlog` waits behind it. Returns whether it counts for the depth.
+    /// Records a request submitted to the store. `backlog` is the cost of the requests still queued behind it. Returns
+    /// whether the request counts against the depth limit.
     pub(super) fn began(&mut self, now: Time, (volume, class): QueueKey, cost: u64, backlog: u64) -> bool {
         if class != Class::Guest {
             self.has_copies |= class == Class::Repair;
@@ -110,7 +114,7 @@ impl Depth {
         times[usize::from(permit.is_write)].add(now.saturating_since(permit.since));
     }
 
-    /// Sets the depth anew if an interval is over.
+    /// Recomputes the queue depth limit if the current interval has ended.
     pub(super) fn advance(&mut self, now: Time, shares: &Shares) {
         if now < self.interval_end {
             return;
@@ -160,7 +164,8 @@ impl Depth {
         loud.map(|(volume, _)| *volume)
     }
 
-    /// Whether a guest has got less than its floor, and has waited half of the time in a store that others fill.
+    /// Whether some guest got less than its floor (guaranteed IOPS) while it spent at least half the interval waiting
+    /// on a store loaded by others.
     fn misses_floor(&self, shares: &Shares, has_copies: bool) -> bool {
         let interval = DEPTH_INTERVAL.as_nanos() as u64;
         self.guests.iter().any(|(volume, guest)| {
@@ -171,7 +176,8 @@ impl Depth {
         })
     }
 
-    /// Whether loud guests should get unequal parts. They do only if their requests wait for turns.
+    /// Whether the loud guests have different floors or weights. These take effect only if requests queue in the
+    /// scheduler, which needs a low depth.
     fn has_unequal_shares(&self, shares: &Shares) -> bool {
         let mut all = self
             .loud_guests()
@@ -196,10 +202,11 @@ impl ServiceTimes {
         self.count += 1;
     }
 
-    /// Returns whether the interval's p90 was too long.
+    /// Ends the measurement interval, and returns whether its p90 service time was too high.
     ///
-    /// Only a best case sets the baseline, and without a baseline the depth shrinks until there is one. Otherwise: 1. A
-    /// heavy writer runs for a minute. 2. The lowest p90 of that minute is a bad one. 3. It counts as normal.
+    /// Only an interval with `is_best_case` sets the baseline, and without a baseline the depth shrinks until there is
+    /// one. Otherwise: 1. A heavy writer runs for a minute. 2. The lowest p90 of that minute is a bad one. 3. It counts
+    /// as normal.
     fn end_interval(&mut self, now: Time, is_best_case: bool) -> bool {
         if std::mem::take(&mut self.count) == 0 {
             return false;

@@ -1,7 +1,8 @@
-//! Holds the lists of a comparison to a part of the time while guests are about.
+//! Throttles the block listings of replica comparisons while guests are active.
 //!
-//! A list that walks the index keeps disk and thread busy, and has no size to judge it by. So time counts: lists go to
-//! the store in rounds, and each round is followed by a pause that is a multiple of its length.
+//! A listing walks the index and keeps both disk and thread busy, but has no size from which to estimate its cost. So
+//! it is throttled by time: listings are submitted in rounds, and each round is followed by a pause that is a multiple
+//! of its duration.
 
 use cairn_proto::time::Time;
 
@@ -9,13 +10,13 @@ use crate::host::limits::{DEPTH_INTERVAL, LIST_PAUSE_FACTOR, LIST_PAUSE_MAX};
 
 #[derive(Default)]
 pub(super) struct Listings {
-    /// How many the store has.
+    /// Number of listings in flight in the store.
     in_store: usize,
-    /// When their round began.
+    /// Start time of the current round of listings.
     round_began: Time,
-    /// When the next round may begin.
+    /// Earliest time at which the next round of listings may begin.
     pause_ends: Time,
-    /// Until then guests count as present.
+    /// Time until which guests count as active.
     guests_until: Time,
 }
 
@@ -28,7 +29,7 @@ impl Listings {
         }
     }
 
-    /// When the pause ends, if there is one.
+    /// Returns the time at which the current pause between listings ends, or `None` if there is no pause.
     pub(super) fn wake(&self, now: Time) -> Option<Time> {
         Some(self.pause_ends.min(self.guests_until)).filter(|at| *at > now)
     }

@@ -1,7 +1,8 @@
-//! Which request the store gets next, and when. DESIGN.md, "Fairness".
+//! The I/O scheduler, which decides which request is submitted to the store next, and when. See "Fairness" in
+//! DESIGN.md.
 //!
-//! Turns decide only among requests that wait here. [`depth`], [`pace`] and [`listings`] keep requests waiting that
-//! would otherwise fill the device ahead of a guest.
+//! Fair queueing can only choose among requests that are still waiting here. So [`depth`], [`pace`] and [`listings`]
+//! hold back requests that would otherwise fill the device ahead of a guest.
 
 mod depth;
 mod listings;
@@ -24,47 +25,54 @@ use shares::Shares;
 
 use super::limits::{DEPTH_BYTES_PER_REQUEST, GUEST_SHARE, HostLimits, Medium, REPAIR_SHARE, SCRUB_SHARE};
 
-/// Which queue.
+/// Identifies a scheduler queue. There is one for each volume and traffic class.
 pub(super) type QueueKey = (VolumeId, Class);
 
-/// A request that the scheduler can hold.
+/// A request that can be queued in the scheduler.
 pub(super) trait Job {
-    /// Bytes of data that the store reads or writes for it.
+    /// Returns the number of data bytes that the store reads or writes for the request.
     fn bytes(&self) -> u64;
-    /// Whether it waits for a commit.
+    /// Whether the request is a write, which must wait for a commit.
     fn is_write(&self) -> bool;
-    /// Whether it lists what a replica holds.
+    /// Whether the request lists the block versions of a replica.
     fn is_list(&self) -> bool;
 }
 
-/// How much one request is, or several together.
+/// Request count, bytes and scheduling cost of one request, or their sums over several.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Size {
     requests: usize,
     pub(super) bytes: u64,
-    /// An estimate of the device's time, in blocks.
+    /// Estimated device time, in units of blocks.
     pub(super) cost: u64,
 }
 
-/// Stands for a request that the store works on. It must come back through [`Scheduler::ended`].
+/// Token for a request in flight in the store. It must be returned through [`Scheduler::ended`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Permit {
     pub(super) key: QueueKey,
     pub(super) size: Size,
     since: Time,
     is_write: bool,
-    /// Whether it is a list of a comparison.
+    /// Whether the request is a block listing for a comparison of replicas.
     is_list: bool,
-    /// Whether it counts for the depth. Those of quiet guests don't.
+    /// Whether the request counts against the queue depth limit. Requests of lightly loaded (*quiet*) guests do not.
     is_limited: bool,
 }
 
-/// The requests that wait for the store, and the account of those that it has.
+/// The I/O scheduler of one device. It queues requests by volume and traffic class, and tracks those in flight in the
+/// store.
+///
+/// The owner calls `push` for each new request, `next` until it returns `None`, and `ended` when the store completes a
+/// request. `wake` returns the time at which `next` must be called again.
+///
+/// Requests within a volume's floor (guaranteed IOPS) go first. Otherwise the classes share the device by start-time
+/// fair queueing, and the volumes of a class take round-robin turns.
 pub(super) struct Scheduler<T> {
     medium: Medium,
     requests_max: usize,
     bytes_max: u64,
-    /// By the number of their class.
+    /// The queues of each traffic class, indexed by `Class as usize`.
     lanes: [Lane<T>; 3],
     /// The virtual time at which the last request started (start-time fair queueing).
     clock: u64,
@@ -77,15 +85,15 @@ pub(super) struct Scheduler<T> {
     shares: Shares,
 }
 
-/// One class.
+/// The queues and the fair-queueing state of one traffic class.
 struct Lane<T> {
     class: Class,
     turns: Turns<T>,
-    /// Virtual time for each unit of cost.
+    /// Virtual time charged per unit of cost, inversely proportional to the class's weight.
     stride: u64,
-    /// The virtual time at which its last request ends.
+    /// Virtual finish time of the last request of the class.
     finish: u64,
-    /// Its requests in the store that count for the depth.
+    /// Total size of the class's requests in the store that count against the queue depth limit.
     limited: Size,
 }
 
@@ -120,12 +128,12 @@ impl<T: Job> Scheduler<T> {
         }
     }
 
-    /// Takes the floor and the weight of a volume from the capability of its holder.
+    /// Sets a volume's floor (guaranteed IOPS) and weight, which come from its holder's capability.
     pub(super) fn set_share(&mut self, now: Time, volume: VolumeId, share: Share) {
         self.shares.set(now, volume, share);
     }
 
-    /// Forgets the shares of all volumes but these.
+    /// Discards the floors and weights of all volumes that are not in `attached`.
     pub(super) fn sweep(&mut self, attached: impl Iterator<Item = VolumeId>) {
         if !self.shares.is_empty() {
             let attached = std::collections::BTreeSet::from_iter(attached);
@@ -134,22 +142,23 @@ impl<T: Job> Scheduler<T> {
         }
     }
 
-    /// The cost of the requests in the store. Writes share their commits, so only their blocks count.
+    /// Returns the total cost of the requests in the store. Writes share commits, so they count without the overhead
+    /// per request.
     pub(super) fn work_in_store(&self) -> u64 {
         self.in_store.cost - self.writes_in_store * self.medium.cost(0)
     }
 
-    /// How many requests wait.
+    /// Returns the number of queued requests.
     pub(super) fn len(&self) -> usize {
         self.waiting
     }
 
-    /// Whether one of them is like this.
+    /// Whether any queued request satisfies the predicate `which`.
     pub(super) fn any(&self, which: impl Fn(&T) -> bool) -> bool {
         self.lanes.iter().flat_map(|lane| lane.turns.iter()).any(which)
     }
 
-    /// Adds a request of so many blocks.
+    /// Enqueues `item`, a request of `blocks` blocks, for the given volume and class.
     pub(super) fn push(&mut self, (volume, class): QueueKey, blocks: u32, item: T) {
         let size = Size {
             requests: 1,
@@ -163,7 +172,7 @@ impl<T: Job> Scheduler<T> {
         }
     }
 
-    /// Takes out all waiting requests that match, of the queues that match.
+    /// Removes and returns the requests that satisfy `matches`, from the queues that satisfy `keys`.
     pub(super) fn take(&mut self, keys: impl Fn(QueueKey) -> bool, matches: impl Fn(&T) -> bool) -> Vec<T> {
         let mut taken = Vec::new();
         for lane in &mut self.lanes {
@@ -174,7 +183,8 @@ impl<T: Job> Scheduler<T> {
         taken
     }
 
-    /// The request that the store gets now, if any. A queue whose first request is `blocked` is passed over.
+    /// Dequeues the next request to submit to the store, if one may go now. A queue whose first request is `blocked` is
+    /// skipped.
     pub(super) fn next(&mut self, now: Time, blocked: impl Fn(&T) -> bool) -> Option<(T, Permit)> {
         if self.waiting == 0 || self.in_store.requests >= self.requests_max || self.in_store.bytes >= self.bytes_max {
             return None;
@@ -194,7 +204,8 @@ impl<T: Job> Scheduler<T> {
         order.into_iter().find_map(|at| self.next_of(at, now, &blocked))
     }
 
-    /// A request within its volume's floor. It takes no turn, and passes the depth.
+    /// Dequeues a request that is within its volume's floor (guaranteed IOPS). It bypasses both the round-robin order
+    /// and the queue depth limit.
     fn next_reserved(&mut self, now: Time, blocked: &impl Fn(&T) -> bool) -> Option<(T, Permit)> {
         let turns = &mut self.lanes[Class::Guest as usize].turns;
         let volume = self
@@ -229,7 +240,7 @@ impl<T: Job> Scheduler<T> {
         let next = lane.turns.next(
             has_room,
             |volume, item| (has_room || !self.depth.is_loud(volume)) && !pauses(item) && !blocked(item),
-            // A low weight must not keep a volume degraded for longer.
+            // Weights apply only to guest I/O: a low weight must not keep a volume degraded for longer.
             |volume, cost| {
                 if class == Class::Guest {
                     self.shares.charge(volume, cost)
@@ -247,7 +258,7 @@ impl<T: Job> Scheduler<T> {
         Some((next.item, permit))
     }
 
-    /// Accounts for a request that the store gets.
+    /// Updates the accounting for a request that is being submitted to the store, and returns its permit.
     #[inline]
     fn begin(&mut self, now: Time, class: Class, next: &Next<T>) -> Permit {
         let (key, size, is_write) = ((next.volume, class), next.size, next.item.is_write());
@@ -270,7 +281,7 @@ impl<T: Job> Scheduler<T> {
         }
     }
 
-    /// The store has answered a request.
+    /// Updates the accounting for a request that the store has completed.
     pub(super) fn ended(&mut self, now: Time, permit: Permit) {
         let class = permit.key.1;
         self.in_store -= permit.size;
@@ -288,7 +299,7 @@ impl<T: Job> Scheduler<T> {
         }
     }
 
-    /// When [`next`](Self::next) may have a request although nothing else has happened.
+    /// Returns the time at which [`next`](Self::next) may release a throttled request even if no other event occurs.
     pub(super) fn wake(&self, now: Time) -> Option<Time> {
         let copies_wait = !self.lanes[Class::Repair as usize].turns.is_empty();
         let times = [self.pace.wake(now), self.listings.wake(now)];
@@ -297,7 +308,7 @@ impl<T: Job> Scheduler<T> {
 }
 
 impl Size {
-    /// Whether a depth has room for another request beside these.
+    /// Whether these requests are below the queue depth limit `depth`, in both count and bytes.
     fn is_below(self, depth: usize) -> bool {
         self.requests < depth && self.bytes < depth as u64 * DEPTH_BYTES_PER_REQUEST
     }

@@ -1,7 +1,8 @@
-//! Holds copies to their share while guests keep the device busy.
+//! Limits repair copies to their share of the device while guests keep it busy.
 //!
-//! Turns alone don't do that. 1. A guest has 64 small writes in the store, and sends more only when these end. 2. Its
-//! queue is empty, so copies get every turn, and fill the store with 16 MiB. 3. The guest's next writes wait behind them.
+//! Fair queueing alone does not achieve that: 1. A guest has 64 small writes in the store, and sends more only when
+//! they complete. 2. Its queue is empty, so copies get every turn and fill the store with 16 MiB. 3. The guest's next
+//! writes wait behind them.
 
 use cairn_proto::frame::Class;
 use cairn_proto::limits::FRAME_BLOCKS_MAX;
@@ -10,14 +11,15 @@ use cairn_proto::time::Time;
 use super::Size;
 use crate::host::limits::{DEPTH_INTERVAL, GUEST_SHARE, GUEST_TURNAROUND, Medium, REPAIR_SHARE};
 
-/// Guests' requests earn credit, and copies spend it.
+/// Credit-based throttle for repair copies: guest requests earn credit, and copies spend it.
 pub(super) struct Pace {
     medium: Medium,
-    /// The cost of guests' requests in the store.
+    /// Total cost of the guest requests in flight in the store.
     guests: u64,
-    /// When a request of busy guests ended last.
+    /// Time at which a guest request last completed while guests kept the device busy.
     was_busy: Option<Time>,
-    /// In units of guests' cost. Credit and debt are at most the price of the largest copy.
+    /// Credit available to copies, in units of guest request cost. Both credit and debt are capped at the price of the
+    /// largest copy.
     credit: i64,
 }
 
@@ -31,7 +33,7 @@ impl Pace {
         }
     }
 
-    /// Whether the store may get another replica beside those that it has.
+    /// Whether another repair request may be submitted, given that `in_store` is already in flight for repairs.
     pub(super) fn allows_repair(&self, now: Time, in_store: Size) -> bool {
         // Guests that were busy a moment ago are likely to return.
         let are_gone = self.was_busy.is_none_or(|at| now >= at + DEPTH_INTERVAL);
@@ -39,7 +41,8 @@ impl Pace {
         self.credit > 0 || (is_pause && (are_gone || in_store.is_below(self.medium.depth_min())))
     }
 
-    /// Until when copies wait for the next requests of guests.
+    /// Returns the time until which copies are held back in expectation of the guests' next requests, if it is still
+    /// ahead.
     pub(super) fn wake(&self, now: Time) -> Option<Time> {
         self.was_busy
             .map(|at| at + GUEST_TURNAROUND)
@@ -58,11 +61,11 @@ impl Pace {
                 self.credit = (self.credit + earned as i64).min(bound);
             }
             Class::Repair => {
-                // With the full base, a member would need too long to catch up on scattered blocks.
+                // Charging the full overhead per request would make a member too slow to catch up on scattered blocks.
                 let seeks = !is_write && self.medium == Medium::HardDisk;
                 self.credit = (self.credit - price(if seeks { cost } else { shared })).max(-bound);
             }
-            // Scrub and compaction have rates of their own.
+            // Scrub and compaction have their own rate limits.
             Class::Scrub => {}
         }
     }

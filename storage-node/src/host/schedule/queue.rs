@@ -1,6 +1,8 @@
-//! The waiting requests of one class. Volumes take turns, and each turn passes the same cost (surplus round robin).
+//! The queued requests of one traffic class. Volumes take turns, and each turn allows the same total cost (surplus
+//! round robin).
 //!
-//! A weight changes what a request is charged. A volume that has used several turns at once sits out as many rounds.
+//! A volume's weight scales the charge for its requests. A volume whose request uses up several turns at once skips
+//! that many rounds.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,35 +11,36 @@ use cairn_proto::ids::VolumeId;
 use super::Size;
 use crate::host::limits::SPARE_REQUESTS_MAX;
 
-/// A queue of `T` for each volume. Bounded by what connections may have in flight.
+/// A round-robin scheduler with one queue of `T` per volume. Its size is bounded by the connections' in-flight limits.
 pub(super) struct Turns<T> {
-    /// The charge that one turn passes.
+    /// Total charge that a volume may use in one turn.
     quantum: u64,
     queues: BTreeMap<VolumeId, Queue<T>>,
-    /// The volumes that have a queue, in the order of their turns, and the rounds of these.
+    /// The volumes with queued requests in turn order, each with the round number of its next turn.
     order: VecDeque<(u64, VolumeId)>,
-    /// The round whose turns are taken now.
+    /// Number of the current round.
     round: u64,
-    /// The next rounds of volumes that sit out and have no queue. A guest at depth 1 would otherwise never sit out.
+    /// Next round of each volume that is skipping rounds and has an empty queue. Without this, a guest at queue depth 1
+    /// would never skip a round.
     resting: BTreeMap<VolumeId, u64>,
-    /// Memory of a queue that ran empty, for the next one: with few requests in flight that is each time.
+    /// Allocation of an emptied queue, kept for reuse. At low load a queue empties after every request.
     spare: VecDeque<(Size, T)>,
 }
 
-/// Never empty.
+/// The queued requests of one volume. Never empty.
 struct Queue<T> {
     items: VecDeque<(Size, T)>,
     /// The cost of all items.
     backlog: u64,
-    /// What it has used of its turn.
+    /// Charge that the volume has used in its current turn.
     used: u64,
 }
 
-/// The request whose turn has come.
+/// A request dequeued by the round-robin scheduler.
 pub(super) struct Next<T> {
     pub(super) volume: VolumeId,
     pub(super) size: Size,
-    /// The cost of the volume's requests that still wait.
+    /// Total cost of the volume's requests that are still queued.
     pub(super) backlog: u64,
     pub(super) item: T,
 }
@@ -65,12 +68,12 @@ impl<T> Turns<T> {
             .map(|(_, item)| item)
     }
 
-    /// The first request of a volume.
+    /// Returns the request at the front of the queue of `volume`.
     pub(super) fn first(&self, volume: VolumeId) -> Option<&T> {
         Some(&self.queues.get(&volume)?.items[0].1)
     }
 
-    /// Bounds the memory for volumes that have gone.
+    /// Discards the skipped rounds of volumes with empty queues, so that detached volumes do not accumulate.
     pub(super) fn forget_resting(&mut self) {
         self.resting.clear();
     }
@@ -89,9 +92,10 @@ impl<T> Turns<T> {
         queue.items.push_back((size, item));
     }
 
-    /// Takes the next request. A volume whose first request may not go is passed over, and keeps its turn.
+    /// Dequeues the next request. A volume whose first request fails `may_go` is skipped, but keeps its turn.
     ///
-    /// The round goes on only `in_turn`. Otherwise a quiet guest that passes the loud ones would end their pauses.
+    /// The round number advances only if `in_turn` is set. Otherwise a quiet guest that bypasses the loud ones would
+    /// cut short the rounds that they must skip.
     pub(super) fn next(
         &mut self,
         in_turn: bool,
@@ -108,7 +112,7 @@ impl<T> Turns<T> {
         Some(self.pop(at, charge))
     }
 
-    /// Takes the first request of a volume, and charges nothing.
+    /// Dequeues the first request of `volume` out of turn, without charging for it.
     pub(super) fn next_of(&mut self, volume: VolumeId) -> Option<Next<T>> {
         let at = self.order.iter().position(|(_, other)| *other == volume)?;
         Some(self.pop(at, |_, _| 0))
@@ -147,7 +151,7 @@ impl<T> Turns<T> {
         }
     }
 
-    /// Moves the requests that match, of the volumes that match, to `taken`.
+    /// Moves the requests that satisfy `matches`, of the volumes that satisfy `volumes`, to `taken`.
     pub(super) fn take(
         &mut self,
         volumes: impl Fn(VolumeId) -> bool,
@@ -169,7 +173,7 @@ impl<T> Turns<T> {
     }
 }
 
-/// Gives a volume the last turn of a round.
+/// Inserts `volume` into `order` as the last turn of `round`.
 #[inline]
 fn line_up(order: &mut VecDeque<(u64, VolumeId)>, round: u64, volume: VolumeId) {
     match order.back() {

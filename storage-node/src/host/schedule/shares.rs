@@ -1,7 +1,8 @@
-//! The floors and weights of volumes, as their capabilities tell them (rules Q2 and Q3).
+//! The floors (guaranteed IOPS) and weights of volumes, as given in their capabilities (rules Q2 and Q3).
 //!
-//! A floor is the reservation tag of mClock (Gulati et al., OSDI 2010): the time from which the volume's next request
-//! goes before all turns. Only such requests advance it, so a volume gets its floor and its part of the rest.
+//! A floor is implemented with the reservation tag of mClock (Gulati et al., OSDI 2010): the time from which the
+//! volume's next request bypasses the round robin. Only such requests advance the tag, so a volume gets its floor plus
+//! its share of the remaining capacity.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,9 +14,9 @@ use crate::host::limits::{FLOOR_CREDIT, Medium, WEIGHT_SCALE};
 
 #[derive(Default)]
 pub(super) struct Shares {
-    /// The attached volumes that have a share, and their tags.
+    /// Floor, weight and reservation tag of each attached volume that has a floor or weight.
     volumes: BTreeMap<VolumeId, (Share, Time)>,
-    /// Those with a floor that may have waiting requests, by their tags.
+    /// Volumes with a floor that may have queued requests, ordered by reservation tag.
     waiting: BTreeSet<(Time, VolumeId)>,
 }
 
@@ -28,7 +29,8 @@ impl Shares {
         self.volumes.get(&volume).map(|(share, _)| *share).unwrap_or_default()
     }
 
-    /// A known volume keeps its tag. Otherwise each seal would bring new credit.
+    /// Sets the floor and weight of `volume`. A known volume keeps its reservation tag; otherwise every seal would
+    /// grant fresh credit.
     pub(super) fn set(&mut self, now: Time, volume: VolumeId, share: Share) {
         if share != self.of(volume) {
             let (known, tag) = self.volumes.entry(volume).or_insert((share, now));
@@ -44,7 +46,7 @@ impl Shares {
         self.waiting.retain(|(_, volume)| self.volumes.contains_key(volume));
     }
 
-    /// How much of its turns a request of this cost takes.
+    /// Returns the round-robin charge for a request of `cost`, scaled by the weight of `volume`.
     pub(super) fn charge(&self, volume: VolumeId, cost: u64) -> u64 {
         match self.is_empty() {
             true => cost,
@@ -58,7 +60,8 @@ impl Shares {
         }
     }
 
-    /// The volume whose tag has passed longest ago, among those that `may_go`. That is `None` without a request.
+    /// Returns the volume with the oldest expired reservation tag whose first request may be submitted. `may_go`
+    /// reports that for a volume, and returns `None` if it has no queued request.
     pub(super) fn due(&mut self, now: Time, may_go: impl Fn(VolumeId) -> Option<bool>) -> Option<VolumeId> {
         loop {
             let mut passed = self.waiting.iter().take_while(|(tag, _)| *tag <= now);
@@ -70,7 +73,8 @@ impl Shares {
         }
     }
 
-    /// A request of the volume that was [`due`](Self::due) has gone first.
+    /// Advances the reservation tag of a volume returned by [`due`](Self::due), after its request of `cost` was
+    /// dequeued.
     pub(super) fn advance(&mut self, now: Time, volume: VolumeId, cost: u64, medium: Medium) {
         let (share, tag) = self.volumes.get_mut(&volume).expect("it was due");
         let from = tag

@@ -1,6 +1,7 @@
-//! The superblock of an open store. Its copies are written anew if they are damaged, or to raise the feature level.
+//! Rewrites the superblock copies of an open store, to repair damaged copies or to raise the feature level.
 //!
-//! One copy is durable before the next is written, and damaged ones come first. So a power cut leaves a good copy.
+//! Each copy is durable before the next is written, and damaged copies are written first. A power failure therefore
+//! always leaves a valid copy.
 
 use std::collections::VecDeque;
 
@@ -11,12 +12,12 @@ use crate::store::context::Context;
 use crate::store::format::superblock::Superblock;
 use crate::store::io::Purpose;
 
-/// Copies to be written.
+/// Queue of superblock copies to rewrite.
 #[derive(Debug)]
 pub(crate) struct Mends {
-    /// What each copy is to say.
+    /// Superblock to write to every copy.
     wanted: Superblock,
-    /// The highest level that a durable copy has.
+    /// Highest feature level of any durable superblock copy.
     written: Level,
     waiting: VecDeque<(u8, Cause)>,
     in_flight: Option<(Level, Cause)>,
@@ -29,7 +30,8 @@ enum Cause {
 }
 
 impl Mends {
-    /// The copies with the numbers `damaged` differ from `found`.
+    /// Creates the queue from the valid superblock `found`. `damaged` lists the numbers of the copies that differ from
+    /// it and must be rewritten.
     pub(crate) fn new(found: Superblock, damaged: &[u8]) -> Mends {
         Mends {
             wanted: found,
@@ -39,7 +41,7 @@ impl Mends {
         }
     }
 
-    /// Damaged copies of the superblock are written anew. Those among `found` are noted as mended.
+    /// Enqueues a rewrite of each damaged superblock copy listed in `found`, and marks its entry as repaired.
     pub(super) fn add_damaged(&mut self, found: &mut [DamagedMetadata]) {
         for (copy, place) in (0u8..).zip(Superblock::copies(self.wanted.identity.blocks)) {
             let damaged = |found: &&mut DamagedMetadata| found.kind == MetadataKind::Superblock && found.place == place;
@@ -59,7 +61,7 @@ impl Mends {
         }
     }
 
-    /// Writes the next copy. After the last one the store may use the new level.
+    /// Writes the next queued superblock copy. Once the queue is empty, the store may use the new feature level.
     pub(crate) fn write(&mut self, cx: &mut Context) {
         if self.in_flight.is_some() {
             return;
@@ -74,7 +76,8 @@ impl Mends {
         cx.io.begin_write(Purpose::Mend, place.0, vec![block]);
     }
 
-    /// A copy that can't be written is no reason to stop: others are good, and nothing was promised about it.
+    /// Handles the completion of a superblock write. A failure does not stop the store: other copies are valid, and no
+    /// acknowledged request depends on this one.
     pub(crate) fn write_done(&mut self, cx: &mut Context, is_written: bool) {
         if !is_written || cx.io.failed().is_some() {
             self.in_flight = None;

@@ -1,5 +1,5 @@
-//! Merges buffered changes into their index pages, in the background: where a chunk's buffer is nearly full, and
-//! everywhere when the device is.
+//! Merges buffered changes (small writes held in a per-chunk buffer) into their index pages in the background. A chunk
+//! is merged when its buffer is nearly full, and all chunks are merged when the device is full.
 
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::commit::plan::{Building, Draft, pages_for};
@@ -11,41 +11,43 @@ use crate::store::index::load::For;
 use crate::store::index::{Index, Unknown};
 use crate::store::limits::{CHECKPOINTS_FOR_SPACE, MERGES_PER_BATCH_MAX, PAGES_PER_CHUNK};
 
-/// How far merging is. Nothing of it need outlive the process.
+/// Progress of merging buffered changes into their index pages. Kept in memory only.
 #[derive(Debug, Default)]
 pub(crate) struct Merges {
-    /// Where the pass over all buffered changes continues, if there is one.
+    /// Next index page of the pass that merges all buffered changes, or `None` if no pass is in progress.
     pass: Option<PageKey>,
-    /// Passes that have ended.
+    /// Number of completed merge passes.
     passes: u64,
-    /// A pass has begun since the device became full. What it has left cannot be read, so no other begins unasked.
+    /// Whether a merge pass has started since the device became full. Changes that it left behind are unreadable, so no
+    /// further pass starts automatically.
     has_tried: bool,
-    /// How many checkpoints there were when the pass found no space for its next merge.
+    /// Checkpoint count at the time the pass ran out of space for its next merge. `None` if it is not waiting for
+    /// space.
     waits_since: Option<u64>,
 }
 
-/// Whether a batch takes a merge.
+/// Result of trying to add a merge record to a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Added {
     Yes,
-    /// Its pages are being loaded, or the batch is full.
+    /// Retry later: the index pages are still being loaded, or the batch is full.
     Later,
     NoSpace,
     Unreadable,
 }
 
 impl Merges {
-    /// Passes over all buffered changes that have ended.
+    /// Returns the number of completed passes over all buffered changes.
     pub(crate) fn passes(&self) -> u64 {
         self.passes
     }
 
-    /// Begins a pass over all buffered changes, unless one is under way.
+    /// Starts a pass that merges all buffered changes, unless one is in progress.
     pub(crate) fn begin_pass(&mut self) {
         self.pass.get_or_insert(ChunkKey::MIN.page(0));
     }
 
-    /// Adds the merges that are due to the batch.
+    /// Adds merge records to the batch being built: for chunks with a nearly full buffer, and for the pass in progress.
     pub(crate) fn add_to_batch(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut Building) {
         if self.pass.is_none() && cx.index.changes_buffered() == 0 {
             return;
@@ -81,7 +83,7 @@ impl Merges {
                     cx.index.leaf_end(leaf).map(|end| end.page(0))
                 }
                 Next::Pages(key, pages) => {
-                    // One page at a time needs the least space.
+                    // When space is short, merge one page at a time, which needs the least.
                     let pages = lowest(pages, if self.waits_since.is_some() { 1 } else { pages_left });
                     match add(cx, checkpoints, building, key, pages) {
                         Added::Later => return,
@@ -98,14 +100,15 @@ impl Merges {
             };
             if self.pass.is_none() {
                 (self.passes, self.waits_since) = (self.passes + 1, None);
-                // The old homes of the merged pages come free by checkpoints. One also wakes whoever waits for the
-                // pass.
+                // Checkpoints free the old locations of the merged pages. A checkpoint also wakes the requests that
+                // wait for this pass.
                 checkpoints.want_for_space();
             }
         }
     }
 
-    /// Asks for a checkpoint, unless enough of them have given nothing back.
+    /// Requests a checkpoint to free space. Returns `false` if the pass should stop waiting, because
+    /// `CHECKPOINTS_FOR_SPACE` checkpoints have not freed enough.
     fn waits_for_space(&mut self, cx: &Context, checkpoints: &mut Checkpoints) -> bool {
         let count = cx.io.counters.checkpoints;
         checkpoints.want_for_space();
@@ -113,16 +116,16 @@ impl Merges {
     }
 }
 
-/// What a pass comes to next.
+/// Next item of work for a merge pass.
 enum Next {
-    /// Pages of a chunk that have changes.
+    /// A chunk, and the bitmask of its index pages that have buffered changes.
     Pages(ChunkKey, u64),
-    /// A leaf with changes that is not in memory.
+    /// An index leaf that has buffered changes and must be loaded first.
     Leaf(ChunkKey, Unknown),
     End,
 }
 
-/// The first changes from a page on. That may be the page behind the last one of its chunk.
+/// Finds the first buffered changes at or after page `from`, which may be one past the last page of its chunk.
 fn next_changes(index: &Index, from: PageKey) -> Next {
     let leaves = index.leaves().range(index.leaf_of(from.chunk).0..);
     for (start, leaf) in leaves.filter(|(_, leaf)| leaf.size.changes > 0) {
@@ -140,13 +143,14 @@ fn next_changes(index: &Index, from: PageKey) -> Next {
     Next::End
 }
 
-/// The lowest bits of a mask that are set, so many at the most.
+/// Returns `mask` with only its lowest `count_max` set bits kept.
 fn lowest(mask: u64, count_max: usize) -> u64 {
     let rest = (0..count_max.min(PAGES_PER_CHUNK as usize)).fold(mask, |rest, _| rest & rest.wrapping_sub(1));
     mask & !rest
 }
 
-/// Adds a merge to the batch if its pages are in memory. Like an overwrite it may use all of the reserve for these.
+/// Adds a record that merges `pages` (a bitmask) of chunk `key` to the batch, if these pages are in memory. A merge may
+/// use the entire reserve for overwrites.
 fn add(cx: &mut Context, checkpoints: &Checkpoints, building: &mut Building, key: ChunkKey, pages: u64) -> Added {
     let record = Record::Merge { key, pages };
     cx.index.pin(For::Write, cx.index.needed_by(&record));

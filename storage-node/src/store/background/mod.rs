@@ -1,4 +1,4 @@
-//! What the store does for itself between requests: scrub, compaction, giving space back.
+//! Background work of the store: scrub, compaction, merging buffered changes, superblock repair and space reclamation.
 
 pub(crate) mod compaction;
 pub(crate) mod mend;

@@ -1,7 +1,8 @@
-//! Gives back the space of dropped replicas and deleted views in the background: a few index pages with each batch.
+//! Reclaims the space of dropped replicas and deleted views in the background, a few index pages per batch.
 //!
-//! Both are a walk over the stacks of a group. Its records stand first in their batch. So they find the index as it
-//! was when they were made, and no write of the batch adds a page to a stack that the walk has skipped.
+//! Both jobs scan the stacks of a group (a stack is the set of index pages that all layers have for the same 256
+//! blocks). The scan's records go first in their batch. They therefore apply to the index as it was when they were
+//! built, and no write in the batch can add a page to a stack that the scan has skipped.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -20,60 +21,68 @@ use crate::store::index::stack::{Needs, StackNumber};
 use crate::store::index::{Effects, Index, Unknown};
 use crate::store::limits::{CHECKPOINTS_FOR_SPACE, LEAVES_PER_CHANGE, PAGES_PER_CHUNK, REMOVE_READ_TRIES};
 
-/// How far giving back is. Nothing of it need outlive the process: what was given back is not found again.
+/// Progress of reclaiming the space of dropped replicas and deleted views. Kept in memory only: after a restart, the
+/// scan simply does not find what has already been reclaimed.
 #[derive(Debug, Default)]
 pub(crate) struct Reclaim {
-    /// The dropped replica that is being given back, and where that continues. The index knows this of removals.
+    /// Dropped replica being reclaimed, and the position at which its scan continues. For deleted views, the index
+    /// stores the position instead.
     at: Option<(GroupId, StackNumber)>,
-    /// The removal that had the last turn. They take turns: one that begins anew all the time holds up no other.
+    /// Group that was served last. Groups with deleted views are served round-robin, so that a scan that keeps
+    /// restarting cannot starve the others.
     last_removal: Option<GroupId>,
-    /// Walks behind a part of the index that can't be read. Each is tried again when a request asks for its end, and
-    /// after the next checkpoint.
+    /// Groups whose scan is blocked by an unreadable part of the index, with the error. Each is retried after the next
+    /// checkpoint, or when a request depends on its completion.
     stuck: BTreeMap<GroupId, StoreError>,
-    /// Pages that a removal has failed to read, and how often, until it has passed them.
+    /// Number of failed reads of each index page during the removal of deleted views. An entry is dropped once the scan
+    /// has passed the page.
     unreadable: BTreeMap<PageKey, u32>,
-    /// How many checkpoints there were when space was found missing for it.
+    /// Checkpoint count at the time reclamation ran out of space for its records. `None` if it is not waiting for
+    /// space.
     waits_since: Option<u64>,
 }
 
-/// What can be given back now.
+/// Reclamation steps that are ready to be added to a batch.
 #[derive(Default)]
 struct Found {
     steps: Vec<Step>,
-    /// Parts of the index are being loaded for what follows.
+    /// Whether further steps are waiting for parts of the index to be loaded.
     waits: bool,
 }
 
 struct Step {
     record: Record,
-    /// Index pages that it looks at.
+    /// Number of index pages that the record examines.
     pages: usize,
-    /// Leaves that it makes dirty at the most.
+    /// Maximum number of index leaves that the record dirties.
     leaves: u64,
 }
 
-/// Beside requests of others, a batch gives back this part of what it may.
+/// Divisor applied to `reclaim_pages_max` when the batch also contains other records.
 const BESIDE_OTHERS: usize = 8;
 const LAST_PAGE: u8 = PAGES_PER_CHUNK as u8 - 1;
 
 impl Reclaim {
-    /// Somebody waits for the end of a walk: if it is stuck, it is tried again. Returns why it was stuck.
+    /// Unblocks the scan of `group` for another attempt, because a request depends on its completion. Returns the error
+    /// that had blocked it, if any.
     pub(crate) fn retry(&mut self, group: GroupId) -> Option<StoreError> {
         self.stuck.remove(&group)
     }
 
-    /// A replica that is dropped begins a new walk, also if its removal was stuck.
+    /// Unblocks the groups whose replicas the durable `records` have dropped: a drop starts a new scan, even if a view
+    /// removal was blocked.
     pub(crate) fn batch_durable(&mut self, records: &[Record]) {
         self.stuck
             .retain(|group, _| !records.contains(&Record::DropReplica { group: *group }));
     }
 
-    /// What is stuck is tried again.
+    /// Unblocks all scans that were stopped by an unreadable part of the index, so that they are retried.
     pub(crate) fn retry_all(&mut self) {
         self.stuck.clear();
     }
 
-    /// Adds to the batch what can be given back now. Alone in the batch it waits until all of its part is in memory.
+    /// Adds the reclamation records that are ready to the batch. If the batch is otherwise empty, waits until a full
+    /// batch's worth of index pages is in memory.
     pub(crate) fn add_to_batch(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut Building) {
         let is_alone = building.drafts.is_empty();
         let pages_max = cx
@@ -90,7 +99,7 @@ impl Reclaim {
         }
     }
 
-    /// The next walk that is not stuck, and where it continues.
+    /// Returns the next group whose scan is not blocked, and the position at which it continues.
     fn next(&self, index: &Index) -> Option<(GroupId, StackNumber)> {
         let resumed = |group: &GroupId| {
             self.at
@@ -118,8 +127,7 @@ impl Reclaim {
         building: &mut Building,
         mut steps: Vec<Step>,
     ) {
-        // On a full device there may be no room to change so many pages at once: what the first ones give back makes
-        // it.
+        // A full device may lack the space to change this many pages at once. Reclaiming the first few frees it.
         while steps.len() > 1 && !fits(cx, checkpoints, building, &steps) {
             steps.pop();
         }
@@ -153,8 +161,8 @@ impl Reclaim {
             .splice(0..0, steps.into_iter().map(|step| Draft::Ready(step.record)));
     }
 
-    /// Whether the batch has room for these steps, and the device has space for them. If space is short, checkpoints
-    /// are asked for.
+    /// Whether `steps` fit into the batch and the device has enough free space for them. Requests a checkpoint if free
+    /// space is short.
     fn has_space(&mut self, cx: &Context, checkpoints: &mut Checkpoints, building: &Building, steps: &[Step]) -> bool {
         if fits(cx, checkpoints, building, steps) {
             return true;
@@ -170,7 +178,8 @@ impl Reclaim {
         false
     }
 
-    /// Walks over about so many pages. Fails where a part of the index can't be read.
+    /// Scans about `pages_left` index pages of `group`, starting at `from`, and appends the resulting steps to `found`.
+    /// Fails if a part of the index cannot be read.
     fn look(
         &mut self,
         cx: &mut Context,
@@ -219,15 +228,16 @@ impl Reclaim {
                     leaves: leaves.leaves.len() as u64 + 1,
                 });
             }
-            // A chunk without pages counts too.
+            // A chunk without pages also counts against the limit, to bound the work.
             pages_left = pages_left.saturating_sub(needs.for_freeing.len().max(1));
             from = StackNumber::behind(key.page(last));
         }
         Ok(())
     }
 
-    /// Loads parts of the index, and returns whether all are there. The walk does without a page that can't be read,
-    /// which leaves orphans. A removal never passes a lost leaf: a later replay may read it, and find dead pages.
+    /// Starts loading the index parts in `needs`, and returns whether all are in memory. An unreadable page is
+    /// eventually skipped, which leaks its data blocks as orphans. A view removal never skips a lost leaf: a later
+    /// replay might read the leaf and find pages of deleted views.
     fn load(&mut self, cx: &mut Context, needs: &Needs, is_dropped: bool) -> Result<bool, StoreError> {
         cx.index.pin(For::Write, needs.pins());
         let mut is_all_there = true;
@@ -256,8 +266,9 @@ impl Reclaim {
     }
 }
 
-/// The last of the stacks from `first` on that together have at most so many pages to look at, and these pages. A stack
-/// is never divided.
+/// Selects consecutive stacks (the pages of all layers for the same blocks) from page `first` on, with at most
+/// `pages_max` index pages in total. Returns the last selected page number and the pages to load. A stack is never
+/// split.
 fn next_stacks(index: &Index, key: ChunkKey, first: u8, pages_max: usize, is_dropped: bool) -> (u8, Needs) {
     let needs_of = if is_dropped {
         Index::needs_to_reclaim
@@ -276,13 +287,14 @@ fn next_stacks(index: &Index, key: ChunkKey, first: u8, pages_max: usize, is_dro
     (LAST_PAGE, needs)
 }
 
-/// The end of a dropped replica needs the leaves at the ends of the group's range.
+/// Loads the leaves at both ends of the group's key range, which the final `record` of a dropped replica needs. Returns
+/// whether they are in memory.
 fn can_end(cx: &mut Context, record: &Record) -> Result<bool, DiskError> {
     cx.index.pin(For::Write, cx.index.needed_by(record));
     cx.load(cx.index.unknown_of(record), For::Write)
 }
 
-/// Whether the batch has room for these steps, and the device has space for them.
+/// Whether `steps` fit into the batch's record and the device has enough free space for them.
 fn fits(cx: &Context, checkpoints: &Checkpoints, building: &Building, steps: &[Step]) -> bool {
     let bytes = bytes_with(building, steps);
     let batch = u64::from(building.blocks) + pages_for(bytes) as u64;
@@ -291,7 +303,7 @@ fn fits(cx: &Context, checkpoints: &Checkpoints, building: &Building, steps: &[S
     bytes <= body_capacity(cx.limits.batch_record_pages_max) && cx.space.free() >= needed
 }
 
-/// Bytes of the batch's records with these.
+/// Returns the maximum size in bytes of the batch's records after adding `steps`.
 fn bytes_with(building: &Building, steps: &[Step]) -> usize {
     building.bytes_max + steps.iter().map(|step| step.record.encoded_bytes()).sum::<usize>()
 }

@@ -1,5 +1,5 @@
-//! Verification of all that the device holds, a bounded part at a time. What is damaged is reported, and remembered so
-//! that a copy of the same version mends it.
+//! Scrub: verifies all metadata and data on the device, a bounded amount per request. Damaged blocks are reported, and
+//! remembered so that a copy of the same version can repair them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,24 +22,22 @@ use crate::store::limits::SCRUB_MAP_PAGES_MAX;
 use crate::store::space::ReadNumber;
 use crate::store::space::map::{MapHome, MapPage};
 
-/// A block of data that is not what the index says, or can't be read.
+/// A data block that does not match the checksum in the index, or cannot be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DamagedBlock {
-    /// Of which group.
     pub group: GroupId,
-    /// The view in which it was born.
+    /// View in which the block was written.
     pub layer: Layer,
-    /// In which chunk.
     pub chunk: ChunkIndex,
-    /// Its number in the chunk.
+    /// Index of the block within its chunk.
     pub block: u32,
-    /// The version that was acknowledged.
+    /// Version of the block according to the index, that is, of the last acknowledged write.
     pub version: Version,
-    /// What is wrong with it.
+    /// Kind of damage.
     pub why: Why,
 }
 
-/// What the store keeps for itself.
+/// Kind of on-disk metadata structure of the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MetadataKind {
     /// A copy of the superblock.
@@ -48,57 +46,50 @@ pub enum MetadataKind {
     CheckpointHeader,
     /// A copy of a page of the free-space map.
     MapPage,
-    /// The index page of some blocks.
+    /// An index page, which maps 256 blocks of a chunk to their versions and device locations.
     IndexPage {
-        /// Of which group.
         group: GroupId,
-        /// In which layer.
         layer: Layer,
-        /// In which chunk.
         chunk: ChunkIndex,
-        /// Its first block in the chunk; it has 256.
+        /// First of the page's 256 blocks, as an index within the chunk.
         block: u32,
     },
-    /// A leaf of the directory: the index of all chunks from this one to where the next leaf begins.
+    /// An index leaf, which lists the pages of all chunks from the given one up to the start of the next leaf.
     Leaf {
-        /// Of which group.
         group: GroupId,
-        /// In which layer.
         layer: Layer,
-        /// Which chunk.
+        /// First chunk of the leaf's key range.
         chunk: ChunkIndex,
     },
 }
 
-/// A part of what the store keeps for itself that is damaged.
+/// A damaged piece of the store's own metadata, as reported by the scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DamagedMetadata {
-    /// What it is.
     pub kind: MetadataKind,
-    /// Where it stands; zero if that is not known any more.
+    /// Location on the device, or zero if no longer known.
     pub place: DeviceBlock,
-    /// What is wrong with it.
+    /// Kind of damage.
     pub why: Why,
-    /// Whether it is written anew: an index page or a page of the free-space map by the next checkpoint, from what is
-    /// in memory; a superblock at once, from a copy that is whole.
+    /// Whether the store repairs the damage itself. The next checkpoint rewrites an index page or free-space map page
+    /// from memory; a superblock is rewritten immediately from a valid copy.
     pub is_mended: bool,
 }
 
-/// The scrub of a store: one request at a time.
+/// State of the scrub, which serves one request at a time.
 #[derive(Debug)]
 pub(crate) struct Scrub {
     active: Option<Active>,
-    /// Pages of the free-space map before it were looked at by the pass that is at its start; the first one if none
-    /// was.
+    /// Next free-space map page to verify, while a pass is in its initial metadata phase. Page 0 otherwise.
     map_from: MapPage,
     pub(crate) mends: Mends,
 }
 
-/// A request under way.
+/// The scrub request in progress.
 #[derive(Debug)]
 struct Active {
     ticket: Ticket,
-    /// It has come to what is open.
+    /// Position of the index scan, which has reached the item in `open`.
     walk: Walk,
     blocks_max: u32,
     checked: u32,
@@ -111,28 +102,28 @@ struct Active {
 enum Open {
     Metadata(MetadataCheck),
     Window(Box<Window>),
-    /// A leaf of the directory is being loaded.
+    /// Waiting for an index leaf to be loaded.
     Leaf,
 }
 
-/// Blocks of metadata that are compared.
+/// Verification in progress of superblocks, checkpoint headers and free-space map pages.
 #[derive(Debug)]
 struct MetadataCheck {
     number: ReadNumber,
     to_read: VecDeque<(DeviceBlock, Expected)>,
     in_flight: BTreeMap<u64, (DeviceBlock, Expected)>,
     next_piece: u64,
-    /// Whether a copy of the superblock is whole. If none is, this may be another disk.
+    /// Whether a valid superblock copy has been read. If none is valid, the disk may have been swapped for another.
     has_superblock: bool,
 }
 
-/// What must stand at a place.
+/// Expected content of a metadata block that the scrub verifies.
 #[derive(Clone, Copy, Debug)]
 enum Expected {
     Superblock(u8),
-    /// The header of the last checkpoint in its slot.
+    /// The header of the latest checkpoint, in the given slot.
     Header(HeaderSlot),
-    /// The slot of the other one, which is empty after the device was opened.
+    /// The header slot of the older checkpoint. It may be all zeroes, because opening the device erases it.
     OtherHeader(HeaderSlot),
     /// A copy of a page of the free-space map, and its CRC.
     Map(MapPage, u32),
@@ -178,7 +169,7 @@ impl Scrub {
         };
     }
 
-    /// A read of it has come.
+    /// Handles the completion of a disk read issued by the scrub.
     pub(crate) fn read_done(
         &mut self,
         cx: &mut Context,
@@ -194,7 +185,7 @@ impl Scrub {
         };
     }
 
-    /// A part of the index was loaded, perhaps the leaf that it waits for.
+    /// Resumes the scrub if it was waiting for a leaf. Called whenever a part of the index has been loaded.
     pub(crate) fn index_loaded(&mut self, cx: &mut Context, checkpoints: &Checkpoints) {
         let waits = |active: &mut Active| matches!(active.open, Some(Open::Leaf));
         if let Some(mut active) = self.active.take_if(waits) {
@@ -203,8 +194,8 @@ impl Scrub {
         }
     }
 
-    /// Begins with the superblocks, the headers of the checkpoints, and the free-space map: of that a few pages with
-    /// each request, for a large device has a gibibyte of them.
+    /// Starts verifying the superblocks, checkpoint headers and free-space map. Each request covers only a few map
+    /// pages, because the map of a large device takes a gibibyte.
     fn check_metadata(&mut self, cx: &mut Context, checkpoints: &Checkpoints, mut active: Active) -> Option<Active> {
         let from = self.map_from;
         let pages: Vec<(MapPage, MapHome)> = cx.space.map().homes(from).take(SCRUB_MAP_PAGES_MAX).collect();
@@ -215,7 +206,7 @@ impl Scrub {
             let copies = (0u8..).zip(Superblock::copies(cx.identity.blocks));
             to_read.extend(copies.map(|(copy, place)| (place, Expected::Superblock(copy))));
         }
-        // While a checkpoint is being written, headers and homes change.
+        // Skip these during a checkpoint, which changes the headers and the locations of map pages.
         if !checkpoints.is_writing() {
             if from == MapPage(0) {
                 let slot = HeaderSlot::of(checkpoints.sequence());
@@ -264,8 +255,8 @@ impl Scrub {
         Some(active)
     }
 
-    /// The metadata was checked. If pages of the free-space map are left, the next request continues with them; else
-    /// this one walks over the index.
+    /// Continues after a round of metadata verification. If free-space map pages remain, responds so that the next
+    /// request checks them; otherwise starts scanning the index.
     fn metadata_checked(&mut self, cx: &mut Context, checkpoints: &Checkpoints, active: Active) -> Option<Active> {
         if self.map_from > MapPage(0) {
             active.answer(cx, Some(ScrubCursor::START));
@@ -276,7 +267,8 @@ impl Scrub {
 }
 
 impl Active {
-    /// Opens the next windows until one has to be waited for, or the request is answered: then it is `None`.
+    /// Scans the following index pages until it has to wait for I/O. Returns `None` if the request has completed and
+    /// its response is queued.
     fn advance(mut self, cx: &mut Context, checkpoints: &Checkpoints) -> Option<Active> {
         while self.checked < self.blocks_max {
             match self.walk.next(cx) {
@@ -326,7 +318,7 @@ impl Active {
         self.advance(cx, checkpoints)
     }
 
-    /// The index page of a window is known: reads its data. The window stays open only if there is any.
+    /// Starts reading the data of `window`, whose index page is loaded. A window without data is finished immediately.
     fn read_data(&mut self, cx: &mut Context, checkpoints: &Checkpoints, mut window: Box<Window>) {
         if window.read(cx, |_, _| true) == Step::Done {
             self.take_in(cx, checkpoints, &window);
@@ -335,7 +327,7 @@ impl Active {
         }
     }
 
-    /// A window was read: takes in what was found.
+    /// Closes a fully read `window` and adds its findings to the response.
     fn take_in(&mut self, cx: &mut Context, checkpoints: &Checkpoints, window: &Window) {
         window.close(cx);
         self.damaged.extend(window.note_found(cx));
@@ -359,7 +351,8 @@ impl Active {
     }
 }
 
-/// A page is in memory and its copy on the device is damaged: the next checkpoint writes it anew, if there is space.
+/// Schedules an index page that is intact in memory but damaged on the device to be rewritten by the next checkpoint,
+/// if there is space. Returns whether it was scheduled.
 fn write_anew(cx: &mut Context, checkpoints: &Checkpoints, key: PageKey, home: Home) -> bool {
     if cx.io.failed().is_some() || cx.space.free() <= checkpoints.reserve(&cx.index, &cx.space) + 1 {
         return false;
@@ -388,7 +381,7 @@ impl MetadataCheck {
         }
     }
 
-    /// A block has come. Returns what is wrong with it.
+    /// Handles a completed metadata read. Returns the damage found, or `None` if the block is valid.
     fn read_done(&mut self, cx: &mut Context, piece: u64, result: Result<Bytes, DiskError>) -> Option<DamagedMetadata> {
         let (place, expected) = self.in_flight.remove(&piece).expect("the piece is in flight");
         let why = match result {

@@ -1,10 +1,10 @@
-//! The walk over all that the device holds, which the scrub and compaction share, and the window, which it is made of:
-//! the blocks of one index page as they are at one moment, read without disturbing anybody. The index page is not put
-//! into memory, and none in memory counts as used.
+//! The scan over the entire index that scrub and compaction share. It proceeds in *windows*. A window is a
+//! point-in-time view of the 256 blocks of one index page, read without affecting other requests: the page is not added
+//! to the cache, and a cached page is not marked as recently used.
 //!
-//! A window is a read like others (`SpaceMap::begin_read`): blocks that are given back while it is open are not reused
-//! before it is closed. So what it finds at a place is what the index said when it was opened, whatever is written
-//! meanwhile.
+//! An open window is registered like any other read (`SpaceMap::begin_read`), so blocks freed meanwhile are not reused
+//! until it is closed. The data that it reads therefore matches the index as of its opening, regardless of concurrent
+//! writes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -31,55 +31,55 @@ use crate::store::io::Purpose;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK, WALK_CHUNKS_MAX, WALK_WINDOWS_MAX};
 use crate::store::space::{ReadNumber, SpaceMap};
 
-/// For which part a window is open.
+/// The background task that is scanning the index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Walker {
     Scrub,
     Compaction,
 }
 
-/// Why a block, or metadata, is damaged.
+/// Kind of damage found in a data block or in metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Why {
-    /// It is not what was written there.
+    /// The content differs from what was written.
     Mismatch,
-    /// The device can't read it.
+    /// The device returned an error for the read.
     Unreadable(DiskError),
-    /// It was found damaged before, and is known to be lost.
+    /// The damage was found earlier, and the content is recorded as lost.
     Lost,
 }
 
-/// What comes next in the walk over all that the device holds.
+/// Next item in a scan of the entire index.
 enum Next {
-    /// Blocks that are listed one by one.
+    /// An index page with per-block entries, as opposed to a uniform hole.
     Window(PageKey),
-    /// Nothing up to here.
+    /// No page was found within the search limit. The scan continues at this cursor.
     Far(ScrubCursor),
-    /// The leaf that begins at this chunk must be loaded.
+    /// The index leaf whose key range starts at this chunk must be loaded first.
     Leaf(ChunkKey, Home),
-    /// The leaf that begins at this chunk is lost: nothing is known of its chunks.
+    /// The index leaf whose key range starts at this chunk is lost, so its chunks are unknown.
     LostLeaf(ChunkKey),
     End,
 }
 
-/// What became of opening a window.
+/// Result of trying to open a window (a point-in-time view of one index page).
 enum Opened {
-    /// There is no page any more, or no view reads it.
+    /// The index page no longer exists, or no view uses it.
     Nothing,
-    /// Nothing is known about its blocks.
+    /// The index page is lost, so its blocks are unknown.
     Lost,
     Window(Box<Window>),
 }
 
-/// A walk over all that the device holds, leaf by leaf, as far as one request takes it.
+/// One request's share of a scan over the entire index, leaf by leaf.
 #[derive(Debug)]
 pub(crate) struct Walk {
     walker: Walker,
-    /// Where it continues.
+    /// Position at which the scan continues.
     pub(crate) cursor: ScrubCursor,
-    /// Index pages, and leaves that can't be had, that it may still come to.
+    /// Remaining budget of this request, counted in index pages and unavailable leaves.
     left: usize,
-    /// It has come to the end, or as far as one request may go.
+    /// Set once the scan has reached the end of the index or the limit for one request.
     over: Option<Walked>,
 }
 
@@ -93,118 +93,120 @@ impl Walk {
         }
     }
 
-    /// Index pages that it has come to.
+    /// Returns the number of index pages visited so far.
     pub(crate) fn windows(&self) -> usize {
         WALK_WINDOWS_MAX - self.left
     }
 }
 
-/// How a walk ends.
+/// Reason why an index scan has stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Walked {
-    /// All was looked at.
+    /// The end of the index was reached.
     All,
-    /// One request goes no further.
+    /// The work limit for one request was reached.
     Enough,
 }
 
-/// What a walk has come to.
+/// Result of advancing an index scan by one item.
 pub(crate) enum Found {
-    /// A window. Its index page is known, or is being read.
+    /// An opened window: the blocks of one index page. The page is either loaded or being read.
     Window(Box<Window>),
-    /// An index page of which nothing is known.
+    /// An index page that is lost, so its blocks are unknown.
     LostPage(PageKey),
-    /// A leaf that can't be had: nothing is known of its chunks.
+    /// An index leaf that is lost or unreadable, so its chunks are unknown.
     LostLeaf(ChunkKey, Option<Home>, Why),
-    /// A leaf is being loaded: the walk continues when it has come.
+    /// An index leaf is being loaded. The scan continues when the read completes.
     Loading,
     Over(Walked),
 }
 
-/// How far a window is.
+/// Progress of reading a window (one index page and its data).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
     Working,
-    /// Its index page is known. The data is read when it is asked for.
+    /// The index page is available. The data is read once the caller calls `Window::read`.
     Indexed,
     Done,
-    /// Its index page is damaged on the device and not in memory.
+    /// The index page is damaged on the device, and there is no copy in memory.
     IndexDamaged(Home, Why),
 }
 
-/// Places that follow each other, with the block of the page that each holds.
+/// A run of contiguous device blocks to read, with the index page slot that each belongs to.
 #[derive(Debug)]
 struct Run {
     place: u64,
     slots: Vec<u8>,
 }
 
-/// A window that is open.
+/// A point-in-time view of the 256 blocks of one index page, through which scrub and compaction read and verify data.
 #[derive(Debug)]
 pub(crate) struct Window {
     walker: Walker,
     pub(crate) key: PageKey,
-    /// The view whose own page it is. The window has only the blocks that were born there (rule V7).
+    /// View that owns the index page. The window covers only blocks written in this view, not inherited ones (rule V7).
     pub(crate) view: Layer,
     born_above: Version,
-    /// Its number among the reads.
+    /// Registration as a read in progress, which keeps freed blocks from being reused while the window is open.
     number: ReadNumber,
-    /// Where the device has the page, if it is read too.
+    /// On-disk location of the index page, while the read of that page is in flight.
     home: Option<Home>,
-    /// What the page said; `None` until it is read.
+    /// Entries of the index page, or `None` until the page has been read.
     entries: Option<Vec<Entry>>,
-    /// The buffered changes of the page when the window was opened.
+    /// Buffered changes of the index page at the time the window was opened.
     changes: Buffer,
-    /// What is wrong with the device's copy of a page that is in memory.
+    /// Location and kind of damage, if the index page is cached in memory but its on-disk copy is damaged.
     pub(crate) home_damaged: Option<(Home, Why)>,
     keep: bool,
-    /// Data to be read.
+    /// Data reads that have not been issued yet.
     runs: VecDeque<Run>,
     in_flight: BTreeMap<u64, Run>,
     next_piece: u64,
-    /// Blocks whose data was read and compared.
+    /// Number of data blocks read and verified so far.
     pub(crate) checked: u32,
-    /// The intact ones, if they are kept.
+    /// Content of the undamaged blocks by page slot. Filled only after `keep_intact` has been called.
     pub(crate) intact: BTreeMap<u8, Bytes>,
     pub(crate) damaged: Vec<(u8, Why)>,
 }
 
-/// The number of the read of the index page.
+/// Read id used for the index page itself. Data reads use higher ids.
 const INDEX_PIECE: u64 = 0;
 
 impl Window {
-    /// The blocks of the page.
+    /// Returns the block range that the window's index page covers.
     pub(crate) fn range(&self) -> BlockRange {
         page_range(self.key)
     }
 
-    /// The entry of one of its blocks. Its index page has been read.
+    /// Returns the index entry in `slot`. The index page must have been read.
     pub(crate) fn entry(&self, slot: u8) -> Entry {
         self.entries.as_ref().expect("the index page was read")[usize::from(slot)]
     }
 
-    /// The entries, in order. The index page has been read.
+    /// Returns all entries of the index page in block order. The page must have been read.
     pub(crate) fn entries(&self) -> &[Entry] {
         self.entries.as_ref().expect("the index page was read")
     }
 
-    /// Whether its index page is known, and nothing of it is being read.
+    /// Whether the index page's entries are available and no read of the page is in flight.
     pub(crate) fn has_index(&self) -> bool {
         self.entries.is_some() && self.home.is_none()
     }
 
-    /// Whether a block was read and is intact. Where content is kept, only some of the blocks may have been read.
+    /// Whether the block in `slot` was read and found undamaged. After `keep_intact`, only some of the blocks may have
+    /// been read.
     pub(crate) fn is_whole(&self, slot: u8) -> bool {
         let is_read = !self.keep || self.intact.contains_key(&slot);
         is_read && !self.entry(slot).is_damaged() && self.damaged.iter().all(|(damaged, _)| *damaged != slot)
     }
 
-    /// Keeps the content of intact blocks from now on.
+    /// Makes the window retain the content of the undamaged blocks that it reads from now on.
     pub(crate) fn keep_intact(&mut self) {
         self.keep = true;
     }
 
-    /// Puts the blocks that hold data, at places that are wanted, in the order of their places.
+    /// Plans the data reads: selects the device blocks that satisfy `wanted`, and groups them into contiguous runs in
+    /// device order.
     fn plan(&mut self, wanted: impl Fn(u64) -> bool) {
         let entries = self.entries();
         let mut places: Vec<(u64, u8)> = entries
@@ -247,7 +249,7 @@ impl Window {
         }
     }
 
-    /// Takes in what came of a run. One that fails is tried again block by block.
+    /// Handles a completed data read. A failed read of several blocks is retried block by block.
     fn run_done(&mut self, piece: u64, result: Result<Bytes, DiskError>) {
         let run = self.in_flight.remove(&piece).expect("the piece is in flight");
         match result {
@@ -269,7 +271,7 @@ impl Window {
 }
 
 impl Walk {
-    /// Continues. What it has come to is not come to again.
+    /// Advances the scan and returns the next item. No item is returned twice.
     pub(crate) fn next(&mut self, cx: &mut Context) -> Found {
         loop {
             if let Some(over) = self.over {
@@ -287,7 +289,8 @@ impl Walk {
                 Next::Window(key) => key,
                 Next::Leaf(key, home) => match load_for_walk(cx, Unknown::Leaf(key, home)) {
                     Ok(_) => {
-                        // The leaves before it may leave memory meanwhile. A walk that went back to them might never end.
+                        // Move the cursor up to this leaf. Earlier leaves may be evicted meanwhile, and a scan that
+                        // returned to them might never finish.
                         let (now, there) = (self.cursor, cursor(key, 0));
                         if (now.group, now.at) < (there.group, there.at) {
                             self.cursor = there;
@@ -308,7 +311,7 @@ impl Walk {
         }
     }
 
-    /// Continues behind a leaf that can't be had.
+    /// Moves the cursor past a lost or unreadable leaf, and returns that leaf as the next item.
     fn skip_leaf(&mut self, index: &Index, from: ChunkKey, home: Option<Home>, why: Why) -> Found {
         self.left -= 1;
         match index.leaf_end(from) {
@@ -319,7 +322,7 @@ impl Walk {
     }
 }
 
-/// [`Context::load`], at the cost of the class scrub.
+/// Calls [`Context::load`], charging the read to the scrub I/O class.
 fn load_for_walk(cx: &mut Context, part: Unknown) -> Result<bool, DiskError> {
     cx.io.payer = Class::Scrub;
     let loaded = cx.load([part], For::Read);
@@ -327,7 +330,7 @@ fn load_for_walk(cx: &mut Context, part: Unknown) -> Result<bool, DiskError> {
     loaded
 }
 
-/// The first page from a place on whose blocks are listed one by one.
+/// Finds the first index page at or after `from` that has per-block entries.
 fn next_window(index: &Index, from: ScrubCursor) -> Next {
     let first = ChunkKey {
         group: from.group,
@@ -361,7 +364,7 @@ fn next_window(index: &Index, from: ScrubCursor) -> Next {
 }
 
 impl Window {
-    /// Opens a window, and reads its index page if need be.
+    /// Opens a window on index page `key`, and starts reading that page from the device if necessary.
     fn open(cx: &mut Context, walker: Walker, key: PageKey) -> Opened {
         let table = cx.index.views(key.chunk.group.volume);
         let is_read = |view: &Layer| {
@@ -378,7 +381,7 @@ impl Window {
             Some(Page::Broken) => return Opened::Lost,
             Some(Page::OnDisk(home)) => (None, Some(*home)),
             Some(Page::Resident(resident)) => {
-                // What a checkpoint that is being written has may not be on the device yet.
+                // A page that belongs to the checkpoint in progress may not have reached the device yet.
                 let is_there = walker == Walker::Scrub && cx.index.is_stored(resident);
                 (
                     Some(born(key, resident, &changes, born_above)),
@@ -410,7 +413,7 @@ impl Window {
         Opened::Window(window)
     }
 
-    /// Takes in what came of one of its reads.
+    /// Handles the completion of one of the window's disk reads, identified by `piece`.
     pub(crate) fn read_done(&mut self, cx: &mut Context, piece: u64, result: Result<Bytes, DiskError>) -> Step {
         if piece != INDEX_PIECE {
             self.run_done(piece, result);
@@ -430,13 +433,13 @@ impl Window {
         Step::Indexed
     }
 
-    /// Begins to read the data that stands at wanted places. Its index page is known.
+    /// Starts reading the window's data blocks whose device location satisfies `wanted`. The index page must be loaded.
     pub(crate) fn read(&mut self, cx: &mut Context, wanted: impl Fn(&SpaceMap, u64) -> bool) -> Step {
         self.plan(|place| wanted(&cx.space, place));
         self.send_reads(cx)
     }
 
-    /// Sends what is to be read next, a few reads at a time.
+    /// Issues pending data reads, up to the queue depth `walk_reads_in_flight`.
     fn send_reads(&mut self, cx: &mut Context) -> Step {
         while self.in_flight.len() < cx.limits.walk_reads_in_flight {
             let Some(run) = self.runs.pop_front() else { break };
@@ -453,7 +456,7 @@ impl Window {
         }
     }
 
-    /// Lets go of what it read. Nothing of it may be in flight.
+    /// Closes the window, so that blocks freed while it was open can be reused. No read of the window may be in flight.
     pub(crate) fn close(&self, cx: &mut Context) {
         assert!(
             self.in_flight.is_empty() && self.home.is_none(),
@@ -463,7 +466,8 @@ impl Window {
         cx.space.end_read(self.number);
     }
 
-    /// Remembers which of its blocks are damaged, and forgets those that are not any more.
+    /// Records the window's damaged blocks in the index and returns them. Clears the damage mark of blocks that were
+    /// read successfully.
     pub(crate) fn note_found(&self, cx: &mut Context) -> Vec<DamagedBlock> {
         let mut found = Vec::new();
         let (key, first) = (self.key.chunk.in_layer(self.view), self.range().start());
@@ -477,7 +481,7 @@ impl Window {
             let Some(key) = cx.index.birth_key(key, entry.version()) else {
                 continue;
             };
-            // Nobody needs a block that was overwritten meanwhile.
+            // Damage to a block that has since been overwritten does not matter.
             if cx.index.entry(key, block).is_some_and(|now| now != entry) {
                 continue;
             }
@@ -491,7 +495,7 @@ impl Window {
                 why,
             });
         }
-        // A block that was damaged and is not any more: its sector can be read again.
+        // A sector that failed earlier may have become readable again.
         let known: Vec<u32> = cx.index.damaged_in(key, first..first + PAGE_ENTRIES).collect();
         for block in known {
             if self.is_whole((block - first) as u8) {
@@ -502,19 +506,19 @@ impl Window {
     }
 }
 
-/// The entries of a page, without the inherited ones.
+/// Returns the entries of `page` with `changes` applied, blanking the inherited ones (versions not above `above`).
 fn born(key: PageKey, page: &Resident, changes: &Buffer, above: Version) -> Vec<Entry> {
     let merged = changes.merged(key.page, page);
     merged.entries.iter().map(|entry| entry.if_above(above)).collect()
 }
 
-/// The blocks of a page.
+/// Returns the block range covered by index page `key`.
 pub(crate) fn page_range(key: PageKey) -> BlockRange {
     let first = u32::from(key.page) * PAGE_ENTRIES;
     BlockRange::new(key.chunk.chunk, first, PAGE_ENTRIES).expect("a page lies in its chunk")
 }
 
-/// The place behind a page.
+/// Returns the cursor just past index page `key`.
 fn behind(key: PageKey) -> ScrubCursor {
     ScrubCursor {
         group: key.chunk.group,
@@ -522,7 +526,7 @@ fn behind(key: PageKey) -> ScrubCursor {
     }
 }
 
-/// The place of a block.
+/// Returns the cursor for `block` of chunk `key`.
 fn cursor(key: ChunkKey, block: u32) -> ScrubCursor {
     let at = Cursor {
         chunk: key.chunk,

@@ -1,7 +1,7 @@
-//! Commit batches: what waits is written together, in one record, with one flush.
+//! Group commit: queued requests are written together as a batch, with one log record and one flush.
 //!
-//! One batch is in flight at a time. So the index is current when a batch is built, and a record that has a successor
-//! is known to be durable.
+//! Only one batch is in flight at a time. The index is therefore up to date when a batch is built, and a record that
+//! has a successor is known to have been durable.
 
 use std::collections::VecDeque;
 
@@ -32,16 +32,16 @@ use crate::store::io::{Purpose, WriteList};
 use crate::store::limits::LONG_WRITE_PART;
 use crate::store::status::Counters;
 
-/// The log: what waits for a batch, and the batch in flight.
+/// Write side of the log: the queue of requests waiting for a batch, and the batch in flight.
 #[derive(Debug)]
 pub(crate) struct Log {
     queue: VecDeque<Queued>,
     batch: Option<Batch>,
     /// The last durable commit.
     position: LogPosition,
-    /// The last commit that opening has found.
+    /// Sequence number of the last commit found during recovery.
     recovered: u64,
-    /// When to write an empty batch, so that the last one is confirmed.
+    /// Time at which to write an empty batch. Its presence proves to recovery that the preceding batch was durable.
     confirm_at: Option<Time>,
     pub(crate) merges: Merges,
 }
@@ -52,17 +52,17 @@ struct Batch {
     requests: Vec<(Ticket, Time)>,
     records: PendingRecords,
     record_pages: Vec<u64>,
-    /// Blocks of data in it.
+    /// Number of data blocks in the batch.
     blocks: u32,
     log: LogPosition,
     writes_in_flight: usize,
     written_at: Time,
     flushing_since: Option<Time>,
-    /// Blocks given back already by the planted bug that does so.
+    /// Whether the planted bug `reuse-too-early` has already freed the blocks that this batch supersedes.
     freed_early: bool,
 }
 
-/// A batch that is durable and applied. Its requests are yet to be answered.
+/// A batch that is durable and applied to the index, but whose requests have not received their responses yet.
 pub(crate) struct Durable {
     requests: Vec<(Ticket, Time)>,
     written_at: Time,
@@ -85,12 +85,13 @@ impl Log {
         self.position
     }
 
-    /// The last commit that opening has found.
+    /// Returns the sequence number of the last commit found during recovery.
     pub(crate) fn recovered(&self) -> u64 {
         self.recovered
     }
 
-    /// When an empty batch is to be written, if nothing else is before.
+    /// Returns the time at which an empty batch will be written to confirm the last one, unless another batch is
+    /// written first.
     pub(crate) fn confirm_at(&self) -> Option<Time> {
         self.confirm_at
     }
@@ -100,12 +101,12 @@ impl Log {
         self.batch.as_ref().map(|batch| &batch.records)
     }
 
-    /// Blocks of data of the batch in flight.
+    /// Returns the number of data blocks in the batch in flight, or 0 if there is none.
     pub(crate) fn blocks_in_flight(&self) -> u32 {
         self.batch.as_ref().map_or(0, |batch| batch.blocks)
     }
 
-    /// Takes a request that changes something: it waits for a batch.
+    /// Validates a state-changing request and enqueues it for a batch.
     pub(crate) fn submit(&mut self, cx: &mut Context, now: Time, ticket: Ticket, request: StoreRequest) {
         if let Some(error) = cx.io.failed() {
             return cx.io.fail(ticket, StoreError::Poisoned(error));
@@ -125,7 +126,7 @@ impl Log {
         });
     }
 
-    /// Builds a batch of what waits and of what background work has for it, if anything can be done.
+    /// Builds and sends the next batch from queued requests and background work, if any is ready.
     pub(crate) fn build_batch(
         &mut self,
         now: Time,
@@ -149,7 +150,7 @@ impl Log {
         }
     }
 
-    /// Takes the requests that a batch has room for and that need not wait for anything.
+    /// Starts a batch with the queued requests that fit into it and are not blocked.
     fn take_requests(
         &mut self,
         now: Time,
@@ -192,11 +193,11 @@ impl Log {
         building
     }
 
-    /// Sends the batch that ends recovery. What was not believed can't come back after it, and the checkpoint that was
-    /// not chosen, whose header stands at `erase` if there is one, can't be chosen once its blocks are used for
-    /// something else.
+    /// Sends the batch that ends recovery. It overwrites any discarded last batch, so that this cannot reappear. It
+    /// also zeroes the header of the unused checkpoint at block `erase`, if given, so that this checkpoint cannot be
+    /// chosen after its blocks are reused.
     pub(crate) fn end_recovery(&mut self, now: Time, cx: &mut Context, checkpoints: &Checkpoints, erase: Option<u64>) {
-        // The erasing belongs to the batch, and goes first: so the batch sees that one flush is to cover both.
+        // The erase is part of the batch and is issued first, so that the batch uses a flush that covers both writes.
         if let Some(place) = erase {
             let zeroes = vec![BlockBuf::zeroed(1).freeze()];
             cx.io.begin_write(Purpose::BatchWrite, place, zeroes);
@@ -207,7 +208,7 @@ impl Log {
         }
     }
 
-    /// Sends a batch that changes nothing.
+    /// Sends an empty batch, which contains only a marker record.
     fn send_marker(&mut self, now: Time, cx: &mut Context, checkpoints: &Checkpoints, kind: MarkerKind) {
         let mut building = Building::default();
         building.drafts.push(Draft::Ready(Record::Marker {
@@ -217,7 +218,7 @@ impl Log {
         self.send(now, cx, checkpoints, building);
     }
 
-    /// Gives the batch its places and sends it to the device.
+    /// Allocates device blocks for the batch, encodes its record, and issues its writes.
     fn send(&mut self, now: Time, cx: &mut Context, checkpoints: &Checkpoints, building: Building) {
         self.confirm_at = None;
         let freed_early = cx.limits.planted.is(Planted::ReuseTooEarly) && free_early(cx, &building.drafts);
@@ -228,7 +229,7 @@ impl Log {
         (1..pages).for_each(|_| places.push(extents.take(1)[0].place));
         let (records, data) = place_drafts(building.drafts, &mut extents);
 
-        // Scattered data made the record longer than was expected.
+        // Data split over several extents may have made the record longer than estimated.
         let bytes = records.iter().map(Record::encoded_bytes).sum();
         while body_capacity(places.len()) < bytes {
             places.push(cx.space.take(1).place);
@@ -266,8 +267,8 @@ impl Log {
         send_writes(cx, writes);
     }
 
-    /// A write of the batch has ended. Returns whether the batch is durable by that: else a flush is yet to make it so,
-    /// or other writes are in flight.
+    /// Handles the completion of one write of the batch. Returns `true` if the batch is now durable, and `false` if
+    /// other writes or a flush are still outstanding.
     pub(crate) fn write_done(&mut self, now: Time, cx: &mut Context) -> bool {
         let batch = self.batch.as_mut().expect("a write of the batch was in flight");
         batch.writes_in_flight -= 1;
@@ -287,7 +288,7 @@ impl Log {
         false
     }
 
-    /// The batch survives everything: what it changes is true from now on.
+    /// Applies the batch in flight to the index. Called once the batch is durable.
     pub(crate) fn apply(&mut self, now: Time, cx: &mut Context, checkpoints: &mut Checkpoints) -> Durable {
         let batch = self.batch.take().expect("a batch was in flight");
         cx.io.counters.batches += 1;
@@ -313,7 +314,7 @@ impl Log {
         }
     }
 
-    /// Answers the requests of a batch that is durable and applied.
+    /// Queues the responses to the requests of a durable, applied batch.
     pub(crate) fn answer(&self, now: Time, cx: &mut Context, batch: Durable) {
         let flushed_since = batch.flushing_since.unwrap_or(now);
         for (ticket, since) in batch.requests {
@@ -327,7 +328,7 @@ impl Log {
         }
     }
 
-    /// Answers a request for which nothing has to be written: what it wants is durable already.
+    /// Responds with success to a request that needs no write, because its change or a newer one is already durable.
     fn answer_superseded(&self, now: Time, cx: &mut Context, ticket: Ticket, since: Time) {
         let reply = StoreReply::Durable {
             commit: CommitSeq(self.position.seq),
@@ -338,7 +339,7 @@ impl Log {
         cx.io.reply(ticket, reply);
     }
 
-    /// The device takes no writes any more: nothing that waits is done.
+    /// Fails all queued and in-flight requests after a device write error has stopped the store.
     pub(crate) fn stop(&mut self, cx: &mut Context, error: DiskError) {
         self.confirm_at = None;
         let batch = self.batch.take().into_iter();
@@ -356,7 +357,7 @@ fn count_buffered(records: &[Record], counters: &mut Counters) {
     }
 }
 
-/// Takes the places of so many further pages of a record, and then those of the data of a batch.
+/// Allocates the device blocks of a batch: first `pages` additional record pages, then the data blocks.
 fn take_for_batch(cx: &mut Context, pages: u32, building: &Building) -> Extents {
     let long_min = (cx.limits.region_blocks / LONG_WRITE_PART).max(4);
     let has_long = building.blocks >= long_min && cx.space.spares_long_runs();
@@ -384,10 +385,10 @@ fn take_for_batch(cx: &mut Context, pages: u32, building: &Building) -> Extents 
     Extents::new(extents)
 }
 
-/// Sends the writes of a batch.
+/// Issues the disk writes of a batch, as a single synchronous write where that avoids a flush.
 fn send_writes(cx: &mut Context, writes: Vec<(u64, Vec<Bytes>)>) {
-    // One write is durable by itself in less time than a write and then a flush take, and with fewer wake-ups. Whatever
-    // else the batch relies on must be durable already: only a flush would take care of that.
+    // A single synchronous write is faster than a write followed by a flush, and needs fewer wake-ups. It makes only
+    // itself durable, so everything else that the batch depends on must already have been flushed.
     let planted = cx.limits.planted;
     let is_enough = cx.has_volatile_cache
         && (cx.io.is_all_flushed() || planted.is(Planted::FlushNothingElse))
@@ -402,7 +403,8 @@ fn send_writes(cx: &mut Context, writes: Vec<(u64, Vec<Bytes>)>) {
     }
 }
 
-/// The planted bug `reuse-too-early`: blocks that the batch supersedes are free while it is being written.
+/// Implements the planted bug `reuse-too-early`: frees the blocks that the batch supersedes before the batch is
+/// durable.
 fn free_early(cx: &mut Context, drafts: &[Draft]) -> bool {
     for draft in drafts {
         let at = match draft {
@@ -418,9 +420,9 @@ fn free_early(cx: &mut Context, drafts: &[Draft]) -> bool {
     true
 }
 
-/// Extents to be used up from the front.
+/// Extents allocated for a batch, to be consumed in order.
 struct Extents {
-    /// The next one is the last.
+    /// Remaining extents in reverse order, so that the next one is the last element.
     left: Few<Extent>,
 }
 
@@ -450,7 +452,8 @@ impl Extents {
     }
 }
 
-/// Gives each draft its place. Returns the records, and the data with where it goes.
+/// Assigns device blocks from `extents` to each draft. Returns the finished records, and each data buffer with its
+/// destination block.
 fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, Few<(u64, Bytes)>) {
     let mut data = Few::with_capacity(drafts.len());
     let mut records = Vec::with_capacity(drafts.len());
@@ -505,7 +508,7 @@ fn place_bytes(data: &mut Few<(u64, Bytes)>, extents: &[Extent], bytes: Bytes) {
     }
 }
 
-/// Record pages, each run of places as one buffer.
+/// Appends the writes of the record pages in `content`, one buffer for each contiguous run in `places`.
 fn push_pages(writes: &mut WriteList, places: &[u64], content: &Bytes) {
     let mut first = 0;
     while first < places.len() {

@@ -1,10 +1,11 @@
-//! Checkpoints: the state as of one commit, written while batches continue.
+//! Checkpoints: persist the store's state as of one commit, while batches continue.
 //!
-//! When a checkpoint begins, between two batches, what it has to write is frozen, not copied (see `freeze.rs`; the
-//! free-space map does the same). It is then encoded a few blocks at a time: index pages, leaves, map pages, and the
-//! root that lists leaves and map pages. The two checkpoint headers alternate, and what the older of the two needs (its
-//! metadata, and the log from it on) is kept until the newer one is replaced. So either of the two recovers the same
-//! state, and damage to one loses nothing.
+//! A checkpoint starts between two batches. The structures that it must write are frozen rather than copied (see
+//! `freeze.rs`; the free-space map does the same). They are then encoded a few blocks at a time: index pages, leaves,
+//! free-space map pages, and finally the root, which lists the leaves and map pages. The two checkpoint headers are
+//! written alternately, and everything that the older checkpoint needs (its metadata and the log after it) is kept
+//! until the newer one is superseded. Either checkpoint therefore recovers the same state, and damage to one loses
+//! nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -30,120 +31,128 @@ use crate::store::space::map::{MapHome, MapPage};
 struct Checkpoint {
     header: CheckpointHeader,
     stage: Stage,
-    /// Places for its leaves.
+    /// Device blocks allocated for the index leaves that this checkpoint has yet to write.
     leaf_places: VecDeque<Extent>,
-    /// The homes of the leaves that it writes.
+    /// On-disk location of each index leaf that this checkpoint has written, by the leaf's first key.
     homes: BTreeMap<ChunkKey, Home>,
     writer: DirectoryWriter,
-    /// Blocks of the root beyond those that every checkpoint has room for.
+    /// Extra root blocks for the list of recent changes, beyond the space that is reserved for every checkpoint.
     spare_blocks: u64,
-    /// Blocks of the root that were encoded.
+    /// Device locations of the checkpoint's root blocks encoded so far.
     directory: Vec<u64>,
-    /// Where the next one goes.
+    /// Device location already allocated for the next root block.
     directory_next: Option<u64>,
-    /// Blocks of the map that were encoded and have no places yet: whole pages, and blocks of its journal.
+    /// Encoded free-space map blocks that have no device location yet: complete map pages (`Some`) and journal blocks
+    /// (`None`).
     map_pages: Vec<(Option<MapPage>, Bytes)>,
     to_write: VecDeque<ToWrite>,
     in_flight: usize,
     blocks: u64,
-    /// Metadata of the checkpoint before it that it does without.
+    /// Metadata blocks that the previous checkpoint uses and this one does not.
     stale: Vec<u64>,
 }
 
-/// A block on its way to the device.
+/// An encoded checkpoint block that is queued for writing.
 #[derive(Debug)]
 struct ToWrite {
     place: u64,
     block: Bytes,
-    /// It begins a write of its own: what was queued before it must not share one with it.
+    /// Whether this block must start a new write, rather than be coalesced with the blocks queued before it.
     apart: bool,
 }
 
-/// What is encoded next. Each stage needs what those before it have found out.
+/// Stage of writing a checkpoint. Each stage depends on the results of the earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Pages,
     Leaves,
     Map,
-    /// The map's journal restates pages.
+    /// Restating the state of some free-space map pages in the map's journal, so that old journal blocks can be
+    /// dropped.
     Restate,
-    /// The part of the root that lists leaves, from this one on.
+    /// Encoding the root's list of index leaves, continuing at this key.
     ListLeaves(ChunkKey),
-    /// The part that lists the blocks of that journal, from this one on.
+    /// Encoding the root's list of free-space map journal blocks, continuing at this position.
     ListMap(usize),
-    /// All is encoded.
+    /// Everything is encoded; waiting for the writes to complete.
     Writing,
-    /// All is written: the flush, and then the header.
+    /// All blocks are written; the flush and then the header write remain.
     Ending,
 }
 
-/// The checkpoint being written, and what is kept for and between checkpoints.
+/// Checkpoint manager: decides when to start a checkpoint, writes it, and tracks the blocks that checkpoints keep
+/// allocated.
 #[derive(Debug)]
 pub(crate) struct Checkpoints {
     written: Option<Box<Checkpoint>>,
-    /// The last durable one.
+    /// Sequence number of the last durable checkpoint.
     sequence: u64,
-    /// The last commit that it has.
+    /// Last commit covered by the last durable checkpoint.
     covered: u64,
-    /// Its directory's blocks.
+    /// Device locations of the root blocks of the last durable checkpoint.
     directory: Vec<u64>,
-    /// Metadata that only the one before the last has.
+    /// Metadata blocks used only by the second-to-last checkpoint. The next durable checkpoint frees them.
     held: Vec<u64>,
-    /// Record pages that are not free yet, by commit.
+    /// Log pages that cannot be freed yet, as (commit, device blocks), oldest first.
     log_pages: VecDeque<(u64, Vec<u64>)>,
     log_page_count: u64,
-    /// Record pages since the last checkpoint began.
+    /// Number of log pages written since the last checkpoint started.
     log_pages_since: u64,
-    /// The other slot is empty, as it is after opening: the last checkpoint is the only one.
+    /// Whether only one checkpoint exists on the device, because opening has erased the other header slot.
     is_alone: bool,
-    /// A request waits for the space that checkpoints give back.
+    /// Whether a request is waiting for the space that a checkpoint frees.
     wanted_for_space: bool,
-    /// The index takes too much memory, much of it because of changes that no checkpoint has.
+    /// Whether a checkpoint is needed because the index exceeds its memory limit, largely with dirty parts that cannot
+    /// be evicted.
     wanted_for_memory: bool,
-    /// Somebody waits for a checkpoint that has this commit.
+    /// Commit that a caller has asked to have covered by a checkpoint.
     wanted_commit: u64,
-    /// Index pages that removals have looked at since the last one began. Replay has all of them in memory.
+    /// Number of index pages that view removals have examined since the last checkpoint started. Replay would have to
+    /// hold all of them in memory.
     pages_read: usize,
-    /// When one begins for the sake of watermarks that have risen, if none does before.
+    /// Timer for a checkpoint whose only purpose is to persist raised stable watermarks. Any other checkpoint cancels
+    /// it.
     stable_due: Option<StableDue>,
-    /// Blocks of the last one.
+    /// Number of blocks that the last checkpoint wrote.
     last_blocks: u64,
-    /// That time has come, or the device is about to be closed.
+    /// Whether a checkpoint is needed now to persist stable watermarks, because `stable_due` has expired or the device
+    /// is closing.
     wanted_for_stable: bool,
 }
 
-/// When it is decided next whether new watermarks get a checkpoint of their own.
+/// Timer for the next decision on whether raised stable watermarks justify a checkpoint of their own.
 #[derive(Clone, Copy, Debug)]
 struct StableDue {
     at: Time,
-    /// Which period of waiting ends then, from 1.
+    /// Number of the waiting period that ends at `at`, starting from 1.
     period: u64,
-    /// Record pages since the last checkpoint when that period began.
+    /// Value of `log_pages_since` when this waiting period began.
     log_pages: u64,
 }
 
-/// The checkpoint that a device was opened from.
+/// The checkpoint from which recovery has opened the device.
 #[derive(Debug)]
 pub(crate) struct FoundCheckpoint {
     pub(crate) sequence: u64,
-    /// The last commit that it has.
+    /// Last commit covered by the checkpoint.
     pub(crate) covered: u64,
-    /// Its directory's blocks.
+    /// Device locations of the checkpoint's root blocks.
     pub(crate) directory: Vec<u64>,
-    /// Record pages after it, by commit.
+    /// Log pages written after the checkpoint, as (commit, device blocks).
     pub(crate) log_pages: Vec<(u64, Vec<u64>)>,
 }
 
-/// Blocks for the log that are never given to anything else: a batch's record and what comes after it.
+/// Number of blocks always kept free for the log: enough for one batch's record and the next.
 const LOG_RESERVE_BLOCKS: u64 = 2 * RECORD_PAGES_MAX as u64;
 
-/// Blocks of one write of a checkpoint at the most.
+/// Maximum number of blocks in one checkpoint write.
 const CHECKPOINT_WRITE_BLOCKS_MAX: usize = 64;
 
-/// Pages of the map that are given their places together: so their copies are written in long runs.
+/// Number of free-space map pages whose device blocks are allocated together, so that their copies are written in long
+/// runs.
 const MAP_PAGES_TOGETHER: usize = CHECKPOINT_WRITE_BLOCKS_MAX / 2;
 
-/// Entries of the root that take as long as a block.
+/// Number of root entries encoded per step. They take about as long as encoding one block.
 const LIST_STEP: usize = 128;
 
 impl Checkpoints {
@@ -169,69 +178,72 @@ impl Checkpoints {
         }
     }
 
-    /// The last durable one.
+    /// Returns the sequence number of the last durable checkpoint.
     pub(crate) fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// The last commit that it has.
+    /// Returns the last commit covered by the last durable checkpoint.
     pub(crate) fn covered(&self) -> u64 {
         self.covered
     }
 
-    /// Its directory's blocks.
+    /// Returns the device locations of the last durable checkpoint's root blocks.
     pub(crate) fn directory(&self) -> &[u64] {
         &self.directory
     }
 
-    /// Metadata that only the one before the last has.
+    /// Returns the metadata blocks used only by the second-to-last checkpoint.
     pub(crate) fn held(&self) -> &[u64] {
         &self.held
     }
 
-    /// Record pages that are not free yet.
+    /// Returns the device locations of the log pages that cannot be freed yet.
     pub(crate) fn log_pages(&self) -> impl Iterator<Item = u64> {
         self.log_pages.iter().flat_map(|(_, pages)| pages.iter().copied())
     }
 
-    /// Whether one is being written.
+    /// Whether a checkpoint is in progress.
     pub(crate) fn is_writing(&self) -> bool {
         self.written.is_some()
     }
 
-    /// Blocks that the log and the next checkpoint need, so that they always can be written; and what the one being
-    /// written still needs.
+    /// Returns the number of blocks that must stay free so that the log, the checkpoint in progress and the next
+    /// checkpoint can always be written.
     ///
-    /// Overwrites make packed pages grow, until each has a block of its own. A full device must take them, so these
-    /// blocks are kept too.
+    /// Overwrites make packed index pages grow, up to one block per page. A full device must still accept overwrites,
+    /// so the reserve covers that growth too.
     pub(crate) fn reserve(&self, index: &Index, space: &SpaceMap) -> u64 {
         let parts = index.parts();
         let growth = (parts.pages.saturating_sub(parts.pages_dirty) as u64).saturating_sub(space.index_blocks());
         self.blocks_max(index, space) + growth + LOG_RESERVE_BLOCKS
     }
 
-    /// Free blocks beyond the reserve, with those for which a file will get room.
+    /// Returns the number of free blocks beyond the log and checkpoint reserve, including blocks of a sparse file that
+    /// are yet to be preallocated.
     pub(crate) fn spare_blocks(&self, cx: &Context) -> u64 {
         (cx.space.free() + cx.space.to_be_promised()).saturating_sub(self.reserve(&cx.index, &cx.space))
     }
 
-    /// Whether there is enough of that for a device to be opened. One that was full has it: a few blocks of the log may
-    /// be in use.
+    /// Whether enough of the log and checkpoint reserve is free to open the device. Allows for a few log blocks being
+    /// in use, so that a full device passes.
     pub(crate) fn has_reserve_to_open(&self, cx: &Context) -> bool {
         cx.space.free() >= self.blocks_max(&cx.index, &cx.space) + LOG_RESERVE_BLOCKS / 2
     }
 
-    /// What of the reserve is for checkpoints.
+    /// Returns the part of the reserve that is for checkpoints, in blocks.
     fn blocks_max(&self, index: &Index, space: &SpaceMap) -> u64 {
         self.blocks_with_map(index, space, space.map_reserve())
     }
 
-    /// Blocks of the reserve that must be at hand: see `space/paging.rs`.
+    /// Returns the number of reserved blocks that must be allocatable without loading a free-space map page; see
+    /// `space/paging.rs`.
     pub(crate) fn needs_at_hand(&self, index: &Index, space: &SpaceMap) -> u64 {
         self.blocks_with_map(index, space, space.map_blocks_next()) + LOG_RESERVE_BLOCKS
     }
 
-    /// Blocks that checkpoints need if the next one takes so many for the free-space map.
+    /// Returns the number of blocks that checkpoints need, given that the next one takes `map_next` blocks for the
+    /// free-space map.
     fn blocks_with_map(&self, index: &Index, space: &SpaceMap, map_next: u64) -> u64 {
         let parts = index.parts();
         let changed = parts.pages_dirty + parts.leaves_dirty;
@@ -241,39 +253,41 @@ impl Checkpoints {
         changed as u64 + map + root + spare
     }
 
-    /// Blocks that the checkpoint being written still needs for the map.
+    /// Returns the number of blocks that the checkpoint in progress still needs for the free-space map.
     fn map_blocks_left(&self, space: &SpaceMap) -> u64 {
         let waiting = self.written.as_ref().map_or(0, |written| written.map_pages.len());
         2 * waiting as u64 + space.map_blocks_left()
     }
 
-    /// Blocks that become free by the checkpoint being written and the next two.
+    /// Returns the number of blocks that the checkpoint in progress and the next two will free.
     pub(crate) fn to_be_freed(&self, space: &SpaceMap) -> u64 {
         let written = self.written.as_ref().map_or(0, |written| written.stale.len());
-        // The pages of the map that it has yet to place take as many blocks as they give back. Were those left out, a
-        // full device would refuse, while a checkpoint is written, what need only wait for its end.
+        // Map pages that the current checkpoint has yet to write will free as many blocks as they take. Without
+        // counting them, a full device would refuse requests that only need to wait for the checkpoint to finish.
         let metadata = (space.stale().len() + self.held.len() + written) as u64;
         self.log_page_count + metadata + self.map_blocks_left(space)
     }
 
-    /// A request waits for the space that checkpoints give back.
+    /// Requests a checkpoint, because a request is waiting for the space that it frees.
     pub(crate) fn want_for_space(&mut self) {
         self.wanted_for_space = true;
     }
 
-    /// Whether the index takes too much memory, much of it because of changes that no checkpoint has.
+    /// Sets whether a checkpoint is needed because the index exceeds its memory limit, largely with dirty parts that
+    /// cannot be evicted.
     pub(crate) fn set_wanted_for_memory(&mut self, is_wanted: bool) {
         self.wanted_for_memory = is_wanted;
     }
 
-    /// Somebody waits for a checkpoint that has this durable commit.
+    /// Requests a checkpoint that covers the durable commit `commit`.
     pub(crate) fn want_up_to(&mut self, commit: u64) {
         self.wanted_commit = commit;
     }
 
-    /// A restarted device names the watermarks of its last checkpoint, and is compared above them. So a checkpoint
-    /// follows a new watermark soon, however little is written. A busy device waits the longer the more its checkpoints
-    /// cost: else those of a large one would outweigh the writes of its guests.
+    /// Schedules a checkpoint soon after a group's stable watermark rises, even if little is written. After a restart
+    /// the device reports the watermarks of its last checkpoint, and replicas are compared from there. A busy device
+    /// waits longer the more its checkpoints cost; otherwise a large device would write more for checkpoints than for
+    /// its guests.
     pub(crate) fn watch_stables(&mut self, now: Time, cx: &Context) {
         let is_waiting = self.stable_due.is_some_and(|due| due.at > now);
         if is_waiting || self.wanted_for_stable || !cx.index.recent().has_new_stable() {
@@ -281,7 +295,7 @@ impl Checkpoints {
         }
         let ended = self.stable_due.take();
         self.wanted_for_stable = ended.is_some_and(|due| {
-            // One batch confirms the last write.
+            // Allow for the one empty batch that confirms the last write.
             let is_idle = self.log_pages_since <= due.log_pages + 1;
             is_idle || self.last_blocks <= due.period * cx.limits.stable_checkpoint_blocks
         });
@@ -292,27 +306,28 @@ impl Checkpoints {
         });
     }
 
-    /// When [`Checkpoints::watch_stables`] is to be called.
+    /// Returns the time at which [`Checkpoints::watch_stables`] must next be called, if any.
     pub(crate) fn stable_due(&self) -> Option<Time> {
         self.stable_due.map(|due| due.at)
     }
 
-    /// The device is about to be closed. Returns whether a checkpoint with the latest watermarks is durable.
+    /// Requests a checkpoint of the latest stable watermarks before the device is closed. Returns whether such a
+    /// checkpoint is durable.
     pub(crate) fn want_stables(&mut self, cx: &Context) -> bool {
         self.wanted_for_stable |= cx.index.recent().has_new_stable();
         !self.wanted_for_stable && !self.is_writing()
     }
 
-    /// A record looks at so many index pages without changing them.
+    /// Records that a log record examines `pages` index pages without changing them, which adds to the cost of replay.
     pub(crate) fn note_pages_read(&mut self, pages: usize) {
         self.pages_read += pages;
     }
 
-    /// Whether one is to begin as soon as it can.
+    /// Whether a checkpoint should start as soon as possible.
     pub(crate) fn is_wanted(&self, cx: &Context) -> bool {
         let log_pages = self.log_pages_since;
         let parts = cx.index.parts();
-        // A large checkpoint is spread over more writes.
+        // Amortize a large checkpoint over more log writes.
         let least = cx.limits.checkpoint_log_pages;
         let large = (parts.leaves_dirty + self.directory.len()) as u64;
         log_pages >= large.clamp(least, least.saturating_mul(LOG_STRETCH_MAX))
@@ -328,16 +343,15 @@ impl Checkpoints {
             || self.pages_read >= cx.limits.dirty_pages_max()
     }
 
-    /// Whether further changes of the index wait for the end of the checkpoint being written. What is changed meanwhile
-    /// stays in memory until the next one has it, and a slow device may take a batch many times while it writes a
-    /// checkpoint.
+    /// Whether index changes must wait for the checkpoint in progress to finish. This backpressure bounds memory: dirty
+    /// pages stay in memory until the next checkpoint, and a slow device may commit many batches during one checkpoint.
     pub(crate) fn is_late(&self, cx: &Context) -> bool {
         let is_much = cx.index.unstored_blocks() >= 3 * cx.limits.dirty_pages_max()
             || cx.index.unstored_memory() >= cx.limits.unstored_memory_max();
         self.written.is_some() && is_much
     }
 
-    /// The batch with these record pages is durable.
+    /// Records that the batch `commit` is durable and occupies the log pages `record_pages`.
     pub(crate) fn note_batch(&mut self, commit: u64, record_pages: Vec<u64>) {
         let pages = record_pages.len() as u64;
         self.log_page_count += pages;
@@ -345,12 +359,13 @@ impl Checkpoints {
         self.log_pages.push_back((commit, record_pages));
     }
 
-    /// Begins a checkpoint as of `log` if it is time. No batch may be in flight.
+    /// Starts a checkpoint as of log position `log` if one is due. No batch may be in flight.
     pub(crate) fn consider(&mut self, cx: &mut Context, log: LogPosition) {
         if self.written.is_some() || !self.is_wanted(cx) {
             return;
         }
-        // On a full device the next one may have no place before reads end that hold what the last ones gave back.
+        // On a full device there may be no space for this checkpoint until in-flight reads release the blocks that
+        // earlier checkpoints freed.
         if cx.space.quarantined() > 0 && cx.space.free() < self.blocks_max(&cx.index, &cx.space) {
             return;
         }
@@ -410,11 +425,11 @@ impl Checkpoints {
         }));
     }
 
-    /// Gives what is new in the list of recent changes its places. Returns these blocks, and how many the list takes
-    /// in the root at the most. A device that is nearly full does without the list: it only takes longer to compare it
-    /// with others after a restart.
+    /// Allocates and encodes blocks for the new entries in the list of recent changes. Returns these blocks and the
+    /// maximum number of root blocks that the list takes. A nearly full device omits the list (`None`), which only
+    /// slows down the comparison with other replicas after a restart.
     fn store_recent(&self, cx: &mut Context) -> (VecDeque<ToWrite>, Option<u64>) {
-        // Compaction clears these regions.
+        // Move the list's blocks out of the regions that compaction is clearing.
         cx.index
             .recent_mut()
             .rewrite(|place| cx.space.allocator.is_closed(place));
@@ -439,7 +454,8 @@ impl Checkpoints {
         (to_write, has_room.then_some(in_root))
     }
 
-    /// Continues with the checkpoint: encodes a few blocks and sends them, while not too many writes are in flight.
+    /// Advances the checkpoint in progress: encodes a few blocks and writes them, up to the queue depth
+    /// `checkpoint_writes_in_flight`.
     pub(crate) fn advance(&mut self, cx: &mut Context) {
         let Some(checkpoint) = &mut self.written else {
             return;
@@ -450,7 +466,7 @@ impl Checkpoints {
                 steps -= 1;
             }
             let Some((place, buffers)) = checkpoint.next_write() else {
-                // Nothing of what was encoded has to be written, or nothing is left.
+                // The encoding steps produced nothing to write, or the checkpoint is fully encoded.
                 if steps == 0 && checkpoint.in_flight == 0 && checkpoint.stage != Stage::Ending {
                     steps = 1;
                     continue;
@@ -480,14 +496,15 @@ impl Checkpoints {
         self.being_written().in_flight -= 1;
     }
 
-    /// All that the header will point to is durable.
+    /// Writes the checkpoint header. Called once all blocks that the header refers to are durable.
     pub(crate) fn flushed(&mut self, cx: &mut Context) {
         let header = self.being_written().header;
         let place = header.slot().place().0;
         cx.io.begin_write(Purpose::HeaderWrite, place, vec![header.encode()]);
     }
 
-    /// The checkpoint counts. What only the one before the last needed is free.
+    /// Completes the checkpoint once its header is durable, and frees the metadata and log pages that neither of the
+    /// two remaining checkpoints needs.
     pub(crate) fn durable(&mut self, cx: &mut Context) {
         let checkpoint = *self.written.take().expect("a checkpoint was being written");
         let mut free = std::mem::replace(&mut self.held, checkpoint.stale);
@@ -508,7 +525,7 @@ impl Checkpoints {
         cx.io.counters.checkpoint_blocks += checkpoint.blocks + 1;
     }
 
-    /// The device takes no writes any more.
+    /// Abandons the checkpoint in progress after a device write error has stopped the store.
     pub(crate) fn stop(&mut self) {
         self.written = None;
         self.stable_due = None;
@@ -532,7 +549,7 @@ fn take_one(space: &mut SpaceMap) -> u64 {
 }
 
 impl Checkpoint {
-    /// Encodes a bit more: about a block. Returns false when there is nothing left.
+    /// Encodes about one more block of the checkpoint. Returns `false` if nothing is left to encode.
     fn encode_step(&mut self, cx: &mut Context) -> bool {
         match self.stage {
             Stage::Pages => {
@@ -554,7 +571,7 @@ impl Checkpoint {
                     }
                 }
                 None => {
-                    // Leaves that had become empty need no place.
+                    // Release the blocks allocated for leaves that turned out to be empty.
                     while let Some(place) = take_first(&mut self.leaf_places) {
                         cx.space.allocator.release(place);
                     }
@@ -579,7 +596,7 @@ impl Checkpoint {
         true
     }
 
-    /// Puts some leaves into the root.
+    /// Adds up to `LIST_STEP` leaf entries to the checkpoint's root, starting at key `from`.
     fn list_leaves(&mut self, cx: &mut Context, from: ChunkKey) {
         let mut leaves = cx.index.frozen_leaves(from);
         for (key, found) in leaves.by_ref().take(LIST_STEP) {
@@ -597,7 +614,8 @@ impl Checkpoint {
         self.write_root(&mut cx.space, false);
     }
 
-    /// Encodes about a block of the free-space map: first what was changed, then what its journal restates.
+    /// Encodes about one block of the free-space map: first the changed pages, then the pages that the map's journal
+    /// restates.
     fn encode_map(&mut self, space: &mut SpaceMap) {
         let goes_on = match self.stage {
             Stage::Map => space.map_mut().encode_next(),
@@ -625,8 +643,8 @@ impl Checkpoint {
         }
     }
 
-    /// Gives the blocks of the map that were encoded their places, two for each. No write has both copies of one: a
-    /// write that is lost or lands elsewhere leaves the other.
+    /// Allocates two device blocks for each encoded free-space map block and queues the writes. The two copies never
+    /// share a write, so a lost or misdirected write leaves one intact.
     fn place_map_pages(&mut self, space: &mut SpaceMap) {
         let pages = std::mem::take(&mut self.map_pages);
         let mut places: [VecDeque<Extent>; 2] = [(); 2].map(|()| take_metadata(space, pages.len()).into());
@@ -661,7 +679,7 @@ impl Checkpoint {
         self.stale.extend(old.into_iter().flat_map(|home| home.places));
     }
 
-    /// Encodes the blocks of the root that are complete; at its end, all.
+    /// Encodes and queues the root blocks that are full. With `is_end`, also the last, partial one.
     fn write_root(&mut self, space: &mut SpaceMap, is_end: bool) {
         while self.writer.blocks() > usize::from(!is_end) {
             let place = self.directory_next.take().unwrap_or_else(|| take_one(space));
@@ -686,7 +704,7 @@ impl Checkpoint {
         });
     }
 
-    /// The next write: blocks that follow each other.
+    /// Dequeues the next disk write, coalescing contiguous blocks. Returns its first device block and its buffers.
     fn next_write(&mut self) -> Option<(u64, Vec<Bytes>)> {
         let ToWrite { place, block, .. } = self.to_write.pop_front()?;
         let mut buffers = vec![block];

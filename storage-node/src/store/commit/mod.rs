@@ -1,17 +1,17 @@
-//! How changes become durable: batches in the log, and checkpoints.
+//! Makes changes durable, through batches in the log and through checkpoints.
 //!
-//! What waits is written together: [`plan`] decides what a batch takes, [`batch`] gives it places, writes it, and
-//! applies it to the index when it is durable. Only then a request is answered.
+//! Queued requests are committed together. [`plan`] decides which requests a batch includes. [`batch`] allocates its
+//! blocks, writes it, and applies it to the index once it is durable. Only then do the requests get their responses.
 
 pub(crate) mod batch;
 pub(crate) mod checkpoint;
 pub(crate) mod plan;
 
-/// Where the log is.
+/// Position of the end of the durable log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LogPosition {
-    /// The last durable commit.
+    /// Sequence number of the last durable commit.
     pub(crate) seq: u64,
-    /// The CRC of its record.
+    /// CRC of the log record of commit `seq`.
     pub(crate) crc: u32,
 }

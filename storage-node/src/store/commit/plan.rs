@@ -1,4 +1,5 @@
-//! Which requests a batch takes: what is looked at before anything gets a place.
+//! Batch planning: decides which queued requests go into the next batch. Checks conflicts, versions, index availability
+//! and free space before any device block is allocated.
 
 mod buffered;
 mod ranges;
@@ -32,19 +33,20 @@ use crate::store::limits::{
     REQUEST_BLOCKS_MAX, StoreLimits, WHOLE_MARKS_MAX,
 };
 
-/// A request that waits.
+/// A request that is queued for a batch.
 #[derive(Debug)]
 pub(crate) struct Queued {
     pub(crate) ticket: Ticket,
     pub(crate) since: Time,
     pub(crate) request: StoreRequest,
-    /// How many checkpoints there were when it was first found that the device is too full for it.
+    /// Checkpoint count at the time the request first found the device too full. Bounds its wait for space.
     pub(crate) waits_since_checkpoint: Option<u64>,
-    /// The same for passes that merge all buffered changes.
+    /// Count of completed merge passes (over all buffered changes) at the time the request first waited for one to free
+    /// space.
     pub(crate) waits_since_pass: Option<u64>,
 }
 
-/// A record whose data has no place yet.
+/// A log record whose data has not been assigned device blocks yet.
 pub(crate) enum Draft {
     Ready(Record),
     Data {
@@ -69,7 +71,8 @@ impl Draft {
         }
     }
 
-    /// Bytes of its record if its data is in one extent; each further extent takes [`EXTENT_BYTES`].
+    /// Returns the encoded size of the record in bytes if its data is in one extent. Each further extent adds
+    /// [`EXTENT_BYTES`].
     pub(crate) fn record_bytes(&self) -> usize {
         match self {
             Draft::Ready(record) => record.encoded_bytes(),
@@ -79,14 +82,14 @@ impl Draft {
     }
 }
 
-/// Bytes that a record takes for each extent of its data.
+/// Size in bytes of one data extent in a log record.
 const EXTENT_BYTES: usize = 8;
 
-/// What becomes of a request that was looked at.
+/// The planner's decision about a queued request.
 pub(crate) enum Verdict {
-    /// It waits for another batch, an index page, or space.
+    /// The request stays queued, waiting for a later batch, an index page or free space.
     Wait,
-    /// The batch has no room for it.
+    /// The batch is too full for the request.
     Full,
     Answer(Result<(), StoreError>),
     Take(Plan),
@@ -98,37 +101,39 @@ impl Verdict {
     }
 }
 
-/// What a request adds to a batch.
+/// The change that a request adds to a batch, and its cost in space.
 pub(crate) struct Plan {
     change: Change,
-    /// Bytes that its records take at the most.
+    /// Maximum encoded size of the request's records, in bytes.
     bytes_max: usize,
-    /// Blocks of data that it takes.
+    /// Number of data blocks that the request allocates.
     blocks: u32,
-    /// Blocks of data that it gives back.
+    /// Number of data blocks that the request frees.
     gives_back: u32,
-    /// Index pages that it makes where there were none: each takes a block.
+    /// Number of index pages that the request creates. Each takes one block.
     new_pages: u32,
-    /// Index pages and leaves that it makes dirty at the most.
+    /// Maximum number of index pages and leaves that the request dirties.
     pages: u32,
-    /// Whether it makes members of a group equal, which may have to be before anybody can use it.
+    /// Whether this is a repair copy, which brings a group's members in sync. The group may be unavailable until it is
+    /// done.
     is_repair: bool,
-    /// It copies what another replica has, and not the origin of a clone.
+    /// Whether the data is copied from another replica of the group, rather than from the origin of a clone.
     is_of_replica: bool,
-    /// Whether it puts back what a refused write has replaced. Nothing frees space while a group waits for that.
+    /// Whether the write restores content that a refused write had replaced. Nothing can free space while a group waits
+    /// for this.
     puts_back: bool,
-    /// Bytes by which its note makes a checkpoint's root grow at the most.
+    /// Maximum number of bytes by which the request's note grows the checkpoint root.
     root_bytes: usize,
-    /// Whether it is the first note about a volume or group.
+    /// Whether the request stores the first note about a volume or group.
     is_new_subject: bool,
 }
 
 enum Change {
-    /// In a box, which keeps the plans of writes small.
+    /// A finished log record without data. Boxed to keep the plans of writes small.
     Record(Box<Record>),
-    /// The request's data goes to these blocks of its range; the others hold something newer.
+    /// Writes the request's data to these parts of its range. The other blocks already hold a newer version.
     Runs(Few<BlockRange>),
-    /// The same, into the buffer of their chunk.
+    /// Like `Runs`, but the index entries go into the chunk's change buffer instead of its index pages.
     Buffered(Few<BlockRange>),
 }
 
@@ -142,11 +147,11 @@ pub(crate) struct Building {
     pub(crate) pages: u64,
     root_bytes: usize,
     ranges: Ranges,
-    /// Groups whose replica is made or dropped by this batch.
+    /// Groups whose replica this batch creates or drops.
     remade: Vec<GroupId>,
-    /// Volumes that get a new table by this batch, or wait for one.
+    /// Volumes whose view table is replaced by this batch, or by a request that is still waiting.
     new_tables: Vec<VolumeId>,
-    /// Volumes with a request `Views` that was taken or waits. No later one may pass it.
+    /// Volumes with a `Views` request that is in this batch or waiting. A later `Views` request must not overtake it.
     viewed: Vec<VolumeId>,
 }
 
@@ -160,12 +165,13 @@ impl Building {
         }
     }
 
-    /// Whether a request of the batch has to do with these blocks.
+    /// Whether the batch conflicts with the blocks `at`: it overlaps them, creates or drops their replica, or changes
+    /// their volume's view table.
     pub(crate) fn touches(&self, at: &Target) -> bool {
         self.remade.contains(&at.group) || self.new_tables.contains(&at.group.volume) || self.ranges.overlaps(at)
     }
 
-    /// A request waits. If it is a table, later changes of its volume wait too.
+    /// Notes that `request` stays queued. If it is a `Views` request, later changes to its volume must wait too.
     pub(crate) fn keep_order(&mut self, request: &StoreRequest) {
         if let StoreRequest::Views { volume, .. } = request {
             self.viewed.push(*volume);
@@ -177,13 +183,13 @@ impl Building {
         self.ranges.add(at);
     }
 
-    /// Whether anything of the batch has to do with a group.
+    /// Whether any request in the batch affects `group`.
     fn has_group(&self, group: GroupId) -> bool {
         self.remade.contains(&group) || self.ranges.has_group(group)
     }
 }
 
-/// What can be said about a request without looking at what the store holds.
+/// Validates the parts of a request that do not depend on the store's state, such as lengths and version ranges.
 pub(crate) fn check_request(request: &StoreRequest) -> Result<(), StoreError> {
     match request {
         StoreRequest::Write {
@@ -261,7 +267,7 @@ fn check_blocks(range: &BlockRange) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Decides which requests the batch being built takes.
+/// Decides which queued requests are included in the batch being built.
 pub(crate) struct Planner<'a> {
     pub(crate) cx: &'a mut Context,
     pub(crate) checkpoints: &'a mut Checkpoints,
@@ -270,8 +276,8 @@ pub(crate) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Looks at a request that waits: what it would change, whether all that this needs is in memory, and whether there
-    /// is space.
+    /// Decides whether a queued request joins the batch: determines what it would change, whether the required index
+    /// parts are in memory, and whether there is enough free space.
     pub(crate) fn judge(&mut self, building: &Building, queued: &mut Queued) -> Verdict {
         let verdict = self.plan(building, &queued.request);
         let Verdict::Take(plan) = verdict else { return verdict };
@@ -285,7 +291,7 @@ impl Planner<'_> {
         }
     }
 
-    /// What a request would change.
+    /// Determines the change that `request` would make, without checking free space.
     fn plan(&mut self, building: &Building, request: &StoreRequest) -> Verdict {
         match request {
             StoreRequest::Seal { volume, generation } => match self.cx.index.seal_of(*volume) >= *generation {
@@ -364,7 +370,7 @@ impl Planner<'_> {
         )
     }
 
-    /// Takes a record that carries this note.
+    /// Accepts `record`, which stores `note` for `subject`, and accounts for the growth of the checkpoint root.
     fn take_noted(&self, record: Record, subject: Subject, note: &Note) -> Verdict {
         let held = self.cx.index.notes().get(subject);
         Verdict::Take(Plan {
@@ -388,8 +394,8 @@ impl Planner<'_> {
             return Verdict::Answer(Ok(()));
         }
         if self.cx.index.pending_deletes().contains(&group) {
-            // Not to be waited for: it may take minutes, and a later holder's seal would wait with it. What is
-            // stuck is tried again.
+            // Fail instead of waiting: reclamation may take minutes, and a later holder's seal would wait behind this
+            // request. A blocked reclamation is retried.
             let stuck = self.reclaim.retry(group);
             return Verdict::Answer(Err(stuck.unwrap_or(StoreError::Reclaiming)));
         }
@@ -418,7 +424,8 @@ impl Planner<'_> {
         }
     }
 
-    /// What a request changes in the view that it names.
+    /// Plans the change that a write, copy or `RaiseFloor` request makes to the blocks `at`. Fails if a required part
+    /// of the index is not in memory.
     fn plan_content(&self, request: &StoreRequest, at: Target) -> Result<Verdict, Missing> {
         let shown = &self.cx.index.shown(&at)?;
         if self.contradicts(shown) {
@@ -451,7 +458,7 @@ impl Planner<'_> {
         })
     }
 
-    /// Loads what a request needs of the index.
+    /// Starts loading the `missing` parts of the index. The request waits, or fails if they cannot be loaded.
     fn wait_for(&mut self, missing: Missing) -> Verdict {
         match self.cx.fetch(missing, For::Write) {
             Ok(()) => Verdict::Wait,
@@ -459,8 +466,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether what the index says of these blocks can't be true: a block of the device holds two of them, or is not in
-    /// the map. To give it back would harm whoever else has it.
+    /// Whether the index entries in `shown` are inconsistent: two refer to the same device block, or one refers to a
+    /// block not marked as used in the free-space map. Freeing such a block would corrupt its other owner's data.
     fn contradicts(&self, shown: &Shown<'_>) -> bool {
         let is_known = |place: u64| self.cx.space.marked().get(place);
         let (mut last, mut is_rising) = (None, true);
@@ -497,7 +504,7 @@ impl Planner<'_> {
             (data_blocks(copied) as u32, Record::copy_bytes(copied.len()))
         };
         let plan = plan_runs(shown, at.range, applies, cost)?;
-        // No group waits for the copies of a clone's origin.
+        // Copies from a clone's origin are not repairs: no group is blocked on them.
         let is_own = blocks.iter().any(|block| block.version > Version::OF_ORIGIN);
         let is_resync = matches!(apply, Apply::Resync(_));
         let (is_repair, is_of_replica) = (!is_resync && is_own, is_resync || is_own);
@@ -517,7 +524,7 @@ impl Planner<'_> {
         let record = match (apply, hole) {
             (Apply::IfNewer, Hole::Zero) => Record::Zero { at, version },
             (Apply::IfNewer, Hole::Absent) => Record::Discard { at, version },
-            // A hole mends nothing.
+            // A hole never repairs a damaged block.
             (Apply::Mend, _) => return None,
             (Apply::Resync(generation), _) => Record::ResyncHole {
                 at,
@@ -546,8 +553,8 @@ impl Planner<'_> {
         })
     }
 
-    /// Whether there is space for a request beside what the batch has already, and memory for what it changes.
-    /// `Ok(false)`: soon.
+    /// Checks that there is enough free space for `plan` in addition to the batch so far, and enough memory for its
+    /// index changes. `Ok(false)` means that the request should wait and be retried.
     fn admit(&mut self, building: &Building, plan: &Plan, queued: &mut Queued) -> Result<bool, StoreError> {
         if plan.pages > 0 && self.checkpoints.is_late(self.cx) {
             return Ok(false);
@@ -557,25 +564,27 @@ impl Planner<'_> {
             self.checkpoints.reserve(&self.cx.index, &self.cx.space),
             building.blocks_with(plan),
         );
-        // These count as free, and can stay as they are while they are part of the headroom.
+        // These blocks count as free, and need not be released or preallocated while they are only part of the
+        // headroom.
         let (recent, unpromised) = (self.cx.index.recent().blocks(), self.cx.space.allocator.beyond());
         let headroom = match plan.is_new_data() {
             true => self.headroom(reserve).saturating_sub(recent + unpromised),
             false => 0,
         };
-        // The last batch may reach into the headroom. So a device that refuses also reports that it is full.
+        // The last batch may extend into the headroom, so that a device that refuses writes also reports itself as
+        // full.
         let needed = reserve + spared + batch.max(headroom);
         let space = &mut self.cx.space;
         if space.free() >= needed {
             return Ok(space.want_at_hand(u64::from(building.blocks + plan.blocks)));
         }
-        // That comes back without a checkpoint, and as late as the reads end that it waits for.
+        // Quarantined blocks become free without a checkpoint, as soon as the reads in flight have completed.
         let unread = space.free() + space.quarantined();
         if unread >= needed {
             return Ok(false);
         }
-        // What the batch has so far is counted at its worst, so a later batch judges the request alone. Checkpoints
-        // whose space earlier requests have used do not count against it.
+        // The batch so far is estimated at its worst case, so let a later batch evaluate the request on its own.
+        // Checkpoints whose freed space went to earlier requests do not count towards its wait limit.
         if !building.drafts.is_empty() {
             queued.waits_since_checkpoint = None;
             return Ok(false);
@@ -585,7 +594,8 @@ impl Planner<'_> {
             space.note_needed(needed);
             soon += recent + space.to_be_promised();
         }
-        // What buffered changes have replaced comes back by merges. A pass under way may be beyond some of them.
+        // Merging frees the blocks that buffered changes have replaced. Wait for two passes, because one in progress
+        // may already be past some of them.
         let passes = self.merges.passes();
         if soon < needed
             && self.cx.index.changes_buffered() > 0
@@ -604,7 +614,8 @@ impl Planner<'_> {
         Ok(false)
     }
 
-    /// Blocks beyond the reserves that guests' new data leaves free. `reserve` is that of the checkpoints.
+    /// Returns the number of blocks, beyond the reserves, that new guest data must leave free. `reserve` is the
+    /// checkpoint reserve.
     fn headroom(&self, reserve: u64) -> u64 {
         let (all, limits) = (self.cx.space.allocator.space(), &self.cx.limits);
         (all.end - all.start).saturating_sub(reserve + limits.overwrite_reserve_blocks) * limits.headroom_percent / 100
@@ -616,7 +627,7 @@ fn has_twice(mut places: Vec<u64>) -> bool {
     places.windows(2).any(|pair| pair[0] == pair[1])
 }
 
-/// Record pages for so many bytes of records.
+/// Returns the number of log pages needed for `bytes` bytes of records.
 pub(crate) fn pages_for(bytes: usize) -> usize {
     let mut pages = 1;
     while body_capacity(pages) < bytes {
@@ -625,9 +636,9 @@ pub(crate) fn pages_for(bytes: usize) -> usize {
     pages
 }
 
-/// A change of the blocks of a range to which a request applies; `None` if there are none. `applies` gets the position
-/// of a block in the range and what is held of it; `cost` says how many blocks of data a run takes, and how many bytes
-/// its record at the most.
+/// Plans a change to the blocks of `range` to which a request applies; returns `None` if there are none. `applies`
+/// receives a block's offset in the range and its current index entry. `cost` returns the number of data blocks and the
+/// maximum record size in bytes for a run.
 fn plan_runs(
     shown: &Shown<'_>,
     range: BlockRange,
@@ -676,7 +687,7 @@ fn plan_runs(
     })
 }
 
-/// Which elements of a list with one for each block of a range are those of a run of it.
+/// Returns the offsets of the blocks of `run` relative to the start of `range`, for indexing a per-block list.
 fn part_of(range: BlockRange, run: &BlockRange) -> Range<usize> {
     let first = (run.start() - range.start()) as usize;
     first..first + run.count() as usize
@@ -704,16 +715,21 @@ impl Plan {
         }
     }
 
-    /// Whether it takes more space for a guest, and not to make members equal.
+    /// Whether the request increases a guest's space usage, as opposed to overwriting, copying between replicas or
+    /// restoring blocks.
     fn is_new_data(&self) -> bool {
         self.blocks > self.gives_back && !self.is_of_replica && !self.puts_back
     }
 
-    /// What it must leave of the reserve for overwrites. A hole that ends within a page that was all one hole makes an
-    /// index page of it, for good: discards alone could use up the reserve, and nothing could be overwritten any more.
-    /// Repair copies may use as much: until members are equal their group is not served, and nobody could free
-    /// anything. Notes about new volumes and groups leave a quarter, so that the notes of the others can still change.
-    /// Writes that put blocks back stop before the half, so that other volumes can still be repaired.
+    /// Returns how many blocks of the overwrite reserve (`reserve`) this request must leave free.
+    ///
+    /// - New data leaves all of it, and overwrites may use all of it.
+    /// - A hole that ends inside a uniform page permanently creates an index page. Such holes leave half; otherwise
+    ///   discards alone could exhaust the reserve and block all overwrites.
+    /// - Repair copies also leave half: a group is not served until its members are in sync, so no client could free
+    ///   anything.
+    /// - Notes about new volumes and groups leave a quarter, so that existing notes can still change.
+    /// - Writes that restore blocks leave more than half, so that other volumes can still be repaired.
     fn spares(&self, reserve: u64) -> u64 {
         if self.blocks > self.gives_back && self.puts_back {
             reserve * 5 / 8
@@ -730,7 +746,8 @@ impl Plan {
 }
 
 impl Building {
-    /// Blocks that the batch takes with this plan, and by which it makes the next checkpoint grow.
+    /// Returns the number of blocks that the batch needs after adding `plan`, including the growth of the next
+    /// checkpoint.
     fn blocks_with(&self, plan: &Plan) -> u64 {
         let batch = u64::from(self.blocks + plan.blocks) + pages_for(self.bytes_max + plan.bytes_max) as u64;
         batch + growth_blocks_max(self.root_bytes + plan.root_bytes) + self.pages + u64::from(plan.pages)
@@ -779,7 +796,7 @@ impl Building {
         }
     }
 
-    /// Drafts for the parts of a request that apply.
+    /// Adds a draft record for each of `runs`, the parts of `request` that take effect.
     fn add_runs(&mut self, request: StoreRequest, runs: &[BlockRange], is_buffered: bool) {
         match request {
             StoreRequest::Write {
@@ -833,6 +850,6 @@ impl Building {
     }
 }
 
-// A run of a request's blocks that apply costs at most this beside what each block costs; scattered to the worst, all
-// runs of the largest request fit two pages.
+// Each run of a request costs at most this much on top of the per-block cost. Even when maximally scattered, all runs
+// of the largest request must fit into two log pages.
 const _: () = assert!((REQUEST_BLOCKS_MAX as usize / 2) * (48 + 4 + EXTENT_BYTES) <= body_capacity(2));

@@ -1,5 +1,5 @@
-//! The header of a checkpoint: where its directory is, and where the log goes on after it. The layout is in DESIGN.md,
-//! "Checkpoint header".
+//! The on-disk header of a checkpoint, which locates the checkpoint's root and the log that follows it. The layout is
+//! in DESIGN.md, "Checkpoint header".
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
@@ -18,48 +18,50 @@ use crate::store::limits::{MAP_PAGE_BLOCKS, MAP_PAGES_MAX};
 const MAGIC: [u8; 8] = *b"CAIRNCKP";
 const FORMAT: u16 = 1;
 const CRC_FIELD: usize = 12;
-/// Checkpoints and commits never count that far; so their numbers can be added to.
+/// Exclusive upper bound for valid checkpoint and commit sequence numbers. It is never reached in practice, and rules
+/// out overflow when adding to them.
 const SEQUENCE_END: u64 = 1 << 62;
 
-/// What stands in a checkpoint's slot.
+/// On-disk header of a checkpoint, stored in one of two fixed blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CheckpointHeader {
-    /// The device that wrote it.
+    /// Device that wrote the header.
     pub(crate) device: DeviceId,
-    /// Counts checkpoints; its parity is the slot.
+    /// Sequence number of the checkpoint. Its parity selects the header slot.
     pub(crate) sequence: u64,
-    /// The last commit that it has.
+    /// Last commit covered by the checkpoint.
     pub(crate) covered: u64,
-    /// The CRC of that commit's record; zero if there is none.
+    /// CRC of the log record of commit `covered`, or zero if there is none.
     pub(crate) covered_crc: u32,
-    /// Where the log goes on.
+    /// Device locations at which the log continues after the checkpoint.
     pub(crate) ahead: LogAhead,
-    /// The first directory block; zero if there is none.
+    /// Device location of the first block of the checkpoint's root, or zero if there is none.
     pub(crate) directory: u64,
     pub(crate) directory_blocks: u32,
-    /// Entries of the directory, by kind.
+    /// Number of seal entries in the root. The following fields count the other kinds of entry.
     pub(crate) seals: u64,
     pub(crate) replicas: u64,
     pub(crate) leaves: u64,
     pub(crate) map_blocks: u64,
-    /// Blocks that a page of the free-space map describes; zero after formatting, when the map is empty.
+    /// Number of device blocks described by one page of the free-space map. Zero after formatting, when the map is
+    /// empty.
     pub(crate) map_page_blocks: u32,
-    /// Blocks that hold data.
+    /// Number of device blocks that hold data.
     pub(crate) data_blocks: u64,
-    /// Blocks that are index pages.
+    /// Number of device blocks that hold index pages.
     pub(crate) index_blocks: u64,
-    /// The block after the highest one ever used.
+    /// One past the highest device block ever used.
     pub(crate) used_end: u64,
 }
 
-/// One of the two blocks where checkpoint headers stand.
+/// One of the two fixed device blocks that hold checkpoint headers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct HeaderSlot(u8);
 
 impl HeaderSlot {
     pub(crate) const ALL: [HeaderSlot; 2] = [HeaderSlot(0), HeaderSlot(1)];
 
-    /// The slot of the checkpoint of this sequence.
+    /// Returns the slot used by the checkpoint with number `sequence`.
     pub(crate) fn of(sequence: u64) -> HeaderSlot {
         HeaderSlot((sequence % 2) as u8)
     }
@@ -78,12 +80,12 @@ impl HeaderSlot {
 }
 
 impl CheckpointHeader {
-    /// The slot in which it stands.
+    /// Returns the slot in which this header is stored.
     pub(crate) fn slot(&self) -> HeaderSlot {
         HeaderSlot::of(self.sequence)
     }
 
-    /// What the blocks of its directory say that they belong to.
+    /// Returns the identifier that every root block of this checkpoint carries.
     pub(crate) fn root_of(&self) -> RootOf {
         RootOf {
             device: self.device,
@@ -122,7 +124,7 @@ impl CheckpointHeader {
         block.freeze()
     }
 
-    /// Reads the header in a slot; `None` if it is not a valid one of this device.
+    /// Decodes the header read from `slot`. Returns `None` if it is invalid or was not written by `device`.
     pub(crate) fn decode(block: &[u8], slot: HeaderSlot, device: DeviceId, end: u64) -> Option<CheckpointHeader> {
         if block.len() != BLOCK_BYTES || !block.starts_with(&MAGIC) || !crc::matches(block, CRC_FIELD) {
             return None;

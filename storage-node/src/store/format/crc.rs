@@ -1,4 +1,4 @@
-//! The CRC that every metadata block carries in itself.
+//! Computes and verifies the CRC that a metadata block stores within itself.
 
 /// CRC-32 (IEEE 802.3) of `bytes` with the four bytes at `field` taken as zero.
 pub(crate) fn with_field_zero(bytes: &[u8], field: usize) -> u32 {
@@ -9,7 +9,7 @@ pub(crate) fn with_field_zero(bytes: &[u8], field: usize) -> u32 {
     hasher.finalize()
 }
 
-/// Computes the CRC of `bytes` and puts it at `field`.
+/// Computes the CRC of `bytes`, stores it at byte offset `field`, and returns it.
 pub(crate) fn put(bytes: &mut [u8], field: usize) -> u32 {
     bytes[field..field + 4].fill(0);
     let crc = crc32fast::hash(bytes);
@@ -17,7 +17,7 @@ pub(crate) fn put(bytes: &mut [u8], field: usize) -> u32 {
     crc
 }
 
-/// Whether the CRC at `field` is that of `bytes`.
+/// Whether the CRC stored at byte offset `field` matches `bytes`.
 pub(crate) fn matches(bytes: &[u8], field: usize) -> bool {
     bytes[field..field + 4] == with_field_zero(bytes, field).to_le_bytes()
 }

@@ -1,5 +1,5 @@
-//! The root of a checkpoint's directory: a chain of blocks with whole entries in each. The layout is in DESIGN.md,
-//! "Root of the directory".
+//! The root of a checkpoint: a linked chain of blocks that lists seals, replicas, index leaves and other metadata. No
+//! entry crosses a block boundary. The layout is in DESIGN.md, "Root of the directory".
 
 use std::collections::VecDeque;
 
@@ -30,32 +30,32 @@ const FORMAT: u16 = 1;
 const CRC_FIELD: usize = 12;
 const HEADER_BYTES: usize = 72;
 const PAYLOAD_BYTES: usize = BLOCK_BYTES - HEADER_BYTES;
-/// Type, a zero byte, length with this head.
+/// Size of an entry header: type, a zero byte, and the entry's length including the header.
 const HEAD_BYTES: usize = 4;
 
-/// One entry.
+/// A decoded entry of a checkpoint's root.
 #[derive(Clone, Debug)]
 pub(crate) enum DirectoryEntry {
     Seal(VolumeId, Generation),
     Replica(GroupId, Replica),
-    /// It follows the seal or replica that it is about.
+    /// A note (opaque metadata blob). Stored after the seal or replica entry that it refers to.
     Note(Subject, Note),
-    /// A leaf, under the lowest key that it may have; `None` is an empty one.
+    /// An index leaf, keyed by the start of its key range. The state is `None` for an empty leaf.
     Leaf(ChunkKey, Option<LeafState>, LeafSize),
-    /// A block of the free-space map's journal, after those before it.
+    /// A block of the free-space map's journal. These entries are in journal order.
     MapJournal(JournalBlock),
     Scrub(ScrubState),
-    /// Blocks of data of a view.
+    /// Data block counts of one view in one replica.
     Layer(GroupId, Layer, Counts),
     Views(ViewsEntry),
-    /// What was dropped and still takes space.
+    /// A dropped replica whose space has not been fully reclaimed.
     PendingDelete(GroupId),
-    /// The free-space map may have blocks that nobody needs.
+    /// Flag: the free-space map may contain leaked blocks, which are marked as used but not referenced.
     Orphans,
     Recent(RecentEntry),
 }
 
-/// Entries packed into blocks, before the blocks have places.
+/// Packs the entries of a checkpoint's root into blocks, before device locations are assigned to them.
 #[derive(Debug, Default)]
 pub(crate) struct DirectoryWriter {
     payloads: VecDeque<(Vec<u8>, u32)>,
@@ -110,14 +110,14 @@ impl DirectoryWriter {
         }
     }
 
-    /// The list of recent changes.
+    /// Adds the entries that describe the list of recent changes.
     pub(crate) fn recent(&mut self, recent: &Recent) {
         for entry in recent.entries() {
             self.add(entry.number(), |out| entry.encode(out));
         }
     }
 
-    /// `listed` is not `Frozen`.
+    /// Adds the entry of the index leaf that starts at `key`. Panics if `listed` is `Frozen`.
     pub(crate) fn leaf(&mut self, key: ChunkKey, listed: LeafRef, size: LeafSize) {
         let (kind, home) = match listed {
             LeafRef::Empty => (0, Home { place: 0, crc: 0 }),
@@ -162,26 +162,28 @@ impl DirectoryWriter {
         }
     }
 
-    /// Blocks that were not taken yet. The last of them may not be complete.
+    /// Returns the number of root blocks not yet taken by `encode_first`. The last one may be only partly filled.
     pub(crate) fn blocks(&self) -> usize {
         self.payloads.len()
     }
 
-    /// Takes the first of them, for its place in the chain.
+    /// Removes the oldest pending root block and encodes it as block `index` of the chain. `next` is the device
+    /// location of its successor, or zero.
     pub(crate) fn encode_first(&mut self, of: RootOf, index: u32, next: u64) -> Bytes {
         let (payload, count) = self.payloads.pop_front().expect("a block is left");
         encode_block(of, index, next, &payload, count)
     }
 }
 
-/// The attempt at a checkpoint that a block of the directory belongs to. One that power cut off and the one after the
-/// next opening have the same sequence, but not the same last commit: opening commits.
+/// Identifies the checkpoint attempt that a root block belongs to. An attempt interrupted by a power failure has the
+/// same sequence number as the first attempt after recovery. They differ in their last commit, because recovery commits
+/// a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RootOf {
     pub(crate) device: DeviceId,
-    /// Of the checkpoint.
+    /// Sequence number of the checkpoint.
     pub(crate) sequence: u64,
-    /// The last commit that it has.
+    /// Last commit covered by the checkpoint.
     pub(crate) covered: u64,
 }
 
@@ -205,15 +207,16 @@ fn encode_block(of: RootOf, index: u32, next: u64, payload: &[u8], entries: u32)
     block.freeze()
 }
 
-/// A block of the directory, read.
+/// A decoded block of a checkpoint's root.
 #[derive(Clone, Debug)]
 pub(crate) struct DirectoryBlock {
-    /// Zero at the end.
+    /// Device location of the next block in the chain, or zero for the last block.
     pub(crate) next: u64,
     pub(crate) entries: Vec<DirectoryEntry>,
 }
 
-/// Reads block `index` of the directory of a checkpoint. `end` is the first block after the space.
+/// Decodes block `index` of the root of checkpoint `of`. `end` is the exclusive upper bound for valid device block
+/// numbers.
 pub(crate) fn decode_block(block: &[u8], of: RootOf, index: u32, end: u64) -> Result<DirectoryBlock, DecodeError> {
     if block.len() != BLOCK_BYTES || !block.starts_with(&MAGIC) {
         return Err(DecodeError::Invalid("magic"));
@@ -330,7 +333,8 @@ fn decode_counts(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
     Ok(DirectoryEntry::Layer(group, view, counts))
 }
 
-/// Blocks that the directory of an index takes at the most.
+/// Returns an upper bound on the number of blocks in a checkpoint root for `index` and `map_blocks` free-space map
+/// journal blocks.
 pub(crate) fn blocks_max(index: &Index, map_blocks: usize) -> u64 {
     let bytes = index.seals().len() * 16
         + index.replicas().len() * REPLICA_ENTRY_BYTES
@@ -343,24 +347,26 @@ pub(crate) fn blocks_max(index: &Index, map_blocks: usize) -> u64 {
         + HEAD_BYTES
         + ScrubState::BYTES
         + HEAD_BYTES;
-    // A block is left once the next entry does not fit: at least this much of it is used.
+    // A block is closed only when the next entry does not fit, so at least this much of it is used.
     let used = PAYLOAD_BYTES - ENTRY_BYTES_MAX;
     (bytes / used + 1) as u64
 }
 
-/// Bytes that a note takes in it at the most. The block before the note may leave as much unused as the note is long.
+/// Returns the maximum number of bytes that `note` adds to a checkpoint root. This is twice its size, because up to
+/// that much may be left unused in the preceding block.
 pub(crate) fn note_bytes_max(note: &Note) -> usize {
     2 * (HEAD_BYTES + Subject::BYTES + note.encoded_bytes())
 }
 
-/// Blocks that so many more bytes in the root cost at the most: in two checkpoints, and in the reserve for two more.
+/// Returns the maximum cost in blocks of growing the checkpoint root by `bytes`. It counts four times: in two stored
+/// checkpoints, and in the reserve for two more.
 pub(crate) fn growth_blocks_max(bytes: usize) -> u64 {
     4 * bytes.div_ceil(PAYLOAD_BYTES - ENTRY_BYTES_MAX) as u64
 }
 
 const _: () = assert!(HEAD_BYTES + Subject::BYTES + Note::HEAD_BYTES + NOTE_BYTES_MAX <= PAYLOAD_BYTES);
 
-/// Blocks that the list of recent changes takes in it at the most.
+/// Returns the maximum number of checkpoint root blocks needed to describe the list of recent changes.
 pub(crate) fn recent_blocks_max(recent: &Recent) -> u64 {
     (recent.root_bytes(HEAD_BYTES) / (PAYLOAD_BYTES - HEAD_BYTES - RecentEntry::BYTES_MAX) + 1) as u64
 }
@@ -368,7 +374,7 @@ pub(crate) fn recent_blocks_max(recent: &Recent) -> u64 {
 const LEAF_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + 16;
 const REPLICA_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 32;
 const MAP_ENTRY_BYTES: usize = HEAD_BYTES + HOME_BYTES + 8;
-/// The largest entry, notes and tables aside.
+/// Size of the largest root entry, excluding notes and view tables.
 const ENTRY_BYTES_MAX: usize = REPLICA_ENTRY_BYTES;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What the index says of one block: sixteen bytes, the same in index pages and in copy records.
+//! The index entry of one block: 16 bytes, encoded identically in index pages and in copy records.
 
 use std::fmt;
 
@@ -11,24 +11,25 @@ use cairn_proto::limits::VERSION_BITS;
 use crate::store::format::place::check_place;
 use crate::store::format::superblock::SPACE_START;
 
-/// What a block is and where it stands. Its place is a device block, or one of the reserved values below.
+/// Index entry of one block: its version, checksum and device location. Reserved location values mean absent, zero or
+/// damaged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// The version, and above it the upper four bits of the place.
+    /// The version in the low 60 bits, and the upper four bits of the device location above it.
     head: u64,
-    /// Zero unless there is data.
+    /// Checksum of the block's data, or zero if the block has no data.
     pub(crate) checksum: u32,
     place_low: u32,
 }
 
-/// Bytes of an entry without its checksum.
+/// Encoded size in bytes of an index entry without its checksum.
 pub(crate) const SPOT_BYTES: usize = 12;
 
-/// Absent: never written with version zero, else a tombstone.
+/// Reserved location of an absent block. With version zero it was never written; otherwise it is a tombstone.
 const ABSENT: u64 = 0;
-/// Acknowledged, and found unreadable: on this device, or on all that had it.
+/// Reserved location of a block that was acknowledged but later found unreadable, on this device or on all that had it.
 const DAMAGED: u64 = ZERO - 1;
-/// Zeroes.
+/// Reserved location of a block of zeroes.
 const ZERO: u64 = (1 << (32 + 64 - VERSION_BITS)) - 1;
 
 const _: () = assert!(crate::store::limits::DEVICE_BLOCKS_MAX <= DAMAGED);
@@ -59,7 +60,7 @@ impl Entry {
         Entry::new(version, 0, DAMAGED)
     }
 
-    /// The same data at another place.
+    /// Returns this entry with its device location changed to `place`.
     pub(crate) fn moved_to(self, place: u64) -> Entry {
         Entry::data(self.version(), Checksum(self.checksum), place)
     }
@@ -72,22 +73,22 @@ impl Entry {
         Version::from_bits(self.head & ((1 << VERSION_BITS) - 1))
     }
 
-    /// Where its data is; a reserved value if it has none.
+    /// Returns the device location of the block's data, or a reserved value if it has no data.
     pub(crate) fn place(&self) -> u64 {
         (self.head >> VERSION_BITS) << 32 | u64::from(self.place_low)
     }
 
-    /// Where its data is, if it has any.
+    /// Returns the device location of the block's data, or `None` if it is absent, zero or damaged.
     pub(crate) fn data_place(&self) -> Option<u64> {
         Some(self.place()).filter(|place| !matches!(*place, ABSENT | ZERO | DAMAGED))
     }
 
-    /// Itself if it is newer than a cut, else never written.
+    /// Returns this entry if its version is above `cut`, and otherwise the entry of a block that was never written.
     pub(crate) fn if_above(self, cut: Version) -> Entry {
         if self.version() > cut { self } else { Entry::ABSENT }
     }
 
-    /// Whether it is known to be lost.
+    /// Whether the entry marks the block's content as lost.
     pub(crate) fn is_damaged(&self) -> bool {
         self.place() == DAMAGED
     }
@@ -109,7 +110,8 @@ impl Entry {
         }
     }
 
-    /// Whether it belongs to a run that began with `first`, so many slots before it.
+    /// Whether this entry continues the run that starts with `first`, `behind` slots earlier: it is the same hole, or
+    /// has the same version and a contiguous location.
     pub(crate) fn continues(self, first: Entry, behind: usize) -> bool {
         match first.data_place() {
             Some(place) => self.version() == first.version() && self.data_place() == Some(place + behind as u64),
@@ -117,12 +119,13 @@ impl Entry {
         }
     }
 
-    /// The entry so many slots behind this one in its run of data.
+    /// Returns the entry `behind` slots later in the contiguous data run that starts with this entry, with the given
+    /// `checksum`.
     pub(crate) fn continued(self, behind: usize, checksum: u32) -> Entry {
         Entry::new(self.version(), checksum, self.place() + behind as u64)
     }
 
-    /// Its version and place, as a packed page has them.
+    /// Encodes the version and location without the checksum, as stored in a packed index page.
     pub(crate) fn spot(self) -> [u8; SPOT_BYTES] {
         let mut spot = [0; SPOT_BYTES];
         spot[..8].copy_from_slice(&self.head.to_le_bytes());
@@ -130,7 +133,7 @@ impl Entry {
         spot
     }
 
-    /// The entry with this version and place, and without a checksum.
+    /// Decodes a version and location from a packed index page. The checksum of the result is zero.
     pub(crate) fn of_spot(spot: [u8; SPOT_BYTES]) -> Entry {
         let [head @ .., a, b, c, d] = spot;
         Entry {
@@ -146,7 +149,7 @@ impl Entry {
         out.put_u32(self.place_low);
     }
 
-    /// Reads an entry. `end` is the first block after the space.
+    /// Decodes an index entry. `end` is the exclusive upper bound for valid device block numbers.
     pub(crate) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<Entry, DecodeError> {
         let entry = Entry {
             head: reader.u64()?,
@@ -168,20 +171,20 @@ impl fmt::Debug for Entry {
     }
 }
 
-/// Reads a version that blocks have, or get.
+/// Decodes a block version, and fails if it is too large for an index entry.
 pub(crate) fn get_version(reader: &mut Reader<'_>) -> Result<Version, DecodeError> {
     let version = Some(Version::from_bits(reader.u64()?)).filter(|version| version.is_storable());
     version.ok_or(DecodeError::Invalid("version"))
 }
 
-/// What takes no space and so can be run-length.
+/// Kind of block that has no data on the device, and can therefore be run-length encoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Hole {
     Absent,
     Zero,
 }
 
-/// Blocks that are all the same hole with the same version.
+/// State shared by a range of blocks that are all the same kind of hole with the same version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Uniform {
     pub(crate) hole: Hole,
@@ -202,7 +205,7 @@ impl Uniform {
         Entry::new(self.version, 0, place)
     }
 
-    /// The hole that an entry is, if it is one.
+    /// Returns the kind and version of `entry` if it is a hole (absent or zero), and otherwise `None`.
     pub(crate) fn of(entry: &Entry) -> Option<Uniform> {
         let hole = match entry.place() {
             ABSENT => Hole::Absent,
@@ -215,7 +218,7 @@ impl Uniform {
         })
     }
 
-    /// Kind (`u8`: 0 absent, 1 zero), three zero bytes, version.
+    /// Encodes the hole as its kind (`u8`: 0 absent, 1 zero), three zero bytes, and its version.
     pub(crate) fn encode(self, out: &mut impl Put) {
         out.put_u8(self.hole as u8);
         out.put_bytes(&[0; 3]);

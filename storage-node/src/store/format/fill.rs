@@ -1,8 +1,8 @@
-//! Encoding into a block that is there already, from its front.
+//! A writer that encodes into an existing buffer, front to back.
 
 use cairn_proto::codec::Put;
 
-/// What is left of the block. Panics if more is put than there is room for.
+/// Writer over the unwritten rest of a fixed buffer. Panics on overflow.
 pub(crate) struct Fill<'a>(pub(crate) &'a mut [u8]);
 
 impl Put for Fill<'_> {

@@ -1,9 +1,9 @@
-//! Writing a fresh device.
+//! Formats a device, in three stages:
 //!
-//! 1. Where superblocks stand, marks are written: what is half written is never taken for a store, and can be formatted
-//!    again without being asked for again.
-//! 2. An empty checkpoint is written, and the place of the first record is cleared.
-//! 3. The superblocks are written, over the marks.
+//! 1. Marks are written to the superblock locations. A partly formatted device is therefore never mistaken for a store,
+//!    and can be formatted again without another confirmation.
+//! 2. An empty checkpoint is written, and the location of the first log record is zeroed.
+//! 3. The superblocks are written over the marks.
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
@@ -19,8 +19,8 @@ use crate::store::io::Io;
 use crate::store::limits::{DEVICE_BLOCKS_MAX, DEVICE_BLOCKS_MIN};
 use crate::store::status::{FormatParams, OpenError};
 
-/// Writes a fresh device: hand it completions, take operations, until it is done. The caller has probed the device
-/// first: everything on it is lost.
+/// State machine that formats a device. Call `poll_op` and `handle_disk` until `result` returns `Some`. Formatting
+/// destroys all existing content, so the caller must probe the device first.
 #[derive(Debug)]
 pub struct Formatter {
     identity: Identity,
@@ -81,7 +81,8 @@ impl Formatter {
                 vec![(place, header.encode()), (other, zero.clone()), (SPACE_START, zero)]
             }
             Stage::Superblocks => {
-                // The cluster may be at either level. The node raises the device when it has heard which.
+                // Format at the older of the two supported feature levels, since the cluster may be at either. The node
+                // raises the level once it learns the cluster's.
                 let superblock = |copy| {
                     Superblock {
                         identity: self.identity,
@@ -130,7 +131,7 @@ impl Formatter {
         }
     }
 
-    /// An operation of it has completed.
+    /// Handles the completion of an operation returned by `poll_op`.
     pub fn handle_disk(&mut self, done: DiskDone) {
         self.in_flight -= 1;
         if let Err(error) = done.result {
@@ -140,7 +141,7 @@ impl Formatter {
         if self.in_flight > 0 || self.failed.is_some() || self.stage == Stage::Done {
             return;
         }
-        // Each stage is two rounds on a device with a volatile cache: writes, then a flush.
+        // On a device with a volatile cache, each stage has two rounds: the writes, then a flush.
         if self.volatile_cache && !std::mem::replace(&mut self.flushed, true) {
             self.in_flight += 1;
             self.io.flush();
@@ -155,17 +156,18 @@ impl Formatter {
         self.write_stage();
     }
 
-    /// Whether the marks are durable. Until it takes the next operation, the caller may then write to the space.
+    /// Whether the "formatting in progress" marks are durable. If so, the caller may write to the data area (to measure
+    /// the device) until it polls the next operation.
     pub fn is_marked(&self) -> bool {
         self.stage != Stage::Mark
     }
 
-    /// Sets [`Identity::iops`], at that moment.
+    /// Sets [`Identity::iops`]. Call it as soon as `is_marked` returns `true`, before polling the next operation.
     pub fn set_iops(&mut self, iops: u32) {
         self.identity.iops = iops;
     }
 
-    /// The next operation for the device.
+    /// Returns the next operation to submit to the device.
     pub fn poll_op(&mut self) -> Option<DiskOp> {
         match self.io.pop()? {
             StoreAction::Disk(op) => Some(op),
@@ -173,7 +175,7 @@ impl Formatter {
         }
     }
 
-    /// `None` while it works; then how it ended.
+    /// Returns the device's new identity or the error, or `None` while formatting is in progress.
     pub fn result(&self) -> Option<Result<Identity, OpenError>> {
         match &self.failed {
             Some(error) => Some(Err(error.clone())),

@@ -1,5 +1,5 @@
-//! A block of the free-space map's journal: what became of pages of the map since they were written. The layout is in
-//! DESIGN.md, "Journal of the free-space map".
+//! On-disk encoding of the free-space map's journal, which records the changes to map pages since they were last
+//! written in full. The layout is in DESIGN.md, "Journal of the free-space map".
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 
@@ -7,29 +7,29 @@ use crate::store::format::place::{PLACE_BYTES, check_place, get_place, put_place
 use crate::store::space::bitmap::Edit;
 use crate::store::space::map::{MapHome, MapPage};
 
-/// What the edits of an entry apply to.
+/// Initial content of a free-space map page, to which a journal entry's edits apply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Base {
-    /// The page as the entries before have left it.
+    /// The page as the preceding journal entries left it.
     Before,
-    /// A page without any marked block.
+    /// A page in which all blocks are free.
     Clear,
-    /// The page that stands there. About so many of its free blocks are in long runs.
+    /// The page stored at this location, with an estimate of how many of its free blocks are in long runs.
     Stored(MapHome, u16),
 }
 
-/// An entry without its edits.
+/// Header of a free-space map journal entry: everything but the edits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Head {
     pub(crate) page: MapPage,
     pub(crate) base: Base,
-    /// Marked blocks of the page after the edits.
+    /// Number of blocks that the page marks as used after the edits.
     pub(crate) marked: u16,
 }
 
-/// Bytes of a head at the most.
+/// Maximum encoded size of a journal entry's header, in bytes.
 pub(crate) const HEAD_BYTES_MAX: usize = 9 + HOME_BYTES + 2;
-/// Bytes of the places and the CRC of a block that stands on the device twice.
+/// Encoded size in bytes of a reference to a block that is stored twice: two device locations and a CRC.
 pub(crate) const HOME_BYTES: usize = 2 * PLACE_BYTES + 4;
 pub(crate) const EDIT_BYTES: usize = 2;
 
@@ -49,7 +49,8 @@ pub(crate) fn encode_entry(out: &mut impl Put, head: Head, edits: &[Edit]) {
     edits.iter().for_each(|edit| out.put_u16(edit.0));
 }
 
-/// Reads the next entry of a block; `None` at its end. `end` is the first block after the space.
+/// Decodes the next entry of a journal block, or returns `None` after the last one. `end` is the exclusive upper bound
+/// for valid device block numbers.
 pub(crate) fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<Option<(Head, Vec<Edit>)>, DecodeError> {
     let kind = if reader.remaining() > 0 { reader.u8()? } else { 0 };
     if kind == 0 {

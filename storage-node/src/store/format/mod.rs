@@ -1,5 +1,5 @@
-//! What stands on a device, byte by byte. Nothing here has a state of its own but the formatter. The layouts are in
-//! DESIGN.md, "Layout".
+//! Encoding and decoding of the on-disk structures. Only the formatter is stateful. The byte layouts are in DESIGN.md,
+//! "Layout".
 
 pub(crate) mod checkpoint_header;
 pub(crate) mod crc;

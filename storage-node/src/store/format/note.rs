@@ -1,4 +1,5 @@
-//! Notes: bytes that the store keeps for its host, and does not read. The layout is in DESIGN.md, "Notes".
+//! Notes: small metadata blobs that the store persists for its owner without interpreting them. The layout is in
+//! DESIGN.md, "Notes".
 
 use bytes::Bytes;
 use cairn_proto::codec::{DecodeError, Put, Reader};
@@ -7,36 +8,36 @@ use cairn_proto::level::Level;
 
 use crate::store::limits::NOTE_BYTES_MAX;
 
-/// What a note is about. It says how long the note lives.
+/// Key under which a note (an opaque metadata blob) is stored. It also determines the note's lifetime.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Subject {
-    /// The cluster's incarnation card. The note stays for ever.
+    /// The signed card that states the cluster's incarnation. This note is kept permanently.
     Cluster,
-    /// A volume's descriptor. The note goes with the volume's seal.
+    /// A volume's descriptor. This note is removed together with the volume's seal.
     Volume(VolumeId),
-    /// A group's configuration. The note comes and goes with the replica.
+    /// A group's configuration. This note is created and removed together with the replica.
     Group(GroupId),
-    /// A page of the list of revoked keys. The note stays for ever.
+    /// A page of the list of revoked keys, by page number. This note is kept permanently.
     Revoked(u8),
-    /// Which node has served the device last, as text. The note stays for ever.
+    /// Text that names the node that last served the device. This note is kept permanently.
     Server,
 }
 
-/// Bytes, and how new they are. The default is no note.
+/// A versioned metadata blob that the store persists without interpreting it. The default value means no note.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Note {
-    /// The note of the higher incarnation is newer.
+    /// Cluster incarnation of the note. A note with a higher incarnation is newer.
     pub incarnation: ClusterIncarnation,
-    /// Within one incarnation the higher revision is newer. For a group the replica's epoch counts instead.
+    /// Orders notes within one incarnation: higher is newer. Group notes are ordered by the replica's epoch instead.
     pub revision: Revision,
-    /// At most [`NOTE_BYTES_MAX`].
+    /// Opaque content, at most [`NOTE_BYTES_MAX`] bytes.
     pub bytes: Bytes,
 }
 
 impl Subject {
     pub(crate) const BYTES: usize = 12;
 
-    /// The feature level that a device needs for such a note.
+    /// Returns the minimum feature level that a device needs to store a note with this subject.
     pub fn level(self) -> Level {
         match self {
             Subject::Cluster | Subject::Volume(_) | Subject::Group(_) | Subject::Revoked(_) => Level::FIRST,
@@ -74,12 +75,12 @@ impl Subject {
 impl Note {
     pub(crate) const HEAD_BYTES: usize = 16;
 
-    /// Whether this note may not replace the other one.
+    /// Whether this note is older than `other`, and so must not replace it.
     pub fn is_older_than(&self, other: &Note) -> bool {
         (self.incarnation, self.revision) < (other.incarnation, other.revision)
     }
 
-    /// What the bytes stand for; `None` if `decode` refuses them.
+    /// Decodes the note's content with `decode`. Returns `None` if that fails.
     pub fn read<T>(&self, decode: impl FnOnce(&mut Reader<'_>) -> Result<T, DecodeError>) -> Option<T> {
         decode(&mut Reader::new(&self.bytes)).ok()
     }

@@ -1,8 +1,9 @@
-//! Index pages in their packed form, and the blocks that hold them. The layout is in DESIGN.md, "Index page".
+//! The packed (compressed) form of index pages, and the device blocks that hold pages. The layout is in DESIGN.md,
+//! "Index page".
 //!
-//! Blocks that were written together share their version, and their places follow each other: they are a *run*. A
-//! block that was overwritten within a run is an *exception*. So a page that was written in one request takes little
-//! more than its checksums. Memory holds the same bytes as the device.
+//! Blocks that were written together share a version and have contiguous device locations; they form a *run*. A block
+//! that was overwritten within a run is an *exception*. A page written by a single request therefore takes little more
+//! space than its checksums. The in-memory and on-disk bytes are identical.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::limits::BLOCK_BYTES;
@@ -13,30 +14,32 @@ use crate::store::format::place::check_place;
 use crate::store::limits::PAGE_ENTRIES;
 
 const SLOTS: usize = PAGE_ENTRIES as usize;
-/// Runs, exceptions, and a bit for each slot with data.
+/// Size of a packed page's header: the number of runs, the number of exceptions, and a bitmap of the slots that have
+/// data.
 const HEAD_BYTES: usize = 2 + SLOTS / 8;
-/// Begins a block of packed pages. A plain page never begins so: an absent block has no checksum.
+/// Prefix of a block of packed pages. An unpacked page can never start with these bytes, because they would be an
+/// absent block with a checksum.
 const MAGIC: [u8; 16] = *b"\0\0\0\0\0\0\0\0PAGE\0\0\0\0";
-/// Bytes of packed pages that fit a block.
+/// Number of bytes available for packed pages in one device block.
 pub(crate) const PACKED_CAPACITY: usize = BLOCK_BYTES - MAGIC.len() - 8;
 
-/// The entries of a page, one for each slot.
+/// An unpacked index page: one entry for each of its 256 blocks.
 pub(crate) type Plain = [Entry; SLOTS];
 
-/// A page as runs and exceptions.
+/// An index page compressed into runs of contiguous blocks and single-block exceptions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Packed(Box<[u8]>);
 
-/// What a block holds of index pages.
+/// Content of a device block that stores index pages.
 #[derive(Debug)]
 pub(crate) enum PageBlock<'a> {
-    /// One page that does not pack.
+    /// A single unpacked page, whose packed form would not fit into a block.
     Plain(&'a [u8]),
-    /// A bit for each page, and the bytes of each.
+    /// Packed pages of one chunk: a bitmask of their page numbers, and the bytes of each page.
     Packed(u64, Vec<&'a [u8]>),
 }
 
-/// The parts of a packed page.
+/// Borrowed sections of a packed index page.
 struct Parts<'a> {
     has_data: &'a [u8],
     runs: Spots<'a>,
@@ -44,13 +47,14 @@ struct Parts<'a> {
     checksums: &'a [u8],
 }
 
-/// Slots, ascending, and the version and place of each.
+/// List of runs or exceptions in a packed page: ascending slot numbers, and the version and device location for each.
 struct Spots<'a> {
     slots: &'a [u8],
     spots: &'a [u8],
 }
 
-/// Calls `visit` for each slot that does not continue a run, and tells it whether the slot begins one.
+/// Calls `visit(slot, is_run)` for each slot that does not continue the current run. `is_run` is `true` if the slot
+/// starts a new run, and `false` if it is an exception.
 fn find_runs(entries: &Plain, mut visit: impl FnMut(usize, bool)) {
     let mut start = 0;
     visit(0, true);
@@ -73,7 +77,7 @@ fn count_ones(bytes: &[u8]) -> usize {
 }
 
 impl Packed {
-    /// Bytes that a page takes when it is packed; `None` if that does not fit a block.
+    /// Returns the packed size of `entries` in bytes, or `None` if it would not fit into a block.
     pub(crate) fn bytes_of(entries: &Plain) -> Option<usize> {
         let mut spots = 0;
         find_runs(entries, |_, _| spots += 1);
@@ -81,7 +85,7 @@ impl Packed {
         Some(bytes_of(spots, data)).filter(|bytes| *bytes <= PACKED_CAPACITY)
     }
 
-    /// `None` if the page does not fit a block in this form.
+    /// Packs an index page. Returns `None` if the packed form would not fit into a block.
     pub(crate) fn of(entries: &Plain) -> Option<Packed> {
         let (mut slots, mut counts) = ([[0u8; SLOTS]; 2], [0usize; 2]);
         find_runs(entries, |slot, is_run| {
@@ -144,7 +148,8 @@ impl Packed {
         entries
     }
 
-    /// Checks the bytes of a page that [`PageBlock::decode`] has found. `end` is the first block after the space.
+    /// Validates and copies a packed page found by [`PageBlock::decode`]. `end` is the exclusive upper bound for valid
+    /// device block numbers.
     pub(crate) fn decode(bytes: &[u8], end: u64) -> Option<Packed> {
         let parts = Parts::of(bytes);
         let ascends = |list: &Spots<'_>| list.slots.is_sorted_by(|one, next| one < next);
@@ -164,7 +169,7 @@ impl Packed {
 }
 
 impl<'a> Parts<'a> {
-    /// The bytes are as many as their head says.
+    /// Splits a packed page into its sections. The length of `bytes` must match the page's header.
     fn of(bytes: &'a [u8]) -> Parts<'a> {
         let (head, rest) = bytes.split_at(HEAD_BYTES);
         let (runs, rest) = Spots::split(rest, head[0]);
@@ -177,12 +182,12 @@ impl<'a> Parts<'a> {
         }
     }
 
-    /// Of the block with data that has so many of these before it.
+    /// Returns the checksum at position `rank`, counting only the slots that have data.
     fn checksum(&self, rank: usize) -> u32 {
         u32::from_le_bytes(self.checksums.as_chunks().0[rank])
     }
 
-    /// Calls `visit` with each slot, the first entry of its run, and how far it is behind that.
+    /// Calls `visit` for each slot with the slot number, the first entry of its run, and its offset within that run.
     fn for_each(&self, mut visit: impl FnMut(usize, Entry, usize)) {
         let mut exception = 0;
         for (run, start) in self.runs.slots.iter().enumerate() {
@@ -212,7 +217,7 @@ impl<'a> Spots<'a> {
 }
 
 impl<'a> PageBlock<'a> {
-    /// Writes the pages of a mask, ascending, into a block.
+    /// Encodes packed `pages` into `block`. They must be the pages whose bits are set in `mask`, in ascending order.
     pub(crate) fn encode_packed<'p>(block: &mut [u8], mask: u64, pages: impl Iterator<Item = &'p Packed>) {
         let mut out = Fill(block);
         out.put_bytes(&MAGIC);
@@ -227,7 +232,7 @@ impl<'a> PageBlock<'a> {
         assert!(out.0.is_empty(), "entries fill a block");
     }
 
-    /// Finds the pages in a block; `None` if it is not the block with this CRC, or makes no sense.
+    /// Splits `block` into its index pages. Returns `None` if it does not match `crc` or is malformed.
     pub(crate) fn decode(block: &'a [u8], crc: u32) -> Option<PageBlock<'a>> {
         if block.len() != BLOCK_BYTES || crc32fast::hash(block) != crc {
             return None;
@@ -251,7 +256,7 @@ impl<'a> PageBlock<'a> {
     }
 }
 
-/// Reads a plain page. `end` is the first block after the space.
+/// Decodes an unpacked index page. `end` is the exclusive upper bound for valid device block numbers.
 pub(crate) fn decode_plain(block: &[u8], end: u64) -> Option<Box<Plain>> {
     let (mut reader, mut entries) = (Reader::new(block), Box::new([Entry::ABSENT; SLOTS]));
     for entry in entries.iter_mut() {

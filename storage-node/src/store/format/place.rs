@@ -1,10 +1,10 @@
-//! A place: the number of a block on the device. It is a `u64` in memory, and takes six bytes on the device.
+//! Encoding of a *place*: the number of a block on the device. It is a `u64` in memory and six bytes on disk.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 
 use crate::store::format::superblock::SPACE_START;
 
-/// Bytes of a place on the device.
+/// Encoded size of a device block number, in bytes.
 pub(crate) const PLACE_BYTES: usize = 6;
 
 pub(crate) fn put_place(out: &mut impl Put, place: u64) {
@@ -18,14 +18,14 @@ pub(crate) fn place_bytes(place: u64) -> [u8; PLACE_BYTES] {
     low
 }
 
-/// Reads a place without a look at where it lies: see [`check_place`].
+/// Decodes a device block number without a bounds check; see [`check_place`].
 pub(crate) fn get_place(reader: &mut Reader<'_>) -> Result<u64, DecodeError> {
     let mut bytes = [0; 8];
     bytes[..PLACE_BYTES].copy_from_slice(&reader.array::<PLACE_BYTES>()?);
     Ok(u64::from_le_bytes(bytes))
 }
 
-/// A place of data or metadata must lie in the space. `end` is the first block after it.
+/// Checks that device block `place` lies in the allocatable area, whose exclusive upper bound is `end`.
 pub(crate) fn check_place(place: u64, end: u64) -> Result<(), DecodeError> {
     if (SPACE_START..end).contains(&place) {
         Ok(())

@@ -1,4 +1,4 @@
-//! How far the scrub of a device is: kept by the device, so that a pass goes on after a restart.
+//! Scrub progress, persisted on the device so that a pass resumes after a restart.
 
 use cairn_proto::block::Cursor;
 use cairn_proto::codec::{DecodeError, Put, Reader};
@@ -6,17 +6,17 @@ use cairn_proto::ids::{ChunkIndex, GroupId, GroupIndex, Layer, VolumeId};
 
 use crate::store::format::record::{get_group, put_group};
 
-/// A place in the walk over all that a device holds: groups in order, in each (chunk, layer, block).
+/// Position in a scan of all blocks on a device, ordered by group and then by (chunk, layer, block).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ScrubCursor {
-    /// First by group.
+    /// Group that the scan has reached.
     pub group: GroupId,
-    /// Then by place in the group.
+    /// Position within `group`.
     pub at: Cursor,
 }
 
 impl ScrubCursor {
-    /// Before everything: superblocks and checkpoints are looked at first.
+    /// Start of a scan. From here, a scrub first verifies the superblocks and checkpoints.
     pub const START: ScrubCursor = ScrubCursor {
         group: GroupId {
             volume: VolumeId(0),
@@ -30,37 +30,38 @@ impl ScrubCursor {
     };
 }
 
-/// Which pass there is, how far it is, and how the one before it ended. All zero on a device that was never scrubbed.
+/// Progress of the current scrub pass, and the result of the last completed one. All zero on a device that has never
+/// been scrubbed.
 ///
-/// Times are seconds since 1970 by the clock of whoever drives the scrub; zero where that was not known.
+/// Times are in seconds since the Unix epoch, by the caller's clock, or zero if unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ScrubState {
-    /// Number of the pass, from 1; it is under way if `cursor` is there, else over.
+    /// Number of the latest scrub pass, starting from 1. The pass is in progress if `cursor` is `Some`.
     pub pass: u64,
-    /// Where the pass goes on.
+    /// Position at which the scrub pass continues, or `None` between passes.
     pub cursor: Option<ScrubCursor>,
-    /// When the pass began.
+    /// Start time of the scrub pass, in Unix seconds.
     pub begun_s: u64,
-    /// Blocks of data that the pass has checked.
+    /// Number of data blocks that the scrub pass has verified.
     pub checked: u64,
-    /// Of these, how many were damaged.
+    /// Number of damaged data blocks that the scrub pass has found.
     pub damaged: u64,
-    /// When the last pass that was finished ended; zero if none was, or its time was not known.
+    /// End time of the last completed scrub pass, in Unix seconds. Zero if there is none or the time was unknown.
     pub finished_s: u64,
-    /// Number of that pass; zero if none was finished.
+    /// Number of the last completed scrub pass, or zero if there is none.
     pub finished_pass: u64,
-    /// Blocks that it checked.
+    /// Number of blocks that the last completed scrub pass verified.
     pub finished_checked: u64,
-    /// Of these, how many were damaged.
+    /// Number of damaged blocks that the last completed scrub pass found.
     pub finished_damaged: u64,
 }
 
 impl ScrubState {
     pub(crate) const BYTES: usize = 96;
 
-    /// Pass `u64`, kind (`u8`: 1 under way, else 0), three zero bytes, group, cursor (three `u32`), four zero bytes,
-    /// then `u64` each: begun, checked, damaged, finished, its pass, its blocks, its damaged blocks. Group and cursor
-    /// are zero between passes.
+    /// Encodes the state: pass (`u64`), a flag (`u8`: 1 in progress, else 0), three zero bytes, group, cursor (three
+    /// `u32`), four zero bytes, then as `u64`: `begun_s`, `checked`, `damaged`, `finished_s`, `finished_pass`,
+    /// `finished_checked`, `finished_damaged`. Group and cursor are zero between passes.
     pub(crate) fn encode(&self, out: &mut impl Put) {
         let cursor = self.cursor.unwrap_or(ScrubCursor::START);
         out.put_u64(self.pass);

@@ -1,4 +1,5 @@
-//! The superblock: who a device is and where things are on it. Three copies; the layout is in DESIGN.md, "Superblock".
+//! The superblock, which holds a device's identity and the locations of its fixed structures, and the probe that
+//! classifies a device's content. There are three copies; the layout is in DESIGN.md, "Superblock".
 
 use std::fmt;
 
@@ -14,63 +15,65 @@ use cairn_proto::limits::BLOCK_BYTES;
 use super::crc;
 use crate::store::limits::{DEVICE_BLOCKS_MAX, DEVICE_BLOCKS_MIN};
 
-/// The first eight bytes of every copy.
+/// Magic number at the start of every superblock copy.
 pub const MAGIC: [u8; 8] = *b"CAIRNDEV";
-/// The format this version writes, and the newest it reads.
+/// Superblock format version that this program writes, and the newest that it can read.
 pub const FORMAT: u16 = 1;
-/// Blocks at the start of a device that [`probe`] wants to see.
+/// Number of blocks at the start of a device that [`probe`] needs.
 pub const PROBE_BLOCKS: u32 = 4;
-/// Blocks at either end of a device that must be zero for it to be blank (1 MiB): file systems and RAID keep what they
-/// are known by in there.
+/// Number of blocks at each end of a device (1 MiB) that must be zero for it to count as blank. File systems and RAID
+/// keep their signatures there.
 pub const EDGE_BLOCKS: u64 = 256;
-/// The two checkpoint headers, by slot.
+/// Device locations of the two checkpoint headers, by slot.
 pub const CHECKPOINT_PLACES: [DeviceBlock; 2] = [DeviceBlock(2), DeviceBlock(3)];
-/// The first block that is allocated.
+/// First device block of the allocatable area.
 pub const SPACE_START: u64 = 4;
 
 const CRC_FIELD: usize = 12;
 
-/// The first eight bytes of a mark.
+/// Magic number of the mark that takes the superblock's place while a device is being formatted.
 const MARK_MAGIC: [u8; 8] = *b"CAIRNFMT";
-/// Bytes of a mark that count: one sector, so that it is there or not, whatever stood in the block.
+/// Number of significant bytes in a formatting mark: one sector, so that it is written atomically whatever the block
+/// held before.
 const MARK_BYTES: usize = 512;
 const _: () = assert!(FEATURE_LEVEL.0 <= u64::BITS, "each level has a feature bit");
-/// Read-only-compatible features that this version knows: none yet.
+/// Bitmask of the read-only-compatible features that this program supports: none yet.
 const RO_COMPAT_KNOWN: u64 = 0;
 
-/// Who a device is: written when it is formatted, the same until it is formatted again.
+/// Identity of a device. It is written by formatting and stays the same until the device is formatted again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// The cluster it belongs to.
+    /// Cluster that the device belongs to.
     pub cluster: ClusterId,
-    /// Its UUID and incarnation.
+    /// UUID and incarnation of the device.
     pub device: DeviceId,
-    /// How the checksums of its blocks are computed.
+    /// Checksum algorithm for the device's data blocks.
     pub checksum: ChecksumAlgorithm,
-    /// The blocks it uses, from its start.
+    /// Number of blocks that the store uses, counted from the start of the device.
     pub blocks: u64,
-    /// Random writes of a block that it took each second; 0 if it was not measured.
+    /// Random single-block writes per second, measured during formatting, or 0 if not measured.
     pub iops: u32,
 }
 
-/// The end of a device that its store does not use. Its `Display` says why, and what to do.
+/// Space at the end of a device that the store does not use. Its `Display` output explains the cause and the remedy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Unused {
-    /// Blocks that are used.
+    /// Number of blocks that the store uses.
     used: u64,
-    /// Blocks of the device.
+    /// Total number of blocks of the device.
     blocks: u64,
 }
 
 impl Unused {
-    /// What is left over of a device that has this identity, or is yet to be formatted; `None` if all is used.
+    /// Returns the unused space at the end of a device, or `None` if all of it is used. Pass no `identity` for a device
+    /// that is not yet formatted.
     pub fn of(geometry: DiskGeometry, identity: Option<Identity>) -> Option<Unused> {
         let blocks = geometry.blocks;
         let used = identity.map_or(DEVICE_BLOCKS_MAX, |identity| identity.blocks);
         (used < blocks).then_some(Unused { used, blocks })
     }
 
-    /// How much it is.
+    /// Returns the size of the unused space in bytes.
     pub fn bytes(&self) -> u64 {
         (self.blocks - self.used) * BLOCK_BYTES as u64
     }
@@ -90,32 +93,32 @@ impl fmt::Display for Unused {
 /// One copy of the superblock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Superblock {
-    /// Who the device is.
     pub identity: Identity,
-    /// Which copy: 0 at block 0, 1 at block 1, 2 at the last block.
+    /// Number of this copy: 0 at block 0, 1 at block 1, 2 at the last block.
     pub copy: u8,
-    /// Grows each time the copies are rewritten; the highest valid one counts.
+    /// Incremented each time the superblock changes. The valid copy with the highest value wins.
     pub sequence: u64,
-    /// Features that older versions may ignore.
+    /// Bitmask of features that older programs may ignore.
     pub compat: u64,
-    /// Features that older versions may ignore when they only read.
+    /// Bitmask of features that older programs may ignore if they only read the device.
     pub ro_compat: u64,
-    /// Features without which the device can't be understood: a bit for each level after the first.
+    /// Bitmask of features that a program must support to use the device: one bit for each feature level after the
+    /// first.
     pub incompat: u64,
 }
 
 impl Superblock {
-    /// Where the copies are on a device of this length.
+    /// Returns the locations of the three superblock copies on a device of `blocks` blocks.
     pub fn copies(blocks: u64) -> [DeviceBlock; 3] {
         [DeviceBlock(0), DeviceBlock(1), DeviceBlock(blocks - 1)]
     }
 
-    /// The highest feature level of what may stand on the device.
+    /// Returns the highest feature level of any structure that the device may contain.
     pub fn level(&self) -> Level {
         Level(1 + u64::BITS - self.incompat.leading_zeros())
     }
 
-    /// The superblock that follows this one, with the features of all levels up to `level`.
+    /// Returns this superblock with the next sequence number and the features of all levels up to `level`.
     #[must_use]
     pub fn raised_to(self, level: Level) -> Superblock {
         Superblock {
@@ -130,7 +133,7 @@ impl Superblock {
         FEATURE_LEVEL.check(self.level(), "the device")
     }
 
-    /// The block as it stands on the device.
+    /// Encodes the superblock as one device block.
     pub fn encode(&self) -> Bytes {
         let blocks = self.identity.blocks;
         let mut out = Vec::with_capacity(256);
@@ -158,7 +161,8 @@ impl Superblock {
         block.freeze()
     }
 
-    /// Reads one copy. Of a later level it reads only the fields that all levels share.
+    /// Decodes one superblock copy. If its feature level is newer than this program's, only the fields common to all
+    /// levels are read.
     pub fn decode(block: &[u8]) -> Result<Superblock, SuperblockError> {
         let mut reader = Reader::new(block);
         if block.len() != BLOCK_BYTES || reader.array::<8>()? != MAGIC {
@@ -216,7 +220,8 @@ impl Superblock {
     }
 }
 
-/// This format has everything in one place; a later one may not, so the places are written down and checked.
+/// Verifies the stored locations of the superblocks, checkpoint headers and allocatable area. They are fixed in this
+/// format, but are stored because a later format may move them.
 fn check_places(reader: &mut Reader<'_>, blocks: u64) -> Result<(), DecodeError> {
     for place in Superblock::copies(blocks).iter().chain(&CHECKPOINT_PLACES) {
         if reader.u64()? != place.0 {
@@ -229,22 +234,22 @@ fn check_places(reader: &mut Reader<'_>, blocks: u64) -> Result<(), DecodeError>
     reader.zeroes(reader.remaining())
 }
 
-/// Why a block is not a superblock that can be used.
+/// Reason why a block is not a usable superblock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SuperblockError {
-    /// It does not begin as one.
+    /// The block does not start with the superblock's magic number.
     #[error("it does not begin as a superblock")]
     NoMagic,
-    /// Its CRC is wrong.
+    /// The block's CRC does not match.
     #[error("its CRC is wrong")]
     Crc,
-    /// It is of a format that this version does not know.
+    /// The superblock has a format version that this program does not support.
     #[error("it is of format {0}, this version reads {FORMAT}")]
     Format(u16),
-    /// The checksum algorithm is not known.
+    /// The superblock names an unknown checksum algorithm.
     #[error("checksum algorithm {0} is not known")]
     Checksum(u8),
-    /// It has features that this version does not know.
+    /// The superblock has feature bits that this program does not support.
     #[error("it has features {0:#x} that this version does not know")]
     Features(u64),
     /// A field has a value that is not allowed.
@@ -252,7 +257,7 @@ pub enum SuperblockError {
     Field(#[from] DecodeError),
 }
 
-/// Whether what stands in the place of a copy is to be written anew as `expected`. What a later version may have
+/// Whether the superblock copy read as `block` must be rewritten as `expected`. A copy that a newer program may have
 /// written is left alone.
 pub(crate) fn is_damaged(block: &[u8], expected: &Superblock) -> bool {
     match Superblock::decode(block) {
@@ -262,7 +267,7 @@ pub(crate) fn is_damaged(block: &[u8], expected: &Superblock) -> bool {
     }
 }
 
-/// What stands in the places of all superblocks while a device is being formatted.
+/// Returns the block that is written to all superblock locations to mark a device as being formatted.
 pub(crate) fn mark() -> Bytes {
     let mut block = BlockBuf::zeroed(1);
     block[..8].copy_from_slice(&MARK_MAGIC);
@@ -272,7 +277,7 @@ pub(crate) fn mark() -> Bytes {
     block.freeze()
 }
 
-/// Whether a block begins as a mark, of whatever format.
+/// Whether `block` starts with a "formatting in progress" mark, of any format version.
 fn is_mark(block: &[u8]) -> bool {
     let mut sector = [0; MARK_BYTES];
     sector.copy_from_slice(&block[..MARK_BYTES]);
@@ -280,42 +285,44 @@ fn is_mark(block: &[u8]) -> bool {
     sector.starts_with(&MARK_MAGIC) && crc32fast::hash(&sector).to_le_bytes() == block[CRC_FIELD..CRC_FIELD + 4]
 }
 
-/// What stands on a device.
+/// Classification of a device's content, as found by `probe`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Probe {
-    /// A device of Cairn.
+    /// A Cairn device with a valid superblock.
     Cairn(Superblock),
-    /// Nothing but zeroes where superblocks would be: it can be formatted.
+    /// The superblock locations contain only zeroes, so the device can be formatted.
     Blank,
-    /// Its formatting began and did not end. Nothing is on it that anybody has agreed to keep: it can be formatted.
+    /// Formatting was interrupted. The device holds nothing worth keeping and can be formatted again.
     Unfinished,
-    /// Something else's data. Formatting would destroy it.
+    /// The device holds non-Cairn data, which formatting would destroy.
     Foreign {
-        /// What it looks like, for a person.
+        /// Human-readable description of the detected content, such as "an XFS file system".
         words: String,
     },
-    /// A device of Cairn that has lost its end.
+    /// A Cairn device that is now smaller than when it was formatted.
     Truncated {
-        /// Blocks it was formatted with.
+        /// Size of the device in blocks when it was formatted.
         expected: u64,
-        /// Blocks it has now.
+        /// Current size of the device in blocks.
         found: u64,
     },
-    /// A device of Cairn whose superblocks can't be used.
+    /// A Cairn device without a usable superblock.
     Damaged {
-        /// What is wrong, for a person.
+        /// Human-readable description of the problem.
         words: String,
     },
 }
 
-/// Where [`probe`] looks: the first blocks of a device, and where the last copy of its superblock should stand.
+/// Returns the blocks that [`probe`] inspects: the first blocks of the device, and the expected location of the last
+/// superblock copy.
 pub fn probe_places(geometry: DiskGeometry) -> [DeviceBlock; PROBE_BLOCKS as usize + 1] {
     let last = geometry.blocks.min(DEVICE_BLOCKS_MAX) - 1;
     [0, 1, 2, 3, last].map(DeviceBlock)
 }
 
-/// The same as [`probe`], from what became of reading each of [`probe_places`] alone. What can't be read is as good as
-/// damaged: another copy of the superblock may do. `None` if there is none: what can't be read may have been one.
+/// Like [`probe`], but takes the result of reading each of [`probe_places`] separately. An unreadable block counts as
+/// damaged, so another superblock copy may suffice. Returns `None` if a read failed and no usable copy was found, since
+/// the unreadable block may have been one.
 pub fn probe_read<E>(blocks: &[Result<Bytes, E>], geometry: DiskGeometry) -> Option<Probe> {
     let unreadable = [0xff; BLOCK_BYTES];
     let content = |block: &Result<Bytes, E>| {
@@ -331,13 +338,14 @@ pub fn probe_read<E>(blocks: &[Result<Bytes, E>], geometry: DiskGeometry) -> Opt
     }
 }
 
-/// Says what stands on a device, from its first [`PROBE_BLOCKS`] blocks and its last one. Panics unless both are given
-/// in full.
+/// Classifies a device's content from its first [`PROBE_BLOCKS`] blocks and its last block. Panics unless both are
+/// given in full.
 pub fn probe(first: &[u8], last: &[u8], geometry: DiskGeometry) -> Probe {
     assert!(first.len() >= PROBE_BLOCKS as usize * BLOCK_BYTES && last.len() == BLOCK_BYTES);
     let copies = [&first[..BLOCK_BYTES], &first[BLOCK_BYTES..2 * BLOCK_BYTES], last];
     let mut decoded = copies.map(Superblock::decode);
-    // A device that has grown ends where another one may have ended before. That one's copy says nothing about it.
+    // A device that has grown may now end where a different device once ended. Ignore a leftover superblock copy from
+    // that device.
     let end = probe_places(geometry)[PROBE_BLOCKS as usize].0 + 1;
     let ends_here = |superblock: &Superblock| superblock.identity.blocks == end;
     if decoded[2].is_ok() && !decoded.iter().flatten().all(ends_here) {
@@ -384,9 +392,8 @@ fn probe_unusable(first: &[u8], last: &[u8], decoded: &[Result<Superblock, Super
     }
 }
 
-/// Says whether a device that [`probe`] takes for blank is so at both ends, from its first and last [`EDGE_BLOCKS`]
-/// blocks:
-/// [`Probe::Blank`], or [`Probe::Foreign`].
+/// Checks that a device that [`probe`] found blank is also zero in its first and last [`EDGE_BLOCKS`] blocks. Returns
+/// [`Probe::Blank`] or [`Probe::Foreign`].
 pub fn probe_edges(first: &[u8], last: &[u8]) -> Probe {
     if first.iter().chain(last).all(|byte| *byte == 0) {
         return Probe::Blank;
@@ -404,7 +411,7 @@ pub fn probe_edges(first: &[u8], last: &[u8]) -> Probe {
     }
 }
 
-/// Names what people keep on disks, so that the refusal says what would have been lost.
+/// Identifies common disk contents by their signatures, so that a refusal to format can say what would have been lost.
 fn foreign_message(first: &[u8]) -> &'static str {
     let has = |at: usize, magic: &[u8]| first[at..].starts_with(magic);
     if has(512, b"EFI PART") || has(4096, b"EFI PART") {

@@ -1,4 +1,5 @@
-//! Entries 12 to 15 of the root: tables, and the state of a replica's views. The layouts are in DESIGN.md.
+//! Entry types 12 to 15 of a checkpoint's root: view tables, and the per-replica state of views. The layouts are in
+//! DESIGN.md.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{GroupId, Version, VolumeId};
@@ -8,17 +9,18 @@ use crate::store::format::record::{get_group, put_group};
 use crate::store::index::stack::StackNumber;
 use crate::store::index::tables::Removal;
 
-/// Bytes of an entry with its head at the most, without the bytes of a table. It also holds for the counts of a view.
+/// Maximum size in bytes of a view-related root entry, including its header but excluding view table content. Also
+/// bounds the entry with a view's block counts.
 pub(crate) const VIEWS_ENTRY_BYTES_MAX: usize = 40;
-/// Bytes of a table in one entry at the most: an entry does not cross blocks.
+/// Maximum number of view table bytes per root entry. Tables are split because an entry cannot cross a block boundary.
 const PIECE_BYTES_MAX: usize = 512;
-/// Generation, number and proof.
+/// Encoded size of a view table's stamp: generation, number and proof.
 pub(super) const STAMP_BYTES: usize = 8 + cairn_proto::signed::TableProof::BYTES;
 
-/// One entry.
+/// A view-related entry in a checkpoint's root.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum ViewsEntry {
-    /// The pieces of a table follow each other.
+    /// A fragment of an encoded view table. The fragments of one table are stored consecutively.
     TablePiece {
         volume: VolumeId,
         is_last: bool,
@@ -91,17 +93,18 @@ impl ViewsEntry {
     }
 }
 
-/// A `u32` that is 0 or 1.
+/// Decodes a boolean stored as a `u32` that must be 0 or 1.
 pub(super) fn get_flag(reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
     Ok(reader.count("flag", 1)? == 1)
 }
 
-/// Bytes of an encoded table.
+/// Returns the encoded size of `table` in bytes, including its stamp.
 pub(super) fn table_bytes(table: &StampedTable) -> usize {
     STAMP_BYTES + table.table.encoded_bytes()
 }
 
-/// Bytes that a table takes in the root at the most. The block before a piece may leave as much unused as it is long.
+/// Returns the maximum number of bytes that `table` adds to a checkpoint root. This is twice its size, because each
+/// fragment may leave as much unused in the preceding block.
 pub(crate) fn table_bytes_max(table: &StampedTable) -> usize {
     let bytes = table_bytes(table);
     2 * (bytes + bytes.div_ceil(PIECE_BYTES_MAX) * VIEWS_ENTRY_BYTES_MAX)

@@ -1,4 +1,4 @@
-//! What each record does to the index.
+//! Applies each type of log record to the index.
 
 use std::ops::Range;
 
@@ -23,7 +23,8 @@ use crate::store::index::{Effects, Index, pages_of};
 use crate::store::limits::PAGE_ENTRIES;
 
 impl Index {
-    /// Applies a record. All pages that it needs must be in memory, or broken: those stay as they are.
+    /// Applies a log record to the index. Every page that it needs must be in memory or lost; lost pages are left
+    /// unchanged.
     pub(crate) fn apply(&mut self, record: &Record, effects: &mut Effects) {
         self.note_recent(record);
         match record {
@@ -108,13 +109,14 @@ impl Index {
                     let one = BlockRange::new(at.range.chunk(), block, 1).expect("a block of the range");
                     self.set(&Target { range: one, ..*at }, [entry].into_iter(), effects);
                 }
-                // Its page is broken: nothing is known of the block, here or there.
+                // The block has changed or its page is lost, so the move does not apply.
                 _ => {}
             }
         }
     }
 
-    /// Raises a volume's seal. [`Generation::NONE`] forgets the seal, and the volume's note and table.
+    /// Raises the seal of `volume` to `generation`. [`Generation::NONE`] instead removes the seal, along with the
+    /// volume's note and view table.
     fn seal(&mut self, volume: VolumeId, generation: Generation) {
         if generation == Generation::NONE {
             self.seals.remove(&volume);
@@ -126,8 +128,9 @@ impl Index {
         }
     }
 
-    /// Changes a chunk: its leaf and then each page is kept for the checkpoint being written, if that has it yet to
-    /// write. `change` returns the change in blocks of data. Nothing is done to a chunk whose leaf is broken.
+    /// Modifies chunk `key` with the closure `change`, which returns the change in the number of data blocks. The leaf
+    /// and each modified page are first preserved for the checkpoint in progress, if it has yet to write them. Does
+    /// nothing if the chunk's leaf is lost.
     pub(crate) fn change(
         &mut self,
         key: ChunkKey,
@@ -175,7 +178,7 @@ impl Index {
         }
     }
 
-    /// Packs the pages that were opened longest ago, until so many are left.
+    /// Compresses the index pages that were unpacked longest ago, until at most `open_max` remain unpacked.
     pub(crate) fn pack_opened(&mut self, open_max: usize) {
         while self.cache.opened.len() > open_max {
             let key = self.cache.opened.pop_front().expect("it is not empty");
@@ -186,7 +189,7 @@ impl Index {
         }
     }
 
-    /// The next checkpoint writes a page in memory anew, as it is.
+    /// Marks the in-memory page `key` dirty, so that the next checkpoint rewrites it unchanged.
     pub(crate) fn rewrite(&mut self, key: PageKey, effects: &mut Effects) {
         self.change(key.chunk, effects, |chunk, pages| {
             if let Some(Page::Resident(_)) = chunk.pages.get(&key.page) {
@@ -196,8 +199,8 @@ impl Index {
         });
     }
 
-    /// The leaf of a key is changed for the first time since the last checkpoint began: the next one writes it. Returns
-    /// false if it is broken.
+    /// Marks the leaf that contains `key` dirty, on its first change since the last checkpoint started. Returns `false`
+    /// if the leaf is lost.
     fn change_leaf(&mut self, key: ChunkKey, effects: &mut Effects) -> bool {
         let (from, leaf) = self.leaf_of(key);
         match leaf.state {
@@ -215,8 +218,8 @@ impl Index {
         true
     }
 
-    /// Splits a leaf that has become too large because of a chunk: at its middle, but after it if it is the last, since
-    /// chunks that are written sequentially come last each.
+    /// Splits the leaf at `from`, which chunk `changed` has made too large. The split is in the middle, or just before
+    /// `changed` if that is the last chunk, so that sequential writes leave full leaves.
     fn split(&mut self, from: ChunkKey, changed: ChunkKey) {
         let chunks: Vec<(ChunkKey, usize)> = self
             .chunks_in(from)
@@ -264,7 +267,7 @@ impl Index {
             chunk.changed_page(at.only_page()?.page, epoch)
         });
         if let Some(page) = changed {
-            // The next checkpoint writes the page and its leaf already, and neither becomes larger.
+            // Fast path: the page and its leaf are already dirty, and neither grows.
             let delta = replace(page, at.range.start()..at.range.end(), &mut entries, effects);
             return self.count_blocks(key, delta, effects);
         }
@@ -281,14 +284,14 @@ impl Index {
         });
     }
 
-    /// Makes a hole of what gives way to it.
+    /// Writes the hole `to` over the blocks of `at` that it may replace under the rule `apply`.
     fn punch(&mut self, at: &Target, to: Uniform, apply: Apply, effects: &mut Effects) {
         if self.has_table(at.group) {
             return self.put(at, Put::Hole(to, apply), effects);
         }
         let forget =
             self.planted.is(Planted::ForgetTombstones) && apply == Apply::IfNewer && to.version == Version::ZERO;
-        // With the planted bug everything gives way to an absence that has forgotten its version.
+        // With the planted bug, a discard that has lost its version replaces every block.
         let gives_way = |held: Version| forget || apply.applies(held, to.version);
         self.change(at.key(), effects, |chunk, pages| {
             chunk.newest = chunk.newest.max(to.version);
@@ -313,7 +316,8 @@ impl Index {
 }
 
 impl Pages<'_> {
-    /// Makes a hole of what gives way in some slots of a page; returns the change in blocks of data.
+    /// Writes the hole `to` over those `slots` of `page` whose version satisfies `gives_way`. Returns the change in the
+    /// number of data blocks.
     fn punch(
         &mut self,
         chunk: &mut Chunk,
@@ -351,7 +355,7 @@ impl Pages<'_> {
         delta
     }
 
-    /// A page that is all one hole needs no page.
+    /// Replaces `page` with the uniform `hole`, if given, which needs no per-block entries.
     fn collapse(&mut self, chunk: &mut Chunk, page: u8, hole: Option<Uniform>) {
         if let Some(hole) = hole {
             self.release(chunk, page);
@@ -360,7 +364,7 @@ impl Pages<'_> {
     }
 }
 
-/// Gives blocks of a page new entries; returns the change in blocks of data.
+/// Sets the index entries of `blocks` in `page` from `entries`. Returns the change in the number of data blocks.
 fn replace(
     page: &mut Plain,
     blocks: Range<u32>,
@@ -375,7 +379,7 @@ fn replace(
     delta
 }
 
-/// Absent blocks of a chunk get at least this version.
+/// Raises the version of the chunk's absent blocks to at least `version`.
 fn raise(chunk: &mut Chunk, version: Version, pages: &mut Pages<'_>) -> i64 {
     let raised = |uniform: Uniform| match uniform.hole {
         Hole::Absent => Uniform {
@@ -410,7 +414,7 @@ fn raise(chunk: &mut Chunk, version: Version, pages: &mut Pages<'_>) -> i64 {
     0
 }
 
-/// Pages that are all as the floor need not be listed.
+/// Removes uniform pages that equal the chunk's floor (its default hole), since they need not be listed.
 fn drop_what_the_floor_says(chunk: &mut Chunk) {
     for page in chunk.pages.keys() {
         if matches!(chunk.pages.get(&page), Some(Page::Uniform(uniform)) if *uniform == chunk.floor) {
@@ -419,7 +423,7 @@ fn drop_what_the_floor_says(chunk: &mut Chunk) {
     }
 }
 
-/// Accounts for an entry that replaces another; returns the change in blocks of data.
+/// Records in `effects` that entry `new` replaces `old`. Returns the change in the number of data blocks.
 fn count(old: Entry, new: Entry, effects: &mut Effects) -> i64 {
     let (old, new) = (old.data_place(), new.data_place());
     effects.freed.extend(old);

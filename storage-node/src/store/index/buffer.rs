@@ -1,5 +1,5 @@
-//! Buffered changes: small writes that stand in the leaf of their chunk, and not in their index page yet. This is the
-//! buffer of a Bε-tree. DESIGN.md, "Buffered changes", has the rules B1 to B5.
+//! Buffered changes: the index entries of small writes are held in their chunk's leaf, and merged into the index pages
+//! later, as in a Bε-tree. The rules B1 to B5 are in DESIGN.md, "Buffered changes".
 
 use std::ops::Range;
 
@@ -18,35 +18,35 @@ use crate::store::index::stack::Needs;
 use crate::store::index::{Effects, Index};
 use crate::store::limits::{CHUNK_CHANGES_MAX, ENTRY_BYTES, PAGES_PER_CHUNK, StoreLimits};
 
-/// A block's newest entry. It has data.
+/// The newest index entry of one block, not yet merged into its index page. Always a data entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Change {
     block: u16,
     pub(crate) entry: Entry,
 }
 
-/// The buffered changes of a chunk.
+/// Per-chunk buffer of index entries from small writes that are not yet merged into the chunk's index pages.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Buffer {
-    /// The cut above which the chunk's view was born when the changes were written. Later tables do not alter what a
-    /// merge frees (rule B3).
+    /// Snapshot version at which the chunk's view began, as of the buffered writes. Saved so that later view tables
+    /// cannot alter which blocks a merge frees (rule B3).
     born_above: Version,
-    /// Ascending by block.
+    /// Buffered entries, sorted by block.
     changes: Vec<Change>,
 }
 
-/// A page with its changes.
+/// The entries of an index page with its buffered changes applied.
 #[derive(Debug)]
 pub(crate) struct Merged {
     pub(crate) entries: Plain,
-    /// Places of the data that the changes have replaced, and that stays in the map until they are merged.
+    /// Device blocks whose data the buffered changes have replaced. They stay allocated until the merge.
     pub(crate) replaced: Vec<u64>,
 }
 
-/// Bytes of a buffer in a leaf at the most.
+/// Maximum encoded size of a chunk's change buffer in a leaf, in bytes.
 pub(super) const BUFFER_BYTES_MAX: usize = 2 + 8 + CHUNK_CHANGES_MAX * CHANGE_BYTES;
 const CHANGE_BYTES: usize = 2 + ENTRY_BYTES;
-/// Changes by which a buffer's memory grows and shrinks.
+/// Number of entries by which a change buffer's capacity grows and shrinks.
 const GROWTH: usize = 16;
 
 impl Change {
@@ -69,7 +69,7 @@ impl Buffer {
         self.changes.len()
     }
 
-    /// A bit for each page that has changes.
+    /// Returns the bitmask of the index pages that have buffered changes.
     pub(crate) fn mask(&self) -> u64 {
         self.changes.iter().fold(0, |mask, change| mask | 1 << change.page())
     }
@@ -84,7 +84,7 @@ impl Buffer {
         &self.changes[self.range_of(page)]
     }
 
-    /// A copy with the changes of one page, for somebody who reads that page later.
+    /// Returns a copy with only the changes of `page`, for a caller that reads that page later.
     pub(crate) fn only(&self, page: u8) -> Buffer {
         Buffer {
             born_above: self.born_above,
@@ -92,20 +92,20 @@ impl Buffer {
         }
     }
 
-    /// Takes the changes of a page out.
+    /// Removes and returns the buffered changes of `page`.
     pub(super) fn take(&mut self, page: u8) -> Vec<Change> {
         let taken = self.changes.drain(self.range_of(page)).collect();
         self.changes.shrink_to(self.len().next_multiple_of(GROWTH));
         taken
     }
 
-    /// Whether the entry that a change hides is the view's own, so that the merge frees its data. Any other one is
-    /// inherited, and its place may belong to somebody else by now.
+    /// Whether the entry `hidden`, which a buffered change replaces, was written in the chunk's own view, so that the
+    /// merge frees its data. Otherwise it is inherited, and its device block may have been reused by now.
     pub(super) fn owns(&self, hidden: Entry) -> bool {
         hidden.version() > self.born_above
     }
 
-    /// What a page is with its changes.
+    /// Returns the entries of `base`, which is index page number `page`, with the buffered changes applied.
     pub(crate) fn merged(&self, page: u8, base: &Resident) -> Merged {
         let (mut entries, mut replaced) = (base.entries(), Vec::new());
         for change in self.of_page(page) {
@@ -115,12 +115,12 @@ impl Buffer {
         Merged { entries, replaced }
     }
 
-    /// Whether it can take so many more changes of a view that was born above this cut.
+    /// Whether the buffer can accept `count` more changes for a view that began at snapshot version `born_above`.
     fn takes(&self, count: usize, born_above: Version, changes_max: usize) -> bool {
         self.len() + count <= changes_max && (self.changes.is_empty() || self.born_above == born_above)
     }
 
-    /// Returns the change of the same block that was there.
+    /// Buffers `entry` for `block`, and returns the block's previously buffered entry, if any.
     fn insert(&mut self, block: u32, entry: Entry) -> Option<Entry> {
         let block = u16::try_from(block).expect("a block of a chunk");
         match self.changes.binary_search_by_key(&block, |change| change.block) {
@@ -135,7 +135,7 @@ impl Buffer {
         }
     }
 
-    /// Bytes of memory that it takes beside itself.
+    /// Returns the heap memory used by the buffer, in bytes.
     pub(super) fn memory(&self) -> usize {
         allocated(self.changes.capacity() * size_of::<Change>())
     }
@@ -178,7 +178,7 @@ impl Buffer {
 }
 
 impl Merged {
-    /// The places of all data that the page keeps in the map.
+    /// Returns all data blocks that the page keeps allocated, including those replaced by buffered changes.
     pub(crate) fn places(&self) -> impl Iterator<Item = u64> {
         let shown = self.entries.iter().filter_map(Entry::data_place);
         shown.chain(self.replaced.iter().copied())
@@ -186,9 +186,11 @@ impl Merged {
 }
 
 impl Chunk {
-    /// The pages whose merge pays best: those of the block with the most changes, and those that have no block now.
+    /// Returns the bitmask of the pages that are most profitable to merge: those in the device block with the most
+    /// buffered changes, plus changed pages that currently have no device block.
     ///
-    /// A page that is alone in its block takes a second such page along. Else blocks would only ever split.
+    /// A page that is alone in its block is merged together with a second such page. Otherwise blocks would only ever
+    /// split.
     pub(crate) fn pages_to_merge(&self) -> u64 {
         let mut counts = [0; PAGES_PER_CHUNK as usize];
         for change in &self.buffer.changes {
@@ -214,13 +216,13 @@ impl Chunk {
 }
 
 impl Index {
-    /// Buffered changes, also those in leaves that are not in memory.
+    /// Returns the total number of buffered changes, including those in leaves that are not in memory.
     pub(crate) fn changes_buffered(&self) -> u64 {
         self.totals.changes as u64
     }
 
-    /// Whether a write of data may be buffered (rule B1), and whether that pays. `beside` says how many more changes
-    /// the chunk may get before this one.
+    /// Whether a data write to `at` may go into its chunk's change buffer (rule B1), and would benefit from it.
+    /// `beside` returns how many other changes the chunk may receive before this one.
     pub(crate) fn may_buffer(
         &self,
         at: &Target,
@@ -228,7 +230,7 @@ impl Index {
         limits: &StoreLimits,
         beside: impl FnOnce() -> usize,
     ) -> bool {
-        // Leaves that changes have pushed out of memory would cost each read a third access.
+        // If buffered changes pushed leaves out of memory, each read would need a third device access.
         if self.totals.pages < limits.buffer_from_pages || self.totals.memory > limits.index_memory_max / 8 * 3 {
             return false;
         }
@@ -251,7 +253,8 @@ impl Index {
                 .takes(count + beside(), table.born_above(at.layer), limits.chunk_changes_max())
     }
 
-    /// Applies a buffered write. Its leaf is in memory, its page need not be.
+    /// Adds the entries of a write to its chunk's change buffer. The leaf must be in memory, but the index page need
+    /// not be.
     pub(super) fn buffer(&mut self, at: &Target, entries: impl Iterator<Item = Entry> + Clone, effects: &mut Effects) {
         let key = at.only_page().expect("a buffered write lies on one page");
         let born_above = self.views(at.group.volume).born_above(at.layer);
@@ -262,10 +265,10 @@ impl Index {
         });
         match chunk.and_then(|chunk| chunk.pages.get(&key.page)) {
             Some(Page::OnDisk(_) | Page::Resident(_)) if fits => {}
-            // An earlier record of the batch has made one hole of the page.
+            // An earlier record in the batch has turned the page into a uniform hole.
             None | Some(Page::Uniform(_) | Page::Resident(_)) => return self.set(at, entries, effects),
-            // The page was lost since the write was planned, or replay has kept the changes of another lost page. The
-            // data stays taken: a later replay may lose nothing.
+            // The page was lost after the write was planned, or replay has kept the changes of another lost page. The
+            // data stays allocated, because a later replay may be able to read everything.
             Some(Page::OnDisk(_) | Page::Broken) => {
                 effects.used.extend(entries.filter_map(|entry| entry.data_place()));
                 return self.lose_pages([key], effects);
@@ -291,7 +294,8 @@ impl Index {
         }
     }
 
-    /// What a record of type merge needs; without pages, what a buffered write needs.
+    /// Returns the pages and leaves that a merge record for the bitmask `pages` needs. With `pages` zero, returns those
+    /// that a buffered write needs.
     pub(super) fn needs_to_merge(&self, key: ChunkKey, pages: u64) -> Needs {
         let mut needs = Needs::default();
         needs.add_leaves(self, key..=key);
@@ -299,7 +303,8 @@ impl Index {
         needs
     }
 
-    /// Applies a record of type merge. The changes of a lost page are dropped.
+    /// Applies a merge record: moves the buffered changes of the bitmask `pages` into these index pages. The changes of
+    /// a lost page are dropped.
     pub(super) fn merge(&mut self, key: ChunkKey, pages: u64, effects: &mut Effects) {
         let changed = self.chunks.get(&key).map_or(0, |chunk| chunk.buffer.mask() & pages);
         if changed != 0 {
@@ -317,7 +322,8 @@ impl Index {
         }
     }
 
-    /// Takes out the first chunks whose buffers are nearly full. Who cannot merge one yet puts it back.
+    /// Removes and returns up to `count_max` chunks whose change buffers are nearly full. The caller puts back any that
+    /// it cannot merge yet.
     pub(crate) fn take_crowded(&mut self, count_max: usize) -> Vec<ChunkKey> {
         let crowded = std::iter::from_fn(|| self.crowded.pop_first()).take(count_max);
         let is_crowded = |key: &ChunkKey| {

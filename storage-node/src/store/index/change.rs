@@ -1,4 +1,5 @@
-//! How the pages of a chunk are changed: they leave their homes, are opened, and get their buffered changes.
+//! Prepares the index pages of a chunk for modification: marks them dirty, releases their on-disk locations, unpacks
+//! them, and merges their buffered changes.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -12,23 +13,24 @@ use crate::store::index::freeze::Frozen;
 use crate::store::index::page_table::ones;
 use crate::store::index::resident::Resident;
 
-/// The pages in memory.
+/// Accounting of the index pages that are in memory.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     pub(super) resident: BTreeSet<PageKey>,
-    /// Those that were changed since the last checkpoint began.
+    /// Pages changed since the last checkpoint started.
     pub(super) dirty: BTreeSet<PageKey>,
-    /// Those that were opened, the oldest first. Some may be packed again, or gone.
+    /// Pages that were unpacked for modification, oldest first. Some may since have been repacked or removed.
     pub(super) opened: VecDeque<PageKey>,
-    /// Bytes that they take.
+    /// Memory used by all resident pages, in bytes.
     pub(super) memory: usize,
-    /// Bytes that the dirty ones take.
+    /// Memory used by the dirty pages, in bytes.
     pub(super) dirty_memory: usize,
-    /// Blocks that dirty pages have left, and new pages. So many blocks replay reads at the most.
+    /// Number of device blocks that the dirty pages used to occupy, plus one for each new page. Bounds the number of
+    /// page blocks that replay reads.
     pub(super) dirty_blocks: usize,
 }
 
-/// What is at hand while the pages of a chunk are changed.
+/// Index state borrowed while the pages of one chunk are being modified.
 pub(crate) struct Pages<'a> {
     pub(super) chunk: ChunkKey,
     pub(super) epoch: u64,
@@ -39,17 +41,18 @@ pub(crate) struct Pages<'a> {
     pub(crate) effects: &'a mut Effects,
 }
 
-/// What merges have found behind buffered changes.
+/// The entries that merging buffered changes has replaced, for updating the block counts of views.
 #[derive(Debug, Default)]
 pub(super) struct MergeCounts {
-    /// Blocks of data that they have freed.
+    /// Number of data blocks that the merges have freed.
     pub(super) freed: u64,
-    /// The page and version of each inherited block of data that they have replaced.
+    /// Page number and version of each inherited data block that the merges have replaced.
     pub(super) hidden: Vec<(u8, Version)>,
 }
 
 impl Cache {
-    /// Changes the form of a page, and counts its memory anew. `epoch` is that of dirty pages.
+    /// Packs or unpacks `page` with `reform`, and updates the memory accounting. `epoch` is the index's current epoch,
+    /// which identifies dirty pages.
     pub(super) fn reform(&mut self, page: &mut Resident, epoch: u64, reform: fn(&mut Resident)) {
         let before = page.memory();
         reform(page);
@@ -74,8 +77,8 @@ impl Cache {
 }
 
 impl Pages<'_> {
-    /// A page in memory is about to be changed, or to go. The other pages of its block go along if they are in memory:
-    /// so the block becomes free, and they share a new one.
+    /// Marks the in-memory `page` dirty before it is modified or removed. Other in-memory pages in the same device
+    /// block become dirty too, so that the block is freed and they share a new one.
     pub(super) fn begin_change(&mut self, chunk: &mut Chunk, page: u8) {
         let resident = chunk.resident_mut(page);
         resident.used.set(true);
@@ -101,8 +104,8 @@ impl Pages<'_> {
             .extend(home.filter(|_| is_left).map(|home| home.place));
     }
 
-    /// The entries of a page that is about to be changed, whatever it was. Its buffered changes are merged first (rule
-    /// B2). `None` if it is lost.
+    /// Returns the unpacked entries of `page` for modification, creating them if it was a uniform hole. Its buffered
+    /// changes are merged first (rule B2). Returns `None` if the page is lost.
     pub(super) fn materialise<'c>(&mut self, chunk: &'c mut Chunk, page: u8) -> Option<&'c mut Plain> {
         let key = self.chunk.page(page);
         let changes = chunk.buffer.take(page);
@@ -137,14 +140,14 @@ impl Pages<'_> {
         chunk.resident_mut(page).entries_mut()
     }
 
-    /// The layer does not have a page any more. The data that it shows is not freed.
+    /// Removes `page` from the chunk's layer, without freeing the data that it references.
     pub(super) fn take_out(&mut self, chunk: &mut Chunk, page: u8) {
         self.release(chunk, page);
         chunk.take(page);
     }
 
-    /// Gives back the memory and the home of a page, and what its buffered changes have replaced. A lost page stands in
-    /// its place until the caller says what it becomes.
+    /// Releases the memory and on-disk location of `page`, and the data that its buffered changes have replaced. Leaves
+    /// `Page::Broken` as a placeholder for the caller to replace.
     pub(super) fn release(&mut self, chunk: &mut Chunk, page: u8) {
         match chunk.pages.get(&page) {
             None | Some(Page::Uniform(_)) => return,
@@ -159,7 +162,8 @@ impl Pages<'_> {
         }
     }
 
-    /// A page has left its home. The next checkpoint does without that block if no other page stands there.
+    /// Marks the device block `home` as unused by the next checkpoint, unless another page of `chunk` is still stored
+    /// in it.
     pub(super) fn leave(&mut self, chunk: &Chunk, home: Home) {
         if chunk.pages_at(home) == 0 {
             self.effects.stale.push(home.place);

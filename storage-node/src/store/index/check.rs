@@ -1,4 +1,4 @@
-//! What must hold of the index at any time. Looks at all of it that is in memory: for tests.
+//! Invariant checks for the index. For tests only: they scan everything that is in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::store::index::page_table::ones;
 use crate::store::space::SpaceMap;
 
 impl Index {
-    /// Panics if what is counted or listed disagrees with what is there.
+    /// Panics if the index's counters and sets disagree with its actual content.
     pub(crate) fn check_invariants(&self, space: &SpaceMap) {
         self.check_places(space);
         assert!(self.layers_are_counted(), "{:?} of {:?}", self.layers, self.replicas);
@@ -77,7 +77,7 @@ impl Index {
         assert!(self.cache.dirty.iter().all(covered), "a dirty page has a dirty leaf");
     }
 
-    /// Panics if two entries claim a block, or the map disagrees with them.
+    /// Panics if two index entries refer to the same device block, or if the free-space map disagrees with the index.
     fn check_places(&self, space: &SpaceMap) {
         let mut blocks = BTreeMap::new();
         let mut own = |place: u64, key: &ChunkKey| {
@@ -85,9 +85,9 @@ impl Index {
             let other = blocks.insert(place, *key);
             assert!(other.is_none(), "block {place} belongs to {key:?} and {other:?}");
         };
-        // Only the pages of one stack share blocks, and only in the same slot.
+        // Data blocks may be shared only between different layers' entries for the same volume block.
         let mut shared = BTreeSet::new();
-        // What a forgotten part of the index pointed to stays in the map until it is swept.
+        // Blocks referenced by a discarded part of the index stay in the map until recovery sweeps them.
         let mut is_all_known = !self.has_orphans && self.leaves.len() == self.loaded.len();
         for (key, chunk) in &self.chunks {
             let homes: BTreeSet<u64> = chunk

@@ -1,4 +1,5 @@
-//! The index of one chunk in one layer: a floor, and pages where it is more than that.
+//! The index of one chunk in one layer. It consists of a *floor*, which is a default hole for unlisted pages, and of
+//! the pages that differ from the floor.
 
 use std::ops::RangeInclusive;
 
@@ -15,7 +16,7 @@ use crate::store::index::resident::Resident;
 use crate::store::index::shown::Entries;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
 
-/// Names a chunk; in the order in which blocks are listed.
+/// Index key of one chunk in one layer of a group. Its ordering is the order in which blocks are listed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ChunkKey {
     pub(crate) group: GroupId,
@@ -23,32 +24,33 @@ pub(crate) struct ChunkKey {
     pub(crate) layer: Layer,
 }
 
-/// Names an index page.
+/// Key of an index page: the chunk, and the page's number within it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct PageKey {
     pub(crate) chunk: ChunkKey,
     pub(crate) page: u8,
 }
 
-/// The block in which a leaf or an index page stands, and its CRC. Pages of one chunk may share a block.
+/// On-disk location and CRC of an index leaf or page. Pages of one chunk may share a device block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Home {
     pub(crate) place: u64,
     pub(crate) crc: u32,
 }
 
-/// One page of a chunk. A page that is not listed is uniform at the floor, if the layer has it.
+/// State of one index page (256 blocks) of a chunk. An unlisted page, if the layer has it, is a uniform hole equal to
+/// the chunk's floor.
 #[derive(Clone, Debug)]
 pub(crate) enum Page {
     Uniform(Uniform),
     Resident(Box<Resident>),
     OnDisk(Home),
-    /// It could not be read back, so nothing is known about its blocks.
+    /// The page could not be read back, so the state of its blocks is unknown.
     Broken,
 }
 
 impl Page {
-    /// Where the device has it as it is.
+    /// Returns the on-disk location of the page's current content, or `None` if the page is dirty, uniform or lost.
     pub(crate) fn home(&self) -> Option<Home> {
         match self {
             Page::OnDisk(home) => Some(*home),
@@ -58,16 +60,17 @@ impl Page {
     }
 }
 
-/// All that is known of a chunk in one layer.
+/// The index of one chunk in one layer.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
     pub(crate) floor: Uniform,
     pub(crate) pages: PageTable,
-    /// The floor does not hold for these pages: unless they are listed, the layer does not have them (rule V6).
+    /// Bitmask of the pages to which `floor` does not apply. Unless such a page is listed in `pages`, this layer does
+    /// not have it (rule V6).
     off_floor: u64,
-    /// No block has a higher version.
+    /// Upper bound on the versions of the chunk's blocks.
     pub(crate) newest: Version,
-    /// Changes that its listed pages do not have yet.
+    /// Entries of small writes that are not yet merged into `pages`.
     pub(crate) buffer: Buffer,
 }
 
@@ -80,7 +83,7 @@ impl Chunk {
         buffer: Buffer::EMPTY,
     };
 
-    /// A bit for each page that is at the floor.
+    /// Returns the bitmask of the unlisted pages that take the value of the chunk's `floor`.
     fn at_floor(&self) -> u64 {
         if self.floor == Uniform::NEVER {
             0
@@ -89,7 +92,7 @@ impl Chunk {
         }
     }
 
-    /// A bit for each page that the layer has. Any other page is as in the layers below.
+    /// Returns the bitmask of the pages that this layer has. All other pages are inherited from lower layers.
     pub(crate) fn mask(&self) -> u64 {
         self.pages.mask() | self.at_floor()
     }
@@ -98,12 +101,13 @@ impl Chunk {
         self.mask() >> page & 1 == 1
     }
 
-    /// Whether a page is more than one hole.
+    /// Whether `page` has per-block entries, as opposed to being missing or a uniform hole.
     pub(crate) fn is_listed(&self, page: u8) -> bool {
         !matches!(self.pages.get(&page), None | Some(Page::Uniform(_)))
     }
 
-    /// The layer does not have this page any more. Returns it if it was not at the floor.
+    /// Removes `page` from this layer. Returns it if it was listed explicitly, rather than implied by the chunk's
+    /// `floor`.
     pub(crate) fn take(&mut self, page: u8) -> Option<Page> {
         self.off_floor |= 1 << page;
         if self.at_floor() == 0 {
@@ -112,7 +116,7 @@ impl Chunk {
         self.pages.remove(page)
     }
 
-    /// Adds a page that is all one hole. That hole becomes the floor if there is none.
+    /// Adds `page` as a uniform `hole`. If the chunk has no `floor` yet, this hole becomes the floor.
     pub(crate) fn add_hole(&mut self, page: u8, hole: Uniform) {
         self.pages.get_or_insert(page, Page::Uniform(hole));
         if hole == Uniform::NEVER || ![Uniform::NEVER, hole].contains(&self.floor) {
@@ -127,12 +131,13 @@ impl Chunk {
         }
     }
 
-    /// The entry of a block; `None` if its page is not in memory.
+    /// Returns the index entry of `block`, or `None` if its page is not in memory.
     pub(crate) fn entry(&self, block: u32) -> Option<Entry> {
         Some(Entries::of(self, page_of(block))?.get(slot_of(block)))
     }
 
-    /// The entries of a page that was changed in this epoch, is open, and has no buffered changes.
+    /// Returns the entries of `page` for direct modification, if it is already dirty in `epoch`, unpacked, and without
+    /// buffered changes.
     pub(crate) fn changed_page(&mut self, page: u8, epoch: u64) -> Option<&mut Plain> {
         let has_changes = !self.buffer.of_page(page).is_empty();
         match self.pages.get_mut(&page) {
@@ -141,7 +146,7 @@ impl Chunk {
         }
     }
 
-    /// A page that is known to be in memory.
+    /// Returns the in-memory state of `page`. Panics if the page is not in memory.
     pub(super) fn resident_mut(&mut self, page: u8) -> &mut Resident {
         match self.pages.get_mut(&page) {
             Some(Page::Resident(resident)) => resident,
@@ -149,29 +154,29 @@ impl Chunk {
         }
     }
 
-    /// A bit for each page that stands in this block.
+    /// Returns the bitmask of the pages stored in the device block `home`.
     pub(crate) fn pages_at(&self, home: Home) -> u64 {
         let pages = self.pages.iter().filter(|(_, page)| page.home() == Some(home));
         pages.fold(0, |mask, (number, _)| mask | 1 << number)
     }
 
-    /// Whether nothing is known of it: such a chunk is not listed.
+    /// Whether the chunk has no pages and no floor, as if never written. Such a chunk is omitted from its leaf.
     pub(crate) fn is_never(&self) -> bool {
         self.pages.is_empty() && self.floor == Uniform::NEVER
     }
 
-    /// Bytes that it takes in a leaf.
+    /// Returns the encoded size of the chunk in a leaf, in bytes.
     pub(crate) fn encoded_bytes(&self) -> usize {
         CHUNK_BYTES + self.pages.len() * PAGE_BYTES + self.buffer.encoded_bytes()
     }
 
-    /// Bytes that it takes in memory, without its resident pages.
+    /// Returns the memory used by the chunk in bytes, excluding its resident pages.
     pub(crate) fn memory(&self) -> usize {
         CHUNK_MEMORY + self.pages.memory() + self.buffer.memory()
     }
 
-    /// Appends its leaf entry: see DESIGN.md, "Leaf of the directory". `unknown` is told which pages have no home yet,
-    /// and where in `out` it belongs.
+    /// Appends the chunk's leaf entry to `out`; see DESIGN.md, "Leaf of the directory". For each page that has no
+    /// on-disk location yet, calls `unknown` with the offset in `out` to patch later.
     pub(crate) fn encode(&self, key: ChunkKey, out: &mut Vec<u8>, mut unknown: impl FnMut(PageKey, usize)) {
         key.encode(out);
         self.floor.encode(out);
@@ -224,26 +229,26 @@ impl Chunk {
     }
 }
 
-/// Bytes of a key.
+/// Encoded size of a `ChunkKey`, in bytes.
 pub(crate) const KEY_BYTES: usize = 20;
-/// Bytes of a chunk in a leaf, without its pages.
+/// Encoded size in bytes of a chunk in a leaf, excluding its pages and buffered changes.
 const CHUNK_BYTES: usize = KEY_BYTES + 12 + 3 * 8;
-/// Bytes of a page of a chunk in a leaf.
+/// Encoded size in bytes of one page reference in a leaf.
 const PAGE_BYTES: usize = 12;
-/// The largest chunk in a leaf.
+/// Maximum encoded size of a chunk in a leaf, in bytes.
 pub(crate) const CHUNK_BYTES_MAX: usize = CHUNK_BYTES + PAGES_PER_CHUNK as usize * PAGE_BYTES + BUFFER_BYTES_MAX;
-/// Memory of a chunk: it stands in a B-tree, whose nodes are half full when keys come in order.
+/// Estimated memory of one chunk, in bytes. Doubled because B-tree nodes are half full when keys are inserted in order.
 const CHUNK_MEMORY: usize = (size_of::<ChunkKey>() + size_of::<Chunk>()) * 2;
 
 impl PageKey {
-    /// The page of another layer in the same stack.
+    /// Returns the key of the page that covers the same blocks in `layer`.
     pub(crate) fn in_layer(self, layer: Layer) -> PageKey {
         self.chunk.in_layer(layer).page(self.page)
     }
 }
 
 impl ChunkKey {
-    /// Before all others.
+    /// The smallest possible key.
     pub(crate) const MIN: ChunkKey = ChunkKey {
         group: GroupId {
             volume: VolumeId(0),
@@ -253,7 +258,7 @@ impl ChunkKey {
         layer: Layer(0),
     };
 
-    /// A chunk in layer 0.
+    /// Returns the key of `chunk` in layer 0, which is its smallest key.
     pub(crate) fn lowest(group: GroupId, chunk: ChunkIndex) -> ChunkKey {
         ChunkKey {
             group,
@@ -270,12 +275,12 @@ impl ChunkKey {
         self.in_layer(Layer(0))..=self.in_layer(Layer(u32::MAX))
     }
 
-    /// One of its pages.
+    /// Returns the key of this chunk's index page number `page`.
     pub(crate) fn page(self, page: u8) -> PageKey {
         PageKey { chunk: self, page }
     }
 
-    /// Group, chunk, layer.
+    /// Encodes the key as group, chunk and layer.
     pub(crate) fn encode(&self, out: &mut impl Put) {
         put_group(out, self.group);
         out.put_u32(self.chunk.0);
@@ -320,12 +325,12 @@ fn decode_page(reader: &mut Reader<'_>, end: u64) -> Result<Page, DecodeError> {
     }
 }
 
-/// The page of a block.
+/// Returns the number of the index page that covers `block` of a chunk.
 pub(crate) fn page_of(block: u32) -> u8 {
     (block / PAGE_ENTRIES) as u8
 }
 
-/// The block's place in its page.
+/// Returns the position of `block` within its index page.
 pub(crate) fn slot_of(block: u32) -> usize {
     (block % PAGE_ENTRIES) as usize
 }

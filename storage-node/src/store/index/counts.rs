@@ -1,4 +1,4 @@
-//! How many blocks of data each view has, and how many of them its deletion would free.
+//! Per-view space accounting: how many data blocks each view has, and how many its deletion would free.
 
 use std::collections::BTreeSet;
 
@@ -10,14 +10,15 @@ use crate::store::index::change::MergeCounts;
 use crate::store::index::chunk::{ChunkKey, PageKey};
 use crate::store::index::{Effects, Index};
 
-/// Blocks of data of a view in one replica. Taking a snapshot changes no count.
+/// Data block counts of one view in one replica. Taking a snapshot does not change any count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Counts {
-    /// Born in the view, and not freed yet.
+    /// Number of blocks written in this view and not yet freed.
     pub(crate) new: u64,
-    /// Born in the view's parent, and not shown by the view.
+    /// Number of blocks written in the parent view that this view has overwritten or discarded.
     pub(crate) hidden: u64,
-    /// The view or its parent was merged. `hidden` covers only the stacks that the removal has passed.
+    /// Whether `hidden` is being recounted after this view or its parent absorbed a deleted view. If so, it covers only
+    /// the pages that the removal scan has passed.
     pub(crate) is_recounted: bool,
 }
 
@@ -34,7 +35,7 @@ impl Index {
         }
     }
 
-    /// Takes all counts of a replica out of the index.
+    /// Removes and returns the block counts of all views in the replica of `group`.
     pub(super) fn take_counts(&mut self, group: GroupId) -> Vec<(Layer, Counts)> {
         let all = self.layers.range((group, Layer(0))..=(group, Layer(u32::MAX)));
         let all: Vec<_> = all.map(|((_, view), counts)| (*view, *counts)).collect();
@@ -44,7 +45,7 @@ impl Index {
         all
     }
 
-    /// The view that the key names has got blocks of data, or lost some.
+    /// Adds `delta` to the data block counts of the replica and the view that `key` belongs to.
     pub(super) fn count_blocks(&mut self, key: ChunkKey, delta: i64, effects: &mut Effects) {
         if delta == 0 {
             return;
@@ -60,8 +61,9 @@ impl Index {
         self.change_counts(key.group, key.layer, |counts| add(&mut counts.new));
     }
 
-    /// Merges in a chunk have freed blocks of its view, and found inherited ones hidden. The table may have changed
-    /// since the writes. Merges run unasked, so a wrong count must not stop them.
+    /// Updates the view's block counts after buffered changes of chunk `key` were merged. The view table may have
+    /// changed since the writes. Merges run in the background, so a wrong count is clamped rather than treated as an
+    /// error.
     pub(super) fn count_merges(&mut self, key: ChunkKey, merges: MergeCounts, effects: &mut Effects) {
         if merges.freed == 0 && merges.hidden.is_empty() {
             return;
@@ -78,7 +80,8 @@ impl Index {
         }
     }
 
-    /// The page of a view hides more blocks of its parent, or fewer. Lost pages may have left the count too low.
+    /// Adds `delta` to the number of parent blocks hidden by the view of page `at`. Saturates, because lost pages may
+    /// have left the count too low.
     pub(super) fn count_hidden(&mut self, at: PageKey, delta: i64) {
         let ChunkKey { group, layer, .. } = at.chunk;
         if delta != 0 && !(self.awaits_removal(at) && self.counts(group, layer).is_recounted) {
@@ -88,7 +91,8 @@ impl Index {
         }
     }
 
-    /// Views are gone: their heirs, `merged`, get their blocks. The removal begins anew, and so does its count.
+    /// Transfers the block counts of deleted views to the views in `merged`, which inherit their blocks. The removal
+    /// scan restarts, and recounts the hidden blocks.
     pub(super) fn merge_counts(&mut self, group: GroupId, table: &ViewTable, merged: &BTreeSet<Layer>) {
         let mut recounted: Vec<Layer> = recounted_views(table, merged).collect();
         let mut blocks = 0;
@@ -125,7 +129,7 @@ impl Index {
     }
 }
 
-/// The merged views and their children.
+/// Returns the views whose hidden blocks must be recounted: those in `merged`, and their children.
 pub(crate) fn recounted_views(table: &ViewTable, merged: &BTreeSet<Layer>) -> impl Iterator<Item = Layer> {
     let views = table.views().iter();
     views

@@ -1,4 +1,4 @@
-//! Blocks that are damaged on the device though the index has data for them.
+//! Tracks blocks that the index lists as data but that were found damaged on the device.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -12,14 +12,15 @@ use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, page_of};
 use crate::store::limits::DAMAGED_KNOWN_MAX;
 
-/// What reads and the scrub have found, by view of birth. A copy of the same version may replace such a block.
+/// Damaged blocks found by reads and the scrub, keyed by the view in which they were written. A copy of the same
+/// version may replace such a block.
 #[derive(Debug, Default)]
 pub(super) struct Damage {
     blocks: BTreeSet<(ChunkKey, u32)>,
 }
 
 impl Index {
-    /// The data of a block is not what the index says, or can't be read.
+    /// Records that `block` of chunk `key` does not match its checksum or cannot be read.
     pub(crate) fn note_damaged(&mut self, key: ChunkKey, block: u32) {
         let blocks = &mut self.damage.blocks;
         if blocks.len() >= DAMAGED_KNOWN_MAX {
@@ -29,7 +30,7 @@ impl Index {
         self.recent.note_damage(key, 1 << page_of(block));
     }
 
-    /// The data of a block was read and is what the index says.
+    /// Clears the damage mark of `block` of chunk `key`, after a read has matched its checksum.
     pub(crate) fn note_intact(&mut self, key: ChunkKey, block: u32) {
         if !self.damage.blocks.is_empty() {
             self.damage.blocks.remove(&(key, block));
@@ -40,19 +41,19 @@ impl Index {
         self.damage.blocks.contains(&(key, block))
     }
 
-    /// Blocks of a chunk that are known to be damaged.
+    /// Returns the known damaged blocks of chunk `key` within `blocks`.
     pub(crate) fn damaged_in(&self, key: ChunkKey, blocks: Range<u32>) -> impl Iterator<Item = u32> {
         let found = self.damage.blocks.range((key, blocks.start)..(key, blocks.end));
         found.map(|(_, block)| *block)
     }
 
-    /// All of them, in order.
+    /// Returns all known damaged blocks, ordered by chunk key and block.
     pub(crate) fn damaged(&self) -> impl ExactSizeIterator<Item = &(ChunkKey, u32)> {
         self.damage.blocks.iter()
     }
 
-    /// Takes out the damage of views that a new table merges or ends. Returns the blocks whose pages are in memory. The
-    /// next read finds the others again.
+    /// Removes the damage marks of views that the view table `new` merges or deletes. Returns those of the blocks whose
+    /// index pages are in memory; the next read rediscovers the others.
     pub(super) fn take_damage(
         &mut self,
         volume: VolumeId,
@@ -70,7 +71,8 @@ impl Index {
         known
     }
 
-    /// Notes those of these blocks as damaged that a view of the new table shows.
+    /// Restores the damage marks removed by `take_damage`, for the `blocks` that are still visible in a view of the new
+    /// table.
     pub(super) fn put_damage_back(&mut self, blocks: Vec<(ChunkKey, u32, Entry)>) {
         for (key, block, entry) in blocks {
             if let Some(key) = self
@@ -82,8 +84,8 @@ impl Index {
         }
     }
 
-    /// These records were applied. What is written anew is damaged no more, nor is what is not there any more. Returns
-    /// how many blocks that were.
+    /// Clears the damage marks of blocks that the applied `records` have overwritten or removed. Returns the number of
+    /// marks cleared.
     pub(crate) fn note_mended(&mut self, records: &[Record]) -> u64 {
         let before = self.damage.blocks.len();
         if before == 0 {

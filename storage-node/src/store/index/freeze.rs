@@ -1,9 +1,9 @@
-//! The index as of the commit that a checkpoint covers, while batches change it.
+//! Preserves the index as of a checkpoint's commit while later batches continue to change it.
 //!
-//! When a checkpoint begins, nothing is copied: the pages and leaves that were changed since the last one are *frozen*.
-//! They are encoded one by one, in small steps; one that a batch is about to change is encoded before it is changed. So
-//! the checkpoint has each of them exactly as of its commit, and a batch pays for at most one block for each page and
-//! leaf that it changes itself.
+//! Nothing is copied when a checkpoint starts. Instead, the pages and leaves changed since the previous checkpoint are
+//! *frozen*. They are encoded one by one in small steps, and one that a batch is about to change is encoded first. The
+//! checkpoint therefore contains each of them exactly as of its commit, and a batch pays for encoding at most one block
+//! per page or leaf that it changes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,40 +20,41 @@ use crate::store::index::leaf::{Leaf, LeafSize, LeafState, Skeleton};
 use crate::store::index::page_table::ones;
 use crate::store::index::resident::Resident;
 
-/// What the checkpoint being written has yet to encode, and what it has encoded.
+/// The index pages and leaves of the checkpoint in progress, both pending and already encoded.
 #[derive(Debug, Default)]
 pub(crate) struct Frozen {
-    /// Pages yet to be encoded.
+    /// Index pages yet to be encoded, grouped by the device block that they will share.
     pub(super) blocks: PageBlocks,
-    /// Bytes of memory that the frozen pages and leaves took when the checkpoint began.
+    /// Memory used by the dirty pages and leaves when the checkpoint started, in bytes.
     pub(super) held_memory: usize,
-    /// Blocks of pages, and leaves, that were changed when it began.
+    /// Number of dirty page blocks and leaves when the checkpoint started.
     pub(super) changed: usize,
-    /// Places for them.
+    /// Device blocks allocated for the index pages yet to be encoded.
     places: VecDeque<Extent>,
-    /// Where pages that were encoded are.
+    /// On-disk locations of the index pages encoded so far.
     homes: BTreeMap<PageKey, Home>,
-    /// Leaves yet to be encoded, unchanged since the checkpoint began.
+    /// Leaves yet to be encoded that are unchanged since the checkpoint started.
     pub(crate) leaves: BTreeSet<ChunkKey>,
-    /// Leaves that were changed since, as they were.
+    /// Saved content of the leaves yet to be encoded that have changed since the checkpoint started.
     skeletons: BTreeMap<ChunkKey, Skeleton>,
-    /// How the root lists the leaves that were changed since.
+    /// Saved root entries of the leaves that have changed since the checkpoint started.
     listed: BTreeMap<ChunkKey, (LeafRef, LeafSize)>,
-    /// Pages that were encoded and not taken yet.
+    /// Encoded page blocks with their device locations, waiting to be written.
     encoded: VecDeque<(u64, Bytes)>,
 }
 
-/// Pages that share a block: each block under its last page, with a bit for each of its pages.
+/// Assignment of index pages to device blocks. Each entry is one block: the key of its last page, and the bitmask of
+/// all its pages.
 pub(crate) type PageBlocks = BTreeMap<PageKey, u64>;
 
-/// A leaf as the root lists it.
+/// Reference to an index leaf in a checkpoint's root.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LeafRef {
-    /// Nothing is in its range.
+    /// The leaf's key range contains no chunks.
     Empty,
     Stored(Home),
     Broken,
-    /// It is among those of the checkpoint that are yet to be written.
+    /// The leaf is written by the checkpoint in progress, and its location must be looked up there.
     Frozen,
 }
 
@@ -69,13 +70,14 @@ impl LeafRef {
 }
 
 impl Frozen {
-    /// The block that is to have a page, if that is yet to be encoded.
+    /// Returns the key in `blocks` of the device block that will hold page `key`, if that block is yet to be encoded.
     pub(super) fn block_of(&self, key: PageKey) -> Option<PageKey> {
         let (last, pages) = self.blocks.range(key..).next()?;
         (last.chunk == key.chunk && pages >> key.page & 1 == 1).then_some(*last)
     }
 
-    /// Encodes the block of a page if that is yet to be done, and gives all its pages their home.
+    /// Encodes the block that holds page `key`, unless that is already done, and assigns its on-disk location to all
+    /// pages in it.
     pub(super) fn encode_block_of(&mut self, key: PageKey, chunk: &mut Chunk, cache: &mut Cache, epoch: u64) {
         let Some(mask) = self.block_of(key).and_then(|last| self.blocks.remove(&last)) else {
             return;
@@ -103,7 +105,7 @@ impl Frozen {
         self.encoded.push_back((home.place, block.freeze()));
     }
 
-    /// Bytes of memory that it takes beside the pages and leaves themselves.
+    /// Returns the memory used for the checkpoint in bytes, excluding the pages and leaves themselves.
     pub(super) fn memory(&self) -> usize {
         let listed = (self.blocks.len() + self.homes.len()) * 2 * size_of::<(PageKey, Home)>();
         listed
@@ -111,14 +113,14 @@ impl Frozen {
             + (self.skeletons.len() + self.encoded.len()) * BLOCK_BYTES
     }
 
-    /// Leaves that are yet to be written.
+    /// Returns the number of leaves that the checkpoint has yet to encode.
     pub(crate) fn leaves_left(&self) -> usize {
         self.leaves.len() + self.skeletons.len()
     }
 }
 
 impl Index {
-    /// Puts the dirty pages into blocks: those of a chunk in order, as many as fit.
+    /// Assigns the dirty pages to device blocks. Each block takes as many consecutive pages of one chunk as fit.
     pub(crate) fn dirty_blocks(&self) -> PageBlocks {
         let mut blocks: Vec<(PageKey, u64)> = Vec::with_capacity(self.cache.dirty_blocks);
         let (mut chunk, mut room) = (None, 0);
@@ -144,8 +146,8 @@ impl Index {
         blocks.into_iter().collect()
     }
 
-    /// Freezes what was changed since the last checkpoint began. `places` are for the [blocks](Index::dirty_blocks) of
-    /// its pages.
+    /// Freezes all dirty pages and leaves for a new checkpoint. `places` are the device locations for the page
+    /// [blocks](Index::dirty_blocks).
     pub(crate) fn freeze(&mut self, blocks: PageBlocks, places: Vec<Extent>) {
         let frozen = &self.frozen;
         assert!(frozen.blocks.is_empty() && frozen.leaves_left() == 0 && frozen.encoded.is_empty());
@@ -167,8 +169,8 @@ impl Index {
         self.epoch += 1;
     }
 
-    /// The leaves from a key on, as they were when the checkpoint began; `None` for one that it does not have. Nothing
-    /// is copied for that: a large device has millions.
+    /// Returns the root entries of the leaves from key `from` on, as of the start of the checkpoint. `None` marks a
+    /// leaf that is not part of it. Nothing is copied, because a large device has millions of leaves.
     pub(crate) fn frozen_leaves(
         &self,
         from: ChunkKey,
@@ -185,12 +187,13 @@ impl Index {
         })
     }
 
-    /// Gives the ranges of leaves that have become empty to those before them, where these can take them.
+    /// Removes empty leaves and gives their key ranges to the preceding leaf, unless that one is lost.
     ///
-    /// Not as soon as a leaf is empty. What a batch needs was looked for before its first record is applied:
-    /// 1. One record empties a leaf, and the one before it is on the device only.
-    /// 2. The next record writes a chunk of the empty leaf's range, which was in memory when the batch was judged.
-    /// 3. Were that the range of the leaf before by now, nobody would have loaded it: neither now nor at each replay.
+    /// This must wait for the start of a checkpoint, because a batch's needs are loaded before its first record is
+    /// applied. Otherwise:
+    /// 1. One record empties a leaf, while the preceding leaf is only on the device.
+    /// 2. The next record writes a chunk in the empty leaf's range, which was in memory when the batch was planned.
+    /// 3. That range now belongs to the preceding leaf, which has not been loaded, neither now nor in any replay.
     fn drop_empty_leaves(&mut self) {
         let dirty = self.dirty_leaves.iter().copied();
         let empty: Vec<ChunkKey> = dirty.filter(|from| self.leaves[from].size.chunks == 0).collect();
@@ -204,7 +207,8 @@ impl Index {
         }
     }
 
-    /// Keeps a leaf as it is now for the checkpoint being written: it is about to be changed for the first time since.
+    /// Saves the current state of the leaf at `from` for the checkpoint in progress, before its first change since that
+    /// checkpoint started.
     pub(crate) fn preserve_leaf(&mut self, from: ChunkKey) {
         if self.stored + 1 < self.epoch {
             let leaf = &self.leaves[&from];
@@ -217,12 +221,12 @@ impl Index {
         }
     }
 
-    /// Pages that were encoded, and where they go.
+    /// Removes and returns the encoded page blocks, each with its device location.
     pub(crate) fn take_encoded_pages(&mut self) -> impl Iterator<Item = (u64, Bytes)> {
         self.frozen.encoded.drain(..)
     }
 
-    /// Encodes the next block of frozen pages; false if there is none.
+    /// Encodes the next block of the checkpoint's index pages. Returns `false` if none is left.
     pub(crate) fn encode_next_pages(&mut self) -> bool {
         let Some((&key, _)) = self.frozen.blocks.first_key_value() else {
             return false;
@@ -232,7 +236,7 @@ impl Index {
         true
     }
 
-    /// Encodes the next frozen leaf, when all frozen pages are; returns its key, block and CRC.
+    /// Encodes the checkpoint's next leaf, and returns its key, block and CRC. All pages must have been encoded first.
     pub(crate) fn encode_next_leaf(&mut self) -> Option<(ChunkKey, BlockBuf, u32)> {
         assert!(self.frozen.blocks.is_empty(), "pages are encoded before leaves");
         let (from, skeleton) = match self.frozen.skeletons.pop_first() {
@@ -246,8 +250,8 @@ impl Index {
         Some((from, block, crc))
     }
 
-    /// The frozen leaf under this key goes to `home`. Returns whether that is its home from now on; else it was changed
-    /// since, and the next checkpoint does without what is written there.
+    /// Records that the checkpoint writes the leaf at `from` to `home`. Returns `false` if the leaf has changed since
+    /// it was frozen, in which case the next checkpoint will not use that block.
     pub(crate) fn leaf_encoded(&mut self, from: ChunkKey, home: Home) -> bool {
         let frozen_in = self.epoch - 1;
         match self.leaves.get_mut(&from) {
@@ -259,7 +263,7 @@ impl Index {
         }
     }
 
-    /// All that was frozen is on the device, and counts.
+    /// Marks the frozen pages and leaves as stored. Called once the checkpoint is durable.
     pub(crate) fn checkpoint_stored(&mut self) {
         self.stored = self.epoch - 1;
         self.frozen = Frozen::default();

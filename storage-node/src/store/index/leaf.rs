@@ -1,5 +1,5 @@
-//! Leaves of the directory: the chunks of a key range, one block each. The layout is in DESIGN.md, "Leaf of the
-//! directory".
+//! Index leaves. Each is one device block that lists the chunks of a key range and their index pages. The layout is in
+//! DESIGN.md, "Leaf of the directory".
 
 use std::cell::Cell;
 
@@ -13,56 +13,57 @@ use crate::store::index::chunk::{CHUNK_BYTES_MAX, Chunk, ChunkKey, Home, Page, P
 const MAGIC: [u8; 8] = *b"CAIRNLEF";
 const FORMAT: u16 = 1;
 const HEADER_BYTES: usize = 16;
-/// Bytes of chunks that fit a leaf.
+/// Number of bytes available for encoded chunks in one leaf.
 pub(crate) const LEAF_CAPACITY: usize = BLOCK_BYTES - HEADER_BYTES;
 
-/// A leaf's memory beside its chunks: it stands in the table of leaves and in two sets at the most.
+/// Estimated memory of a leaf in bytes, excluding its chunks: its entries in the table of leaves and in at most two
+/// sets.
 pub(crate) const LEAF_MEMORY: usize = (size_of::<Leaf>() + 3 * size_of::<ChunkKey>()) * 2;
 
 const _: () = assert!(CHUNK_BYTES_MAX <= LEAF_CAPACITY);
 
-/// Where the chunks of a leaf are.
+/// Whether an index leaf's chunks are in memory, on disk only, or lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LeafState {
-    /// In memory.
+    /// The leaf's chunks are in memory.
     Loaded,
-    /// At its home only.
+    /// The leaf exists only on the device, at this location.
     OnDisk(Home),
-    /// What was written can't be read back: nothing is known of its chunks.
+    /// The leaf could not be read back, so its chunks are unknown.
     Broken,
 }
 
-/// One leaf. Its range goes from the key under which it is listed to that of the next.
+/// An index leaf, which lists the chunks from its own key in `Index::leaves` up to the next leaf's key.
 #[derive(Clone, Debug)]
 pub(crate) struct Leaf {
     pub(crate) state: LeafState,
-    /// Where the device has it as it is here; `None` once it differs, and while it is empty.
+    /// On-disk location of the leaf's current content, or `None` if the leaf is dirty or empty.
     pub(crate) home: Option<Home>,
-    /// The epoch in which it was changed last; zero if it was not since it was read.
+    /// Value of `Index::epoch` at the leaf's last change, or zero if it is unchanged since it was read.
     pub(crate) epoch: u64,
-    /// Whether it was used since eviction last looked at it. Uses of its pages do not count: while one is in memory,
-    /// the leaf stays anyway.
+    /// Recently-used bit for eviction. Accesses to the leaf's pages do not set it, because a leaf with a resident page
+    /// is never evicted.
     pub(crate) used: Cell<bool>,
-    /// Unless the leaf is loaded, only its pages and changes are counted.
+    /// Size of the leaf. Only `pages` and `changes` are filled in while the leaf is not loaded.
     pub(crate) size: LeafSize,
 }
 
-/// How large a leaf is, or all leaves together.
+/// Size statistics of one index leaf, or of all leaves together.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct LeafSize {
     pub(crate) chunks: usize,
-    /// Bytes of the chunks in a block.
+    /// Encoded size of the chunks, in bytes.
     pub(crate) bytes: usize,
-    /// Bytes of the chunks in memory, without their resident pages.
+    /// Memory used by the chunks in bytes, excluding their resident pages.
     pub(crate) memory: usize,
-    /// Pages that are more than one hole.
+    /// Number of index pages with per-block entries, as opposed to uniform holes.
     pub(crate) pages: usize,
-    /// Buffered changes.
+    /// Number of buffered changes not yet merged into their index pages.
     pub(crate) changes: usize,
 }
 
 impl Leaf {
-    /// A leaf without chunks that no device has.
+    /// Creates an in-memory leaf with no chunks and no on-disk copy.
     pub(crate) fn empty() -> Leaf {
         Leaf {
             state: LeafState::Loaded,
@@ -73,7 +74,7 @@ impl Leaf {
         }
     }
 
-    /// A leaf as the root lists it: `None` is an empty one.
+    /// Creates a leaf from its entry in a checkpoint's root. A `state` of `None` means an empty leaf.
     pub(crate) fn listed(state: Option<LeafState>, size: LeafSize) -> Leaf {
         let mut leaf = Leaf { size, ..Leaf::empty() };
         leaf.used.set(false);
@@ -86,7 +87,7 @@ impl Leaf {
 }
 
 impl LeafSize {
-    /// Nothing for a chunk that says nothing: it is not listed.
+    /// Returns the contribution of `chunk` to its leaf's size. Zero for a never-written chunk, which is not listed.
     pub(crate) fn of(chunk: &Chunk) -> LeafSize {
         if chunk.is_never() {
             return LeafSize::default();
@@ -104,7 +105,7 @@ impl LeafSize {
         }
     }
 
-    /// What is known of it while the leaf is not in memory: the root keeps that.
+    /// Returns only the counts that a checkpoint's root stores, which stay known while the leaf is not in memory.
     pub(crate) fn stored(self) -> LeafSize {
         LeafSize {
             pages: self.pages,
@@ -117,7 +118,7 @@ impl LeafSize {
         self.replace(LeafSize::default(), LeafSize::of(chunk));
     }
 
-    /// A chunk of it has another size now.
+    /// Updates the totals after one chunk's size has changed from `before` to `after`.
     pub(crate) fn replace(&mut self, before: LeafSize, after: LeafSize) {
         self.chunks = self.chunks + after.chunks - before.chunks;
         self.bytes = self.bytes + after.bytes - before.bytes;
@@ -127,7 +128,7 @@ impl LeafSize {
     }
 }
 
-/// A leaf's block as of one moment. Homes of pages that were not encoded yet are filled in later.
+/// Encoded snapshot of a leaf. The locations of pages that have not been encoded yet are filled in later.
 #[derive(Debug)]
 pub(crate) struct Skeleton {
     content: Vec<u8>,
@@ -153,7 +154,7 @@ impl Skeleton {
         Skeleton { content, missing }
     }
 
-    /// The block and its CRC. `home` knows the homes of pages that were missing.
+    /// Fills in the missing page locations by calling `home`, and returns the leaf's block and its CRC.
     pub(crate) fn finish(mut self, home: impl Fn(&PageKey) -> Home) -> (BlockBuf, u32) {
         for (page, at) in self.missing {
             let home = home(&page);
@@ -166,8 +167,8 @@ impl Skeleton {
     }
 }
 
-/// Reads a leaf that was at `home`; `None` if it is not what was written there. Keys must be ascending, from `from` on
-/// and before `to`. `end` is the first block after the space.
+/// Decodes the leaf read from `home`. Returns `None` if it is corrupt, or if its keys are not ascending within
+/// `from..to`. `end` is the exclusive upper bound for valid device block numbers.
 pub(crate) fn decode_leaf(
     block: &[u8],
     home: Home,

@@ -1,4 +1,5 @@
-//! Index pages and leaves come into memory when they are needed, and leave it when they take too much.
+//! Caching of the index: loads pages and leaves on demand, and evicts them with a clock algorithm when they exceed the
+//! memory limit.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,16 +22,16 @@ use crate::store::limits::COLLECT_PASSED_MAX;
 use crate::store::space::{ReadNumber, SpaceMap};
 use crate::store::status::Counters;
 
-/// A part of the index that can be loaded.
+/// A part of the index that is loaded with one block read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Part {
     Leaf(ChunkKey),
-    /// The pages of a chunk in the block at this place.
+    /// The index pages of a chunk that are stored in the given device block.
     Pages(ChunkKey, u64),
 }
 
 impl Part {
-    /// What to load, and from where.
+    /// Returns the part to load for `unknown` and its on-disk location, or `None` if it is lost.
     fn of(unknown: Unknown) -> Option<(Part, Home)> {
         match unknown {
             Unknown::Leaf(key, home) => Some((Part::Leaf(key), home)),
@@ -40,39 +41,39 @@ impl Part {
     }
 }
 
-/// Names a load in flight.
+/// Id of an in-flight read of an index page or leaf.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LoadKey(usize);
 
-/// Pages and leaves on their way, and what of the index has to stay in memory.
+/// State of the index cache: loads in flight, pinned pages, and the position of eviction.
 #[derive(Debug, Default)]
 pub(super) struct Loads {
     in_flight: Slab<(Part, Home, ReadNumber)>,
     parts: BTreeSet<Part>,
     reads: Waiting,
     writes: Waiting,
-    /// The page that eviction looked at last.
+    /// Clock hand for pages: the last page that eviction examined.
     hand: Option<PageKey>,
-    /// The leaf that eviction looked at last.
+    /// Clock hand for leaves: the last leaf that eviction examined.
     leaf_hand: Option<ChunkKey>,
-    /// Pages that listings have loaded and are done with, the oldest first.
+    /// Pages that `Collect` requests have loaded and finished with, oldest first. They are evicted first.
     passed: VecDeque<PageKey>,
 }
 
-/// Which requests wait for a part.
+/// Kind of request on whose behalf a part of the index is loaded or pinned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum For {
     Read,
     Write,
 }
 
-/// What reads, or writes, wait for.
+/// Load errors and pinned pages for one kind of waiting request (reads or writes).
 #[derive(Debug, Default)]
 struct Waiting {
-    /// What could not be read, until those that wait for it have been told.
+    /// Failed loads, kept until all waiting requests have seen the error.
     failed: BTreeMap<Part, DiskError>,
-    /// Pages that requests wait for, with those that came already: they and their leaves stay in memory until the
-    /// requests have had a try.
+    /// Pages that waiting requests need, including those already loaded. They and their leaves are not evicted until
+    /// the requests have been retried.
     pinned: BTreeSet<PageKey>,
 }
 
@@ -85,11 +86,11 @@ impl Loads {
     }
 }
 
-/// The records of the batch in flight. What of the index they need stays in memory until they are applied.
+/// The records of the batch in flight. The index parts that they need stay in memory until they are applied.
 #[derive(Debug)]
 pub(crate) struct PendingRecords {
     records: Vec<Record>,
-    /// Found out when something is to leave memory.
+    /// Index pages that the records need, computed lazily on the first eviction.
     needs: OnceCell<BTreeSet<PageKey>>,
 }
 
@@ -105,7 +106,7 @@ impl PendingRecords {
         &self.records
     }
 
-    /// Pages that must not leave memory, nor their leaves.
+    /// Returns the pages that the records need. Neither they nor their leaves may be evicted.
     fn needs(&self, index: &Index) -> &BTreeSet<PageKey> {
         let needed = |record| index.needed_by(record);
         self.needs
@@ -144,8 +145,8 @@ impl Index {
         Ok(is_all_there)
     }
 
-    /// A part has come. One that can't be read may be readable later: who waits for it gets the error. One that is not
-    /// what was written is lost.
+    /// Handles a completed read of an index leaf or page block. A read error may be transient, and is passed to the
+    /// waiting requests. Corrupt content marks the part as lost.
     pub(crate) fn loaded(
         &mut self,
         LoadKey(key): LoadKey,
@@ -161,7 +162,7 @@ impl Index {
             (Ok(block), Part::Pages(key, _)) => {
                 let map = space.marked();
                 self.loaded_pages((key, home), &block, end, |place| map.get(place), &mut effects);
-                // A broken page gives its place back only if the map knows that it was there.
+                // Release a lost page's block only if the free-space map has it marked as used.
                 effects.stale.retain(|place| map.get(*place));
             }
             (Ok(block), Part::Leaf(key)) => self.loaded_leaf(key, home, &block, end, &mut effects),
@@ -173,9 +174,10 @@ impl Index {
         effects
     }
 
-    /// Puts the pages of a block that was loaded into memory, or notes that they are lost. Returns whether any is.
+    /// Caches the index pages in the loaded `block`, or marks them as lost. Returns whether any page was lost.
     ///
-    /// A page whose CRC is right is as good as lost if the map does not know its block and all of its data.
+    /// A page with a valid CRC also counts as lost if its block, or any of its data, is not marked as used in the
+    /// free-space map.
     pub(crate) fn loaded_pages(
         &mut self,
         (key, home): (ChunkKey, Home),
@@ -205,7 +207,7 @@ impl Index {
                 lost |= 1 << number;
                 continue;
             };
-            // Lists of what is new name all damage, also what was known before the device was opened.
+            // Listings of recent changes must include all damage, even damage known before the device was opened.
             if let Some(view) = view
                 && merged.entries.iter().any(Entry::is_damaged)
             {
@@ -215,8 +217,8 @@ impl Index {
             *page = Page::Resident(Box::new(resident));
         }
         if lost != 0 {
-            // The leaf is written anew, so that it stays known. Buffered changes stay: replay may be able to read the
-            // page, and must find no more of them than there is room for.
+            // Dirty the leaf, so that the loss is persisted. Keep the buffered changes: replay may be able to read the
+            // page, and must not find more changes than the buffer can hold.
             self.change(key, effects, |chunk, pages| {
                 ones(lost).for_each(|page| *chunk.pages.get_or_insert(page, Page::Broken) = Page::Broken);
                 pages.leave(chunk, home);
@@ -226,7 +228,7 @@ impl Index {
         lost != 0
     }
 
-    /// Puts a leaf that was loaded into memory, or notes that it is broken. `block` is what was read.
+    /// Caches the leaf at key `from` from the loaded `block`, or marks it as lost if the block is corrupt.
     pub(crate) fn loaded_leaf(&mut self, from: ChunkKey, home: Home, block: &[u8], end: u64, effects: &mut Effects) {
         let range = (from, self.leaf_end(from));
         let Some(leaf) = self.leaves.get_mut(&from) else { return };
@@ -248,7 +250,7 @@ impl Index {
         self.loaded.insert(from);
     }
 
-    /// Drops a page from memory if the device has it as it is. Returns whether it was dropped.
+    /// Evicts page `key` if it is clean and not recently used. Returns whether it was evicted.
     pub(crate) fn evict(&mut self, key: PageKey) -> bool {
         let chunk = self.chunks.get_mut(&key.chunk).expect("a resident page has a chunk");
         let page = chunk.pages.get_mut(&key.page).expect("a resident page has its place");
@@ -263,13 +265,13 @@ impl Index {
         }
         self.cache.remove(key, resident);
         *page = Page::OnDisk(home);
-        // While it had a page in memory, nobody said that it was used.
+        // The leaf's recently-used bit is not maintained while it has a resident page, so set it now.
         self.leaf_of(key.chunk).1.used.set(true);
         true
     }
 
-    /// Drops a leaf from memory if the device has it as it is and none of its pages is in memory. Returns whether it
-    /// was dropped.
+    /// Evicts the leaf at `from` if it is clean, not recently used, and has no resident pages. Returns whether it was
+    /// evicted.
     pub(crate) fn evict_leaf(&mut self, from: ChunkKey) -> bool {
         let end = self.leaf_end(from);
         let leaf = self.leaves.get_mut(&from).expect("a loaded leaf is listed");
@@ -293,7 +295,7 @@ impl Index {
         true
     }
 
-    /// Whether a part has yet to come. It stays until the read that waits for it has had a try.
+    /// Whether a load of `part` is in flight. If so, pins it until the waiting read has been retried.
     pub(crate) fn is_on_its_way(&mut self, part: Unknown) -> bool {
         let is_on_its_way = Part::of(part).is_some_and(|(part, _)| self.loads.parts.contains(&part));
         if is_on_its_way {
@@ -302,12 +304,12 @@ impl Index {
         is_on_its_way
     }
 
-    /// Keeps pages, and their leaves, for requests that wait.
+    /// Pins `pages` and their leaves in memory for waiting requests.
     pub(crate) fn pin(&mut self, purpose: For, pages: impl IntoIterator<Item = PageKey>) {
         self.loads.waiting(purpose).pinned.extend(pages);
     }
 
-    /// Keeps a part, and the leaf that has it, for a read that waits.
+    /// Pins `part`, and the leaf that contains it, in memory for a waiting read.
     pub(crate) fn pin_part(&mut self, part: Unknown) {
         match part {
             Unknown::OnDisk(key, _) => self.pin(For::Read, [key]),
@@ -316,22 +318,22 @@ impl Index {
         }
     }
 
-    /// The requests that wait are looked at again: each pins anew what it still waits for.
+    /// Releases the pins of waiting requests before they are retried. Each then pins again what it still needs.
     pub(crate) fn unpin(&mut self, purpose: For) {
         self.loads.waiting(purpose).pinned.clear();
     }
 
-    /// All requests that wait have been told what could not be read: it is tried again from now on.
+    /// Clears the recorded load errors once all waiting requests have seen them, so that later loads are attempted
+    /// again.
     pub(crate) fn forget_failed(&mut self, purpose: For) {
         self.loads.waiting(purpose).failed.clear();
     }
 
-    /// Drops pages and leaves from memory while they take more than `memory_max`: those that the device has as they
-    /// are, that were not used since eviction last came by, and that nobody waits for. Looks at so many of them at the
-    /// most.
+    /// Evicts pages and leaves while the index exceeds `memory_max`. Only clean, unpinned parts that were not used
+    /// since the last eviction pass are evicted. `looks_max` bounds the number of parts examined.
     ///
-    /// Leaves stay while unchanged pages take more than they do: a read that misses its leaf costs three accesses of
-    /// the device.
+    /// Leaves are kept while clean pages take more memory than they do, because a read that misses its leaf costs three
+    /// device accesses.
     pub(crate) fn make_room(
         &mut self,
         looks_max: usize,
@@ -356,8 +358,8 @@ impl Index {
         }
     }
 
-    /// A listing has loaded this page, and is done with it. Unless somebody uses it, it leaves memory before all
-    /// others: so a walk over the index does not push out the pages of guests.
+    /// Marks page `key`, which a `Collect` request has loaded and finished with, to be evicted first unless it is used
+    /// again. This keeps an index scan from displacing the pages of guests.
     pub(crate) fn note_passed(&mut self, key: PageKey) {
         let Some(Page::Resident(page)) = self.chunks.get(&key.chunk).and_then(|chunk| chunk.pages.get(&key.page))
         else {
@@ -370,7 +372,7 @@ impl Index {
         self.loads.passed.push_back(key);
     }
 
-    /// Drops such a page, and the leaf before its own: the walk has left that one.
+    /// Evicts page `key`, which a listing has finished with, and the leaf before its own, which the listing has left.
     fn evict_passed(&mut self, key: PageKey, pending: Option<&PendingRecords>, counters: &mut Counters) {
         if self.cache.resident.contains(&key) && !self.is_pinned(key..=key, pending) {
             counters.index_evictions += u64::from(self.evict(key));
@@ -385,7 +387,7 @@ impl Index {
         }
     }
 
-    /// Whether a request, or the batch in flight, needs one of these pages, or the leaf that has them.
+    /// Whether a waiting request or the batch in flight needs any of `pages`, or their leaf.
     fn is_pinned(&self, pages: impl RangeBounds<PageKey> + Clone, pending: Option<&PendingRecords>) -> bool {
         let waiting = [&self.loads.reads.pinned, &self.loads.writes.pinned];
         let pending = pending.map(|pending| pending.needs(self));
@@ -411,15 +413,15 @@ impl Index {
     }
 }
 
-/// The element after one; after the last comes the first.
+/// Returns the element of `all` after `hand`, wrapping around at the end.
 fn next_of<T: Ord + Copy>(all: &BTreeSet<T>, hand: Option<T>) -> Option<T> {
     let after = hand.map_or(Bound::Unbounded, Bound::Excluded);
     let next = all.range((after, Bound::Unbounded)).next();
     next.or(all.first()).copied()
 }
 
-/// Pages, and leaves, looked at between two batches at the most.
+/// Maximum number of pages, and of leaves, that eviction examines between two batches.
 pub(crate) const EVICTION_LOOKS_MAX: usize = 256;
-/// The same for each part of the index that comes while a batch is in flight. Several, so that reads load no more than
-/// there may be however long the batch takes; few, for there may be nothing that can go.
+/// Maximum number of eviction candidates examined per index load while a batch is in flight. More than one, so that
+/// reads cannot exceed the memory limit during a slow batch; small, because there may be nothing to evict.
 pub(crate) const EVICTION_LOOKS_PER_LOAD: usize = 8;

@@ -1,5 +1,5 @@
-//! All that the device durably holds: seals, replicas, and the index of blocks. Changed only by records, the same way
-//! when a batch has become durable and when it is replayed.
+//! The durable state of a device: seals, replicas, and the index of blocks. Only log records change it, and they are
+//! applied in the same way when a batch becomes durable and when it is replayed.
 
 pub(crate) mod apply;
 pub(crate) mod buffer;
@@ -50,37 +50,37 @@ use crate::store::index::shown::Entries;
 use crate::store::index::stack::Needs;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK, StoreLimits};
 
-/// A group's replica.
+/// Metadata of this device's replica of one group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Replica {
     pub(crate) role: u8,
-    /// Of the configuration that last said so.
+    /// Epoch of the group configuration that last set `role`.
     pub(crate) epoch: Epoch,
-    /// Blocks of data.
+    /// Number of data blocks in the replica.
     pub(crate) blocks: u64,
-    /// The highest version that it was ever given.
+    /// Highest version ever written to the replica.
     pub(crate) newest: Version,
-    /// The highest layer that was ever written.
+    /// Highest layer ever written in the replica.
     pub(crate) top: Layer,
 }
 
-/// What a change did to space.
+/// Device blocks that an index change has used or released, to be applied to the free-space map.
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
-    /// Blocks that hold data now.
+    /// Device blocks that now hold data.
     pub(crate) used: super::Few<u64>,
-    /// Blocks whose data nobody needs any more.
+    /// Device blocks whose data is no longer referenced.
     pub(crate) freed: Vec<u64>,
-    /// Index pages on the device that the next checkpoint will not have.
+    /// Device blocks of index pages that the next checkpoint will no longer use.
     pub(crate) stale: Vec<u64>,
-    /// Leaves on the device that the next checkpoint will not have.
+    /// Device blocks of index leaves that the next checkpoint will no longer use.
     pub(crate) stale_leaves: Vec<u64>,
-    /// A replica that would have fewer blocks than none.
+    /// Group whose block count would have become negative, which indicates a corrupt index.
     pub(crate) miscounted: Option<GroupId>,
 }
 
 impl Effects {
-    /// With room for so many blocks that others replace.
+    /// Creates empty effects with capacity for overwriting `blocks` blocks.
     pub(crate) fn with_capacity(blocks: usize) -> Effects {
         Effects {
             used: super::Few::with_capacity(blocks),
@@ -90,65 +90,69 @@ impl Effects {
     }
 }
 
-/// The durable state of a device.
+/// The durable state of a device: seals, replicas, notes, view tables, and the mapping from volume blocks to device
+/// blocks.
 ///
-/// The index has two levels of blocks below the table of leaves: leaves list chunks, and index pages list blocks. Both
-/// come into memory when they are needed. A page or leaf that is changed loses its home at once; the next checkpoint
-/// gives it a new one.
+/// The mapping has three levels. The table of leaves is always in memory. Each leaf lists the chunks of a key range,
+/// and each index page of a chunk has the entries of 256 blocks. Leaves and pages are loaded on demand and evicted
+/// under memory pressure. A page or leaf that is changed immediately loses its *home* (its on-disk location); the next
+/// checkpoint writes it to a new one.
 #[derive(Debug)]
 pub(crate) struct Index {
     seals: BTreeMap<VolumeId, Generation>,
     replicas: BTreeMap<GroupId, Replica>,
     notes: notes::Notes,
     tables: tables::Tables,
-    /// Replicas dropped since the device was opened.
+    /// Number of replicas dropped since the device was opened.
     drops: u64,
-    /// Blocks of data by view, where there are any.
+    /// Data block counts per group and view. Views whose counts are all zero have no entry.
     layers: BTreeMap<(GroupId, Layer), Counts>,
-    /// What was dropped and still takes space.
+    /// Groups whose replicas have been dropped but whose space is not yet reclaimed.
     pending_deletes: BTreeSet<GroupId>,
-    /// A part of the index was forgotten that could not be read: the map may have blocks that nobody needs.
+    /// Whether the free-space map may contain leaked blocks, because an unreadable part of the index was discarded.
     has_orphans: bool,
-    /// How far the scrub is; `None` if there never was one.
+    /// Saved scrub progress, or `None` if the device has never been scrubbed.
     scrub: Option<ScrubState>,
-    /// The leaves, each under the lowest key it may have; together they cover all keys.
+    /// All index leaves, keyed by the start of their key range. Together they cover the entire key space.
     leaves: BTreeMap<ChunkKey, Leaf>,
-    /// The chunks of the leaves that are in memory.
+    /// Chunks of all index leaves that are in memory.
     chunks: BTreeMap<ChunkKey, Chunk>,
-    /// Where blocks have changed lately.
+    /// List of recently changed block ranges.
     recent: Recent,
-    /// Leaves in memory.
+    /// Keys of the index leaves that are in memory.
     loaded: BTreeSet<ChunkKey>,
-    /// Pages in memory.
+    /// Accounting of the index pages that are in memory.
     cache: Cache,
-    /// Chunks whose buffers are nearly full.
+    /// Chunks whose change buffers are nearly full and should be merged.
     crowded: BTreeSet<ChunkKey>,
-    /// Changes from which on a buffer counts as that.
+    /// Number of buffered changes at which a chunk is added to `crowded`.
     crowded_from: usize,
-    /// Leaves that were changed since the last checkpoint began, or that have such a page.
+    /// Index leaves that have changed, or contain a page that has changed, since the last checkpoint started.
     dirty_leaves: BTreeSet<ChunkKey>,
-    /// Counts the checkpoints that have begun. What is changed is of this epoch.
+    /// Counter incremented whenever a checkpoint starts. Changed pages and leaves are stamped with it. Unrelated to a
+    /// group's epoch.
     epoch: u64,
-    /// What was changed in this epoch or before is on the device, where it has a home.
+    /// Latest value of `epoch` whose changes are all in a durable checkpoint.
     stored: u64,
-    /// What the checkpoint being written has yet to encode.
+    /// Pages and leaves that the checkpoint in progress has yet to encode.
     frozen: Frozen,
-    /// The sizes of all leaves together.
+    /// Sum of the sizes of all index leaves.
     totals: LeafSize,
-    /// Bytes of the chunks in dirty leaves.
+    /// Memory used by the chunks of dirty leaves, in bytes.
     dirty_chunk_memory: usize,
-    /// Pages that share a block at the most.
+    /// Maximum number of packed index pages in one device block.
     block_pages_max: u32,
-    /// Bytes of chunks above which a leaf is split, if it has more than one.
+    /// Encoded size in bytes above which a leaf with more than one chunk is split.
     leaf_bytes_max: usize,
     planted: Planted,
-    /// What was found damaged though the index has data for it.
+    /// Blocks that the index lists as data but that were found damaged on the device.
     damage: Damage,
-    /// Parts on their way into memory, and what must stay there.
+    /// Page and leaf loads in flight, and the pages pinned in memory.
     loads: Loads,
 }
 
-/// Pages and leaves of the index. Those that are dirty are written by the next checkpoint.
+/// Counts of the index's pages and leaves. Resident ones are in memory; dirty ones will be written by the next
+/// checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct IndexParts {
     pub(crate) leaves: usize,
@@ -156,31 +160,31 @@ pub(crate) struct IndexParts {
     pub(crate) leaves_dirty: usize,
     pub(crate) pages_resident: usize,
     pub(crate) pages_dirty: usize,
-    /// Blocks that the dirty pages have left, and new pages.
+    /// Number of device blocks that the dirty pages used to occupy, plus one for each new page.
     pub(crate) blocks_dirty: usize,
-    /// All pages, also those that are not in memory.
+    /// Total number of index pages, including those not in memory.
     pub(crate) pages: usize,
 }
 
-/// What a hole replaces.
+/// Effect on space of writing a hole (zeroes or a discard) over a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct GivesWay {
-    /// Blocks of data that it gives back.
+    /// Number of data blocks that the hole frees.
     pub(crate) data: u32,
-    /// Pages that it changes and that stay pages.
+    /// Number of index pages that the hole changes and that still need per-block entries afterwards.
     pub(crate) pages: u32,
-    /// Those of them that were all one hole before, and took no block.
+    /// Number of the changed `pages` that were previously a uniform hole and took no device block.
     pub(crate) new_pages: u32,
 }
 
-/// Why a block's entry is not at hand.
+/// Reason why a block's index entry is not available in memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Unknown {
-    /// The leaf under this key must be loaded.
+    /// The index leaf that starts at this key must be loaded from the given location.
     Leaf(ChunkKey, Home),
-    /// Its page must be loaded.
+    /// The block's index page must be loaded from the given location.
     OnDisk(PageKey, Home),
-    /// Its page or leaf is lost.
+    /// The block's index page or leaf is lost.
     Broken,
 }
 
@@ -193,13 +197,13 @@ impl Target {
         }
     }
 
-    /// The pages that it lies on.
+    /// Returns the index pages that cover the target's blocks.
     pub(crate) fn pages(&self) -> impl Iterator<Item = PageKey> {
         let chunk = self.key();
         (page_of(self.range.start())..=page_of(self.range.end() - 1)).map(move |page| PageKey { chunk, page })
     }
 
-    /// The page that it lies on; `None` if it lies on several.
+    /// Returns the index page that covers all of the target's blocks, or `None` if they span several pages.
     pub(crate) fn only_page(&self) -> Option<PageKey> {
         let page = page_of(self.range.start());
         (page == page_of(self.range.end() - 1)).then(|| self.key().page(page))
@@ -207,7 +211,8 @@ impl Target {
 }
 
 impl Record {
-    /// The pages of a chunk whose blocks it changes.
+    /// Returns the chunk and the range of index pages whose blocks this record sets, or `None` for other kinds of
+    /// record.
     fn pages(&self) -> Option<(ChunkKey, RangeInclusive<u8>)> {
         match self {
             Record::Data { at, .. }
@@ -260,7 +265,7 @@ impl Index {
             loaded: BTreeSet::from([ChunkKey::MIN]),
             cache: Cache::default(),
             crowded: BTreeSet::new(),
-            // The rest is for the writes that come while the pages are loaded.
+            // Leave spare capacity for the writes that arrive while the pages to merge are being loaded.
             crowded_from: (limits.chunk_changes_max() * 31 / 32).max(1),
             dirty_leaves: BTreeSet::new(),
             epoch: 1,
@@ -276,7 +281,8 @@ impl Index {
         }
     }
 
-    /// Takes an entry of a checkpoint's root. Returns whether it is allowed there.
+    /// Restores one entry of a checkpoint's root into the index. Returns `false` if the entry is invalid there, for
+    /// example a duplicate.
     pub(crate) fn restore(&mut self, entry: DirectoryEntry) -> bool {
         match entry {
             DirectoryEntry::Seal(volume, generation) => self.seals.insert(volume, generation).is_none(),
@@ -292,12 +298,12 @@ impl Index {
             DirectoryEntry::Orphans => !std::mem::replace(&mut self.has_orphans, true),
             DirectoryEntry::Recent(entry) => self.recent.restore(entry),
             DirectoryEntry::Scrub(state) => self.scrub.replace(state).is_none(),
-            // It belongs to the space.
+            // This entry belongs to the free-space map, not to the index.
             DirectoryEntry::MapJournal(..) => false,
         }
     }
 
-    /// The highest generation seen of each volume.
+    /// Returns the highest generation seen for each volume.
     pub(crate) fn seals(&self) -> &BTreeMap<VolumeId, Generation> {
         &self.seals
     }
@@ -310,22 +316,22 @@ impl Index {
         self.replicas.contains_key(&group)
     }
 
-    /// Blocks of data by view, where there are any.
+    /// Returns the data block counts per group and view. Views whose counts are all zero are omitted.
     pub(crate) fn layers(&self) -> &BTreeMap<(GroupId, Layer), Counts> {
         &self.layers
     }
 
-    /// What was deleted and still takes space.
+    /// Returns the groups whose replicas have been dropped but whose space is not yet reclaimed.
     pub(crate) fn pending_deletes(&self) -> &BTreeSet<GroupId> {
         &self.pending_deletes
     }
 
-    /// Replicas dropped since the device was opened.
+    /// Returns the number of replicas dropped since the device was opened.
     pub(crate) fn drops(&self) -> u64 {
         self.drops
     }
 
-    /// Whether the free-space map may have blocks that nobody needs.
+    /// Whether the free-space map may contain leaked blocks, which are marked as used but not referenced.
     pub(crate) fn has_orphans(&self) -> bool {
         self.has_orphans
     }
@@ -334,17 +340,17 @@ impl Index {
         self.has_orphans = has_orphans;
     }
 
-    /// How far the scrub is; `None` if there never was one.
+    /// Returns the saved scrub progress, or `None` if the device has never been scrubbed.
     pub(crate) fn scrub(&self) -> Option<ScrubState> {
         self.scrub
     }
 
-    /// The leaves, each under the lowest key it may have; together they cover all keys.
+    /// Returns all index leaves, keyed by the start of their key range. Together they cover the entire key space.
     pub(crate) fn leaves(&self) -> &BTreeMap<ChunkKey, Leaf> {
         &self.leaves
     }
 
-    /// What is known of a chunk, if its leaf is in memory.
+    /// Returns the index of chunk `key`, or `None` if it was never written or its leaf is not in memory.
     pub(crate) fn chunk(&self, key: ChunkKey) -> Option<&Chunk> {
         self.chunks.get(&key)
     }
@@ -359,7 +365,7 @@ impl Index {
         self.replicas.get_mut(&group).expect("there is a replica")
     }
 
-    /// Where blocks have changed lately.
+    /// Returns the list of recently changed block ranges.
     pub(crate) fn recent(&self) -> &Recent {
         &self.recent
     }
@@ -368,7 +374,7 @@ impl Index {
         &mut self.recent
     }
 
-    /// How much of it there is, in memory and changed.
+    /// Returns the numbers of total, resident and dirty index pages and leaves.
     pub(crate) fn parts(&self) -> IndexParts {
         IndexParts {
             leaves: self.leaves.len(),
@@ -381,12 +387,13 @@ impl Index {
         }
     }
 
-    /// Whether the device has a page as it is in memory, where it has a home.
+    /// Whether the in-memory `page` is unchanged since the last durable checkpoint, so that its on-disk copy is
+    /// current.
     pub(crate) fn is_stored(&self, page: &Resident) -> bool {
         page.epoch <= self.stored
     }
 
-    /// Takes a leaf of the root.
+    /// Adds a leaf listed in a checkpoint's root, with the key range that starts at `from`.
     pub(crate) fn list_leaf(&mut self, from: ChunkKey, leaf: Leaf) {
         if leaf.state == LeafState::Loaded {
             self.loaded.insert(from);
@@ -402,59 +409,61 @@ impl Index {
         self.seals.get(&volume).copied().unwrap_or(Generation::NONE)
     }
 
-    /// Bytes of memory that the index takes.
+    /// Returns the memory used by the index, in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.cache.memory + self.totals.memory + self.table_memory() + self.frozen.memory()
     }
 
-    /// Bytes by which the index takes more than it may. The table of the leaves always stays. So it counts for half of
-    /// the memory at the most: else a large device would have no room for pages.
+    /// Returns the number of bytes by which the index exceeds `memory_max`. The table of leaves cannot be evicted, so
+    /// it counts for at most half of the limit; otherwise a large device could cache no pages.
     pub(crate) fn excess_memory(&self, memory_max: usize) -> usize {
         let table = self.table_memory();
         (self.memory() - table).saturating_sub(memory_max - table.min(memory_max / 2))
     }
 
-    /// Bytes of memory that the table of the leaves takes.
+    /// Returns the memory used by the always-resident table of leaves, in bytes.
     pub(crate) fn table_memory(&self) -> usize {
         self.leaves.len() * LEAF_MEMORY
     }
 
-    /// Bytes of it that can't be given back before the next checkpoint.
+    /// Returns the bytes of index memory that are dirty and cannot be evicted before the next checkpoint.
     pub(crate) fn dirty_memory(&self) -> usize {
         self.cache.dirty_memory + self.dirty_chunk_memory
     }
 
-    /// Blocks of pages, and leaves, that were changed since the last durable checkpoint: replay may read as many.
+    /// Returns the number of page blocks and leaves changed since the last durable checkpoint. Replay may have to read
+    /// this many blocks.
     pub(crate) fn unstored_blocks(&self) -> usize {
         self.frozen.changed + self.cache.dirty_blocks + self.dirty_leaves.len()
     }
 
-    /// Bytes of memory that can't be given back before the checkpoint being written, or the next one, has ended.
+    /// Returns the bytes of index memory that cannot be evicted until the checkpoint in progress, or the next one, has
+    /// finished.
     pub(crate) fn unstored_memory(&self) -> usize {
         self.dirty_memory() + self.frozen.held_memory + self.frozen.memory()
     }
 
-    /// The leaf that has a key, and where it begins.
+    /// Returns the start key and the leaf whose range contains `key`.
     pub(crate) fn leaf_of(&self, key: ChunkKey) -> (ChunkKey, &Leaf) {
         let found = self.leaves.range(..=key).next_back();
         let (from, leaf) = found.expect("the leaves cover all keys");
         (*from, leaf)
     }
 
-    /// The key after the last one that a leaf may have; `None` if it is the last leaf.
+    /// Returns the exclusive end of the key range of the leaf that starts at `from`, or `None` for the last leaf.
     pub(crate) fn leaf_end(&self, from: ChunkKey) -> Option<ChunkKey> {
         let after = self.leaves.range((Bound::Excluded(from), Bound::Unbounded));
         after.map(|(key, _)| *key).next()
     }
 
-    /// The chunks of a leaf that is in memory.
+    /// Returns the chunks of the leaf that starts at `from`. Empty unless the leaf is in memory.
     pub(crate) fn chunks_in(&self, from: ChunkKey) -> impl Iterator<Item = (&ChunkKey, &Chunk)> {
         let end = self.leaf_end(from);
         self.chunks
             .range((Bound::Included(from), end.map_or(Bound::Unbounded, Bound::Excluded)))
     }
 
-    /// Whether a part of the index of a group's replica is known to be lost. Looks at what of it is in memory.
+    /// Whether part of the index of the replica of `group` is known to be lost. Checks only what is in memory.
     pub(crate) fn is_index_lost(&self, group: GroupId) -> bool {
         let first = ChunkKey {
             group,
@@ -484,14 +493,14 @@ impl Index {
         }
     }
 
-    /// Why the chunk's table is not at hand; `None` if it is.
+    /// Returns the reason why the leaf of chunk `key` is unavailable, or `None` if it is in memory.
     pub(crate) fn unknown_chunk(&self, key: ChunkKey) -> Option<Unknown> {
         let (from, leaf) = self.leaf_of(key);
         self.unknown_leaf(from, leaf)
     }
 
-    /// The table of a chunk, if anything is known of it, with the pages of a range in memory: they stay there a while.
-    /// Or else what must be loaded, or can't be.
+    /// Returns chunk `key` if its pages for `range` are in memory, and marks them as recently used. `Ok(None)` means
+    /// that the chunk was never written. The error lists the parts that must be loaded or are lost.
     pub(crate) fn at_hand(&self, key: ChunkKey, range: BlockRange) -> Result<Option<&Chunk>, Vec<Unknown>> {
         let chunk = self.chunks.get(&key);
         let (mut unknown, mut holds_leaf) = (Vec::new(), false);
@@ -525,7 +534,8 @@ impl Index {
         leaf.into_iter().chain(pages)
     }
 
-    /// What a record needs, if that is more than the pages that it names.
+    /// Returns the pages and leaves needed to apply `record`, or `None` if it needs only the pages of its own block
+    /// range.
     fn needs_of(&self, record: &Record) -> Option<Needs> {
         let (at, takes_back) = match record {
             Record::Reclaim { key, pages } => return Some(self.needs_to_reclaim(*key, pages.clone())),
@@ -552,7 +562,7 @@ impl Index {
         self.has_table(at.group).then(|| self.needs_to_change(at, takes_back))
     }
 
-    /// What a record needs and that is not in memory. Once it is loaded there may be more.
+    /// Returns the pages and leaves that must be loaded before `record` can be applied. Loading them may reveal more.
     pub(crate) fn unknown_of(&self, record: &Record) -> Vec<Unknown> {
         let mut unknown: Vec<Unknown> = match (self.needs_of(record), record.pages()) {
             (Some(needs), _) => self.unknown_in(&needs),
@@ -563,7 +573,7 @@ impl Index {
         unknown
     }
 
-    /// Pages that must stay in memory, if they are there, until a record is applied; and their leaves with them.
+    /// Returns the pages that must not be evicted, nor their leaves, until `record` is applied.
     pub(crate) fn needed_by(&self, record: &Record) -> Vec<PageKey> {
         match (self.needs_of(record), record.pages()) {
             (Some(needs), _) => needs.pins().collect(),
@@ -572,7 +582,7 @@ impl Index {
         }
     }
 
-    /// The chunks of a group, in order.
+    /// Returns the in-memory chunks of `group`, in key order.
     pub(crate) fn chunks_of(&self, group: GroupId) -> impl Iterator<Item = (&ChunkKey, &Chunk)> {
         self.chunks_from(ChunkKey {
             group,
@@ -581,14 +591,14 @@ impl Index {
         })
     }
 
-    /// The chunks of a group from one on, in order.
+    /// Returns the in-memory chunks of the group of `from`, in key order starting at `from`.
     pub(crate) fn chunks_from(&self, from: ChunkKey) -> impl Iterator<Item = (&ChunkKey, &Chunk)> {
         let chunks = self.chunks.range((Bound::Included(from), Bound::Unbounded));
         chunks.take_while(move |(key, _)| key.group == from.group)
     }
 
-    /// What in the range gives way to a hole of this version; `None` if nothing does. All of its pages must be in
-    /// memory.
+    /// Computes what a hole with `version` would replace in `range` under the rule `apply`. Returns `None` if it
+    /// replaces nothing. All index pages of the range must be in memory.
     pub(crate) fn gives_way(
         &self,
         key: ChunkKey,
@@ -624,7 +634,7 @@ impl Index {
         any.then_some(way)
     }
 
-    /// Whether a chunk has absent blocks of a lower version. All of its pages must be in memory.
+    /// Whether chunk `key` has absent blocks with a version below `version`. All its index pages must be in memory.
     pub(crate) fn has_lower(&self, key: ChunkKey, version: Version) -> bool {
         let never = Chunk::NEVER;
         let chunk = self.chunks.get(&key).unwrap_or(&never);
@@ -637,7 +647,7 @@ impl Index {
         lower(&chunk.floor.entry()) || chunk.pages.keys().any(in_page)
     }
 
-    /// Whether the blocks of each replica are those of its layers, and there are no others.
+    /// Whether each replica's block count equals the sum over its views, and no view counts exist without a replica.
     pub(crate) fn layers_are_counted(&self) -> bool {
         let mut left: BTreeMap<GroupId, u64> = BTreeMap::new();
         left.extend(self.replicas.iter().map(|(group, replica)| (*group, replica.blocks)));
@@ -651,7 +661,7 @@ impl Index {
     }
 }
 
-/// All pages that chunks of a key range can have.
+/// Returns bounds that cover all page keys of the chunks from `from` up to `end` (exclusive; `None` is unbounded).
 pub(crate) fn pages_between(from: ChunkKey, end: Option<ChunkKey>) -> (Bound<PageKey>, Bound<PageKey>) {
     let first = |chunk| PageKey { chunk, page: 0 };
     let end = end.map_or(Bound::Unbounded, |end| Bound::Excluded(first(end)));
@@ -666,7 +676,7 @@ pub(crate) fn unknown_page(key: PageKey, page: &Page) -> Option<Unknown> {
     }
 }
 
-/// The pages of a range, and the blocks of it that each has.
+/// Splits `range` by index page, and returns each page number with its part of the range.
 pub(crate) fn pages_of(range: BlockRange) -> impl Iterator<Item = (u8, std::ops::Range<u32>)> {
     (page_of(range.start())..=page_of(range.end() - 1)).map(move |page| {
         let start = u32::from(page) * PAGE_ENTRIES;

@@ -1,4 +1,4 @@
-//! The notes of a device. There is at most one for each subject.
+//! The notes (opaque metadata blobs) stored on a device, at most one per subject.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::store::index::Index;
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
     by_subject: BTreeMap<Subject, Note>,
-    /// Bytes that they take in a checkpoint's root at the most. Every write asks for it, so it is kept up to date.
+    /// Maximum number of bytes that the notes take in a checkpoint's root. Cached because every write needs it.
     root_bytes: usize,
 }
 
@@ -44,7 +44,7 @@ impl Index {
         &self.notes
     }
 
-    /// Whether a note would be kept: its subject is here, and has neither this note nor a newer one.
+    /// Whether `note` would be stored: `subject` exists on this device, and has neither an identical nor a newer note.
     pub(crate) fn takes_note(&self, subject: Subject, note: &Note) -> bool {
         let is_here = match subject {
             Subject::Cluster | Subject::Revoked(_) | Subject::Server => true,
@@ -58,7 +58,7 @@ impl Index {
                 .is_none_or(|held| note != held && !note.is_older_than(held))
     }
 
-    /// Returns whether the note was kept.
+    /// Stores `note` for `subject` if `takes_note` allows it. Returns whether it was stored.
     pub(super) fn keep_note(&mut self, subject: Subject, note: &Note) -> bool {
         let is_taken = self.takes_note(subject, note);
         if is_taken {

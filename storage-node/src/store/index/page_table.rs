@@ -1,10 +1,10 @@
-//! The pages of a chunk: sixteen bytes each, found by a bit mask.
+//! A compact sparse array of a chunk's index pages, 24 bytes per page, indexed through a bitmask.
 
 use crate::store::index::chunk::Page;
 use crate::store::index::resident::allocated;
 use crate::store::limits::PAGES_PER_CHUNK;
 
-/// Pages by number, ascending. Those that are missing are uniform at the chunk's floor.
+/// Sparse array of a chunk's index pages, ordered by page number. Missing pages default to the chunk's `floor`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PageTable {
     mask: u64,
@@ -17,12 +17,12 @@ impl PageTable {
         pages: Vec::new(),
     };
 
-    /// A bit for each page that is listed.
+    /// Returns the bitmask of the page numbers that are present.
     pub(crate) fn mask(&self) -> u64 {
         self.mask
     }
 
-    /// From a mask and as many pages.
+    /// Creates a table from a bitmask of page numbers and one page per set bit.
     pub(crate) fn of(mask: u64, pages: Vec<Page>) -> PageTable {
         assert_eq!(mask.count_ones() as usize, pages.len(), "pages of a chunk");
         PageTable { mask, pages }
@@ -36,7 +36,7 @@ impl PageTable {
         self.mask == 0
     }
 
-    /// Where a page stands, or would stand.
+    /// Returns the position that page `number` has or would have in `pages`, and whether it is present.
     fn index(&self, number: u8) -> (usize, bool) {
         assert!(u32::from(number) < PAGES_PER_CHUNK, "page {number} of a chunk");
         let bit = 1u64 << number;
@@ -53,7 +53,7 @@ impl PageTable {
         there.then(|| &mut self.pages[index])
     }
 
-    /// The page; `page` if there is none yet.
+    /// Returns page `number`, inserting `page` first if it is missing.
     pub(crate) fn get_or_insert(&mut self, number: u8, page: Page) -> &mut Page {
         let (index, there) = self.index(number);
         if !there {
@@ -83,7 +83,7 @@ impl PageTable {
         self.keys().zip(&self.pages)
     }
 
-    /// The listed pages of a range of numbers.
+    /// Returns the pages that are present within `numbers`.
     pub(crate) fn range(&self, numbers: std::ops::RangeInclusive<u8>) -> impl Iterator<Item = (u8, &Page)> {
         let skip = self.index(*numbers.start()).0;
         let listed = self.mask >> numbers.start() << numbers.start();
@@ -93,12 +93,12 @@ impl PageTable {
             .zip(&self.pages[skip..])
     }
 
-    /// Bytes of memory that it takes beside itself.
+    /// Returns the heap memory used by the table, in bytes.
     pub(crate) fn memory(&self) -> usize {
         allocated(self.pages.capacity() * size_of::<Page>())
     }
 
-    /// Gives back memory that is much more than it needs.
+    /// Frees the table's unused capacity if it exceeds a few entries.
     pub(crate) fn shrink(&mut self) {
         if self.pages.capacity() > self.pages.len() + 4 {
             self.pages.shrink_to_fit();
@@ -106,7 +106,7 @@ impl PageTable {
     }
 }
 
-/// The numbers of the bits that are set, ascending.
+/// Returns the positions of the set bits of `mask`, in ascending order.
 pub(super) fn ones(mut mask: u64) -> impl Iterator<Item = u8> {
     std::iter::from_fn(move || {
         let next = (mask != 0).then(|| mask.trailing_zeros() as u8);

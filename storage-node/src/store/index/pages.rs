@@ -1,4 +1,5 @@
-//! Changes of single pages in a stack. They free no data: other pages may have the same blocks.
+//! Low-level operations that copy, edit or remove one layer's index page. They never free data blocks, because pages of
+//! other layers may share them.
 
 use std::ops::Range;
 
@@ -11,11 +12,12 @@ use crate::store::index::shown::Entries;
 use crate::store::index::{Effects, Index};
 use crate::store::limits::PAGE_ENTRIES;
 
-/// Slots of a page, and the entry that they get.
+/// A range of slots in an index page, and the entry to store in all of them.
 pub(super) type Edit = (Range<usize>, Entry);
 
 impl Index {
-    /// Gives a layer the copy of a page that is in memory. Without `from`, all blocks are absent.
+    /// Copies the in-memory page `from` to the page `to` of another layer. If `from` is `None`, all blocks of the copy
+    /// are absent.
     pub(super) fn copy_page(&mut self, from: Option<PageKey>, to: PageKey, effects: &mut Effects) {
         let entries = match self.entries_of(from).expect("the page is in memory") {
             Entries::Uniform(hole) => return self.edit_page(to, &[(0..PAGE_ENTRIES as usize, hole)], effects),
@@ -31,7 +33,7 @@ impl Index {
         });
     }
 
-    /// Changes entries of a page. The layer has it in memory, unless all of it becomes one hole.
+    /// Applies `edits` to page `key`. The page must be in memory, unless the edit replaces all of it with one hole.
     pub(super) fn edit_page(&mut self, key: PageKey, edits: &[Edit], effects: &mut Effects) {
         let Some((first_slots, first)) = edits.first() else {
             return;
@@ -54,7 +56,7 @@ impl Index {
         });
     }
 
-    /// The layer does not have the page any more. If the page is not in memory, its blocks may be orphans.
+    /// Removes page `key` from its layer. If the page is not in memory, its data blocks may leak as orphans.
     pub(super) fn drop_page(&mut self, key: PageKey, effects: &mut Effects) {
         self.has_orphans |= self.entries_of(Some(key)).is_none();
         self.change(key.chunk, effects, |chunk, pages| {
@@ -63,13 +65,13 @@ impl Index {
         });
     }
 
-    /// Their layers have these pages, and nothing is known of their blocks.
+    /// Marks the pages `keys` as lost: they stay in their layers, but the state of their blocks is unknown.
     pub(super) fn lose_pages(&mut self, keys: impl IntoIterator<Item = PageKey>, effects: &mut Effects) {
         for key in keys {
             self.change(key.chunk, effects, |chunk, pages| {
                 pages.take_out(chunk, key.page);
                 chunk.pages.get_or_insert(key.page, Page::Broken);
-                // No list of changes may skip it.
+                // Ensures that no listing of changed blocks skips this chunk.
                 chunk.newest = Version::MAX;
                 0
             });

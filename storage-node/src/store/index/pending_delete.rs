@@ -1,4 +1,4 @@
-//! Dropped replicas: nobody sees them any more, and they still take space.
+//! Pending deletes: dropped replicas that are no longer visible but whose space has yet to be reclaimed.
 
 use std::ops::{Bound, RangeInclusive};
 
@@ -15,7 +15,7 @@ fn group_start(group: GroupId) -> ChunkKey {
     ChunkKey { group, ..ChunkKey::MIN }
 }
 
-/// Where the keys of the next group begin; `None` after the last.
+/// Returns the first chunk key after all keys of `group`, or `None` for the last possible group.
 fn group_end(group: GroupId) -> Option<ChunkKey> {
     let next = match group.index.0.checked_add(1) {
         Some(index) => GroupId {
@@ -31,12 +31,12 @@ fn group_end(group: GroupId) -> Option<ChunkKey> {
 }
 
 impl Index {
-    /// Whether a chunk is there for nobody.
+    /// Whether chunk `key` belongs to a dropped replica.
     pub(crate) fn is_deleted(&self, key: &ChunkKey) -> bool {
         self.pending_deletes.contains(&key.group)
     }
 
-    /// A replica is gone: nobody sees it any more.
+    /// Drops the replica of `group`. It becomes invisible immediately, and its space is reclaimed later.
     pub(crate) fn drop_replica(&mut self, group: GroupId) {
         if self.replicas.remove(&group).is_some() {
             self.notes.remove(Subject::Group(group));
@@ -46,7 +46,7 @@ impl Index {
         }
     }
 
-    /// What a record of type reclaim needs.
+    /// Returns the pages and leaves needed to apply a reclaim record for `pages` of chunk `key`.
     pub(crate) fn needs_to_reclaim(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> Needs {
         let mut needs = Needs::default();
         needs.add_leaves(self, key.all_layers());
@@ -58,7 +58,8 @@ impl Index {
         needs
     }
 
-    /// Stacks of a dropped replica give their space back. A block that several of their pages have is freed once.
+    /// Removes `pages` of a dropped replica's chunk in all layers, and frees their data. A block shared by several
+    /// layers is freed once.
     pub(crate) fn reclaim(&mut self, key: ChunkKey, pages: RangeInclusive<u8>, effects: &mut Effects) {
         let mut freed = Vec::new();
         for key in self.needs_to_reclaim(key, pages).for_freeing {
@@ -74,13 +75,13 @@ impl Index {
         effects.freed.extend(freed.into_iter().map(|(.., place)| place));
     }
 
-    /// The leaves that a group's keys lie in.
+    /// Returns the leaves whose key ranges overlap the keys of `group`.
     pub(crate) fn leaves_of(&self, group: GroupId) -> impl Iterator<Item = (&ChunkKey, &Leaf)> {
         let (from, _) = self.leaf_of(group_start(group));
         self.leaves.range(from..).take_while(move |(key, _)| key.group <= group)
     }
 
-    /// Whether some replica, or what was dropped, may have chunks in a range of keys.
+    /// Whether any live or dropped replica may have chunks in the key range `from..end`.
     fn is_anybody_in(&self, from: ChunkKey, end: Option<ChunkKey>) -> bool {
         let mut groups = self.replicas.keys().chain(&self.pending_deletes);
         groups.any(|group| {
@@ -88,8 +89,8 @@ impl Index {
         })
     }
 
-    /// All that can be given back was. What remains of a replica is in leaves that are lost, or comes from one that
-    /// could not be read when its chunks were looked for: it must not come back with the next replica of the group.
+    /// Finishes reclaiming the dropped replica of `group`. Any remains are in lost leaves, or in a leaf that was
+    /// unreadable during the scan. They are removed so that they cannot reappear in the group's next replica.
     pub(crate) fn reclaimed(&mut self, group: GroupId, effects: &mut Effects) {
         self.pending_deletes.remove(&group);
         let keys: Vec<ChunkKey> = self.chunks_of(group).map(|(key, _)| key.in_layer(Layer(0))).collect();
@@ -99,8 +100,8 @@ impl Index {
         self.carve(group);
     }
 
-    /// Takes the range of a group out of leaves that are lost, so that it can be written again; and what is beside it
-    /// in them, if nobody has anything there.
+    /// Replaces the parts of lost leaves that overlap `group` with empty leaves, so that its key range can be written
+    /// again. The rest of such a leaf is included if no other replica has keys there.
     fn carve(&mut self, group: GroupId) {
         let (start, end) = (group_start(group), group_end(group));
         let (from, _) = self.leaf_of(start);

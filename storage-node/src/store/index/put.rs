@@ -1,11 +1,13 @@
-//! Changes of blocks in a volume that has a table: rules V1 to V3, and V7.
+//! Applies block changes in a volume that has a view table (snapshots), following rules V1 to V3 and V7.
 //!
-//! A request is refused if it needs a lost page. But replay may lose a page that a record has needed:
-//! 1. The record replaces block `e` of a snapshot, also in the head's page. The place of `e` gets other data.
-//! 2. Replay can't read the snapshot's page, and so does not know what to replace.
-//! 3. The head still has `e`, and frees the other data when `e` is overwritten.
+//! A request that needs a lost index page is refused. During replay, however, a page that a record needed may turn out
+//! to be lost:
+//! 1. The record replaces block `e` of a snapshot, also in the head's page. The device block of `e` is reused for other
+//!    data.
+//! 2. Replay cannot read the snapshot's page, and so does not know what to replace.
+//! 3. The head still refers to `e`, and frees the other data when `e` is overwritten.
 //!
-//! So replay also gives up each page that such a record may have changed.
+//! To prevent this, replay also marks as lost every page that such a record may have changed.
 
 use std::ops::Range;
 
@@ -24,16 +26,17 @@ use crate::store::index::stack::Stack;
 use crate::store::index::{Effects, GivesWay, Index, pages_of};
 use crate::store::limits::{LEAVES_PER_CHANGE, PAGE_ENTRIES};
 
-/// What goes into a range. Version zero takes a block back: the view inherits it again.
+/// New content for a range of blocks in a view. Version zero reverts a block, so that the view inherits it from its
+/// parent again.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Put<'a> {
-    /// One for each block. They replace whatever is there.
+    /// One index entry per block, applied unconditionally.
     Entries(&'a [Entry]),
-    /// A hole, where the view's own block gives way to it.
+    /// A hole, applied to each block whose version in this view the `Apply` rule allows it to replace.
     Hole(Uniform, Apply),
 }
 
-/// Slots of a page that change in the same way. With data it is one slot.
+/// A range of slots in an index page that all change from `old` to `new`. Always a single slot if data is involved.
 #[derive(Clone, Debug)]
 struct Replaced {
     slots: Range<usize>,
@@ -41,10 +44,10 @@ struct Replaced {
     new: Entry,
 }
 
-/// A put, as far as it concerns one stack.
+/// The part of a `Put` that falls within one index page (256 blocks).
 struct PagePut<'a> {
     table: &'a ViewTable,
-    /// The page in the layer that has the view's number.
+    /// Key of the affected page, in the layer whose number identifies the view.
     at: PageKey,
     slots: Range<usize>,
     put: Put<'a>,
@@ -76,7 +79,8 @@ impl<'a> PagePut<'a> {
         self.at.chunk.layer
     }
 
-    /// What changes in the view's page; `None` if a page that tells is lost.
+    /// Computes which entries this put changes in the view's page. Returns `None` if a page needed to decide that is
+    /// lost.
     fn replaced(&self, index: &Index, stack: &Stack) -> Option<Few<Replaced>> {
         let (table, view) = (self.table, self.view());
         let held = index.entries_of(stack.read_by(table, view))?;
@@ -105,7 +109,7 @@ impl<'a> PagePut<'a> {
 }
 
 impl Index {
-    /// Puts blocks into a view and its descendants.
+    /// Writes `put` to the blocks `at` of a view, and propagates it to the descendant views that inherit them.
     pub(super) fn put(&mut self, at: &Target, put: Put<'_>, effects: &mut Effects) {
         let table = self.views(at.group.volume).clone();
         for put in PagePut::all(&table, *at, put) {
@@ -126,8 +130,8 @@ impl Index {
         }
     }
 
-    /// The short way of data into the head's own page, if the next checkpoint writes that page already. Returns false
-    /// for any other put.
+    /// Fast path for writing data into a page of the head view that is already dirty. Returns `false`, without changing
+    /// anything, for any other put.
     fn put_in_place(&mut self, put: &PagePut<'_>, effects: &mut Effects) -> bool {
         let Put::Entries(entries) = put.put else { return false };
         let is_data = !put.put.takes_back() && entries.iter().all(|entry| entry.data_place().is_some());
@@ -153,7 +157,8 @@ impl Index {
         true
     }
 
-    /// Removes the dead pages of a stack that is about to change (rule V5). `None` if one of its leaves is lost.
+    /// Removes deleted views' pages for the same blocks as `at`, before these blocks change (rule V5). Returns the
+    /// remaining pages, or `None` if one of their leaves is lost.
     fn prepare(&mut self, table: &ViewTable, at: PageKey, takes_back: bool, effects: &mut Effects) -> Option<Stack> {
         let stack = self.stack_to_change(table, at, takes_back);
         (self.planted.is(Planted::ChangeBeforeRemove) || self.remove(table, &stack, effects)).then_some(stack)
@@ -178,7 +183,8 @@ impl Index {
         }
     }
 
-    /// Frees and counts the blocks that were born in the view (rule V2), and counts those of its parent that it hides.
+    /// Updates space and block counts for the `replaced` entries. Only blocks written in this view are freed (rule V2);
+    /// replaced blocks of the parent count as hidden.
     fn account(&mut self, put: &PagePut<'_>, replaced: &[Replaced], effects: &mut Effects) {
         let born_above = put.table.born_above(put.view());
         let own = |entry: Entry| entry.if_above(born_above).data_place();
@@ -201,8 +207,8 @@ impl Index {
         self.count_hidden(put.at, hidden);
     }
 
-    /// The entries of a page whose inherited blocks may change. It is merged first: else what its changes hide would
-    /// differ from the parent's page, and be counted wrong (rule B5).
+    /// Merges the buffered changes of `page` and returns its entries, before its inherited blocks are changed. Without
+    /// the merge, the entries behind these changes would differ from the parent's page and be miscounted (rule B5).
     fn merged_entries(&mut self, page: PageKey, effects: &mut Effects) -> Option<Entries<'_>> {
         if self.entries_of(Some(page))?.has_changes() {
             self.merge(page.chunk, 1 << page.page, effects);
@@ -210,7 +216,7 @@ impl Index {
         self.entries_of(Some(page))
     }
 
-    /// Replaces the blocks that a descendant's page has inherited (rule V1).
+    /// Propagates the `replaced` entries to the page of a descendant view, where it has inherited them (rule V1).
     fn hand_down(
         &mut self,
         put: &PagePut<'_>,
@@ -233,7 +239,8 @@ impl Index {
         }
     }
 
-    /// Gives blocks that were born in a view their new places, in all pages that have them (rule V7).
+    /// Applies a move record in a volume with views: updates the locations of the moved blocks in every page that
+    /// shares them (rule V7).
     pub(super) fn move_shared(&mut self, at: &Target, moves: &[Moved], effects: &mut Effects) {
         let table = self.views(at.group.volume).clone();
         for (page, blocks) in pages_of(at.range) {
@@ -267,7 +274,8 @@ impl Index {
         }
     }
 
-    /// How many pages may have the blocks that were born in the view of `at`, as far as leaves in memory tell.
+    /// Returns the number of index pages that may share the blocks written in the view of page `at`. Considers only
+    /// leaves in memory.
     pub(crate) fn sharing_pages(&self, at: PageKey) -> usize {
         let table = self.views(at.chunk.group.volume);
         1 + self
@@ -276,7 +284,8 @@ impl Index {
             .count()
     }
 
-    /// What a hole would replace; `None` if nothing. All that it needs must be in memory.
+    /// Computes the effect on space of writing `hole` to `at` in a volume with views. Returns `None` if it replaces
+    /// nothing. All required pages must be in memory.
     pub(crate) fn cost_of_hole(&self, at: &Target, hole: Uniform, apply: Apply) -> Option<GivesWay> {
         let table = self.views(at.group.volume);
         let born_above = table.born_above(at.layer);
@@ -317,7 +326,7 @@ impl Index {
     }
 }
 
-/// The changes of a page that has inherited some of the replaced blocks.
+/// Returns the edits for a page with the entries `held`: each of the `replaced` entries that the page has inherited.
 fn inherited_edits(held: Entries<'_>, replaced: &[Replaced]) -> Vec<Edit> {
     let mut edits = Vec::new();
     for one in replaced {
@@ -327,13 +336,14 @@ fn inherited_edits(held: Entries<'_>, replaced: &[Replaced]) -> Vec<Edit> {
     edits
 }
 
-/// All slots together if they are uniform, else one by one. So a hole over holes costs nothing per block.
+/// Yields `slots` as one range if `is_uniform`, and otherwise slot by slot. Writing a hole over a hole thus has no
+/// per-block cost.
 fn runs(slots: Range<usize>, is_uniform: bool) -> impl Iterator<Item = Range<usize>> {
     let step = if is_uniform { slots.len() } else { 1 };
     slots.step_by(step).map(move |slot| slot..slot + step)
 }
 
-/// One if the entry has data that was born above a cut, else zero.
+/// Returns 1 if `entry` has data with a version above `born_above` (not inherited), and otherwise 0.
 fn born_data(entry: Entry, born_above: Version) -> i64 {
     i64::from(entry.if_above(born_above).data_place().is_some())
 }

@@ -1,12 +1,13 @@
-//! The list of recent changes: the newest writes of the device, so that a list of what is new reads no index page.
+//! The list of recent changes: the device's newest writes, kept so that the blocks changed since a version can be
+//! listed without reading index pages.
 //!
-//! Invariant, for each group: a block whose version is above the group's *floor* has a change of that version in the
-//! list, or a [`Kind::Look`] on its page whose version is no lower. An exact change that no longer holds is overruled
-//! by one of a higher version, or by a look whose version is no lower. So the order of the changes does not matter,
-//! and any change may leave the list if the floor rises to its version.
+//! Invariant, for each group: every block whose version is above the group's *floor* has either an exact change with
+//! that version in the list, or a [`Kind::Look`] on its page with at least that version. An outdated exact change is
+//! overruled by a change with a higher version, or by a `Look` with at least its version. The order of changes is
+//! therefore irrelevant, and any change may be dropped if the floor is raised to its version.
 //!
-//! The list is a queue of segments. Writes are appended to the last one, which is sorted when it is full. When the list
-//! is full the oldest segment goes, so all groups reach equally far back in time.
+//! The list is a queue of segments. Writes are appended to the last segment, which is sorted when it is full. When the
+//! list is full, the oldest segment is dropped, so the history of all groups reaches equally far back in time.
 
 mod change;
 mod stored;
@@ -29,62 +30,64 @@ use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, Home};
 use crate::store::limits::{DAMAGED_KNOWN_MAX, RECENT_CHUNK_CHANGES_MAX, RECENT_SEGMENT_BLOCKS_MAX, StoreLimits};
 
-/// A sorted segment notes the highest version of each group that has more changes in it than this.
+/// If a group has more changes than this in a sorted segment, the segment caches the group's highest version, so that
+/// queries can skip it.
 const LONG_RUN: usize = 64;
 
-/// What has changed, of all groups.
+/// Bounded list of the most recent block changes of all groups on the device. Answers "what changed above version V"
+/// without reading the index.
 #[derive(Debug)]
 pub(crate) struct Recent {
-    /// A replica that is not here has never had a block.
+    /// Compact id of each replica in the list. A replica without an entry has never had a block.
     numbers: BTreeMap<GroupId, GroupNumber>,
     groups: Map<GroupNumber, Group>,
     next_number: u32,
-    /// The oldest first, each by group and chunk.
+    /// Full segments of the list, oldest first, each sorted by group and chunk.
     sorted: VecDeque<Segment>,
     open: Segment,
     changes_max: usize,
-    /// Pages that may have damaged blocks, whatever their version: a bit for each, by view.
+    /// Per chunk and view, a bitmask of the index pages that may contain damaged blocks of any version.
     damaged: BTreeMap<ChunkKey, u64>,
-    /// Blocks of segments that are gone. The last checkpoint has them.
+    /// Device blocks of dropped segments, which the last checkpoint still references.
     stale: Vec<u64>,
-    /// A watermark has risen since the last checkpoint began.
+    /// Whether a group's stable watermark has risen since the last checkpoint started.
     has_new_stable: bool,
     planted: Planted,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Group {
-    /// The list knows all blocks above this version.
+    /// The list of recent changes covers all of the group's blocks with a version above this one.
     floor: Version,
-    /// All members of the group hold every version up to this one, as this one was told.
+    /// Stable watermark as reported to this device: all members of the group hold every version up to this one.
     stable: Version,
 }
 
 #[derive(Debug, Default)]
 struct Segment {
     changes: Vec<Change>,
-    /// See [`LONG_RUN`]; ascending.
+    /// Highest version of each group that has more than [`LONG_RUN`] changes in this segment, sorted by group.
     newest: Vec<(GroupNumber, Version)>,
-    /// Its blocks in the last checkpoint that began.
+    /// On-disk locations of this segment's blocks, as of the most recently started checkpoint.
     homes: Vec<Home>,
-    /// How many of the first changes these blocks have.
+    /// Number of leading `changes` that are stored in `homes`.
     stored: usize,
 }
 
-/// The chunks of a group that have changes above a version or damage, in order.
+/// Iterator, in chunk order, over a group's chunks that have damage or changes above a version.
 pub(crate) struct ChangedChunks<'a> {
-    /// The group's changes in each segment, and how many of them were taken.
+    /// The group's changes in each segment, with the number already consumed.
     sources: Vec<(Cow<'a, [Change]>, usize)>,
     damaged: std::iter::Peekable<std::collections::btree_map::Range<'a, ChunkKey, u64>>,
     above: Version,
 }
 
-/// What is new in a chunk.
+/// The recent changes and known damage of one chunk.
 pub(crate) struct ChangedChunk {
     pub(crate) chunk: ChunkIndex,
-    /// In no order. `None` if they are so many that the index pages tell it sooner.
+    /// The chunk's changes, unordered. `None` if there are so many that reading the index pages is faster.
     pub(crate) changes: Option<Vec<Change>>,
-    /// Views, and their pages that may have damaged blocks.
+    /// Per view, a bitmask of the index pages that may contain damaged blocks.
     pub(crate) damaged: Vec<(Layer, u64)>,
 }
 
@@ -104,7 +107,7 @@ impl Recent {
         }
     }
 
-    /// With it, each list of the group is a walk over all pages.
+    /// Creates a list that covers no version of `group`, so that every listing of that group scans the index.
     #[cfg(test)]
     pub(crate) fn knowing_nothing(limits: &StoreLimits, group: GroupId) -> Recent {
         let mut recent = Recent::new(limits);
@@ -112,13 +115,13 @@ impl Recent {
         recent
     }
 
-    /// Takes another bound.
+    /// Sets the maximum number of changes in the list, dropping old segments if necessary.
     pub(crate) fn set_changes_max(&mut self, changes_max: usize) {
         self.changes_max = changes_max;
         self.make_room();
     }
 
-    /// Changes in the list.
+    /// Returns the number of changes in the list.
     pub(crate) fn len(&self) -> usize {
         self.segments().map(|segment| segment.changes.len()).sum()
     }
@@ -160,7 +163,7 @@ impl Recent {
         self.sorted.push_back(segment);
     }
 
-    /// Drops the oldest segments until another one fits.
+    /// Drops the oldest segments until there is capacity for one more.
     fn make_room(&mut self) {
         while self.len() - self.open.changes.len() + self.segment_changes() > self.changes_max {
             let Some(oldest) = self.sorted.pop_front() else { return };
@@ -169,13 +172,15 @@ impl Recent {
         }
     }
 
-    /// Changes above their group's watermark are appended again, as far as they fit. Otherwise:
+    /// Discards the `changes` of a dropped segment and raises their groups' floors. Changes above their group's stable
+    /// watermark are re-appended as far as they fit. Otherwise:
     ///
-    /// 1. A guest stops writing. Its last writes are above the watermark, since no later write tells a higher one.
-    /// 2. Other guests fill the list, and the floor rises above the watermark.
-    /// 3. Each later attach of the idle volume walks its whole index.
+    /// 1. A guest stops writing. Its last writes stay above the watermark, since no later write reports a higher one.
+    /// 2. Other guests fill the list, and the group's floor rises above the watermark.
+    /// 3. Every later attach of the idle volume scans its entire index.
     ///
-    /// Groups with few such changes come first. An eighth of the segment stays for new changes.
+    /// Groups with the fewest such changes are re-appended first. An eighth of the segment is kept free for new
+    /// changes.
     fn drop_changes(&mut self, changes: &[Change]) {
         let mut unstable: Vec<Vec<Change>> = Vec::new();
         for run in changes.chunk_by(|one, other| one.group == other.group) {
@@ -198,7 +203,8 @@ impl Recent {
         }
     }
 
-    /// A block of these pages is damaged. With too much damage to note, all lists of the group walk its index.
+    /// Records that the index pages in the bitmask `pages` of chunk `key` contain damaged blocks. If there is too much
+    /// damage to track, all listings of the group fall back to scanning the index.
     pub(crate) fn note_damage(&mut self, key: ChunkKey, pages: u64) {
         if self.damaged.len() < DAMAGED_KNOWN_MAX || self.damaged.contains_key(&key) {
             self.group_mut(key.group);
@@ -208,8 +214,8 @@ impl Recent {
         }
     }
 
-    /// A replica was dropped, with all that it had. Its changes stay until their segments go, under a number that no
-    /// group gets again.
+    /// Forgets the dropped replica of `group`. Its changes stay until their segments are dropped, under a `GroupNumber`
+    /// that is never reused.
     fn dropped(&mut self, group: GroupId) {
         if let Some(number) = self.numbers.remove(&group) {
             self.groups.remove(&number);
@@ -217,7 +223,8 @@ impl Recent {
         }
     }
 
-    /// Views of a group are gone: the damage of each layer now belongs to `view_of` it.
+    /// Reassigns the damage records of `group` after views were deleted: each layer's damage now belongs to the view
+    /// `view_of(layer)`, if any.
     pub(crate) fn merge(&mut self, group: GroupId, view_of: impl Fn(Layer) -> Option<Layer>) {
         let all = self.damaged.range(keys_of(group, ChunkIndex(0)..=ChunkIndex(u32::MAX)));
         for (key, pages) in all.map(|(key, pages)| (*key, *pages)).collect::<Vec<_>>() {
@@ -230,7 +237,7 @@ impl Recent {
         }
     }
 
-    /// All members of the group have every version up to this one.
+    /// Raises the stable watermark of `group`: all its members hold every version up to `stable`.
     pub(crate) fn set_stable(&mut self, group: GroupId, stable: Version) {
         let (_, group) = self.group_mut(group);
         if group.stable < stable {
@@ -239,12 +246,12 @@ impl Recent {
         }
     }
 
-    /// Whether a watermark has risen since the last checkpoint began.
+    /// Whether any group's stable watermark has risen since the last checkpoint started.
     pub(crate) fn has_new_stable(&self) -> bool {
         self.has_new_stable
     }
 
-    /// What all members of each group are known to hold, where anything is.
+    /// Returns each group's stable watermark (the version up to which all members are in sync), omitting zeroes.
     pub(crate) fn stables(&self) -> impl Iterator<Item = (GroupId, Version)> {
         let stables = self
             .numbers
@@ -253,7 +260,7 @@ impl Recent {
         stables.filter(|(_, stable)| *stable != Version::ZERO)
     }
 
-    /// Whether the list knows all blocks of a group above a version.
+    /// Whether the list covers all blocks of `group` with a version above `above`.
     pub(crate) fn knows(&self, group: GroupId, above: Version) -> bool {
         self.floor(group) <= above && self.floor(group) != Version::MAX
     }
@@ -263,7 +270,7 @@ impl Recent {
         number.map_or(Version::ZERO, |number| self.groups[number].floor)
     }
 
-    /// The pages of a view's chunk that may have damaged blocks, a bit for each.
+    /// Returns the bitmask of the index pages of chunk `key` that may contain damaged blocks.
     pub(crate) fn damaged_pages(&self, key: ChunkKey) -> u64 {
         match self.floor(key.group) {
             Version::MAX => u64::MAX,
@@ -271,7 +278,8 @@ impl Recent {
         }
     }
 
-    /// What is new in these chunks of a group. `chunks` is not empty.
+    /// Iterates over those `chunks` of group `id` that have damage or changes above version `above`. `chunks` must not
+    /// be empty.
     pub(crate) fn changed(&self, id: GroupId, chunks: RangeInclusive<ChunkIndex>, above: Version) -> ChangedChunks<'_> {
         let mut sources = Vec::new();
         if let Some(&group) = self.numbers.get(&id) {
@@ -347,7 +355,8 @@ impl Iterator for ChangedChunks<'_> {
 }
 
 impl Index {
-    /// Notes where a record puts blocks, and up to which version. The record is not applied yet.
+    /// Adds the block range and highest version of `record` to the list of recent changes. Must be called before the
+    /// record is applied.
     pub(super) fn note_recent(&mut self, record: &Record) {
         let (at, kind, version) = match record {
             Record::Data { at, version, .. } => (*at, Kind::Data, *version),
@@ -391,7 +400,7 @@ impl Index {
         if let Some(replica) = self.replicas.get_mut(&at.group) {
             (replica.newest, replica.top) = (replica.newest.max(version), replica.top.max(at.layer));
         }
-        // A copy may replace a higher version. Its look must overrule that change, and stay as long.
+        // A copy may replace a higher version. Its `Look` entry must overrule that change and stay in the list as long.
         let replaced = match kind == Kind::Look && !self.planted.is(Planted::RecentTrustsReplicas) {
             true => self.layers_of(at.key()).map(|(_, chunk)| chunk.newest).max(),
             false => None,

@@ -1,4 +1,5 @@
-//! Removes the pages of deleted views, and frees the blocks that only they had (rule V5).
+//! Removes the index pages of deleted views (*dead* pages), and frees the data blocks that only they referenced (rule
+//! V5).
 
 use std::ops::RangeInclusive;
 
@@ -11,7 +12,8 @@ use crate::store::index::stack::{Needs, Stack, StackNumber};
 use crate::store::index::{Effects, Index};
 
 impl Stack {
-    /// The dead pages, and the pages of the views that took them over.
+    /// Returns the pages that a removal compares: those of deleted views, and those of the views that inherit their
+    /// blocks.
     pub(super) fn compared(&self, table: &ViewTable) -> impl Iterator<Item = PageKey> {
         let heirs = self
             .dead
@@ -22,7 +24,7 @@ impl Stack {
 }
 
 impl Index {
-    /// Whether the stack of a page may have dead pages.
+    /// Whether deleted views may still have index pages for the same blocks as page `at`.
     pub(super) fn awaits_removal(&self, at: PageKey) -> bool {
         self.tables
             .removals
@@ -30,7 +32,7 @@ impl Index {
             .is_some_and(|removal| removal.next <= StackNumber::of(at))
     }
 
-    /// Those of some stacks of a chunk that have a page.
+    /// Returns a key for each page number in `pages` that at least one layer of chunk `key` has.
     pub(crate) fn stacks_in(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> impl Iterator<Item = PageKey> + use<> {
         let mask = self.layers_of(key).fold(0, |mask, (_, chunk)| mask | chunk.mask());
         pages
@@ -38,10 +40,12 @@ impl Index {
             .map(move |page| key.page(page))
     }
 
-    /// Removes the dead pages of a stack. Returns false if one of its leaves is lost: then all its pages are.
+    /// Removes the dead pages (those of deleted views) from `stack`. If one of its leaves is lost, marks all its pages
+    /// as lost and returns `false`.
     ///
-    /// No page of a stack changes while it has dead ones. So what a dead page has inherited still stands in the page of
-    /// its birth, and only the blocks that were born in the dead page's view or line can become free.
+    /// No page of a stack changes while the stack has dead pages. A block that a dead page inherited is therefore still
+    /// referenced by the page in which it was written. Only blocks written in the dead page's own view, or deleted
+    /// branch of views, can become free.
     pub(super) fn remove(&mut self, table: &ViewTable, stack: &Stack, effects: &mut Effects) -> bool {
         if !self.knows(stack.searched.clone()) {
             self.lose_pages(
@@ -73,14 +77,14 @@ impl Index {
         for of_view in freed.chunk_by(|one, other| one.0 == other.0) {
             let Some(view) = of_view[0].0 else { continue };
             let key = stack.searched.start().in_layer(view);
-            // Removal runs unasked, so a wrong count must not stop it.
+            // Removal runs in the background, so clamp a wrong count instead of failing.
             let blocks = self.counts(key.group, view).new.min(of_view.len() as u64);
             self.count_blocks(key, -(blocks as i64), effects);
         }
         true
     }
 
-    /// Each view whose hidden blocks are counted anew in this stack, with its page and that of its parent.
+    /// Returns each view in `stack` whose hidden blocks are being recounted, with its own page and its parent's page.
     fn recounted(&self, table: &ViewTable, stack: &Stack) -> Vec<(Layer, [PageKey; 2])> {
         let views = stack
             .live
@@ -91,7 +95,7 @@ impl Index {
             .collect()
     }
 
-    /// What a record of type remove needs.
+    /// Returns the pages and leaves needed to apply a remove record for `pages` of chunk `key`.
     pub(crate) fn needs_to_remove(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> Needs {
         let table = self.views(key.group.volume);
         let mut needs = Needs::default();
@@ -108,13 +112,14 @@ impl Index {
         needs
     }
 
-    /// Applies a record of type remove.
+    /// Applies a remove record: removes deleted views' pages among `pages` of chunk `key`, and recounts hidden blocks.
     pub(super) fn remove_stacks(&mut self, key: ChunkKey, pages: RangeInclusive<u8>, effects: &mut Effects) {
         if !self.tables.removals.contains_key(&key.group) {
             return;
         }
         let table = self.views(key.group.volume).clone();
-        // The position moves on only afterwards: a dead page is merged as it goes, and must count nothing as hidden.
+        // Advance the position only afterwards: a dead page is merged when it is removed, and must not count any blocks
+        // as hidden.
         for at in self.stacks_in(key, pages.clone()) {
             let stack = self.stack(&table, at);
             self.remove(&table, &stack, effects);
@@ -127,7 +132,7 @@ impl Index {
                 let [Some(own), Some(parent)] = pages.map(|page| self.entries_of(Some(page))) else {
                     continue;
                 };
-                // What buffered changes hide is counted when they are merged (rule B5).
+                // Blocks hidden by buffered changes are counted when these are merged (rule B5).
                 let own = own.without_changes();
                 let born_above = table.born_above(table.parent(view).expect("it has the parent's page"));
                 let hidden = parent
@@ -139,7 +144,7 @@ impl Index {
         }
     }
 
-    /// Applies a record of type removed.
+    /// Applies a `Removed` record, which ends the removal of deleted views from the replica of `group`.
     pub(super) fn end_removal(&mut self, group: GroupId) {
         self.tables.removals.remove(&group);
         for (view, old) in self.take_counts(group) {

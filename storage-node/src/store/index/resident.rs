@@ -1,4 +1,4 @@
-//! An index page in memory: packed, or plain while it is being changed.
+//! The in-memory form of an index page: normally packed (compressed), and unpacked while it is being modified.
 
 use std::cell::Cell;
 
@@ -7,34 +7,35 @@ use crate::store::format::page::{Packed, PageBlock, Plain, decode_plain};
 use crate::store::index::chunk::{Home, PageKey};
 use crate::store::limits::PAGE_ENTRIES;
 
-/// An index page in memory, without the changes that its chunk has buffered.
+/// An index page in memory. It does not include the changes in its chunk's buffer.
 #[derive(Clone, Debug)]
 pub(crate) struct Resident {
     form: Form,
-    /// Where the device has it as it is here; `None` once it differs.
+    /// On-disk location of the page's current content, or `None` if it is dirty.
     pub(crate) home: Option<Home>,
-    /// The epoch in which it was changed last; zero if it was not since it was read.
+    /// Value of `Index::epoch` at the page's last change, or zero if it is unchanged since it was read.
     pub(crate) epoch: u64,
-    /// Whether it was used since eviction last looked at it.
+    /// Recently-used bit: whether the page was accessed since eviction last examined it.
     pub(crate) used: Cell<bool>,
 }
 
 #[derive(Clone, Debug)]
 enum Form {
-    /// It was changed lately, and nobody has tried to pack it since.
+    /// Unpacked for a recent modification, and not repacked yet.
     Open(Box<Plain>),
-    /// It does not pack.
+    /// Unpacked, because the packed form would not fit into a block.
     Plain(Box<Plain>),
     Packed(Packed),
 }
 
-/// Memory of a page beside its entries. It stands in a B-tree, whose nodes are half full when keys come in order.
+/// Estimated memory overhead of a resident page in bytes, excluding its entries. The key counts twice, because B-tree
+/// nodes are half full when keys are inserted in order.
 const OWN_MEMORY: usize = allocated(size_of::<Resident>()) + 2 * size_of::<PageKey>();
-/// Memory of a page at the most.
+/// Maximum memory of one resident index page, in bytes.
 pub(crate) const PAGE_MEMORY: usize = OWN_MEMORY + size_of::<Plain>();
 
 impl Resident {
-    /// A page that was never on the device.
+    /// Creates a page that has no on-disk copy, with all entries set to the hole `uniform`.
     pub(crate) fn new(uniform: Uniform) -> Resident {
         let entries = Box::new([uniform.entry(); PAGE_ENTRIES as usize]);
         Resident::of(Form::Plain(entries), None)
@@ -49,12 +50,12 @@ impl Resident {
         }
     }
 
-    /// Reads a page from the block at its home; `None` if that is not what was written there.
+    /// Decodes page number `page` from the `block` read at `home`. Returns `None` if the block is corrupt.
     pub(crate) fn decode(block: &[u8], home: Home, page: u8, end: u64) -> Option<Resident> {
         Resident::in_block(&PageBlock::decode(block, home.crc)?, home, page, end)
     }
 
-    /// One of the pages of a block; `None` if the block does not have it, or if it makes no sense.
+    /// Extracts page number `page` from `block`. Returns `None` if the page is not in the block or is malformed.
     pub(crate) fn in_block(block: &PageBlock<'_>, home: Home, page: u8, end: u64) -> Option<Resident> {
         let form = match block {
             PageBlock::Plain(block) => Form::Plain(decode_plain(block, end)?),
@@ -81,7 +82,7 @@ impl Resident {
         }
     }
 
-    /// The entries, if the page is open.
+    /// Returns the entries for modification, or `None` unless `open` has unpacked the page.
     pub(crate) fn entries_mut(&mut self) -> Option<&mut Plain> {
         match &mut self.form {
             Form::Open(entries) => Some(entries),
@@ -89,12 +90,12 @@ impl Resident {
         }
     }
 
-    /// Gives it the form in which it can be changed.
+    /// Unpacks the page so that it can be modified.
     pub(super) fn open(&mut self) {
         self.form = Form::Open(Box::new(self.entries()));
     }
 
-    /// Gives it its smallest form.
+    /// Compresses an unpacked page, if the result fits into a block.
     pub(super) fn pack(&mut self) {
         if let Form::Open(entries) = &self.form {
             self.form = Packed::of(entries).map_or_else(|| Form::Plain(entries.clone()), Form::Packed);
@@ -108,7 +109,7 @@ impl Resident {
         }
     }
 
-    /// Bytes that it takes of a shared block; `None` if it needs a block of its own.
+    /// Returns the page's packed size in bytes, or `None` if it cannot be packed and needs a block of its own.
     pub(super) fn packed_bytes(&self) -> Option<usize> {
         match &self.form {
             Form::Open(entries) => Packed::bytes_of(entries),
@@ -117,19 +118,20 @@ impl Resident {
         }
     }
 
-    /// Bytes of memory that it takes.
+    /// Returns the memory used by the page, in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.packed()
             .map_or(PAGE_MEMORY, |packed| OWN_MEMORY + allocated(packed.bytes().len()))
     }
 }
 
-/// Bytes that an allocation takes. The allocator (mimalloc) has four sizes between two powers of two.
+/// Returns the actual size of a heap allocation of `bytes`. The allocator (mimalloc) has four size classes between
+/// consecutive powers of two.
 pub(super) const fn allocated(bytes: usize) -> usize {
     bytes.next_multiple_of(if bytes <= 64 { 16 } else { bytes.next_power_of_two() / 8 })
 }
 
-/// The hole that a whole page is, if it is one.
+/// Returns the hole that all of `entries` share, or `None` if they differ or are not holes.
 pub(super) fn uniform(entries: &Plain) -> Option<Uniform> {
     Uniform::of(&entries[0]).filter(|_| entries.iter().all(|entry| *entry == entries[0]))
 }

@@ -1,4 +1,4 @@
-//! What a view shows.
+//! Looks up the index entries that are visible in a view, including inherited blocks and buffered changes.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -18,16 +18,16 @@ use crate::store::index::stack::Needs;
 use crate::store::index::{Index, Unknown, pages_of};
 use crate::store::limits::PAGE_ENTRIES;
 
-/// The entries of a page that is in memory.
+/// Read access to the 256 entries of an index page that is in memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Entries<'a> {
-    /// All are this hole.
+    /// Every entry of the page is this hole.
     Uniform(Entry),
-    /// A page, and the buffered changes that replace some of its entries.
+    /// A page with per-block entries, and the buffered changes that override some of them.
     Listed(&'a Resident, &'a [Change]),
 }
 
-/// The blocks of a range as a view shows them.
+/// The index entries of a block range as visible in one view.
 #[derive(Debug)]
 pub(crate) struct Shown<'a> {
     range: BlockRange,
@@ -35,18 +35,18 @@ pub(crate) struct Shown<'a> {
     born_above: Version,
 }
 
-/// Why blocks are not at hand.
+/// The parts of the index that must be loaded, or are lost, for a lookup to succeed.
 #[derive(Debug)]
 pub(crate) struct Missing {
     pub(crate) unknown: Vec<Unknown>,
-    /// What has to stay in memory until the rest has come.
+    /// Pages to pin in memory until the missing parts have been loaded.
     pub(crate) pins: Vec<PageKey>,
 }
 
 impl<'a> Entries<'a> {
     const ABSENT: Entries<'static> = Entries::Uniform(Entry::ABSENT);
 
-    /// A page of a chunk; `None` if it is not in memory.
+    /// Returns the entries of `page` in `chunk`, or `None` if that page is not in memory.
     pub(crate) fn of(chunk: &'a Chunk, page: u8) -> Option<Entries<'a>> {
         match chunk.pages.get(&page) {
             None => Some(Entries::Uniform(chunk.floor.entry())),
@@ -66,7 +66,7 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// All of them. That is quicker than one by one.
+    /// Returns all entries of the page, which is faster than calling `get` for each.
     pub(crate) fn plain(self) -> Plain {
         match self {
             Entries::Uniform(entry) => [entry; PAGE_ENTRIES as usize],
@@ -85,7 +85,7 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// The page as it was before its buffered changes.
+    /// Returns the page's entries without its buffered changes applied.
     pub(super) fn without_changes(self) -> Entries<'a> {
         match self {
             Entries::Listed(page, _) => Entries::Listed(page, &[]),
@@ -101,7 +101,7 @@ impl<'a> Entries<'a> {
         matches!(self, Entries::Uniform(_))
     }
 
-    /// The entries with data, and their slots.
+    /// Returns the slot and entry of each block that has data.
     pub(crate) fn data(self) -> impl Iterator<Item = (usize, Entry)> {
         let entries = (!self.is_uniform()).then(|| self.plain());
         entries
@@ -113,7 +113,8 @@ impl<'a> Entries<'a> {
 }
 
 impl<'a> Shown<'a> {
-    /// Each block. With `born_only`, an inherited one counts as never written (rule V13).
+    /// Returns the entry of each block in the range. With `born_only`, inherited blocks are reported as never written
+    /// (rule V13).
     pub(crate) fn entries(&self, born_only: bool) -> impl Iterator<Item = Entry> {
         let above = if born_only { self.born_above } else { Version::ZERO };
         let first = page_of(self.range.start());
@@ -124,7 +125,7 @@ impl<'a> Shown<'a> {
         })
     }
 
-    /// Each page, with the blocks of the range that it has.
+    /// Returns each index page of the range, with the part of the range that it covers.
     pub(crate) fn pages(&self) -> impl Iterator<Item = (Entries<'a>, Range<u32>)> {
         self.pages
             .iter()
@@ -132,7 +133,7 @@ impl<'a> Shown<'a> {
             .zip(pages_of(self.range).map(|(_, blocks)| blocks))
     }
 
-    /// Where the data stands.
+    /// Returns the device locations of the range's data blocks.
     pub(crate) fn places(&self) -> impl Iterator<Item = u64> {
         let listed = self.pages().filter(|(page, _)| !page.is_uniform());
         listed.flat_map(|(page, blocks)| blocks.filter_map(move |block| page.get(slot_of(block)).data_place()))
@@ -140,7 +141,7 @@ impl<'a> Shown<'a> {
 }
 
 impl Index {
-    /// Fails unless the replica can be used and has this view.
+    /// Checks that the replica of `key` exists and is usable, and that its volume has the view `key.layer`.
     pub(crate) fn check_view(&self, key: ChunkKey) -> Result<(), StoreError> {
         if !self.has_replica(key.group) {
             Err(StoreError::NoReplica)
@@ -153,7 +154,7 @@ impl Index {
         }
     }
 
-    /// The entries of a page that its layer has, if they are in memory. Without a page all is absent.
+    /// Returns the entries of `page`, or `None` if they are not in memory. If `page` is `None`, all entries are absent.
     pub(super) fn entries_of(&self, page: Option<PageKey>) -> Option<Entries<'_>> {
         match page {
             Some(key) => Entries::of(self.chunks.get(&key.chunk)?, key.page),
@@ -161,7 +162,8 @@ impl Index {
         }
     }
 
-    /// The page that the view of `at` reads, and the layers that were searched for it, as far as they are in memory.
+    /// Finds the page that the view of `at` reads: its own or an ancestor's. Also returns the key range searched. Only
+    /// leaves in memory are searched.
     pub(crate) fn find(&self, table: &ViewTable, at: PageKey) -> (Option<PageKey>, RangeInclusive<ChunkKey>) {
         let (view, spans) = (at.chunk.layer, table.spans());
         let top = at
@@ -176,7 +178,8 @@ impl Index {
         )
     }
 
-    /// What the view of `key` shows of a block; `None` if that is not in memory.
+    /// Returns the entry of `block` as visible in the view of `key`, or `None` if the required index parts are not in
+    /// memory.
     pub(crate) fn entry(&self, key: ChunkKey, block: u32) -> Option<Entry> {
         let Some(held) = self.tables.get(key.group.volume) else {
             return self.chunk(key)?.entry(block);
@@ -186,7 +189,8 @@ impl Index {
         Some(entries.get(slot_of(block)))
     }
 
-    /// Blocks as their view shows them. Their pages stay in memory for a while.
+    /// Returns the entries of the blocks `at` as visible in their view, and marks the pages as recently used. Fails if
+    /// a required part is not in memory.
     pub(crate) fn shown(&self, at: &Target) -> Result<Shown<'_>, Missing> {
         const AT_HAND: &str = "nothing is unknown";
         let range = at.range;
@@ -227,7 +231,7 @@ impl Index {
         })
     }
 
-    /// Fails unless all of it is in memory.
+    /// Checks that all pages and leaves in `needs` are in memory. The error lists the missing ones.
     pub(crate) fn has_all(&self, needs: &Needs) -> Result<(), Missing> {
         let unknown = self.unknown_in(needs);
         if unknown.is_empty() {

@@ -1,8 +1,8 @@
-//! Stacks: the pages that the layers of a replica have for the same 256 blocks.
+//! Stacks. A stack is the set of index pages that the layers of a replica have for the same 256 blocks.
 //!
-//! Of a view's layers, the highest one with a page has the view's *own* page. A view without one reads its parent's.
-//! All other pages are *dead*. Descendants have higher layers than their ancestors, so a search from the top can stop
-//! at the page that a view reads.
+//! A view may consist of several layers. The highest of them that has a page holds the view's *own* page. A view
+//! without an own page reads its parent's. All other pages are *dead* and await removal. Descendants have higher layers
+//! than their ancestors, so a search from the top can stop at the page that a view reads.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -18,27 +18,30 @@ use crate::store::index::shown::Entries;
 use crate::store::index::{Index, Unknown, unknown_page};
 use crate::store::limits::PAGES_PER_CHUNK;
 
-/// Counts the stacks of a replica through all its chunks.
+/// Position of a 256-block range within a replica, counted across all chunks: chunk index times pages per chunk, plus
+/// page number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct StackNumber(pub(crate) u64);
 
-/// The pages of a stack that are listed in memory, the highest first.
+/// The index pages that a replica's layers have for the same 256 blocks, highest layer first. Includes only pages whose
+/// leaves are in memory.
 #[derive(Debug)]
 pub(crate) struct Stack {
-    /// Each view that has an own page, with that page.
+    /// Each view that has its own page for these blocks, with that page.
     pub(super) live: SmallVec<[(Layer, PageKey); 2]>,
     pub(super) dead: Vec<PageKey>,
-    /// The layers that were searched. The stack is known only if their leaves are in memory.
+    /// Key range of the layers searched. The stack is complete only if the leaves of this range are in memory.
     pub(super) searched: RangeInclusive<ChunkKey>,
 }
 
-/// The parts of the index that a read or a change looks at.
+/// The index leaves and pages that a read or a change needs in memory.
 #[derive(Debug, Default)]
 pub(crate) struct Needs {
     pub(crate) leaves: SmallVec<[ChunkKey; 2]>,
-    /// Pages without which it can't be done.
+    /// Pages without which the operation cannot proceed.
     pub(crate) pages: SmallVec<[PageKey; 2]>,
-    /// Pages that only tell which blocks are free. A lost one leaves orphans.
+    /// Pages needed only to determine which blocks to free. If one is lost, the operation proceeds and leaks its
+    /// blocks.
     pub(crate) for_freeing: Vec<PageKey>,
 }
 
@@ -51,7 +54,7 @@ impl StackNumber {
         StackNumber(StackNumber::of(at).0 + 1)
     }
 
-    /// Its page in layer 0; `None` behind the last chunk that can be.
+    /// Returns the layer 0 page key for this position in `group`, or `None` if it is past the last possible chunk.
     pub(crate) fn key(self, group: GroupId) -> Option<PageKey> {
         let chunk = ChunkIndex(u32::try_from(self.0 / u64::from(PAGES_PER_CHUNK)).ok()?);
         Some(ChunkKey::lowest(group, chunk).page((self.0 % u64::from(PAGES_PER_CHUNK)) as u8))
@@ -59,7 +62,7 @@ impl StackNumber {
 }
 
 impl Stack {
-    /// The own page of a view.
+    /// Returns the page that `view` owns in this stack, as opposed to one that it inherits.
     pub(super) fn own(&self, view: Layer) -> Option<PageKey> {
         self.live
             .iter()
@@ -67,7 +70,7 @@ impl Stack {
             .map(|(_, page)| *page)
     }
 
-    /// The page that a view reads; `None` if all its blocks are absent.
+    /// Returns the page that `view` reads: its own or its nearest ancestor's. `None` means that all blocks are absent.
     pub(super) fn read_by(&self, table: &ViewTable, view: Layer) -> Option<PageKey> {
         self.live
             .iter()
@@ -75,7 +78,7 @@ impl Stack {
             .map(|(_, page)| *page)
     }
 
-    /// The descendants of a view that have own pages, with these.
+    /// Returns each descendant of `view` that has its own page in this stack, with that page.
     pub(super) fn above(&self, table: &ViewTable, view: Layer) -> impl Iterator<Item = (Layer, PageKey)> {
         self.live
             .iter()
@@ -91,7 +94,7 @@ impl Needs {
         self.leaves.dedup();
     }
 
-    /// What keeps all of it in memory.
+    /// Returns the page keys to pin in order to keep all needed pages and leaves in memory.
     pub(crate) fn pins(&self) -> impl Iterator<Item = PageKey> {
         let pages = self.pages.iter().chain(&self.for_freeing).copied();
         pages.chain(self.leaves.iter().map(|from| from.page(0)))
@@ -99,25 +102,25 @@ impl Needs {
 }
 
 impl Index {
-    /// The leaves that may have some of these keys, the last one first.
+    /// Returns the leaves whose key ranges overlap `keys`, in descending order.
     fn leaves_over(&self, keys: RangeInclusive<ChunkKey>) -> impl Iterator<Item = (&ChunkKey, &Leaf)> {
         let mut is_covered = false;
         let leaves = self.leaves.range(..=*keys.end()).rev();
         leaves.take_while(move |(from, _)| !std::mem::replace(&mut is_covered, *from <= keys.start()))
     }
 
-    /// Whether all chunks with these keys are in memory.
+    /// Whether all leaves that overlap `keys` are in memory.
     pub(super) fn knows(&self, keys: RangeInclusive<ChunkKey>) -> bool {
         self.leaves_over(keys).all(|(_, leaf)| leaf.state == LeafState::Loaded)
     }
 
-    /// The layers of a chunk that are in memory, the lowest first.
+    /// Returns the in-memory layers of the chunk of `key`, lowest first.
     pub(crate) fn layers_of(&self, key: ChunkKey) -> impl DoubleEndedIterator<Item = (&ChunkKey, &Chunk)> {
         self.chunks.range(key.all_layers())
     }
 
-    /// The first chunk from that of `from` up to `last` of which a layer has anything, and the leaves that tell so and
-    /// list its layers. The answer holds only if these leaves are in memory.
+    /// Finds the first chunk, from that of `from` up to `last`, that exists in any layer. Also returns the leaves
+    /// searched, including those that list its layers. The result is valid only if these leaves are in memory.
     pub(crate) fn next_chunk(&self, from: ChunkKey, last: ChunkIndex) -> (Option<ChunkKey>, Needs) {
         let first = from.in_layer(Layer(0));
         let found = self.chunks_from(first).next().map(|(key, _)| key.in_layer(Layer(0)));
@@ -137,7 +140,7 @@ impl Index {
         (found, needs)
     }
 
-    /// A whole stack.
+    /// Collects the pages of all layers for the same blocks as `at`, separated into live and dead ones.
     pub(super) fn stack(&self, table: &ViewTable, at: PageKey) -> Stack {
         let mut stack = Stack {
             live: SmallVec::new(),
@@ -154,16 +157,17 @@ impl Index {
         stack
     }
 
-    /// Whether `at` names the head, and its stack has no dead pages. If the layer of `at` then has the page, that page is
-    /// the head's own, and no other view reads it. So most reads and writes need no search.
+    /// Whether `at` is in the head view and no deleted view has a page for the same blocks. If so, a page in this layer
+    /// is the head's own and no other view reads it, so most reads and writes need no search through layers.
     pub(super) fn is_plain_head(&self, table: &ViewTable, at: PageKey) -> bool {
         at.chunk.layer == table.head() && !self.awaits_removal(at)
     }
 
-    /// The chunk with the head's own page, if that is found [without a search](Self::is_plain_head). A lost page is left
-    /// to the search, because it may be a dead one.
+    /// Returns the chunk that has the head view's own page `at`, if that is found [without a
+    /// search](Self::is_plain_head). A lost page is left to the search, because it may belong to a deleted view.
     ///
-    /// No change in a batch takes the page from this chunk. So a plan and its record both do without other leaves.
+    /// No change in a batch removes the page from this chunk, so neither planning nor applying a record needs other
+    /// leaves.
     fn head_chunk(&self, table: &ViewTable, at: PageKey) -> Option<&Chunk> {
         let chunk = self.is_plain_head(table, at).then(|| self.chunks.get(&at.chunk))??;
         let is_own = chunk.has(at.page) && !matches!(chunk.pages.get(&at.page), Some(Page::Broken));
@@ -171,7 +175,8 @@ impl Index {
         is_own.then_some(chunk)
     }
 
-    /// The head's own page, if it has all these blocks and is in memory. It stays there for a while, with its leaf.
+    /// Returns the head view's own page, if it covers all of `at` and is in memory. Marks it as recently used, which
+    /// also keeps its leaf.
     pub(crate) fn head_page_at_hand(&self, table: &ViewTable, at: &Target) -> Option<Entries<'_>> {
         let key = at.only_page()?;
         let entries = Entries::of(self.head_chunk(table, key)?, key.page)?;
@@ -182,7 +187,8 @@ impl Index {
         Some(entries)
     }
 
-    /// As much of a stack as a change of the view that `at` names looks at.
+    /// Returns the part of the stack (all layers' pages for the blocks of `at`) that a change to the view of `at` must
+    /// examine.
     pub(super) fn stack_to_change(&self, table: &ViewTable, at: PageKey, takes_back: bool) -> Stack {
         if takes_back || self.awaits_removal(at) {
             return self.stack(table, at);
@@ -212,9 +218,10 @@ impl Index {
         stack
     }
 
-    /// What a change of these blocks needs. A change that takes blocks back also needs the parent's pages.
+    /// Returns the pages and leaves needed to change the blocks `at`. With `takes_back`, the change reverts blocks to
+    /// inherited, and also needs the parent's pages.
     ///
-    /// Other changes in the same batch add nothing to it: they make and move pages in memory only.
+    /// Other changes in the same batch cannot add to these needs: they only create and move pages that are in memory.
     pub(crate) fn needs_to_change(&self, at: &Target, takes_back: bool) -> Needs {
         let table = self.views(at.group.volume);
         let mut needs = Needs::default();
@@ -233,7 +240,8 @@ impl Index {
         needs
     }
 
-    /// What of it must be loaded, or is lost. Leaves come first: they tell which pages count.
+    /// Returns the parts of `needs` that must be loaded or are lost. Missing leaves are reported first, because they
+    /// determine which pages are needed.
     pub(crate) fn unknown_in(&self, needs: &Needs) -> Vec<Unknown> {
         let mut unknown = self.unknown_leaves(needs);
         if unknown.iter().all(|part| *part == Unknown::Broken) {
@@ -241,7 +249,7 @@ impl Index {
             unknown.extend(for_freeing.filter(|part| *part != Unknown::Broken));
             unknown.extend(needs.pages.iter().filter_map(|key| self.use_page(*key)));
         } else {
-            // A leaf that comes may end the search before it reaches a lost one.
+            // Do not report a lost leaf yet: a leaf still to be loaded may end the search before it.
             unknown.retain(|part| *part != Unknown::Broken);
         }
         unknown
@@ -256,7 +264,7 @@ impl Index {
         unknown.collect()
     }
 
-    /// Keeps a page in memory for a while, or says why it is not there.
+    /// Marks page `key` as recently used. Returns the reason if the page is not in memory.
     fn use_page(&self, key: PageKey) -> Option<Unknown> {
         let page = self.chunks.get(&key.chunk)?.pages.get(&key.page)?;
         if let Page::Resident(resident) = page {

@@ -1,4 +1,4 @@
-//! The tables of volumes, and what the store keeps about the views of each replica.
+//! The view table (snapshot tree) of each volume, and the view-related state of each replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,32 +11,35 @@ use crate::store::index::Index;
 use crate::store::index::chunk::ChunkKey;
 use crate::store::index::stack::StackNumber;
 
-/// All that the root keeps about views, but the counts.
+/// The view tables of all volumes and the view-related state of their replicas, except for block counts. Persisted in
+/// the checkpoint root.
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
     by_volume: BTreeMap<VolumeId, StampedTable>,
-    /// Bytes that the tables take in the root at the most. Every write asks for it.
+    /// Maximum number of bytes that the view tables take in a checkpoint's root. Cached because every write needs it.
     table_bytes: usize,
-    /// The pieces of the table that is being restored.
+    /// Fragments collected so far of the view table being restored from a checkpoint.
     pieces: Vec<u8>,
-    /// The version up to which a replica is whole, where that is not zero.
+    /// Version through which each replica is synced. Replicas at version zero are omitted.
     whole: BTreeMap<GroupId, Version>,
     pub(super) removals: BTreeMap<GroupId, Removal>,
-    /// Replicas whose pages do not fit the table: see [`Index::led_astray_by`].
+    /// Replicas that are unusable because their index pages are inconsistent with the view table; see
+    /// [`Index::led_astray_by`].
     astray: BTreeSet<GroupId>,
 }
 
-/// A replica may have pages of deleted views (rule V5).
+/// Progress of removing the index pages of deleted views from one replica (rule V5).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Removal {
-    /// The stacks before this one have none.
+    /// Position of the removal scan. No pages of deleted views remain before it.
     pub(crate) next: StackNumber,
-    /// Some of the pages may belong to no view.
+    /// Whether an entire branch of views was deleted, so that some pages may belong to no view.
     pub(crate) has_dead_line: bool,
 }
 
 impl Tables {
-    /// The table of a volume. A volume without one has only layer 0, and takes a shorter way through the index.
+    /// Returns the view table of `volume`. A volume without one has only layer 0, and uses a faster path through the
+    /// index.
     pub(crate) fn get(&self, volume: VolumeId) -> Option<&StampedTable> {
         self.by_volume.get(&volume)
     }
@@ -53,12 +56,12 @@ impl Tables {
         self.astray.contains(&group)
     }
 
-    /// Bytes that [`Tables::entries`] take in the root at the most.
+    /// Returns the maximum number of bytes that [`Tables::entries`] take in a checkpoint's root.
     pub(crate) fn root_bytes(&self) -> usize {
         self.table_bytes + (self.whole.len() + self.removals.len() + self.astray.len()) * VIEWS_ENTRY_BYTES_MAX
     }
 
-    /// What a checkpoint's root keeps.
+    /// Returns the view-related entries to store in a checkpoint's root.
     pub(crate) fn entries(&self) -> impl Iterator<Item = ViewsEntry> {
         let tables = self
             .by_volume
@@ -78,7 +81,7 @@ impl Tables {
             .chain(self.astray.iter().copied().map(ViewsEntry::Astray))
     }
 
-    /// Takes an entry of the root. Returns whether it is allowed there.
+    /// Restores one entry of a checkpoint's root. Returns `false` if it is malformed or a duplicate.
     pub(super) fn restore(&mut self, entry: ViewsEntry) -> bool {
         match entry {
             ViewsEntry::TablePiece { volume, is_last, bytes } => {
@@ -122,27 +125,29 @@ impl Index {
         &self.tables
     }
 
-    /// Whether the group's volume has a table.
+    /// Whether the volume of `group` has a view table.
     pub(crate) fn has_table(&self, group: GroupId) -> bool {
         self.tables.get(group.volume).is_some()
     }
 
-    /// The views of a volume, also without a table.
+    /// Returns the view table of `volume`, or the initial single-view table if none is stored.
     pub(crate) fn views(&self, volume: VolumeId) -> &ViewTable {
         self.tables.get(volume).map_or(ViewTable::first(), |held| &held.table)
     }
 
-    /// Whether pages of the group may share blocks. A dropped replica may outlive its table.
+    /// Whether index pages of `group` may share data blocks. Always `true` for a dropped replica, which may outlive its
+    /// view table.
     pub(crate) fn may_share(&self, group: GroupId) -> bool {
         self.has_table(group) || !self.has_replica(group)
     }
 
-    /// The chunk in the view where a block of this version was born (rule V7).
+    /// Returns `key` with its layer set to the view in which `version` was written (rule V7), or `None` if there is no
+    /// such view.
     pub(crate) fn birth_key(&self, key: ChunkKey, version: Version) -> Option<ChunkKey> {
         Some(key.in_layer(self.views(key.group.volume).view_of_version(version)?))
     }
 
-    /// The groups of a volume that have a replica here.
+    /// Returns the groups of `volume` that have a replica on this device.
     pub(crate) fn groups_of(&self, volume: VolumeId) -> impl Iterator<Item = GroupId> {
         let group = |index| GroupId {
             volume,
@@ -151,7 +156,8 @@ impl Index {
         self.replicas.range(group(0)..=group(u8::MAX)).map(|(group, _)| *group)
     }
 
-    /// Applies a record of type views.
+    /// Applies a `Views` record: stores the new view table, if any, and the versions through which the replicas in
+    /// `whole` are synced.
     pub(super) fn set_views(
         &mut self,
         volume: VolumeId,
@@ -171,12 +177,14 @@ impl Index {
         }
     }
 
-    /// The replicas whose pages do not fit a new table. Using them would free blocks that other pages still have.
+    /// Returns the replicas of `volume` whose index pages are inconsistent with the view table `new`. Using them would
+    /// free blocks that other pages still reference.
     ///
-    /// The members of a group fit each table of an honest holder (rules V11 and V15). A former member may not:
-    /// 1. It is ejected, with pages of two lines.
-    /// 2. One line is deleted, and its layers go to a view of the other one.
-    /// 3. The device gets that table. The view now reads a page that inherits from the wrong line.
+    /// Current members of a group are consistent with every table from an honest holder (rules V11 and V15). A former
+    /// member may not be:
+    /// 1. It is ejected while it has pages of two branches of views.
+    /// 2. One branch is deleted, and its layers are assigned to a view of the other.
+    /// 3. The device receives that table. The view now reads a page that inherits from the wrong branch.
     pub(crate) fn led_astray_by(&self, volume: VolumeId, new: &ViewTable) -> Vec<GroupId> {
         let old = self.views(volume);
         let end = |span: &Span| (span.last_layer, span.last_version);
@@ -223,13 +231,14 @@ impl Index {
     }
 }
 
-/// The views of the new table that take over a view of the old one.
+/// Returns the views of table `new` that absorb a view deleted since table `old`.
 pub(crate) fn merged_views(old: &ViewTable, new: &ViewTable) -> BTreeSet<Layer> {
     let gone = old.views().iter().filter(|view| new.view(view.layer).is_none());
     gone.filter_map(|view| new.view_of_layer(view.layer)).collect()
 }
 
-/// Whether each view of the old table stays in one piece, and inherits from the same layers.
+/// Whether table `new` is a valid successor of `old`: no view of `old` is split, and each inherits from the same layers
+/// as before.
 fn follows(old: &ViewTable, new: &ViewTable) -> bool {
     let keeps_parent = |(at, view): (usize, &View)| {
         let mut earlier = old.views()[..at].iter().map(|view| view.layer);
@@ -245,7 +254,7 @@ fn follows(old: &ViewTable, new: &ViewTable) -> bool {
     old.spans().iter().all(stays) && old.views().iter().enumerate().all(keeps_parent)
 }
 
-/// Whether layers that belonged to no view belong to one again.
+/// Whether a layer that belongs to no view in table `old` belongs to a view in `new`.
 fn revives(old: &ViewTable, new: &ViewTable) -> bool {
     old.spans()
         .iter()

@@ -1,11 +1,11 @@
-//! Looking at a device without changing it: who it is, what it holds, and whether all of it can be read.
+//! Offline, read-only inspection of a device: its identity, its contents, and whether everything is readable.
 //!
-//! The device is opened as [`Store::open`](super::Store::open) opens it, by the same recovery, up to the point where
-//! that would write; then its index is walked, and with `verify` every block of data is read. Reads are the only
-//! operations there are: [`BlockReader`] has no other.
+//! The device goes through the same recovery as in [`Store::open`](super::Store::open), up to the point where that
+//! would write. Then the index is scanned, and with `verify` every data block is read. Nothing can be written, because
+//! [`BlockReader`] offers only reads.
 //!
-//! Reading order: `report` (what comes out), this file (ends of the device, opening), `walk` (index), `verify` (data),
-//! `owners` (all blocks).
+//! Suggested reading order: `report` (the result), this file (superblocks and opening), `walk` (index), `verify`
+//! (data), `owners` (accounting of all blocks).
 
 mod owners;
 mod report;
@@ -33,41 +33,42 @@ use crate::store::limits::{DEVICE_BLOCKS_MAX, DEVICE_BLOCKS_MIN, StoreLimits};
 use crate::store::recovery::{Outcome, Recovery};
 use crate::store::status::{OpenError, OpenExpectation};
 
-/// Damage that is listed one by one at the most; beyond it, it is counted.
+/// Maximum number of damage findings that an inspection lists individually. Further ones are only counted.
 pub const DAMAGE_LISTED_MAX: usize = 10_000;
 
-/// A device that can be read, and nothing else.
+/// Read-only access to a device, for inspection.
 pub trait BlockReader {
-    /// The device.
+    /// Returns the size and cache properties of the device.
     fn geometry(&self) -> DiskGeometry;
 
-    /// Reads all of these (a place and a number of blocks each), in any order or at the same time; answers in their
-    /// order. What is returned is as long as was asked for.
+    /// Reads each range in `wanted`, given as first block and block count. The reads may run concurrently or in any
+    /// order, but the results are in the order of `wanted`. A successful result has exactly the requested length.
     fn read(&mut self, wanted: &[(DeviceBlock, u32)]) -> Vec<Result<Bytes, DiskError>>;
 }
 
-/// What to look at.
+/// Options that set the scope of a device inspection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct InspectOptions {
-    /// Read every block of data too, and compare it with its checksum; and account for every block that is taken.
+    /// Whether to also verify every data block against its checksum, and check that every allocated block has exactly
+    /// one owner.
     pub verify: bool,
-    /// Only the replicas of this volume. Whether space is counted right can't be told then.
+    /// Restricts the inspection to the replicas of this volume. Device-wide space accounting is then not checked.
     pub volume: Option<VolumeId>,
 }
 
-/// How far an inspection is.
+/// Progress of a device inspection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum InspectProgress {
-    /// It reads the checkpoint and the log.
+    /// Reading the checkpoint and replaying the log.
     Opening,
-    /// Index pages read, and those there are.
+    /// Scanning the index: pages read so far, and total pages.
     Index(u64, u64),
-    /// Blocks of data verified, and those there are (of all volumes), with the damage found so far.
+    /// Verifying data: blocks verified so far, total data blocks of all volumes, and number of damage findings so far.
     Data(u64, u64, u64),
 }
 
-/// Looks at a device. `progress` is called now and then. Nothing that stands on the device can make it fail: what it
-/// finds is in the report.
+/// Inspects a device without modifying it, calling `progress` periodically. Never fails, whatever the device contains:
+/// all problems are listed in the report.
 pub fn inspect(
     reader: &mut dyn BlockReader,
     options: InspectOptions,
@@ -122,7 +123,7 @@ pub fn inspect(
     inspection
 }
 
-/// Opens it as far as that needs no writing.
+/// Runs recovery up to the point where it would first write to the device.
 fn open(reader: &mut dyn BlockReader, geometry: DiskGeometry) -> Result<Box<Engine>, OpenError> {
     let mut recovery = Recovery::new(OpenExpectation::default(), geometry, StoreLimits::default()).for_a_look();
     if let Some(error) = recovery.refused_at_once() {
@@ -177,10 +178,10 @@ fn contents(engine: &Engine, replicas: Vec<ReplicaSummary>, verified: Option<Ver
     }
 }
 
-/// The blocks at both ends of a device, which say whose it is.
+/// The fixed blocks at both ends of a device: superblock copies and checkpoint headers.
 struct Ends {
     probe: Probe,
-    /// The superblock copies, with their places.
+    /// Location and read result of each superblock copy.
     copies: Vec<(DeviceBlock, Result<Bytes, DiskError>)>,
     headers: Vec<Result<Bytes, DiskError>>,
     identity: Option<Identity>,
@@ -215,7 +216,7 @@ impl Ends {
             .iter()
             .map(|at| (places[*at], blocks[*at].clone()))
             .collect();
-        // A device that was copied to a larger one has its last copy where it was.
+        // If the device was copied to a larger one, the last superblock copy is still at the original end.
         if let Some(best) = best {
             let expected = Superblock::copies(best.identity.blocks)[2];
             if expected.0 < last.0 {
@@ -262,7 +263,8 @@ impl Ends {
         copies
     }
 
-    /// `used` is the sequence of the checkpoint that the contents were read from.
+    /// Describes both checkpoint header slots and reports their damage. `used` is the sequence number of the checkpoint
+    /// that recovery loaded.
     fn checkpoints(&self, used: Option<u64>, damage: &mut DamageList) -> Vec<CheckpointSlot> {
         let Some(identity) = self.identity else {
             return Vec::new();
@@ -295,14 +297,14 @@ impl Ends {
     }
 }
 
-/// What was blank at its very ends.
+/// Checks the first and last MiB of a device whose superblock locations are blank, to detect foreign data.
 fn edges(reader: &mut dyn BlockReader, geometry: DiskGeometry) -> Probe {
     let blocks = EDGE_BLOCKS.min(geometry.blocks);
     let ends = [0, geometry.blocks - blocks].map(|start| (DeviceBlock(start), blocks as u32));
     let mut read = reader.read(&ends).into_iter();
     match (read.next(), read.next()) {
         (Some(Ok(first)), Some(Ok(last))) => probe_edges(&first, &last),
-        // The opening says what can't be read.
+        // Read errors are reported later, by recovery.
         _ => Probe::Blank,
     }
 }

@@ -1,5 +1,5 @@
-//! The account of all blocks: each one that is taken has exactly one owner, and each owner's block is taken. What the
-//! walk over the index has seen is joined here by what the store keeps for itself.
+//! Audits block ownership: every allocated block must have exactly one owner, and every owned block must be allocated.
+//! Combines the blocks seen by the index scan with the store's other metadata.
 
 use cairn_proto::disk::DeviceBlock;
 
@@ -9,7 +9,7 @@ use crate::store::index::leaf::{Leaf, LeafState};
 use crate::store::space::bitmap::Bitmap;
 use crate::store::space::map::MapPage;
 
-/// What a block is for, when it is neither data nor a page of the index.
+/// Purpose of an allocated block that holds neither data nor an index page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Owner {
     Leaf,
@@ -33,7 +33,8 @@ impl Owner {
     }
 }
 
-/// Compares the owners of blocks with what is taken. `seen` has the places of data and index pages, and is used up.
+/// Reports blocks that have no owner, several owners, or an owner but no allocation. `seen` marks the blocks of data
+/// and index pages.
 pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) {
     let allocator = &engine.cx.space.allocator;
     for (owner, place) in owners(engine) {
@@ -50,7 +51,7 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
             damage.add_own(kind, Some(DeviceBlock(place)), format!("{} {words}", owner.words()));
         }
     }
-    // Listed more than once perhaps; what the checkpoint needs and its successor will not.
+    // Blocks that the current checkpoint needs but the next will not. They may be listed more than once.
     let mut stale = Bitmap::new(allocator.space().end);
     for place in engine.cx.space.stale().iter().chain(engine.checkpoints.held()) {
         if seen.get(*place) && !stale.get(*place) {
@@ -63,7 +64,7 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
     let mut nobody = 0;
     let mut first = None;
     for place in allocator.taken_in_memory() {
-        // Of data that nobody needs there is a word already.
+        // Leaked data blocks have already been reported.
         if !seen.get(place) && !engine.cx.space.is_marked(place) {
             first = first.or(Some(place));
             nobody += 1;
@@ -75,7 +76,7 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
     }
 }
 
-/// What the store keeps for itself beside the pages of the index.
+/// Returns all device blocks of the store's metadata other than index pages, each with its purpose.
 fn owners(engine: &Engine) -> Vec<(Owner, u64)> {
     let leaf = |leaf: &Leaf| match leaf.state {
         LeafState::OnDisk(home) => Some(home.place),

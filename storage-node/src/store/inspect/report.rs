@@ -1,4 +1,4 @@
-//! What an inspection finds.
+//! The report produced by an offline inspection of a device.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,180 +12,180 @@ use crate::store::format::scrub_state::ScrubState;
 use crate::store::format::superblock::{Identity, Probe, Superblock};
 use crate::store::status::{OpenError, Space};
 
-/// What is on a device, as far as it was looked at.
+/// Result of an offline inspection of a device.
 #[derive(Clone, Debug)]
 pub struct Inspection {
-    /// The device.
+    /// Size and cache properties of the device.
     pub geometry: DiskGeometry,
-    /// What its ends look like.
+    /// Classification of the device's content, from its first and last blocks.
     pub probe: Probe,
-    /// The superblock that counts; `None` when none can be used.
+    /// Identity from the authoritative superblock copy, or `None` if no copy is usable.
     pub identity: Option<Identity>,
-    /// Each copy of the superblock. Empty for a device that never was Cairn's.
+    /// State of each superblock copy. Empty if the device is blank, partly formatted or holds foreign data.
     pub superblocks: Vec<SuperblockCopy>,
-    /// The two checkpoint slots. Empty while nobody knows whose they should be.
+    /// State of the two checkpoint header slots. Empty if the device's identity is unknown.
     pub checkpoints: Vec<CheckpointSlot>,
-    /// What it holds, or why that can't be told.
+    /// Contents of the device, or the error that prevented recovery.
     pub contents: Result<Contents, OpenError>,
-    /// All damage that was found, superblocks and checkpoint headers included.
+    /// All damage found, including damaged superblocks and checkpoint headers.
     pub damage: DamageList,
 }
 
-/// One copy of the superblock.
+/// Inspection result for one superblock copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SuperblockCopy {
-    /// Where it stands.
+    /// Location of the copy on the device.
     pub place: DeviceBlock,
-    /// What it says, or why it can't be used.
+    /// The decoded superblock, or a message that explains why it is unusable.
     pub content: Result<Superblock, String>,
 }
 
-/// One checkpoint slot.
+/// Inspection result for one of the two checkpoint header slots.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CheckpointSlot {
-    /// Where it stands.
+    /// Location of the slot on the device.
     pub place: DeviceBlock,
-    /// What it says.
     pub content: CheckpointContent,
 }
 
-/// What stands in a checkpoint slot.
+/// Content of a checkpoint header slot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CheckpointContent {
-    /// Zeroes: no checkpoint yet, or erased when the device was opened from the other.
+    /// All zeroes: no checkpoint was written here yet, or the header was erased when the device was opened from the
+    /// other slot.
     Empty,
-    /// A valid header.
+    /// A valid checkpoint header.
     Valid(CheckpointSummary),
-    /// It can't be used.
+    /// The header is unreadable or invalid, for the given reason.
     Damaged(String),
 }
 
-/// What a checkpoint header says.
+/// Summary of a valid checkpoint header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CheckpointSummary {
-    /// Counts checkpoints.
+    /// Sequence number of the checkpoint.
     pub sequence: u64,
-    /// The last commit that it has.
+    /// Last commit covered by the checkpoint.
     pub commit: u64,
-    /// Blocks of its directory.
+    /// Number of blocks in the checkpoint's root.
     pub directory_blocks: u64,
-    /// Seals in it.
+    /// Number of sealed volumes in the checkpoint.
     pub seals: u64,
-    /// Replicas in it.
+    /// Number of replicas in the checkpoint.
     pub replicas: u64,
-    /// Leaves of the directory in it.
+    /// Number of index leaves in the checkpoint.
     pub leaves: u64,
-    /// Blocks of data as of it.
+    /// Number of data blocks as of the checkpoint.
     pub data_blocks: u64,
-    /// Whether the contents were read from it.
+    /// Whether the inspection loaded the device's contents from this checkpoint.
     pub used: bool,
 }
 
-/// What a device holds.
+/// Contents of a device after recovery, as reported by an inspection.
 #[derive(Clone, Debug)]
 pub struct Contents {
-    /// The log.
+    /// Summary of the log that was replayed after the checkpoint.
     pub log: LogSummary,
-    /// Space.
+    /// Capacity and space usage of the device.
     pub space: Space,
-    /// How far its scrub is; `None` if there never was one.
+    /// Saved scrub progress, or `None` if the device has never been scrubbed.
     pub scrub: Option<ScrubState>,
-    /// The highest generation sealed, per volume.
+    /// Highest sealed generation of each volume.
     pub seals: Vec<(VolumeId, Generation)>,
-    /// The incarnation card, the descriptors and the configurations, as the host wrote them down.
+    /// Metadata blobs stored by the node, such as the cluster's incarnation card, volume descriptors and group
+    /// configurations.
     pub notes: BTreeMap<Subject, Note>,
-    /// The replicas, in order of the groups; only those of the volume that was asked for.
+    /// The replicas, ordered by group. Limited to `InspectOptions::volume` if that is set.
     pub replicas: Vec<ReplicaSummary>,
-    /// How far the verification came; `None` if none was asked for.
+    /// Amount verified, or `None` if verification was not requested.
     pub verified: Option<Verified>,
 }
 
-/// The log after the checkpoint that was used.
+/// Summary of the log that follows the checkpoint used for recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogSummary {
-    /// The last commit that the checkpoint has: the log begins after it.
+    /// Last commit covered by the checkpoint. Replay starts after it.
     pub checkpoint_commit: u64,
-    /// The last commit that is believed.
+    /// Last commit that recovery accepted.
     pub last_commit: u64,
-    /// Batches replayed.
+    /// Number of batches replayed from the log.
     pub batches: u64,
-    /// Pages of their records.
+    /// Number of log pages that the replayed batches occupy.
     pub record_pages: u64,
-    /// Whether a further batch was there that was not believed, because not all of its data had reached the device: it
-    /// was never acknowledged.
+    /// Whether recovery discarded a final batch because not all of its data had reached the device. Such a batch was
+    /// never acknowledged.
     pub discarded: bool,
 }
 
-/// A group's replica.
+/// Inspection result for one replica on the device.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaSummary {
-    /// Of which group.
     pub group: GroupId,
-    /// As the host wrote it down.
+    /// Role of the replica in its group, as stored by the node. Opaque to the store.
     pub role: u8,
-    /// The configuration that last named it.
+    /// Epoch of the last group configuration that included this replica.
     pub epoch: Epoch,
-    /// Blocks of data that it counts.
+    /// Number of data blocks according to the replica's stored counter.
     pub blocks_counted: u64,
-    /// What its index says, by layer.
+    /// Per-layer statistics obtained by scanning the replica's index.
     pub layers: Vec<LayerSummary>,
 }
 
-/// One layer of a replica.
+/// Index statistics for one layer of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LayerSummary {
-    /// Which.
     pub layer: Layer,
-    /// Chunks of which something is known.
+    /// Number of chunks that the index lists for this layer.
     pub chunks: u64,
-    /// Of those, chunks with data.
+    /// Number of chunks that have data in this layer.
     pub data_chunks: u64,
-    /// Index pages that are more than one hole: on the device, or to be written by the next checkpoint.
+    /// Number of index pages with per-block entries, whether on the device or awaiting the next checkpoint.
     pub index_pages: u64,
-    /// Blocks of data that no lower layer has.
+    /// Number of data blocks in this layer that are not shared with a lower layer.
     pub data_blocks: u64,
-    /// Runs in which their data stands on the device, each within a chunk: equal to `data_chunks` at best.
+    /// Number of contiguous device extents that hold the layer's data, counted per chunk. Equals `data_chunks` if
+    /// nothing is fragmented.
     pub extents: u64,
 }
 
-/// What was verified.
+/// Amount of data and metadata that an inspection has verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Verified {
-    /// Blocks of data read and compared with their checksums.
+    /// Number of data blocks read and verified against their checksums.
     pub blocks: u64,
-    /// Index pages read and compared with their CRCs, or found in the log.
+    /// Number of index pages that were verified against their CRCs or rebuilt from the log.
     pub index_pages: u64,
 }
 
-/// A kind of damage.
+/// Category of damage found by an inspection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum DamageKind {
-    /// A copy of the superblock.
+    /// A superblock copy is damaged.
     Superblock,
-    /// A checkpoint header, or the checkpoint behind it.
+    /// A checkpoint header, or the checkpoint that it refers to, is damaged.
     Checkpoint,
-    /// A copy of a page of the free-space map; the other is good.
+    /// One copy of a free-space map page is damaged; the other copy is valid.
     MapPage,
-    /// A page of the index: nothing is known of its blocks.
+    /// An index page or leaf is unusable, so the state of its blocks is unknown.
     IndexPage,
     /// The content of a block does not match its checksum.
     Checksum,
-    /// A block can't be read.
+    /// The device returned an error when reading a data block.
     Unreadable,
-    /// The device knows that it has lost the content of a block.
+    /// The index already marks a block's content as lost.
     Lost,
-    /// Two blocks of volumes are said to stand at the same place.
+    /// Two owners claim the same device block.
     Double,
-    /// A block holds data and is counted as free: it may be overwritten.
+    /// A block is in use but recorded as free, so it may be overwritten.
     Unmapped,
-    /// Blocks are counted as data and nobody needs them.
+    /// Blocks are recorded as used, but nothing references them.
     Leak,
-    /// A replica counts other blocks than it has.
+    /// A replica's stored block count differs from the number of blocks in its index.
     Count,
 }
 
 impl DamageKind {
-    /// Its name for programs; stable.
+    /// Returns a stable name for machine-readable output.
     pub fn name(self) -> &'static str {
         match self {
             DamageKind::Superblock => "superblock",
@@ -203,40 +203,37 @@ impl DamageKind {
     }
 }
 
-/// Blocks of a volume that damage is about.
+/// The range of volume blocks affected by a damage finding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DamagedBlocks {
-    /// Of which group.
     pub group: GroupId,
-    /// In which layer.
     pub layer: Layer,
-    /// In which chunk of the volume.
+    /// Chunk of the volume that contains the blocks.
     pub chunk: ChunkIndex,
-    /// The first of them, counted from the start of the chunk.
+    /// First affected block, counted from the start of the chunk.
     pub block: u32,
-    /// How many.
+    /// Number of affected blocks.
     pub count: u32,
-    /// The version that was acknowledged; `None` where it is not known.
+    /// Last acknowledged version of the blocks, or `None` if unknown.
     pub version: Option<Version>,
 }
 
 impl DamagedBlocks {
-    /// The first of them, counted from the start of the volume.
+    /// Returns the first affected block, counted from the start of the volume.
     pub fn volume_block(&self) -> u64 {
         u64::from(self.chunk.0) * u64::from(BLOCKS_PER_CHUNK) + u64::from(self.block)
     }
 }
 
-/// Something is damaged.
+/// One instance of damage found by an inspection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damage {
-    /// What kind.
     pub kind: DamageKind,
-    /// Which blocks of which volume; `None` for the device's own.
+    /// Affected volume blocks, or `None` if the damage is in the device's own metadata.
     pub blocks: Option<DamagedBlocks>,
-    /// The place on the device; `None` where there is none.
+    /// Location of the damage on the device, or `None` if it has no specific location.
     pub place: Option<DeviceBlock>,
-    /// For a person.
+    /// Human-readable description of the damage.
     pub words: String,
 }
 
@@ -264,12 +261,12 @@ impl fmt::Display for Damage {
     }
 }
 
-/// Damage, listed up to a bound and counted beyond it.
+/// Damage found by an inspection: a bounded list of findings, and their total number.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DamageList {
-    /// The first of it.
+    /// The first findings, at most `DAMAGE_LISTED_MAX`.
     pub listed: Vec<Damage>,
-    /// All of it.
+    /// Total number of findings, including those not listed.
     pub total: u64,
 }
 
@@ -281,7 +278,7 @@ impl DamageList {
         }
     }
 
-    /// Of the device, not of a volume.
+    /// Adds a finding about the device's own metadata, as opposed to a volume's blocks.
     pub(super) fn add_own(&mut self, kind: DamageKind, place: Option<DeviceBlock>, words: impl Into<String>) {
         self.add(Damage {
             kind,

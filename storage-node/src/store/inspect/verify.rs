@@ -1,4 +1,4 @@
-//! Reading blocks of data and comparing them with their checksums, in the order in which they stand on the device.
+//! Data verification for an inspection: reads data blocks in device order and checks them against their checksums.
 
 use cairn_proto::checksum::{Checksum, block_checksum};
 use cairn_proto::disk::{DeviceBlock, DiskError};
@@ -7,12 +7,12 @@ use cairn_proto::limits::BLOCK_BYTES;
 use super::report::{Damage, DamageKind, DamageList, DamagedBlocks};
 use super::{BlockReader, InspectProgress};
 
-/// Blocks that are collected, sorted by place, and read together (16 MiB).
+/// Number of blocks that are collected, sorted by device location, and read together (16 MiB).
 const BLOCKS_TOGETHER: usize = 4096;
-/// Blocks of one read at the most.
+/// Maximum number of blocks in one read.
 const READ_BLOCKS_MAX: u32 = 64;
 
-/// A block to be read.
+/// A data block to verify, with its location and expected checksum.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BlockCheck {
     pub(super) at: DamagedBlocks,
@@ -20,7 +20,7 @@ pub(super) struct BlockCheck {
     pub(super) checksum: u32,
 }
 
-/// What is to be verified, and how far that is.
+/// Queue of data blocks to verify, and the progress so far.
 #[derive(Debug)]
 pub(super) struct DataCheck {
     wanted: bool,
@@ -49,7 +49,7 @@ impl DataCheck {
         }
     }
 
-    /// Verifies what has come together, once that is enough.
+    /// Verifies the queued blocks in groups of `BLOCKS_TOGETHER`, leaving any remainder queued.
     pub(super) fn go_on(
         &mut self,
         reader: &mut dyn BlockReader,
@@ -63,7 +63,7 @@ impl DataCheck {
         }
     }
 
-    /// Verifies the rest.
+    /// Verifies all blocks that are still queued.
     pub(super) fn finish(
         &mut self,
         reader: &mut dyn BlockReader,
@@ -96,7 +96,7 @@ impl DataCheck {
                     let at = (block.place - start.0) as usize * BLOCK_BYTES;
                     compare(block, &content[at..at + BLOCK_BYTES], damage);
                 }),
-                // One bad block fails the read of its neighbours too.
+                // One bad block fails the entire read, so retry block by block.
                 Err(_) => {
                     let single: Vec<_> = these.iter().map(|block| (DeviceBlock(block.place), 1)).collect();
                     for (block, result) in these.iter().zip(reader.read(&single)) {
@@ -113,7 +113,8 @@ impl DataCheck {
     }
 }
 
-/// Neighbours are read together. Several blocks at the same place are damage that was found before: the read is one.
+/// Coalesces the sorted `blocks` into reads of adjacent device blocks. Duplicate locations, which were already reported
+/// as damage, are read once.
 fn reads(blocks: &[BlockCheck]) -> Vec<(DeviceBlock, u32)> {
     let mut reads: Vec<(DeviceBlock, u32)> = Vec::new();
     for block in blocks {

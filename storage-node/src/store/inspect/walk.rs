@@ -1,4 +1,4 @@
-//! Walking the index: every page of every chunk, against its CRC and against the free-space map.
+//! The index scan of an inspection: checks every page of every chunk against its CRC and against the free-space map.
 
 use std::collections::BTreeSet;
 
@@ -19,23 +19,23 @@ use crate::store::index::resident::Resident;
 use crate::store::limits::PAGE_ENTRIES;
 use crate::store::space::bitmap::Bitmap;
 
-/// Index pages that are read together.
+/// Number of index pages that are read at a time.
 const PAGES_TOGETHER: usize = 256;
-/// Leaves of the directory that are in memory together.
+/// Number of index leaves that are held in memory at a time.
 const LEAVES_TOGETHER: usize = 256;
 
-/// A walk over a device that was opened for reading.
+/// State of an inspection's scan over the index of a device that was opened read-only.
 pub(super) struct Walk<'a> {
     engine: &'a mut Engine,
     reader: &'a mut dyn BlockReader,
     options: InspectOptions,
     damage: &'a mut DamageList,
     progress: &'a mut dyn FnMut(InspectProgress),
-    /// Places that an entry, or the index itself, was found to need.
+    /// Device blocks found so far that hold referenced data or index pages.
     seen: Bitmap,
-    /// The chunk that is being walked, and the data that its lower layers have: place, block, version and checksum.
+    /// The current chunk, and the entries seen in its lower layers as (device location, block, version, checksum).
     shared: (ChunkKey, BTreeSet<(u64, u32, Version, u32)>),
-    /// The chunk that is being walked, and the blocks that its pages share.
+    /// The current chunk, and the device blocks of its index pages seen so far. Pages of one chunk may share a block.
     homes: (ChunkKey, Vec<Home>),
     data: DataCheck,
     pages_read: u64,
@@ -44,22 +44,22 @@ pub(super) struct Walk<'a> {
     lost_leaves: BTreeSet<ChunkKey>,
 }
 
-/// What is known of a page before it is read.
+/// State of an index page before the scan reads it: in memory, on disk or lost.
 enum Found {
     Entries(Box<Merged>, Option<Home>),
-    /// With its buffered changes.
+    /// The page must be read from this location, and then combined with these buffered changes.
     OnDisk(Home, Buffer),
     Lost,
 }
 
-/// A chunk, or one of its pages.
+/// An item of the scan: the start of a chunk (`None`), or one of its pages with its number.
 type ChunkPage = (ChunkKey, Option<(u8, Found)>);
 
-/// A run of data within a chunk, while it grows.
+/// Tracks the current contiguous run of data within a chunk, in order to count extents.
 #[derive(Default)]
 struct Extents {
     chunk: Option<ChunkKey>,
-    /// The place after the last one.
+    /// Device block just past the end of the current run.
     end: u64,
 }
 
@@ -89,7 +89,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Walks all replicas that were asked for.
+    /// Scans the index of every replica selected by the options, and returns their summaries.
     pub(super) fn replicas(&mut self) -> Vec<ReplicaSummary> {
         let wanted = self.options.volume;
         let replicas = self.engine.cx.index.replicas().iter();
@@ -103,7 +103,7 @@ impl<'a> Walk<'a> {
                 layers: Vec::new(),
             })
             .collect();
-        // What was dropped takes space until that is given back.
+        // Dropped replicas must be scanned too: they occupy space until it is reclaimed.
         let pending = self.engine.cx.index.pending_deletes().clone();
         for dropped in pending {
             if wanted.is_none_or(|volume| volume == dropped.volume) {
@@ -115,7 +115,7 @@ impl<'a> Walk<'a> {
             .map(|mut replica| {
                 let group = replica.group;
                 replica.layers = self.group(group);
-                // The replica does not count a deleted line.
+                // The replica's block count excludes layers that belong to no view.
                 let table = self.engine.cx.index.views(group.volume);
                 replica
                     .layers
@@ -125,7 +125,7 @@ impl<'a> Walk<'a> {
             .collect()
     }
 
-    /// The leaves that may have chunks of a group.
+    /// Returns the start keys of the leaves that may contain chunks of `group`.
     fn leaves_of(&self, group: GroupId) -> Vec<ChunkKey> {
         let first = ChunkKey { group, ..ChunkKey::MIN };
         let index = &self.engine.cx.index;
@@ -134,7 +134,7 @@ impl<'a> Walk<'a> {
         leaves.map(|(key, _)| *key).collect()
     }
 
-    /// Reads leaves that are not in memory. Returns those.
+    /// Loads those of `leaves` that are not in memory, and returns the ones it has loaded.
     fn load(&mut self, leaves: &[ChunkKey]) -> Vec<ChunkKey> {
         let end = self.engine.cx.identity.blocks - 1;
         let mut homes: Vec<(ChunkKey, Home)> = Vec::new();
@@ -166,16 +166,16 @@ impl<'a> Walk<'a> {
         loaded
     }
 
-    /// Forgets leaves again, so that memory does not grow with the device.
+    /// Evicts `leaves` again, so that memory use does not grow with the size of the device.
     fn unload(&mut self, leaves: &[ChunkKey]) {
         for key in leaves {
-            // The first attempt finds that it was used, the second that it was not used since.
+            // The first attempt may only clear the recently-used bit; the second then evicts.
             let index = &mut self.engine.cx.index;
             let _ = index.evict_leaf(*key) || index.evict_leaf(*key);
         }
     }
 
-    /// Nothing is known of its chunks. A leaf may have chunks of several groups: it is reported once.
+    /// Reports the leaf at `key` as lost. A leaf may span several groups, but is reported only once.
     fn lost_leaf(&mut self, key: ChunkKey, home: Option<Home>, words: &str) {
         if self.lost_leaves.insert(key) {
             let place = home.map(|home| DeviceBlock(home.place));
@@ -183,8 +183,8 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// The pages that a group has in some leaves, in order, each with its chunk. Each chunk comes once without a page
-    /// first.
+    /// Returns the index pages of `group` in `leaves`, in order. Each chunk's pages are preceded by an item without a
+    /// page.
     fn pages_of(&self, group: GroupId, leaves: &[ChunkKey]) -> Vec<ChunkPage> {
         let mut pages = Vec::new();
         let chunks = leaves.iter().flat_map(|leaf| self.engine.cx.index.chunks_in(*leaf));
@@ -271,7 +271,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// An index page: nothing is known of its blocks.
+    /// Reports index page `key` as lost, with the message `words`.
     fn lost(&mut self, key: PageKey, words: String) {
         self.lost_pages += 1;
         self.damage.add(Damage {
@@ -300,7 +300,7 @@ impl<'a> Walk<'a> {
             self.homes.1.push(home);
             self.own(key, home.place);
         }
-        // Nobody reads what buffered changes have replaced, but it takes space until they are merged.
+        // Data replaced by buffered changes is never read, but occupies space until the merge.
         for place in &page.replaced {
             layer.data_blocks += 1;
             self.block(blocks_at(key, 0, None), *place);
@@ -337,7 +337,8 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Whether a lower layer has the same entry for the same block. Any other second claim to a place is damage.
+    /// Whether a lower layer has an identical entry for the same block. Any other duplicate reference to a device block
+    /// is damage.
     fn is_inherited(&mut self, key: PageKey, slot: u32, entry: &Entry) -> bool {
         let chunk = key.chunk.in_layer(Layer(0));
         if self.shared.0 != chunk {
@@ -352,7 +353,7 @@ impl<'a> Walk<'a> {
         self.engine.cx.index.may_share(chunk.group) && !self.shared.1.insert(name)
     }
 
-    /// A place of the index itself.
+    /// Checks that device block `place`, which holds index page `key`, is allocated and has no other owner.
     fn own(&mut self, key: PageKey, place: u64) {
         let (kind, words) = if self.seen.set(place, true) {
             (DamageKind::Double, "its index page stands where something else does")
@@ -372,7 +373,7 @@ impl<'a> Walk<'a> {
         });
     }
 
-    /// A place of data.
+    /// Checks that device block `place`, which holds the data of `at`, is allocated and has no other owner.
     fn block(&mut self, at: DamagedBlocks, place: u64) {
         let (kind, words) = if self.seen.set(place, true) {
             (DamageKind::Double, "its data stands where something else does")
@@ -389,10 +390,10 @@ impl<'a> Walk<'a> {
         });
     }
 
-    /// Verifies what is left, and compares what was seen with what is counted.
+    /// Verifies the remaining data, and compares the blocks seen with the stored counts and the free-space map.
     pub(super) fn finish(mut self, replicas: &[ReplicaSummary]) -> Verified {
         self.data.finish(self.reader, self.damage, self.progress);
-        // What lost pages say is not known: nothing can be concluded from what was not seen.
+        // If any page or leaf is lost, blocks that were not seen prove nothing.
         if self.lost_pages == 0 && self.lost_leaves.is_empty() {
             for replica in replicas {
                 let found: u64 = replica.layers.iter().map(|layer| layer.data_blocks).sum();
@@ -423,7 +424,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Blocks that are counted as data, and that no entry of the index needs.
+    /// Reports blocks that the free-space map marks as used but that no index entry references.
     fn leaks(&mut self) {
         let mut leaks = self
             .engine

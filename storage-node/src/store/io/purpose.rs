@@ -1,4 +1,4 @@
-//! What an operation in flight is for.
+//! The purposes for which the store issues disk operations, and their effect on durability.
 
 use crate::store::api::Ticket;
 use crate::store::background::window::Walker;
@@ -6,44 +6,44 @@ use crate::store::index::load::LoadKey;
 use crate::store::read::{PieceNumber, ReadKey};
 use crate::store::space::map::MapPage;
 
-/// What an operation in flight is for: by this its end finds the part that waits for it.
+/// Purpose of an in-flight disk operation, used to route its completion to the waiting component.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Purpose {
-    /// Record pages and data of the batch.
+    /// Write of a batch's log pages or data.
     BatchWrite,
     BatchFlush,
-    /// Record pages and data of a batch in one write that is durable when it ends.
+    /// Single synchronous write of a batch's log pages and data, durable on completion.
     DurableBatch,
-    /// A piece of a request's read.
+    /// Read of one contiguous piece of a read request.
     Read(ReadKey, PieceNumber),
-    /// A block of a piece that could not be read as a whole.
+    /// Single-block retry after the read of a larger piece has failed.
     ReadBlock(ReadKey, PieceNumber, u32),
-    /// A page or leaf of the index.
+    /// Read of an index page or leaf.
     Load(LoadKey),
-    /// A page of the free-space map.
+    /// Read of a free-space map page.
     MapLoad(MapPage),
     CheckpointWrite,
     CheckpointFlush,
     HeaderWrite,
     HeaderFlush,
     ZeroAhead,
-    /// Makes durable what opening has read and believed.
+    /// Flush that makes the state accepted by recovery durable, before anything new is written.
     BelievedFlush,
-    /// A superblock copy that was found damaged.
+    /// Rewrite of a superblock copy, to repair it or to raise the feature level.
     Mend,
     MendFlush,
-    /// A piece of what the scrub or compaction reads.
+    /// Read issued by the scrub or by compaction, with that task's read id.
     Walk(Walker, u64),
-    /// Blocks that the request with this ticket moves.
+    /// Write of blocks being moved by the compaction request with this ticket.
     MoveWrite(Ticket),
 }
 
-/// What the end of an operation says about what is durable.
+/// Effect of a disk operation's completion on the tracking of unflushed writes.
 pub(super) enum Durability {
-    /// A write that only a flush makes durable.
+    /// A write that is durable only after a later flush.
     CachedWrite,
     Flush,
-    /// Nothing about other writes.
+    /// A read or a synchronous write, which neither needs a flush nor flushes other writes.
     None,
 }
 

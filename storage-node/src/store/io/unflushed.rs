@@ -1,18 +1,18 @@
-//! What the device may still have in its cache alone: whether a write that is durable by itself is all that a commit
-//! needs.
+//! Tracks whether any write may exist only in the device's volatile cache. If none does, a commit can use a single
+//! synchronous write instead of a write and a flush.
 
 use cairn_proto::collections::Map;
 
-/// Counts the writes that only a flush makes durable. A flush covers those that had ended when it was given to the
-/// device; it is believed to cover all, or else nothing.
+/// Counts the writes that need a flush to become durable. A flush covers the writes that had completed when it was
+/// issued. For simplicity, a flush issued while writes were in flight is treated as covering none.
 #[derive(Debug, Default)]
 pub(crate) struct Unflushed {
-    /// Writes given to the device so far.
+    /// Number of writes issued so far that need a flush.
     begun: u64,
     in_flight: u64,
-    /// So many of the first of them are known to be durable.
+    /// Number of initial writes, out of `begun`, that are known to be durable.
     durable: u64,
-    /// By the token of a flush in flight, how many it covers.
+    /// Number of writes that each in-flight flush covers, by the flush's token.
     flushes: Map<u64, u64>,
 }
 
@@ -22,7 +22,7 @@ impl Unflushed {
         self.in_flight += 1;
     }
 
-    /// However it ended.
+    /// Records the completion of a write, whether it succeeded or failed.
     pub(crate) fn write_ended(&mut self) {
         self.in_flight -= 1;
     }
@@ -33,7 +33,7 @@ impl Unflushed {
         }
     }
 
-    /// A flush ended; one that failed has covered nothing.
+    /// Records the completion of the flush `token`. A failed flush (`is_good` false) makes nothing durable.
     pub(crate) fn flush_ended(&mut self, token: u64, is_good: bool) {
         if let Some(covered) = self.flushes.remove(&token)
             && is_good
@@ -42,7 +42,7 @@ impl Unflushed {
         }
     }
 
-    /// Whether every write so far is durable.
+    /// Whether every write issued so far is known to be durable.
     pub(crate) fn is_none(&self) -> bool {
         self.durable == self.begun
     }

@@ -1,7 +1,7 @@
-//! Listing what a replica holds.
+//! Serves `Collect` requests, which list the blocks of a replica and their versions as runs.
 //!
-//! A walk over the index reads each page once, however little memory there is: a listing loads only pages for whose
-//! runs its answer has room, and keeps them in memory until it has passed them.
+//! A scan of the index reads each page only once, however little memory there is: a listing loads a page only if its
+//! runs will fit into the response, and pins it until it has been listed.
 
 mod recent;
 mod views;
@@ -23,26 +23,27 @@ use crate::store::limits::{
     COLLECT_LOADS_MAX, COLLECT_LOOKS_AHEAD, COLLECT_PAGES_MAX, COLLECT_PARTS_AHEAD, PAGE_ENTRIES, PAGES_PER_CHUNK,
 };
 
-/// What is asked.
+/// Parameters of a `StoreRequest::Collect`, which lists a replica's blocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CollectRequest {
     pub(crate) group: GroupId,
     pub(crate) from: Cursor,
-    /// Exclusive.
+    /// End of the listing, exclusive.
     pub(crate) to: Cursor,
     pub(crate) above: Version,
     pub(crate) runs_max: usize,
-    /// Each block in the view where it was born. Else all that the view `from.layer` shows.
+    /// If `true`, lists each block under the view in which it was written. If `false`, lists every block visible in the
+    /// view `from.layer`.
     pub(crate) born_only: bool,
 }
 
-/// Which blocks of a page go into the list.
+/// Filter that selects which blocks of an index page are listed.
 #[derive(Clone, Copy)]
 struct Wanted {
-    /// The view that they are listed in.
+    /// View under which the blocks are listed.
     view: Layer,
     above: Version,
-    /// The same for damaged blocks.
+    /// Damaged blocks are listed only if their version is above this one.
     damaged_above: Version,
 }
 
@@ -60,55 +61,57 @@ impl Wanted {
     }
 }
 
-/// A listing on its way.
+/// A `Collect` request in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Collect {
     request: CollectRequest,
-    /// Where it continues. It never starts again: pages that it has seen may be evicted before the next ones have come,
-    /// so it might never end.
+    /// Position at which the listing continues after a wait. It must not restart on each attempt: earlier pages may be
+    /// evicted before the next ones arrive, so it might never finish.
     at: Cursor,
     found: Runs,
-    /// How many replicas had been dropped when it began.
+    /// Value of `Index::drops` when the listing started, used to detect a dropped replica.
     drops: u64,
-    /// What it waits for.
+    /// Index page or leaf whose load the listing is waiting for.
     awaits: Option<Unknown>,
-    /// What it needs beside that.
+    /// Keys that pin the other index parts that the listing needs while it waits.
     pins: Vec<PageKey>,
-    /// Pages that it has had loaded, and has not passed yet.
+    /// Pages that the listing has prefetched and not yet listed.
     ahead: Vec<PageKey>,
-    /// Parts of the index that it may have loaded yet.
+    /// Number of index pages and leaves that the listing may still load.
     loads_left: usize,
 }
 
-/// Runs that grow block by block.
+/// Accumulates the response to a `Collect` request, coalescing adjacent blocks into runs.
 #[derive(Clone, Debug)]
 struct Runs {
     runs: Vec<Run>,
     max: usize,
-    /// Pages that may be looked at yet: who asks for little that is new may have much looked at that is not.
+    /// Number of index pages that may still be examined. Bounds the work when few blocks are new, so that the response
+    /// fills slowly.
     pages_left: usize,
 }
 
-/// One try of a listing.
+/// One attempt to advance a `Collect` request using the index parts that are in memory.
 struct Listing<'a> {
     found: &'a mut Runs,
-    /// Where it stopped for a part of the index that is not in memory. From there on it only looks what else it will
-    /// need.
+    /// Position at which the listing was blocked by a missing index part. Beyond it, the attempt only looks ahead for
+    /// parts to prefetch.
     at: Option<Cursor>,
-    /// That part, and the others.
+    /// Index parts to load: the one that blocked the listing, followed by those to prefetch.
     missing: Vec<Unknown>,
-    /// The leaves of the chunk where it stopped.
+    /// Keys that pin the leaves of the chunk in which the listing was blocked.
     pins: Vec<PageKey>,
-    /// Pages that may be looked at beyond that part.
+    /// Number of pages that the look-ahead for prefetching may still examine.
     looks_left: usize,
-    /// Runs for which the answer surely has room after all that was looked at beyond that part.
+    /// Number of runs that will certainly still fit into the response after everything that the look-ahead has
+    /// examined.
     room_ahead: usize,
-    /// Pages in memory that it has listed.
+    /// In-memory pages that this attempt has listed.
     passed: Vec<PageKey>,
 }
 
 impl Listing<'_> {
-    /// Adds blocks; returns whether there was room.
+    /// Adds `run` to the response, or only counts it while looking ahead. Returns `false` if the response is full.
     fn push(&mut self, run: Run) -> bool {
         if self.at.is_none() {
             return self.found.push(run);
@@ -117,7 +120,7 @@ impl Listing<'_> {
         self.room_ahead > 0
     }
 
-    /// Looks at a page; returns whether it may.
+    /// Charges one examined page to the work limit. Returns `false` if the limit is exhausted.
     fn look(&mut self) -> bool {
         let left = match self.at {
             None => &mut self.found.pages_left,
@@ -128,7 +131,8 @@ impl Listing<'_> {
         may
     }
 
-    /// A part is not in memory, which may add so many runs. It is loaded only if the answer has room for them.
+    /// Notes that `part` is not in memory and may contribute up to `runs` runs. It is scheduled for loading only if
+    /// they will fit into the response.
     fn lacks(&mut self, at: Cursor, part: Unknown, runs: u32) -> Result<(), Stop> {
         let (runs, is_page) = (runs as usize, matches!(part, Unknown::OnDisk(..)));
         if self.at.is_none() {
@@ -161,10 +165,10 @@ impl Runs {
         }
     }
 
-    /// Adds blocks; returns whether there was room.
+    /// Appends `run`, merging it with the previous run if possible. Returns `false` if the response is full.
     fn push(&mut self, mut run: Run) -> bool {
         if let Content::Data(checksum) = &mut run.state.content {
-            // The list of recent changes has none, and an answer is the same wherever it comes from.
+            // The list of recent changes has no checksums, and the response must not depend on its source.
             *checksum = Checksum::default();
         }
         let kind = |state: &BlockState| std::mem::discriminant(&state.content);
@@ -188,10 +192,10 @@ impl Runs {
     }
 }
 
-/// Why listing stopped early.
+/// Reason why an attempt to list blocks stopped early.
 enum Stop {
     Full(Cursor),
-    /// As many parts of the index are missing as are loaded at a time.
+    /// The look-ahead has found enough missing index parts to load in one round.
     Enough,
 }
 
@@ -214,7 +218,8 @@ impl Collect {
         })
     }
 
-    /// Returns whether it was answered; else it waits for parts of the index.
+    /// Continues the listing. Returns `true` if the response was sent, and `false` if it must wait for parts of the
+    /// index.
     pub(super) fn try_answer(&mut self, cx: &mut Context, ticket: Ticket) -> bool {
         if self.awaits.is_some_and(|part| cx.index.is_on_its_way(part)) {
             cx.index.pin(For::Read, self.pins.iter().chain(&self.ahead).copied());
@@ -234,20 +239,21 @@ impl Collect {
             return true;
         }
         if self.drops != cx.index.drops() {
-            // What was found may be of a replica that is no more.
+            // Restart: the runs found so far may belong to a replica that has been dropped.
             self.drops = cx.index.drops();
             self.at = request.from;
             self.found = Runs::new(&request);
         }
         let next = match self.list_on(cx) {
             Ok(next) => next,
-            // It has read enough. But each answer gets further, also if a chunk has very many layers.
+            // The load limit is reached. Still, every response must make progress, even if a chunk has very many
+            // layers.
             Err(missing) if self.loads_left == 0 && !self.is_ahead(missing[0]) && self.at > request.from => {
                 Some(self.at)
             }
             Err(missing) => match self.load(cx, &missing) {
                 Ok(()) => return false,
-                // The next request, which continues from here, gets the error.
+                // Return the partial result. The next request continues from here and gets the error.
                 Err(_) if !self.found.runs.is_empty() => Some(self.at),
                 Err(error) => {
                     cx.io.fail(ticket, error);
@@ -260,7 +266,8 @@ impl Collect {
         true
     }
 
-    /// Lists what is in memory. Returns where the next request continues, or else the parts that are needed next.
+    /// Lists as much as the in-memory index allows. Returns the cursor for the next request (`None` at the end), or
+    /// fails with the index parts to load next.
     fn list_on(&mut self, cx: &mut Context) -> Result<Option<Cursor>, Vec<Unknown>> {
         let mut listing = Listing {
             found: &mut self.found,
@@ -293,7 +300,7 @@ impl Collect {
         matches!(part, Unknown::OnDisk(page, _) if self.ahead.contains(&page))
     }
 
-    /// Loads the first part, without which it can't go on, and those that it will need after that.
+    /// Starts loading the first of `parts`, which blocks the listing, and prefetches the others.
     fn load(&mut self, cx: &mut Context, parts: &[Unknown]) -> Result<(), StoreError> {
         let first = *parts.first().expect("something is missing");
         if first == Unknown::Broken {
@@ -308,7 +315,7 @@ impl Collect {
                 _ => {}
             }
             self.loads_left = self.loads_left.saturating_sub(1);
-            // One that can't be read is reported when its turn comes.
+            // A prefetch error is reported when the listing reaches that part.
             let _ = cx.load([part], For::Read);
         }
         self.awaits = Some(first);
@@ -334,7 +341,7 @@ impl Listing<'_> {
             return Ok(());
         }
         if request.born_only && index.recent().knows(request.group, request.above) {
-            // Nobody can say what it holds there, new or old.
+            // With part of the index lost, the replica's contents are unknown, even for recent changes.
             if request.from == Cursor::default() && index.is_index_lost(request.group) {
                 return self.lacks(request.from, Unknown::Broken, 0);
             }
@@ -366,7 +373,8 @@ impl Listing<'_> {
         Ok(())
     }
 
-    /// Lists blocks of a chunk: those above a version, and the damaged ones with the version that they had.
+    /// Lists those `blocks` of a chunk that are newer than `wanted.above`, and the damaged ones with the version that
+    /// they had.
     fn list_chunk(
         &mut self,
         index: &Index,
@@ -398,7 +406,7 @@ impl Listing<'_> {
                 Err(Stop::Full(cursor(start)))
             }
         };
-        // In an old chunk only damage is listed.
+        // If the chunk has no new version, only its damaged blocks are listed.
         let (is_old, mut block) = (chunk.newest <= wanted.above, blocks.start);
         let wanted_pages = if is_old {
             index.recent().damaged_pages(in_view)

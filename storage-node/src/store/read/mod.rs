@@ -1,4 +1,4 @@
-//! Reads of blocks, and lists of what a replica holds. They see what is durable.
+//! Serves block reads and listings of a replica's contents (`Collect`). Both see only durable state.
 
 mod collect;
 
@@ -25,24 +25,25 @@ use crate::store::io::Purpose;
 use crate::store::limits::REQUEST_BLOCKS_MAX;
 use crate::store::space::ReadNumber;
 
-/// Requests that read: those whose blocks are on their way from the device, and those that wait for parts of the index.
+/// Read and `Collect` requests in progress: those waiting for data from the device, and those waiting for parts of the
+/// index.
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
     in_flight: Slab<ReadInFlight>,
     waiting: VecDeque<Waiting>,
 }
 
-/// Names a read in flight.
+/// Id of a read request whose device reads are in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ReadKey(usize);
 
-/// The number of a piece among those of its read.
+/// Index of a piece (one contiguous device read) within its read request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PieceNumber(u32);
 
 #[derive(Clone, Debug)]
 enum Waiting {
-    /// With whether it wants only the blocks that were born in its view.
+    /// A read request. The flag is `born_only`: whether to omit inherited blocks.
     Read(Ticket, Target, bool),
     Collect(Ticket, Box<Collect>),
 }
@@ -54,31 +55,32 @@ struct ReadInFlight {
     at: Target,
     blocks: Vec<BlockState>,
     pieces: Few<Piece>,
-    /// Device reads of it that are in flight.
+    /// Number of device reads still in flight for this request.
     left: usize,
 }
 
-/// Blocks that follow each other on the device.
+/// The part of a read request whose blocks are contiguous on the device, fetched with one device read.
 #[derive(Debug)]
 struct Piece {
-    /// Which block of the range each of them is.
+    /// Offset of each of the piece's blocks within the requested range.
     indices: Few<u32>,
-    /// Where the first one stands.
+    /// Device location of the piece's first block.
     place: u64,
     content: Found,
 }
 
-/// What came of a piece.
+/// Data read so far for one contiguous piece of a read request.
 #[derive(Debug)]
 enum Found {
     Nothing,
     Whole(Bytes),
-    /// Read one by one, as the whole could not be read; `None` for those that can't be read either.
+    /// Per-block results after the read of the entire piece has failed. `None` for each block that is unreadable.
     Blocks(Vec<Option<Bytes>>),
 }
 
 impl Waiting {
-    /// Returns whether it was sent or answered; else it waits for parts of the index.
+    /// Tries to execute the request. Returns `true` if it was issued or completed, and `false` if it must wait for
+    /// parts of the index.
     fn try_now(&mut self, reads: &mut Reads, cx: &mut Context) -> bool {
         let (Waiting::Read(ticket, ..) | Waiting::Collect(ticket, _)) = self;
         cx.io.charge(*ticket);
@@ -122,7 +124,7 @@ impl Reads {
         self.waiting.push_back(waiting);
     }
 
-    /// A part of the index has come: tries all that wait for some.
+    /// Retries all waiting requests. Called whenever a part of the index has been loaded.
     pub(crate) fn index_loaded(&mut self, cx: &mut Context) {
         cx.index.unpin(For::Read);
         for mut waiting in std::mem::take(&mut self.waiting) {
@@ -132,7 +134,8 @@ impl Reads {
         }
     }
 
-    /// Returns whether the read was sent or answered; else it waits for parts of the index.
+    /// Looks up the blocks `at` and issues their device reads. Returns `true` if the request was issued or completed,
+    /// and `false` if it must wait for parts of the index.
     fn try_read(&mut self, cx: &mut Context, ticket: Ticket, at: Target, born_only: bool) -> bool {
         if let Err(error) = cx.index.check_view(at.key()) {
             cx.io.fail(ticket, error);
@@ -177,7 +180,8 @@ impl Reads {
         });
     }
 
-    /// A piece of a read has come. One that fails is tried again block by block: a bad sector takes nothing with it.
+    /// Handles a completed device read. A failed read is retried block by block, so that a bad sector does not affect
+    /// its neighbours.
     pub(crate) fn piece_read(
         &mut self,
         cx: &mut Context,
@@ -210,7 +214,7 @@ impl Reads {
         self.end(cx, key);
     }
 
-    /// A block of a piece that failed as a whole has come, or can't be read on its own either.
+    /// Handles the completion of a single-block retry, issued after a larger read had failed.
     pub(crate) fn block_read(
         &mut self,
         cx: &mut Context,
@@ -228,7 +232,7 @@ impl Reads {
         self.end(cx, key);
     }
 
-    /// Answers a read if all of it has come.
+    /// Responds to the read request `key` if all its device reads have completed.
     fn end(&mut self, cx: &mut Context, key: ReadKey) {
         if self.in_flight[key.0].left == 0 {
             let read = self.in_flight.remove(key.0);
@@ -238,7 +242,7 @@ impl Reads {
     }
 }
 
-/// What each block is, and what has to be read from the device.
+/// Returns the state of each block in `shown`, and the contiguous device reads needed to fetch their data.
 fn pieces_of(shown: &Shown<'_>, born_only: bool) -> (Vec<BlockState>, Few<Piece>) {
     let mut pieces: Few<Piece> = Few::new();
     let blocks = (0..).zip(shown.entries(born_only)).map(|(index, entry)| {
@@ -259,7 +263,8 @@ fn pieces_of(shown: &Shown<'_>, born_only: bool) -> (Vec<BlockState>, Few<Piece>
 }
 
 impl ReadInFlight {
-    /// Compares each block with its checksum, and gives the caller the content that is intact.
+    /// Verifies each block against its checksum, and responds with the intact data. The other blocks are reported as
+    /// damaged.
     fn answer(mut self, cx: &mut Context) {
         let mut bytes = Vec::with_capacity(self.pieces.len());
         let key = self.at.key();
@@ -285,7 +290,7 @@ impl ReadInFlight {
                 }
                 let block = self.at.range.start() + index;
                 if is_intact {
-                    // If it was damaged before, its sector can be read again.
+                    // A sector that failed earlier may have become readable again.
                     if cx.index.damaged().len() > 0
                         && let Some(key) = cx.index.birth_key(key, state.version)
                     {
@@ -298,7 +303,7 @@ impl ReadInFlight {
                     continue;
                 };
                 let now = cx.index.entry(key, block);
-                // Nobody needs a block that was overwritten meanwhile.
+                // Damage to a block that has since been overwritten does not matter.
                 if now.is_none_or(|now| now.version() == state.version) {
                     cx.note_damaged(key, block);
                 }
@@ -311,7 +316,7 @@ impl ReadInFlight {
 }
 
 impl Piece {
-    /// The content of its block `i`; `None` if it can't be read.
+    /// Returns the content of the piece's block `i`, or `None` if it was unreadable.
     fn block(&self, i: usize) -> Option<Bytes> {
         match &self.content {
             Found::Nothing => unreachable!("a read is answered when all of it has come"),
@@ -320,7 +325,7 @@ impl Piece {
         }
     }
 
-    /// Two buffers of it as one, if the second follows the first in memory.
+    /// Joins two slices of this piece's buffer without copying, if `second` directly follows `first` in memory.
     fn joined(&self, first: &Bytes, second: &Bytes) -> Option<Bytes> {
         let Found::Whole(content) = &self.content else {
             return None;

@@ -1,4 +1,4 @@
-//! The log from a checkpoint on: reading it, telling its end from damage, and replaying it.
+//! Log replay: reads the log after a checkpoint, distinguishes its end from damage, and applies its records.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,22 +17,22 @@ use crate::store::index::{Effects, Unknown};
 use crate::store::limits::{RECOVERY_READ_BLOCKS_MAX, REPLAY_BATCHES_MAX};
 use crate::store::status::OpenError;
 
-/// Where reading the log is: behind the record of a commit.
+/// A position in the log during recovery, just after the record of one commit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogPlace {
     pub(super) position: LogPosition,
-    /// Where the log goes on.
+    /// Device locations at which the log continues.
     pub(super) ahead: LogAhead,
 }
 
-/// What was read of the log and is not applied yet.
+/// Log records that have been read but not yet replayed, and the read-ahead cache.
 #[derive(Debug, Default)]
 pub(super) struct LogRead {
-    /// Records that have a successor, oldest first.
+    /// Records that have a successor and are therefore known to have been durable, oldest first.
     confirmed: VecDeque<ReadRecord>,
-    /// The last record read.
+    /// The most recently read record, whose successor has not been found yet.
     last: Option<ReadRecord>,
-    /// Blocks read ahead.
+    /// Read-ahead cache of log blocks, by device location.
     cache: BTreeMap<u64, Bytes>,
 }
 
@@ -40,11 +40,11 @@ pub(super) struct LogRead {
 pub(super) struct ReadRecord {
     pub(super) header: BatchHeader,
     pub(super) records: Vec<Record>,
-    /// The place before it.
+    /// Log position before this record, to return to if it is discarded.
     before: LogPlace,
 }
 
-/// A block of the last record's data.
+/// A data block of the last log record, to be verified against its checksum.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DataBlock {
     volume: VolumeId,
@@ -53,32 +53,32 @@ pub(super) struct DataBlock {
     checksum: Checksum,
 }
 
-/// What of the index is being read.
+/// An index leaf or page that is being read for replay.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Wanted {
     Leaf(ChunkKey, Home),
     Page(PageKey, Home),
 }
 
-/// What follows when records are applied.
+/// Step with which recovery continues after the queued records have been replayed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum After {
-    /// The next record is read.
+    /// Read the next log record.
     Next,
-    /// The log seems to end.
+    /// The log appears to end here; search for a later record to rule out damage.
     EndOfLog,
-    /// All is done.
+    /// Replay is complete.
     Finish,
 }
 
-/// The log is read ahead only behind a batch of at most so many blocks: data stands between the records, and would
-/// be read with them.
+/// Maximum size in blocks of a batch after which recovery reads the log ahead. After larger batches, read-ahead would
+/// mostly fetch the data between the records.
 const SHORT_BATCH_BLOCKS: u64 = 4;
 
 type Step = Result<Option<Outcome>, OpenError>;
 
 impl Recovery {
-    /// Goes on with the next record.
+    /// Starts reading the next log record, unless it is already in the read-ahead cache.
     pub(super) fn read_record(&mut self) {
         self.phase = Phase::RecordFirst;
         let next = self.loaded.place.ahead.next;
@@ -106,7 +106,7 @@ impl Recovery {
             match result {
                 Ok(block) => drop(self.loaded.log.cache.insert(place, block)),
                 Err(error) if place == next => first_error = Some(error),
-                // It is read again when it is needed.
+                // A failed read-ahead block is read again if it is needed.
                 Err(_) => {}
             }
         }
@@ -153,7 +153,7 @@ impl Recovery {
             }
         };
         if header.previous_crc != before.position.crc {
-            // It is whole, and was written after another record than the one that stands before it now.
+            // The record is intact, but it was written after a different predecessor than the one now in the log.
             let last = self.loaded.log.last.as_ref();
             let place = last.map_or(header.places[0], |last| last.header.places[0]);
             return Err(self.log_damaged(before.position.seq, place, header.seq));
@@ -177,8 +177,8 @@ impl Recovery {
         Ok(None)
     }
 
-    /// A record after a checkpoint was written while that one, the one before it, or the one after it was the last.
-    /// Else what this checkpoint needs may have been written over.
+    /// Checks that the record `header` was written when the latest checkpoint was the chosen one or its direct
+    /// predecessor or successor. Otherwise blocks that the chosen checkpoint needs may have been overwritten.
     fn check_checkpoint(&self, header: &BatchHeader) -> Result<(), OpenError> {
         let chosen = self.header().sequence;
         if (chosen - 1..=chosen + 1).contains(&header.checkpoint) {
@@ -192,14 +192,15 @@ impl Recovery {
         })
     }
 
-    /// Applies the records that are confirmed; first come the index pages that they need.
+    /// Starts replaying the records that have a successor, by loading the index pages that they need.
     fn apply_confirmed(&mut self, after: After) -> Step {
         let records = std::mem::take(&mut self.loaded.log.confirmed);
         self.load_pages(records, after);
         Ok(None)
     }
 
-    /// What of the index is not in memory and a record needs: leaves, then pages.
+    /// Returns the index leaves and pages that `records` need and that are not in memory, by device location. Pages are
+    /// known only once their leaf is loaded.
     fn wanted_by<'a>(&self, records: impl IntoIterator<Item = &'a ReadRecord>) -> BTreeMap<u64, Wanted> {
         let records = records.into_iter().flat_map(|record| &record.records);
         let unknown = records.flat_map(|record| self.loaded.index.unknown_of(record));
@@ -255,8 +256,8 @@ impl Recovery {
             words: format!("its free-space map does not know the index page at block {place}"),
         })?;
         while let Some(record) = records.front() {
-            // A leaf tells which pages there are; and a record before this one may have given its range to another
-            // leaf.
+            // More loads may be needed: a loaded leaf reveals its pages, and an earlier record may have moved this
+            // record's key range to another leaf.
             if !self.wanted_by([record]).is_empty() {
                 self.load_pages(records, after);
                 return Ok(None);
@@ -274,12 +275,12 @@ impl Recovery {
         Ok(None)
     }
 
-    /// The record that was expected is not there. Either it was being written when the log stopped, and then nothing
-    /// was written after it, for one batch is in flight at a time; or it is damaged. So the record after it is looked
-    /// for, wherever it may stand.
+    /// Searches for a later record after the expected one was not found. If the expected record was in flight at the
+    /// crash, nothing follows it, because only one batch is in flight at a time. If a later record exists, the expected
+    /// one is damaged.
     ///
-    /// The same for the last record that is there: it may be a batch that was not believed at an earlier opening, while
-    /// the batch that should have been written over it was lost.
+    /// The same search is done for the last record that was found. It may be a batch that an earlier recovery
+    /// discarded, if the batch that should have overwritten it was lost.
     fn look_beyond(&mut self) {
         let before = self.loaded.log.last.as_ref().map(|last| last.before);
         let ahead = before.iter().chain([&self.loaded.place]).map(|from| &from.ahead);
@@ -293,18 +294,19 @@ impl Recovery {
         let before = self.loaded.log.last.as_ref().map(|last| last.before);
         let (device, end) = (self.header().device, self.end());
         for result in results {
-            // A block that can't be read is no evidence: a sector that was being written when power failed may be one.
+            // An unreadable block proves nothing: it may be a sector that was being written when power failed.
             let Ok(block) = result else { continue };
             let Some(peek) = BatchHeader::peek(&block, device, end) else {
                 continue;
             };
-            // Where it belongs counts, not where it landed: it may have landed on the one that is missed.
+            // Use the record's intended location, not where it was found: a misdirected write may have landed on the
+            // missing record.
             let belongs = peek.places[0];
             let lost = |from: &LogPlace| from.ahead.allows(belongs) && peek.seq >= from.position.seq + 2;
             if lost(&here) {
                 return Err(self.log_damaged(here.position.seq + 1, here.ahead.next, peek.seq));
             }
-            // What belongs where the log goes on may be the batch that was being written.
+            // A record intended for the end of the log may simply be the batch that was in flight.
             let in_flight = (peek.seq, belongs) == (here.position.seq + 1, here.ahead.next);
             if let Some(before) = before.filter(|before| lost(before) && !in_flight) {
                 return Err(self.log_damaged(before.position.seq + 1, before.ahead.next, peek.seq));
@@ -318,7 +320,7 @@ impl Recovery {
         OpenError::LogDamaged { place, commit, seen }
     }
 
-    /// The last record is believed if its data is there.
+    /// Starts reading the data of the last log record, which is accepted only if that data is intact.
     fn look_at_last(&mut self) {
         let mut blocks = Vec::new();
         let last = self.loaded.log.last.iter();
@@ -343,14 +345,14 @@ impl Recovery {
         let mut torn = false;
         let mut confirmed = false;
         for (block, result) in blocks.into_iter().zip(results) {
-            // Data that can't be read does not show that the batch was never acknowledged. It is believed, and each
-            // read of such a block says that it is damaged.
+            // Unreadable data does not prove that the batch was never acknowledged. Accept the batch; reads of such a
+            // block will report it as damaged.
             let Ok(content) = result else { continue };
             if block_checksum(block.volume, block.volume_block, &content) == block.checksum {
                 continue;
             }
             torn = true;
-            // The record after it may have landed on its data.
+            // The next record may have been misdirected onto this data, which would prove that the batch was durable.
             confirmed |= BatchHeader::peek(&content, device, end)
                 .is_some_and(|peek| peek.seq > here.position.seq && peek.places[0] == here.ahead.next);
         }

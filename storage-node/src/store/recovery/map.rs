@@ -1,4 +1,4 @@
-//! What opening reads of the free-space map: its journal, and a few of its pages.
+//! Loads the free-space map during recovery: its journal, and a few of its pages.
 
 use super::reads::BlockRead;
 use super::{Phase, Recovery};
@@ -6,7 +6,7 @@ use crate::store::limits::{MAP_JOURNAL_STEP, MAP_PAGES_AT_OPENING, SWEEP_MAP_PAG
 use crate::store::space::map::{MapHome, MapPage};
 use crate::store::status::OpenError;
 
-/// Blocks of the map that are being read: all first copies, then perhaps all second ones.
+/// Free-space map blocks being read during recovery: all first copies, followed by all second copies if `copies` is 2.
 #[derive(Debug)]
 pub(super) struct MapRead {
     homes: Vec<(MapPage, MapHome)>,
@@ -14,7 +14,8 @@ pub(super) struct MapRead {
 }
 
 impl Recovery {
-    /// Reads the journal from one of its blocks on; then the pages.
+    /// Starts reading the free-space map's journal at its block `from`. After the last block, continues with the map
+    /// pages.
     pub(super) fn read_journal(&mut self, from: usize) -> Result<(), OpenError> {
         let map = &self.loaded.map;
         let from = MapPage((map.pages() + from) as u32);
@@ -35,8 +36,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Reads the first pages, so all of a small device, and the last one that stands on the device: that tells how far
-    /// a file is used. A look reads all, from this one on.
+    /// Starts reading the first free-space map pages (all of them on a small device) and the last stored one, which
+    /// shows how much of a file is in use. An inspection reads all pages, starting at `from`.
     fn read_pages(&mut self, from: MapPage) {
         let map = &self.loaded.map;
         let stored = map.homes(from).take_while(|(page, _)| (page.0 as usize) < map.pages());
@@ -106,7 +107,7 @@ impl Recovery {
 }
 
 impl super::Loaded {
-    /// Puts those of these pages into memory that need no read.
+    /// Brings those free-space map `pages` into memory that have no on-disk copy, and so need no read.
     pub(super) fn page_in_unstored(&mut self, pages: Vec<MapPage>) {
         for page in pages {
             if self.map.home(page).is_none() && !self.map.resident().contains(&page) {

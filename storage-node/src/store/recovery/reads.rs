@@ -1,4 +1,4 @@
-//! Reads that opening wants together.
+//! Issues a set of block reads for recovery and collects their results.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -11,15 +11,16 @@ use cairn_proto::limits::BLOCK_BYTES;
 use crate::store::io::Io;
 use crate::store::limits::RECOVERY_READ_BLOCKS_MAX;
 
-/// What became of one block.
+/// Result of reading one block.
 pub(super) type BlockRead = Result<Bytes, DiskError>;
 
-/// Blocks that are wanted together. Those that follow each other are read together; if that fails, each alone.
+/// A set of blocks that recovery reads together. Contiguous blocks are coalesced into one read; if that fails, they are
+/// read individually.
 #[derive(Debug, Default)]
 pub(super) struct ReadSet {
     places: Vec<u64>,
     results: Vec<Option<BlockRead>>,
-    /// Reads by their index in `places`.
+    /// Reads not yet issued, as ranges of indices into `places`.
     to_send: VecDeque<Range<usize>>,
     in_flight: Map<u64, Range<usize>>,
 }
@@ -52,12 +53,12 @@ impl ReadSet {
         }
     }
 
-    /// The place of the first block wanted.
+    /// Returns the device location of the first block in the set.
     pub(super) fn first_place(&self) -> u64 {
         self.places[0]
     }
 
-    /// A read has completed. Panics if it is not one of these.
+    /// Records the result of the read `token`. Panics if that read does not belong to this set.
     pub(super) fn done(&mut self, token: u64, result: BlockRead) {
         let range = self.in_flight.remove(&token);
         let range = range.unwrap_or_else(|| panic!("read {token} is not in flight"));
@@ -73,24 +74,24 @@ impl ReadSet {
                     self.results[index] = Some(Ok(content.slice(i * BLOCK_BYTES..(i + 1) * BLOCK_BYTES)));
                 }
             }
-            // One bad block among them is no reason to do without the others.
+            // Retry block by block, so that one bad block does not fail the others.
             Err(_) if range.len() > 1 => self.to_send.extend(range.map(|index| index..index + 1)),
             Err(error) => self.results[range.start] = Some(Err(error)),
         }
     }
 
-    /// Whether none is on its way or waits to be sent.
+    /// Whether all reads of the set have completed.
     pub(super) fn is_over(&self) -> bool {
         self.in_flight.is_empty() && self.to_send.is_empty()
     }
 
-    /// The first block that could not be read.
+    /// Returns the location and error of the first block that could not be read.
     pub(super) fn first_failed(&self) -> Option<(u64, DiskError)> {
         let mut results = self.places.iter().zip(&self.results);
         results.find_map(|(place, result)| Some((*place, result.as_ref()?.as_ref().err().copied()?)))
     }
 
-    /// What could not be read is to be read again; what was is kept.
+    /// Enqueues the failed blocks to be read again, keeping the successful results.
     pub(super) fn again(&mut self) {
         for (index, result) in self.results.iter_mut().enumerate() {
             if matches!(result, Some(Err(_))) {
@@ -100,7 +101,7 @@ impl ReadSet {
         }
     }
 
-    /// What was read, by block, once all is there.
+    /// Takes the result of each block, or returns `None` while reads are outstanding.
     pub(super) fn take(&mut self) -> Option<Vec<BlockRead>> {
         if !self.is_over() {
             return None;

@@ -1,5 +1,6 @@
-//! Blocks that the free-space map has and nobody needs, because what pointed to them was lost and then forgotten:
-//! opening finds them, when nothing changes. See "Space behind a lost part of the index" in DESIGN.md.
+//! The sweep for *orphans*: blocks that the free-space map marks as used but that nothing references, because the index
+//! part that pointed to them was lost and then discarded. It runs during recovery, while nothing else changes. See
+//! "Space behind a lost part of the index" in DESIGN.md.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -13,37 +14,39 @@ use crate::store::index::resident::Resident;
 use crate::store::limits::{SWEEP_BLOCKS_MAX, SWEEP_INDEX_BLOCKS_MAX, SWEEP_LEAVES, SWEEP_PAGES};
 use crate::store::space::bitmap::Bitmap;
 
-/// A walk over all leaves and index pages. It changes nothing before its end.
+/// A scan of all index leaves and pages to find leaked blocks. It changes nothing until it is complete.
 #[derive(Debug)]
 pub(super) struct Sweep {
-    /// Whether the last batch of the log was dropped.
+    /// Whether recovery discarded the last batch of the log.
     discarded: bool,
     end: u64,
     pass: Pass,
-    /// The first leaf that was not looked at; `None` after the last.
+    /// Key of the next leaf to examine, or `None` after the last one.
     next: Option<ChunkKey>,
-    /// Leaves being read.
+    /// Index leaves whose reads are in flight.
     leaves: Vec<(ChunkKey, Home)>,
-    /// Pages yet to be read, of leaves that were looked at; and whether each may share blocks.
+    /// Index pages yet to be read, as (location, whether it may share data blocks, page number, buffered changes).
     pages: VecDeque<(Home, bool, u8, Buffer)>,
-    /// Pages being read.
+    /// Index pages whose reads are in flight, in the same form as `pages`.
     reading: Vec<(Home, bool, u8, Buffer)>,
-    /// Places that something was found to need.
+    /// Device blocks found so far to be referenced.
     needed: Bitmap,
-    /// Index pages on the device.
+    /// Number of device blocks with index pages found so far in this pass.
     index_pages: u64,
-    /// How many the first pass has found.
+    /// Number of index page blocks found by the first pass, for progress reporting.
     pages_in_all: u64,
 }
 
-/// Leaves are few beside pages, and they tell which pages are known to be lost: they are looked at first.
+/// Pass of the sweep for leaked blocks. The first reads only the leaves, which are few and reveal whether any page is
+/// known to be lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Pass {
     Leaves,
     All,
 }
 
-/// Something is lost, can't be read, or contradicts the map: nothing can be concluded from what was not seen.
+/// Error that aborts the sweep: part of the index is lost, unreadable or inconsistent with the free-space map, so
+/// unseen blocks cannot be assumed to be leaked.
 struct Unsure;
 
 impl Sweep {
@@ -108,7 +111,7 @@ impl Sweep {
         Ok(())
     }
 
-    /// Takes what was read: of leaves, or of pages.
+    /// Processes the `results` of the leaf or page reads in flight.
     fn take(&mut self, loaded: &Loaded, results: Vec<BlockRead>) -> Result<(), Unsure> {
         let mut results = results.into_iter();
         for (key, home) in std::mem::take(&mut self.leaves) {
@@ -127,7 +130,7 @@ impl Sweep {
         Ok(())
     }
 
-    /// What is to be read next; `None` when all was seen.
+    /// Returns the device blocks to read next, or `None` when the scan is complete.
     fn wanted(&mut self, loaded: &Loaded) -> Result<Option<Vec<u64>>, Unsure> {
         loop {
             if !self.pages.is_empty() {
@@ -152,7 +155,8 @@ impl Sweep {
         }
     }
 
-    /// Looks at some leaves: those in memory at once, the others are to be read.
+    /// Examines the next leaves, starting at `from`: processes those in memory immediately, and queues the others for
+    /// reading.
     fn look_at_leaves(&mut self, loaded: &Loaded, from: ChunkKey) -> Result<(), Unsure> {
         let mut leaves = loaded.index.leaves().range((Bound::Included(from), Bound::Unbounded));
         for (key, leaf) in leaves.by_ref().take(SWEEP_LEAVES) {
@@ -172,9 +176,11 @@ impl Sweep {
 }
 
 impl Recovery {
-    /// The log was replayed. What remains is to find what nobody needs, if there may be such blocks.
+    /// Continues after log replay: starts the sweep for leaked blocks if there may be any, and otherwise finishes
+    /// recovery.
     pub(super) fn replayed(&mut self, discarded: bool) -> Option<Outcome> {
-        // The log goes on in the runs that it has promised; the last page tells how far a file is used.
+        // Load the map pages of the runs in which the log continues, and the last used page, which shows how much of a
+        // file is in use.
         let (map, ahead) = (&self.loaded.map, self.loaded.place.ahead);
         let used = map.used().rev().take(if self.is_a_look { usize::MAX } else { 1 });
         let log = [ahead.next, ahead.next_run].map(|place| map.page_of(place));
@@ -210,11 +216,11 @@ impl Recovery {
 }
 
 impl Loaded {
-    /// Takes out of the map what nobody needs. Returns these places.
+    /// Unmarks the blocks in the free-space map that `sweep` found unreferenced, and returns them.
     fn forget_orphans(&mut self, sweep: &Sweep) -> BTreeSet<u64> {
         let orphans = self.map.marked().ones().filter(|place| !sweep.needed.get(*place));
         let mut orphans: BTreeSet<u64> = orphans.take(SWEEP_BLOCKS_MAX + 1).collect();
-        // What is too much stays for the next opening.
+        // Blocks beyond the limit are left for the next recovery.
         let are_left = orphans.len() > SWEEP_BLOCKS_MAX;
         self.index.set_has_orphans(are_left);
         if are_left {
@@ -223,7 +229,7 @@ impl Loaded {
         for place in &orphans {
             self.map.set(*place, false);
         }
-        // Whatever was counted while parts were lost: this is what is there.
+        // The count may have drifted while index parts were lost; the sweep's count is exact.
         self.index_blocks = sweep.index_pages;
         orphans
     }

@@ -1,14 +1,15 @@
-//! Which blocks of the space are free, in memory. Long runs are given out first, from where the last one was found.
+//! The in-memory block allocator. It prefers long runs of free blocks, searching from where it found the last one.
 //!
-//! Only the pages of the map that are in memory are given out: their free blocks are *at hand*. Of the others it
-//! keeps a summary (`away.rs`), and `paging.rs` loads them in time.
+//! It allocates only from free-space map pages that are in memory; their free blocks are said to be *at hand*. For the
+//! other pages it keeps a summary (`away.rs`), and `paging.rs` loads them ahead of need.
 //!
-//! When long runs get scarce they are *spared*: small writes and metadata fill the short ones, so that long writes
-//! still find long runs. Nothing is spared before that, as a batch in short runs takes a write for each.
+//! When long runs become scarce they are *spared*: small writes and metadata fill the short runs, so that long writes
+//! still find long ones. This is not done earlier, because a batch placed in short runs needs a separate write for
+//! each.
 //!
-//! Regions can be *closed*: compaction clears them, to make long runs of scattered free blocks. Their blocks are free
-//! like others, but are given out only when nothing else is: then all regions are open again. So closing them never
-//! makes a device full.
+//! Regions can be *closed* while compaction clears them to turn scattered free blocks into long runs. Their free blocks
+//! still count as free, but are allocated only when nothing else is left, at which point all regions are reopened.
+//! Closing regions therefore never makes a device full.
 
 use std::ops::Range;
 
@@ -19,20 +20,20 @@ use crate::store::space::bitmap::{Bitmap, Edit, Words, ones};
 use crate::store::space::longest::Longest;
 use crate::store::space::map::MapPage;
 
-/// Which runs somebody takes.
+/// Kind of free runs that an allocation may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Runs {
     Any,
-    /// Those of regions that have no long one.
+    /// Only runs in regions that have no long run, so that long runs are preserved.
     Short,
 }
 
-/// The number of a region: each has as many blocks, counted from the start of the device.
+/// Index of a region, one of the equal-sized areas into which the allocator divides the device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Region(pub(crate) u32);
 
 impl Region {
-    /// The regions from this one on, before another.
+    /// Iterates over the regions from this one up to `end`, exclusive.
     pub(crate) fn until(self, end: Region) -> impl Iterator<Item = Region> {
         (self.0..end.0).map(Region)
     }
@@ -42,44 +43,47 @@ impl Region {
     }
 }
 
-/// Gives out blocks and takes them back.
+/// In-memory allocator of device blocks.
 #[derive(Clone, Debug)]
 pub(crate) struct Allocator {
-    /// All of a page that is not in memory reads as taken.
+    /// Bitmap of allocated blocks. All blocks of a map page that is not in memory read as allocated.
     taken: Bitmap,
     away: Away,
     page_blocks: u64,
-    /// Nothing is found in closed regions.
+    /// Length of the longest free run in each region. Zero for regions closed by compaction.
     longest: Longest,
-    /// Regions of which `longest` is out of date, each once.
+    /// Regions whose entry in `longest` is out of date, without duplicates.
     stale: Vec<Region>,
     is_stale: Bitmap,
     space: Range<u64>,
     free: u64,
-    /// Free blocks of the pages in memory, before `end`.
+    /// Number of blocks that can be allocated immediately: free, before `end`, and on a map page in memory.
     at_hand: u64,
-    /// Blocks that were ever given out.
+    /// Total number of blocks allocated so far, including those freed since.
     given_out: u64,
     hint: u64,
-    /// Blocks below it were written before: they are preferred.
+    /// End of the area that has been written before. The allocator prefers blocks below it, which are faster to write
+    /// in a file.
     pub(crate) frontier: u64,
-    /// From there on nothing is given out for now.
+    /// Current allocation limit: blocks from here on are not allocated, because the backing file has no space
+    /// preallocated for them.
     end: u64,
-    /// Free blocks from there on.
+    /// Number of free blocks at or beyond the allocation limit `end`.
     beyond: u64,
     region_blocks: u64,
-    /// Regions that are closed.
+    /// Bitmap of the regions that are closed to allocation while compaction clears them.
     closed: Bitmap,
     closed_count: u64,
-    /// Free blocks at hand in them.
+    /// Number of the `at_hand` free blocks that lie in closed regions.
     closed_free: u64,
-    /// Where the next hole is looked for.
+    /// Block at which `take_hole` starts its next search.
     hole_hint: u64,
 }
 
 impl Allocator {
-    /// No page is in memory yet. `used` has the pages with marked blocks: how many, and about how many blocks are in
-    /// long runs. A region has few enough blocks that looking through one is quick.
+    /// Creates an allocator with no map page in memory. `used` lists each page that has marked blocks, with their
+    /// number and the approximate number of free blocks in long runs. `region_blocks` must be small enough for a region
+    /// to be scanned quickly.
     pub(crate) fn new(
         space: Range<u64>,
         (page_blocks, region_blocks): (u64, u32),
@@ -120,7 +124,7 @@ impl Allocator {
         allocator
     }
 
-    /// The blocks of a page that lie in the space.
+    /// Returns the blocks of map page `page` that lie in the allocatable area.
     fn page(&self, page: MapPage) -> Range<u64> {
         let start = u64::from(page.0) * self.page_blocks;
         start.max(self.space.start)..(start + self.page_blocks).min(self.space.end)
@@ -136,14 +140,16 @@ impl Allocator {
             .until(self.region_of(blocks.end - 1).next())
     }
 
-    /// The blocks of a page that is not in memory that are taken and not marked.
+    /// Returns a bitmap of the blocks of the non-resident `page` that are allocated but not marked in the free-space
+    /// map, such as log blocks.
     pub(super) fn busy(&self, page: MapPage) -> Words {
         let mut words = self.taken.clear_page(page.0);
         self.away.fill_busy(page, &mut words);
         words
     }
 
-    /// A page comes into memory, with these blocks marked. Its bits count from now on, whatever its summary said.
+    /// Makes map page `page` available for allocation, given its `marked` bitmap. The exact bits replace the page's
+    /// summary.
     pub(super) fn page_in(&mut self, page: MapPage, marked: &[u64]) {
         let mut words = self.busy(page);
         words.iter_mut().zip(marked).for_each(|(word, marked)| *word |= marked);
@@ -162,7 +168,7 @@ impl Allocator {
         self.refresh();
     }
 
-    /// A page leaves memory, with these blocks marked.
+    /// Replaces the bitmap of the evicted map page `page` with a summary. `marked` is its bitmap in the free-space map.
     pub(super) fn page_out(&mut self, page: MapPage, marked: &[u64]) {
         assert!(self.may_leave(page), "what is given out ends in {page:?}");
         let summary = self.summary(page);
@@ -176,12 +182,13 @@ impl Allocator {
         self.refresh();
     }
 
-    /// Whether all of a page is given out. Else it stays in memory: a summary does not tell where its blocks are.
+    /// Whether `page` may be evicted: it must lie entirely before the allocation limit, because a summary does not
+    /// record where its free blocks are.
     pub(super) fn may_leave(&self, page: MapPage) -> bool {
         self.page(page).end <= self.end
     }
 
-    /// The free blocks of a page, wherever it is.
+    /// Returns the free block counts of map page `page`, whether or not it is in memory.
     pub(super) fn summary(&self, page: MapPage) -> Summary {
         if self.taken.page(page.0).is_none() {
             return self.away.get(page);
@@ -195,7 +202,8 @@ impl Allocator {
         }
     }
 
-    /// A page with a closed region is not loaded for its free blocks.
+    /// Stores the `summary` of a non-resident map page. A page that contains a closed region is not offered for
+    /// loading.
     fn set_summary(&mut self, page: MapPage, summary: Summary) {
         let is_closed = self.closed_count > 0 && self.regions_of(page).any(|region| self.closed.get(region.0.into()));
         self.away.set(page, summary, !is_closed);
@@ -206,7 +214,8 @@ impl Allocator {
         closed.map(|region| u64::from(self.region_at_hand(region))).sum()
     }
 
-    /// The page that is best to be loaded for who takes such runs. It is not named again while its summary stays.
+    /// Chooses the best map page to load for allocations of kind `runs`. The page is not chosen again until its summary
+    /// changes.
     pub(super) fn choose_page(&mut self, runs: Runs) -> Option<(MapPage, Summary)> {
         let page = self.away.best(MapPage(self.page_of(self.end - 1).0 + 1), runs)?;
         let summary = self.away.get(page);
@@ -214,7 +223,8 @@ impl Allocator {
         Some((page, summary))
     }
 
-    /// A block that is taken was marked, or is not any more.
+    /// Notes that the allocated `block` was marked or unmarked in the free-space map. Matters only if its page is not
+    /// in memory.
     pub(super) fn note_marked(&mut self, block: u64, is_marked: bool) {
         if !self.taken.has(block) {
             let edit = Edit::new(block % self.page_blocks, !is_marked);
@@ -222,17 +232,17 @@ impl Allocator {
         }
     }
 
-    /// Free blocks that can be given out without loading a page.
+    /// Returns the number of free blocks that can be allocated without loading a map page.
     pub(super) fn at_hand(&self) -> u64 {
         self.at_hand
     }
 
-    /// Those of them outside of closed regions.
+    /// Returns the number of free blocks outside closed regions that can be allocated without loading a map page.
     pub(crate) fn open_at_hand(&self) -> u64 {
         self.at_hand - self.closed_free
     }
 
-    /// Those of them in long runs, as of when a run was last looked for.
+    /// Returns the number of blocks in long free runs on resident map pages, as of the last `refresh`.
     pub(crate) fn long_at_hand(&self) -> u64 {
         self.longest.long_blocks()
     }
@@ -241,17 +251,17 @@ impl Allocator {
         self.given_out
     }
 
-    /// About how many free blocks of the device are in long runs, as of when a run was last looked for.
+    /// Returns the approximate number of blocks in long free runs on the entire device, as of the last `refresh`.
     pub(crate) fn long_blocks(&self) -> u64 {
         self.longest.long_blocks() + self.away.long_blocks()
     }
 
-    /// So many blocks of long runs are kept for long writes.
+    /// Returns the number of blocks in long free runs that are reserved for long writes.
     pub(crate) fn spared_max(&self) -> u64 {
         (self.free / SPARED_FREE_PART).min(self.space.end / SPARED_DEVICE_PART)
     }
 
-    /// Which runs small writes and metadata take now.
+    /// Returns the kind of runs that small writes and metadata should use: only short ones while long runs are scarce.
     pub(crate) fn runs_for_small(&self) -> Runs {
         match self.long_blocks() {
             long if (1..=self.spared_max()).contains(&long) => Runs::Short,
@@ -259,7 +269,7 @@ impl Allocator {
         }
     }
 
-    /// Bytes that it takes, without the pages in memory.
+    /// Returns the allocator's memory use in bytes, excluding the bitmaps of resident pages.
     pub(super) fn memory(&self) -> usize {
         self.away.memory()
     }
@@ -268,17 +278,17 @@ impl Allocator {
         self.free - self.beyond
     }
 
-    /// Free blocks that are not given out for now.
+    /// Returns the number of free blocks beyond the allocation limit, which cannot be allocated yet.
     pub(crate) fn beyond(&self) -> u64 {
         self.beyond
     }
 
-    /// Where what is given out ends for now.
+    /// Returns the current allocation limit: no block at or after it is allocated.
     pub(crate) fn end(&self) -> u64 {
         self.end
     }
 
-    /// Nothing is given out from this block on, until that is changed. Opens all regions.
+    /// Sets the allocation limit, so that no block from `end` on is allocated. Changing it reopens all closed regions.
     pub(crate) fn set_end(&mut self, end: u64) {
         let end = end.clamp(self.space.start, self.space.end);
         if end == self.end {
@@ -302,29 +312,31 @@ impl Allocator {
             true => (self.beyond + at_hand + away, self.at_hand - at_hand),
             false => (self.beyond - at_hand - away, self.at_hand + at_hand),
         };
-        // Of those that lie on one side of it the longest run is the same.
+        // Only the regions that contain the old or new limit can have a different longest run.
         for end in [old, end] {
             self.touch(self.region_of(end - 1));
         }
         self.refresh();
     }
 
-    /// Free blocks outside of closed regions; more where these are not in memory.
+    /// Returns the number of free blocks outside closed regions. Overestimates if closed regions are on map pages that
+    /// are not in memory.
     pub(crate) fn open_free(&self) -> u64 {
         self.free() - self.closed_free
     }
 
-    /// The first region after the last one.
+    /// Returns the index one past the last region.
     pub(crate) fn regions_end(&self) -> Region {
         Region(self.space.end.div_ceil(self.region_blocks) as u32)
     }
 
-    /// The region of a block.
+    /// Returns the region that contains `block`.
     pub(crate) fn region_of(&self, block: u64) -> Region {
         Region((block >> self.region_blocks.ilog2()) as u32)
     }
 
-    /// Free blocks of a region, and whether it has a long run. If it is not in memory, its page's average.
+    /// Returns the number of free blocks in `region`, and whether it has a long free run. If its map page is not in
+    /// memory, both are estimated from the page's average.
     pub(crate) fn region_free(&self, region: Region) -> (u32, bool) {
         let blocks = self.region(region);
         if self.taken.has(blocks.start.min(self.space.end - 1)) {
@@ -340,12 +352,12 @@ impl Allocator {
         self.taken.count_clear(&self.region(region))
     }
 
-    /// Whether a region can be closed: all of it is given out, and the device does not end in it.
+    /// Whether `region` can be closed for compaction: it must lie entirely before the allocation limit.
     pub(crate) fn may_close(&self, region: Region) -> bool {
         self.region_of(self.end) > region
     }
 
-    /// Closes a region that is open.
+    /// Closes `region` to allocation, so that compaction can clear it. Panics if it is already closed.
     pub(crate) fn close(&mut self, region: Region) {
         self.closed_free += u64::from(self.region_at_hand(region));
         assert!(!self.closed.set(region.0.into(), true), "{region:?} is closed already");
@@ -353,7 +365,7 @@ impl Allocator {
         self.note_closed(region, true);
     }
 
-    /// Opens all regions.
+    /// Reopens all regions that compaction has closed to allocation.
     pub(crate) fn open_all(&mut self) {
         if self.closed_count == 0 {
             return;
@@ -375,7 +387,7 @@ impl Allocator {
         }
     }
 
-    /// How many regions are closed.
+    /// Returns the number of regions that are closed to allocation.
     pub(crate) fn closed(&self) -> u64 {
         self.closed_count
     }
@@ -388,8 +400,8 @@ impl Allocator {
         self.space.clone()
     }
 
-    /// The first free block of a range with the free ones after it that are given out, at most `want`; they may go on
-    /// beyond the range.
+    /// Finds the first free run that starts in `range`, without allocating it. The run has at most `want` blocks, and
+    /// may extend past `range` up to the allocation limit.
     pub(crate) fn first_free(&self, range: Range<u64>, want: u32) -> Option<Extent> {
         let place = self.taken.find(range.start, range.end, false)?;
         let count = self.free_from(place, self.end.min(place + u64::from(want)));
@@ -400,12 +412,13 @@ impl Allocator {
         self.taken.ones()
     }
 
-    /// Whether a block is taken, or not in memory.
+    /// Whether `block` is allocated. Also `true` if its map page is not in memory.
     pub(crate) fn is_taken(&self, block: u64) -> bool {
         self.taken.get(block)
     }
 
-    /// Takes this block; returns whether it was free. One that is not in memory must be free.
+    /// Allocates the specific `block`, and returns whether it was free. If its map page is not in memory, the caller
+    /// must know that it is free.
     pub(crate) fn take(&mut self, block: u64) -> bool {
         let was_free = match self.taken.has(block) {
             true => !self.taken.set(block, true),
@@ -417,7 +430,7 @@ impl Allocator {
         was_free
     }
 
-    /// Gives a block back. Panics if it is known to be free already: something counted it twice.
+    /// Frees `block`. Panics if it is known to be free already, which indicates a double free.
     pub(crate) fn release(&mut self, block: u64) {
         assert!(self.space.contains(&block), "block {block} is not in the space");
         if self.taken.has(block) {
@@ -426,7 +439,7 @@ impl Allocator {
         self.count(block, 1);
     }
 
-    /// A block has become free (1), or was taken (-1).
+    /// Updates the counters after `block` was freed (`change` is 1) or allocated (`change` is -1).
     fn count(&mut self, block: u64, mut change: i64) {
         let add = |count: u64, change| count.checked_add_signed(change).expect("what is taken was counted");
         if self.taken.has(block) {
@@ -446,8 +459,8 @@ impl Allocator {
         self.beyond = add(self.beyond, change * i64::from(block >= self.end));
     }
 
-    /// Takes a run of `want` blocks, or else one of the longest there are, but none that is spared while there are
-    /// others; `None` if nothing is at hand. Opens all regions if there is nothing else.
+    /// Allocates a run of `want` blocks, or else one of the longest available. Uses the runs reserved for long writes,
+    /// and reopens closed regions, only as a last resort. Returns `None` if no resident map page has a free block.
     pub(crate) fn take_run(&mut self, want: u32) -> Option<Extent> {
         self.refresh();
         let spares = self.runs_for_small() == Runs::Short;
@@ -460,8 +473,8 @@ impl Allocator {
         self.take_open_run(want, Runs::Any)
     }
 
-    /// Takes up to `want` free blocks that follow each other: the next ones there are, going round, however few. Leaves
-    /// closed regions alone, and those with long runs while there are others.
+    /// Allocates up to `want` contiguous blocks from the next free gap, however small, wrapping around the device.
+    /// Skips closed regions, and avoids regions with long runs while there are others.
     pub(crate) fn take_hole(&mut self, want: u32) -> Option<Extent> {
         self.refresh();
         let hole = self.find_hole(Runs::Short).or_else(|| self.find_hole(Runs::Any))?;
@@ -469,7 +482,7 @@ impl Allocator {
         let (place, count) = (hole, self.free_from(hole, end));
         let (run, hint) = (Extent { place, count }, self.hint);
         self.mark(run);
-        // The log goes on where it was.
+        // Restore the hint, so that the log continues where it was.
         self.hint = hint;
         self.hole_hint = run.end();
         Some(run)
@@ -486,7 +499,7 @@ impl Allocator {
         })
     }
 
-    /// Takes a run of `want` blocks of open regions, or else one of the longest there are.
+    /// Allocates a run of `want` blocks outside closed regions, or else one of the longest available.
     pub(crate) fn take_open_run(&mut self, want: u32, runs: Runs) -> Option<Extent> {
         self.refresh();
         let (start, end, frontier) = (self.space.start, self.end, self.frontier.min(self.end));
@@ -494,8 +507,7 @@ impl Allocator {
         let found = match found {
             Some(found) if found.count == want || frontier >= end => Some(found),
             found => match (found, self.find_run(frontier..end, want, runs)) {
-                // Blocks never written before are slower to write: they are taken only when they save a seek that
-                // counts.
+                // Blocks that were never written are slower to write, so use them only for a much longer run.
                 (Some(found), Some(other)) if found.count * 4 >= other.count => Some(found),
                 (found, other) => other.or(found),
             },
@@ -505,7 +517,8 @@ impl Allocator {
         Some(found)
     }
 
-    /// Extends a run that ends at `end` by free blocks after it; returns how many were taken.
+    /// Extends a run that ends at `end` by allocating up to `want` free blocks directly after it. Returns the number
+    /// allocated.
     pub(crate) fn extend(&mut self, end: u64, want: u32) -> u32 {
         let count = self.free_from(end, (end + u64::from(want)).min(self.space.end));
         self.mark(Extent { place: end, count });
@@ -529,7 +542,8 @@ impl Allocator {
         first.until(last.next()).for_each(|region| self.touch(region));
     }
 
-    /// Free blocks from `from` on, before `end`, as far as their regions have such runs.
+    /// Returns the number of consecutive free blocks starting at `from`, stopping at `end` or at a region without runs
+    /// of kind `runs`.
     fn open_from(&self, from: u64, end: u64, runs: Runs) -> u32 {
         let end = from + u64::from(self.free_from(from, end));
         let mut regions = self.region_of(from).until(self.region_of(end.max(1) - 1).next());
@@ -537,7 +551,7 @@ impl Allocator {
         (other.map_or(end, |region| self.region(region).start.max(from)) - from) as u32
     }
 
-    /// Free blocks from `from` on, before `end`, without one that is taken.
+    /// Returns the number of consecutive free blocks starting at `from`, stopping at `end`.
     fn free_from(&self, from: u64, end: u64) -> u32 {
         if from >= end {
             return 0;
@@ -577,7 +591,7 @@ impl Allocator {
         }
     }
 
-    /// Brings the longest runs up to date with the blocks taken and given back since.
+    /// Recomputes the longest free run of each region in which blocks were allocated or freed since the last call.
     pub(crate) fn refresh(&mut self) {
         while let Some(region) = self.stale.pop() {
             self.is_stale.set(region.0.into(), false);
@@ -589,7 +603,7 @@ impl Allocator {
         }
     }
 
-    /// The blocks of a region; of the last one that is given out, those that are.
+    /// Returns the block range of `region`. The region that contains the allocation limit is cut off at that limit.
     fn region(&self, region: Region) -> Range<u64> {
         let start = u64::from(region.0) * self.region_blocks;
         let most = if start < self.end { self.end } else { self.space.end };
@@ -597,13 +611,13 @@ impl Allocator {
         start.max(self.space.start).min(end)..end
     }
 
-    /// A run of `want` blocks in a range, looked for from the hint on, or one of the longest.
+    /// Finds a free run of `want` blocks in `range`, searching from the hint, or else one of the longest.
     fn find_run(&self, range: Range<u64>, want: u32, runs: Runs) -> Option<Extent> {
         if range.is_empty() {
             return None;
         }
         let hint = self.hint.clamp(range.start, range.end - 1);
-        // Most often the last run goes on.
+        // Usually the previous run can simply be continued.
         let here = Extent {
             place: hint,
             count: self.open_from(hint, (hint + u64::from(want)).min(range.end), runs),
@@ -625,8 +639,8 @@ impl Allocator {
         if enough == 0 {
             return None;
         }
-        // The hint's own region may have it before the hint. A region that the range ends in may have it beyond the
-        // end: then anything will do.
+        // In the hint's own region, the run may lie before the hint. In the region where `range` ends, it may lie
+        // beyond the end; then any free block will do.
         let found = self.longest.first(from, end, enough, runs);
         let found = found.or_else(|| self.longest.first(first, from, enough, runs))?;
         let blocks = self.region(found);
@@ -636,13 +650,13 @@ impl Allocator {
         let start = self.taken.find_clear(&ahead, enough);
         let start = start.or_else(|| self.taken.find_clear(&within, enough));
         let start = start.or_else(|| self.find_any(&range, runs))?;
-        // It may go on in the next region.
+        // The run may continue into the next region.
         let count = self.open_from(start, (start + u64::from(want)).min(range.end), runs);
         let place = start;
         Some(Extent { place, count })
     }
 
-    /// The first free block of a range in a region that has such runs.
+    /// Returns the first free block of `range` that lies in a region with runs of kind `runs`.
     fn find_any(&self, range: &Range<u64>, runs: Runs) -> Option<u64> {
         let (mut from, end) = (self.region_of(range.start), self.region_of(range.end - 1).next());
         loop {

@@ -1,5 +1,5 @@
-//! What the allocator knows of the pages of the map that are not in memory: enough to count their free blocks, to
-//! choose the next one to be loaded, and to take blocks back.
+//! The allocator's summaries of free-space map pages that are not in memory. They suffice to count free blocks, to
+//! choose the next page to load, and to free blocks.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +8,17 @@ use crate::store::space::bitmap::Edit;
 use crate::store::space::map::MapPage;
 use crate::store::space::max_tree::MaxTree;
 
-/// The free blocks of a page.
+/// Free block counts of one free-space map page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Summary {
     pub(crate) free: u16,
-    /// About so many of them are in long runs.
+    /// Approximate number of the `free` blocks that are in long runs.
     pub(crate) long: u16,
 }
 
 impl Summary {
-    /// The blocks for which the page is worth loading: those of long runs for who takes any run.
+    /// Returns how many useful blocks loading this page would provide: those in long runs for `Runs::Any`, and the
+    /// others for `Runs::Short`.
     pub(super) fn worth(self, runs: Runs) -> u16 {
         match runs {
             Runs::Any => self.long,
@@ -26,19 +27,20 @@ impl Summary {
     }
 }
 
-/// Blocks of a page that are taken and not marked: log, leaves, the map itself, and what is not free yet.
+/// Blocks of a non-resident map page that are allocated but not marked in the map: the log, leaves, the map itself, and
+/// blocks waiting to be freed.
 #[derive(Clone, Debug, Default)]
 struct Busy {
     edits: Vec<Edit>,
-    /// About how many the edits leave.
+    /// Approximate number of blocks that are allocated after applying `edits`.
     count: usize,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Away {
-    /// Zero for the pages in memory.
+    /// Free block counts of each map page. Zero for pages that are in memory.
     pages: Vec<Summary>,
-    /// By [`Runs`]: what each page is worth; zero if it is not to be chosen.
+    /// For each kind of [`Runs`], the benefit of loading each page. Zero for pages that must not be chosen.
     offered: [MaxTree; 2],
     busy: BTreeMap<MapPage, Busy>,
     edits: usize,
@@ -73,8 +75,8 @@ impl Away {
         self.long_blocks
     }
 
-    /// The page before `end` that is best to be loaded. For long runs a low one is good enough: the start of a hard
-    /// disk is its fastest part, and that of a file was written before.
+    /// Returns the best map page before `end` to load. For long runs, a good early page beats the best later one: the
+    /// start of a hard disk is its fastest part, and the start of a file has been written before.
     pub(super) fn best(&self, end: MapPage, runs: Runs) -> Option<MapPage> {
         let tree = &self.offered[runs as usize];
         let most = tree.max(0, end.0);
@@ -82,13 +84,14 @@ impl Away {
         tree.first(0, end.0, enough.max(1)).map(MapPage)
     }
 
-    /// A block becomes busy, or is not any more.
+    /// Records that a block of the non-resident `page` has entered or left the state "allocated but not marked in the
+    /// map".
     pub(super) fn edit(&mut self, page: MapPage, edit: Edit) {
         let busy = self.busy.entry(page).or_default();
         self.edits -= busy.edits.len();
         busy.edits.push(edit);
         busy.count = busy.count.saturating_add_signed(if edit.value() { 1 } else { -1 });
-        // Edits that undo each other go when they are half of all: that is a constant effort for each.
+        // Compact the list when half of the edits cancel out, which keeps the amortized cost constant.
         if busy.edits.len() > 2 * busy.count {
             busy.edits.reverse();
             busy.edits.sort_by_key(|edit| edit.bit());
@@ -103,19 +106,19 @@ impl Away {
         }
     }
 
-    /// Sets the busy blocks of a page in words that are all clear.
+    /// Sets the bits of the blocks of `page` that are allocated but not marked in the map. `words` must be all zero.
     pub(super) fn fill_busy(&self, page: MapPage, words: &mut [u64]) {
         let edits = self.busy.get(&page).into_iter().flat_map(|busy| &busy.edits);
         edits.for_each(|edit| edit.apply(words));
     }
 
-    /// The page is in memory from now on.
+    /// Discards the summary and edits of `page`, because it has been loaded.
     pub(super) fn forget(&mut self, page: MapPage) {
         self.set(page, Summary::default(), false);
         self.edits -= self.busy.remove(&page).map_or(0, |busy| busy.edits.len());
     }
 
-    /// Bytes, beyond those that it takes for every page.
+    /// Returns the memory used in bytes, excluding the fixed cost per map page.
     pub(super) fn memory(&self) -> usize {
         self.busy.len() * 2 * size_of::<(MapPage, Busy)>() + self.edits * 2 * size_of::<Edit>()
     }

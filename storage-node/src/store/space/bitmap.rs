@@ -1,25 +1,25 @@
-//! A bit for each block of a device, in pages that need not be in memory.
+//! A bitmap with one bit per device block, divided into pages that need not all be in memory.
 
 use std::ops::Range;
 
 use crate::store::limits::MAP_PAGE_BLOCKS;
 
-/// The bits of one page, 64 blocks in a word, the lowest block in the lowest bit.
+/// The bits of one bitmap page, 64 blocks per word, with the lowest block in the least significant bit.
 pub(crate) type Words = Box<[u64]>;
 
-/// A bit for each block of the device: set when it is taken.
+/// A paged bitmap with one bit per device block. A set bit means that the block is in use.
 #[derive(Clone, Debug)]
 pub(crate) struct Bitmap {
     pages: Vec<Option<Words>>,
-    /// A page has two to the power of so many words; the last one may have fewer.
+    /// Base-2 logarithm of the number of words per page. The last page may be shorter.
     shift: u32,
     words: u64,
-    /// What the words of a page that is not in memory read as.
+    /// Value returned for every word of a page that is not in memory.
     absent: u64,
 }
 
 impl Bitmap {
-    /// All clear. A page takes memory once a bit of it was set.
+    /// Creates an all-zero bitmap of `blocks` bits. A page is allocated when one of its bits is first changed.
     pub(crate) fn new(blocks: u64) -> Bitmap {
         Bitmap {
             absent: 0,
@@ -27,7 +27,8 @@ impl Bitmap {
         }
     }
 
-    /// Without any page. The bits of a page read as set, and can't be changed, until it is [put](Bitmap::put_page).
+    /// Creates a bitmap with no page in memory. A page's bits read as set, and cannot be changed, until it is
+    /// [put](Bitmap::put_page).
     pub(crate) fn paged(blocks: u64, page_blocks: u64) -> Bitmap {
         assert!(page_blocks.is_power_of_two() && page_blocks >= 64);
         Bitmap {
@@ -42,18 +43,18 @@ impl Bitmap {
         self.pages[page as usize].as_deref()
     }
 
-    /// As many words as this page has, all clear.
+    /// Returns a zeroed buffer with the size of page `page`.
     pub(crate) fn clear_page(&self, page: u32) -> Words {
         let first = u64::from(page) << self.shift;
         vec![0; (self.words - first).min(1 << self.shift) as usize].into()
     }
 
-    /// Returns what was there.
+    /// Installs `words` as page `page`, or removes the page if `None`. Returns the previous content.
     pub(crate) fn put_page(&mut self, page: u32, words: Option<Words>) -> Option<Words> {
         std::mem::replace(&mut self.pages[page as usize], words)
     }
 
-    /// Whether the page of a block is in memory.
+    /// Whether the bitmap page that contains `block` is in memory.
     pub(crate) fn has(&self, block: u64) -> bool {
         self.pages[((block / 64) >> self.shift) as usize].is_some()
     }
@@ -76,19 +77,19 @@ impl Bitmap {
         self.word(block / 64) >> (block % 64) & 1 == 1
     }
 
-    /// Sets a bit; returns what it was.
+    /// Sets the bit of `block` to `value`, and returns its previous value.
     pub(crate) fn set(&mut self, block: u64, value: bool) -> bool {
         set_bit(std::slice::from_mut(self.word_mut(block / 64)), block % 64, value)
     }
 
-    /// The blocks whose bits are set, of the pages in memory; ascending.
+    /// Returns the blocks whose bits are set, in ascending order. Covers only pages in memory.
     pub(crate) fn ones(&self) -> impl Iterator<Item = u64> {
         let pages = (0u64..).zip(&self.pages);
         let pages = pages.filter_map(|(page, words)| Some(((page << self.shift) * 64, words.as_ref()?)));
         pages.flat_map(|(first, words)| ones(words).map(move |bit| first + bit))
     }
 
-    /// Sets bits that must be clear.
+    /// Sets `count` bits starting at block `place`. Panics if any is already set.
     pub(crate) fn take(&mut self, place: u64, count: u32) {
         let (mut at, end) = (place, place + u64::from(count));
         while at < end {
@@ -101,7 +102,7 @@ impl Bitmap {
         }
     }
 
-    /// The bits of a word that are clear and lie in a range.
+    /// Returns a mask of the bits in word number `word` that are clear and lie within `range`.
     fn clear_bits(&self, word: u64, range: &Range<u64>) -> u64 {
         let (first, end) = (word * 64, word * 64 + 64);
         let mut clear = !self.word(word);
@@ -114,7 +115,7 @@ impl Bitmap {
         clear
     }
 
-    /// How many bits of a range are clear.
+    /// Returns the number of clear bits in `range`.
     pub(crate) fn count_clear(&self, range: &Range<u64>) -> u32 {
         if range.is_empty() {
             return 0;
@@ -123,7 +124,7 @@ impl Bitmap {
         words.map(|word| self.clear_bits(word, range).count_ones()).sum()
     }
 
-    /// The length of the longest run of clear bits of a range.
+    /// Returns the length of the longest run of clear bits in `range`.
     pub(crate) fn longest_clear(&self, range: &Range<u64>) -> u32 {
         if range.is_empty() {
             return 0;
@@ -137,7 +138,7 @@ impl Bitmap {
                 continue;
             }
             open = clear.leading_ones();
-            // Each step takes one bit of every run.
+            // Each iteration shortens every run by one bit, so the number of iterations is the longest length.
             let (mut runs, mut length) = (clear, 0);
             while runs != 0 {
                 runs &= runs << 1;
@@ -148,7 +149,7 @@ impl Bitmap {
         longest
     }
 
-    /// Where the first run of `count` clear bits of a range begins.
+    /// Returns the start of the first run of `count` clear bits in `range`.
     pub(crate) fn find_clear(&self, range: &Range<u64>, count: u32) -> Option<u64> {
         if range.is_empty() {
             return None;
@@ -164,7 +165,7 @@ impl Bitmap {
             } else {
                 0
             };
-            // A bit stays where a run of so many begins.
+            // After the loop, a bit is still set only where a run of `count` clear bits begins.
             let mut begins = u128::from(low) | u128::from(high) << 64;
             let mut length = 1;
             while length < count {
@@ -194,7 +195,7 @@ impl Bitmap {
         }
     }
 
-    /// The first block from `from` on, before `end`, whose bit is `value`.
+    /// Returns the first block in `from..end` whose bit equals `value`.
     pub(crate) fn find(&self, from: u64, end: u64, value: bool) -> Option<u64> {
         let mut at = from;
         while at < end {
@@ -214,7 +215,7 @@ impl Bitmap {
     }
 }
 
-/// Sets a bit of a page; returns what it was.
+/// Sets bit number `bit` of `words` to `value`, and returns its previous value.
 pub(crate) fn set_bit(words: &mut [u64], bit: u64, value: bool) -> bool {
     let (word, bit) = (&mut words[bit as usize / 64], 1 << (bit % 64));
     let old = *word & bit != 0;
@@ -222,7 +223,7 @@ pub(crate) fn set_bit(words: &mut [u64], bit: u64, value: bool) -> bool {
     old
 }
 
-/// The bits of a page that are set, ascending.
+/// Returns the positions of the set bits in `words`, in ascending order.
 pub(crate) fn ones(words: &[u64]) -> impl Iterator<Item = u64> {
     (0u64..).zip(words).flat_map(|(word, bits)| {
         let lower = |bits: &u64| Some(bits & (bits - 1)).filter(|bits| *bits != 0);
@@ -231,12 +232,13 @@ pub(crate) fn ones(words: &[u64]) -> impl Iterator<Item = u64> {
     })
 }
 
-/// How many bits of a page are set.
+/// Returns the number of set bits in `words`.
 pub(crate) fn count_ones(words: &[u64]) -> u32 {
     words.iter().map(|word| word.count_ones()).sum()
 }
 
-/// A bit of a page, and what it becomes.
+/// A change to one bit of a free-space map page: the bit's position in the low 15 bits, and its new value in the top
+/// bit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Edit(pub(crate) u16);
 

@@ -1,22 +1,23 @@
-//! When a block that was given back may be reused: not before all reads that were sent earlier have ended.
+//! Determines when a released block may be reused: only after all reads issued before its release have completed.
 
 use std::collections::VecDeque;
 
-/// The number of a read: all reads between two cuts have the same.
+/// Tag that orders reads relative to block releases. All reads issued between two calls of `ReadFence::cut` share one
+/// number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ReadNumber(u64);
 
-/// Counts reads in flight by number.
+/// Counts the reads in flight per `ReadNumber`, to determine when released blocks may be reused.
 #[derive(Debug, Default)]
 pub(super) struct ReadFence {
-    /// The number of the first of `counts`: all reads with a lower one have ended.
+    /// Read number of the first element of `counts`. All reads with a lower number have completed.
     oldest: u64,
-    /// By number; the last is that of reads which begin now.
+    /// Number of reads in flight for each read number, starting at `oldest`. New reads count in the last element.
     counts: VecDeque<u32>,
 }
 
 impl ReadFence {
-    /// Reads that begin from now on have at least this number; those that are in flight have a lower one.
+    /// Returns a number that separates the reads in flight, which have lower numbers, from all future reads.
     pub(super) fn cut(&mut self) -> ReadNumber {
         if self.counts.back().is_some_and(|count| *count > 0) {
             self.counts.push_back(0);
@@ -24,7 +25,7 @@ impl ReadFence {
         ReadNumber(self.oldest + (self.counts.len().max(1) - 1) as u64)
     }
 
-    /// All reads with a lower number have ended.
+    /// Returns the read number below which all reads have completed.
     pub(super) fn oldest(&self) -> ReadNumber {
         ReadNumber(self.oldest)
     }

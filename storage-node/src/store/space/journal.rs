@@ -1,9 +1,10 @@
-//! The journal of the free-space map: where its pages stand, and their edits since. It is all that opening must read
-//! of the map, and all that a checkpoint writes for most changes: two bytes for a block, where a page would take 8 KiB.
+//! The journal of the free-space map, which records where each map page is stored and its edits since then. It is the
+//! only part of the map that recovery must read. For most changes it is also all that a checkpoint writes: two bytes
+//! per block, compared with 8 KiB for a page.
 //!
-//! Each checkpoint appends the edits since the last one. Then it *restates* about as much again: the home and all edits
-//! of the next pages, going round. Blocks leave the front of the journal when every page was restated after them. So
-//! the journal is at most about twice as long as one round.
+//! Each checkpoint appends the edits made since the previous one. It then *restates* about as much again: it repeats
+//! the location and all edits of the next pages, in round-robin order. A block is dropped from the front of the journal
+//! once every page has been restated after it. The journal is therefore at most about twice as long as one round.
 
 use std::collections::VecDeque;
 
@@ -15,30 +16,30 @@ use crate::store::format::map_journal::{Base, EDIT_BYTES, HEAD_BYTES_MAX, Head, 
 use crate::store::space::bitmap::Edit;
 use crate::store::space::map::MapHome;
 
-/// A block of the journal on the device.
+/// Reference to an on-disk block of the free-space map's journal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct JournalBlock {
     pub(crate) home: MapHome,
-    /// Pages that had been restated, in all rounds, when its checkpoint ended.
+    /// Cumulative number of map pages restated in the journal, as of the end of the checkpoint that wrote this block.
     pub(crate) turn: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Journal {
     blocks: VecDeque<JournalBlock>,
-    /// Those of the checkpoint being written.
+    /// Locations of the journal blocks written by the checkpoint in progress.
     placed: Vec<MapHome>,
-    /// Its blocks that have no places yet, and the one being filled.
+    /// Completed journal blocks of the checkpoint in progress that have no device location yet.
     full: VecDeque<Bytes>,
     filling: Vec<u8>,
-    /// Bytes of entries that were ever added.
+    /// Total size in bytes of all entries added since opening.
     bytes: u64,
 }
 
 impl Journal {
-    /// Blocks that so many entries with so many edits take at the most.
+    /// Returns the maximum number of journal blocks needed for `entries` entries with `edits` edits in total.
     pub(super) fn blocks_max(entries: usize, edits: usize) -> u64 {
-        // The end of a block may stay unused, and an entry that continues in the next one has a second head.
+        // The end of a block may stay unused, and an entry that continues in the next block needs a second header.
         (entries * HEAD_BYTES_MAX + edits * EDIT_BYTES).div_ceil(BLOCK_BYTES - 2 * HEAD_BYTES_MAX) as u64
     }
 
@@ -46,7 +47,7 @@ impl Journal {
         &self.blocks
     }
 
-    /// Pages that were restated, in all rounds.
+    /// Returns the cumulative number of map pages restated in the journal, over all rounds.
     pub(super) fn turn(&self) -> u64 {
         self.blocks.back().map_or(0, |block| block.turn)
     }
@@ -55,7 +56,8 @@ impl Journal {
         self.bytes
     }
 
-    /// The checkpoint that is being opened has this block next. Returns whether that makes sense.
+    /// Appends a journal block listed in the checkpoint being recovered. Returns `false` if its `turn` is out of order
+    /// or out of range.
     pub(crate) fn restore(&mut self, block: JournalBlock) -> bool {
         let follows = (self.turn()..1 << 62).contains(&block.turn);
         self.blocks.push_back(block);
@@ -85,7 +87,8 @@ impl Journal {
         }
     }
 
-    /// The next block that needs places. [`Journal::placed`] is told them, in the same order.
+    /// Removes the next completed journal block. The caller allocates its locations and reports them to
+    /// [`Journal::placed`], in the same order.
     pub(crate) fn take_block(&mut self) -> Option<Bytes> {
         self.full.pop_front()
     }
@@ -94,8 +97,9 @@ impl Journal {
         self.placed.push(home);
     }
 
-    /// All blocks of the checkpoint have their places, and it has restated the map of so many pages up to this turn.
-    /// Returns the places of the blocks that it does without.
+    /// Finishes a checkpoint whose journal blocks all have locations. `turn` is the cumulative number of pages
+    /// restated, and `pages` the number in one round. Returns the locations of the old journal blocks that are now
+    /// obsolete.
     pub(super) fn end_checkpoint(&mut self, turn: u64, pages: u64) -> Vec<u64> {
         assert!(self.full.is_empty() && self.filling.is_empty(), "all is placed");
         let restated = self.blocks.partition_point(|block| block.turn + pages <= turn);

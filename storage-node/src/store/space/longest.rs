@@ -1,26 +1,28 @@
-//! The longest free run of each region, so that a run is found in logarithmic time however scattered free space is.
+//! Tracks the longest free run of each region, so that a run is found in logarithmic time however fragmented the free
+//! space is.
 
 use std::ops::Range;
 
 use crate::store::space::allocator::{Region, Runs};
 use crate::store::space::max_tree::MaxTree;
 
-/// Regions that are looked through one by one. A group without free runs takes no memory.
+/// Number of regions that form one tree leaf and are searched linearly. A group of regions without free runs takes no
+/// memory.
 const GROUP: u32 = 32;
 
 #[derive(Clone, Debug)]
 pub(super) struct Longest {
     groups: Vec<Option<Box<[u16; GROUP as usize]>>>,
-    /// By [`Runs`]: the longest run of each group.
+    /// For each kind of [`Runs`], a tree over the longest run in each group of regions.
     trees: [MaxTree; 2],
-    /// A run of so many blocks is long.
+    /// Minimum length in blocks for a run to count as long.
     long_min: u16,
-    /// The sum of those that are long.
+    /// Sum of the regions' longest runs, counting only runs of at least `long_min` blocks.
     long_blocks: u64,
 }
 
 impl Longest {
-    /// No region has a run.
+    /// Creates the structure for `regions` regions, initially without any free run.
     pub(super) fn new(regions: u32, long_min: u16) -> Longest {
         let groups = regions.div_ceil(GROUP) as usize;
         Longest {
@@ -35,12 +37,12 @@ impl Longest {
         self.long_blocks
     }
 
-    /// What of a run counts as long: all or nothing.
+    /// Returns the length `run` if it counts as long, and otherwise zero.
     pub(super) fn long_part(&self, run: u16) -> u16 {
         if run >= self.long_min { run } else { 0 }
     }
 
-    /// The longest run of a region; zero if it is not of this kind.
+    /// Returns the length of the longest free run in `region`, or zero if that run is not of kind `runs`.
     pub(super) fn get(&self, region: Region, runs: Runs) -> u16 {
         let group = self.groups[(region.0 / GROUP) as usize].as_ref();
         let run = group.map_or(0, |group| group[(region.0 % GROUP) as usize]);
@@ -66,7 +68,7 @@ impl Longest {
         slot.take_if(|_| most == 0);
     }
 
-    /// The first region from `from` on, before `end`, with a run of at least `want`.
+    /// Returns the first region in `from..end` with a free run of at least `want` blocks.
     pub(super) fn first(&self, from: Region, end: Region, want: u16, runs: Runs) -> Option<Region> {
         let within = |regions: Range<u32>| regions.map(Region).find(|region| self.get(*region, runs) >= want);
         let [head, groups, tail] = split(from, end);
@@ -78,7 +80,7 @@ impl Longest {
         )
     }
 
-    /// The longest run of any region of a range.
+    /// Returns the length of the longest free run in the regions `from..end`.
     pub(super) fn max(&self, from: Region, end: Region, runs: Runs) -> u16 {
         let [head, groups, tail] = split(from, end);
         let edges = head.chain(tail).map(|region| self.get(Region(region), runs));
@@ -86,7 +88,8 @@ impl Longest {
     }
 }
 
-/// The regions before the first whole group, the whole groups, and the regions after them.
+/// Splits the regions `from..end` into three ranges: leading regions, complete groups (as group numbers), and trailing
+/// regions.
 fn split(Region(from): Region, Region(end): Region) -> [Range<u32>; 3] {
     let (first, last) = (from.div_ceil(GROUP), end / GROUP);
     if first >= last {

@@ -1,12 +1,13 @@
-//! The free-space map as checkpoints keep it: a bit for each block that the index points to. Blocks of the log, and
-//! metadata of checkpoints, are not in it: opening finds them.
+//! The persistent free-space map: one bit per block, set (*marked*) if the block holds data or an index page. Log
+//! blocks and other checkpoint metadata are not marked; recovery finds them separately.
 //!
-//! A page is what stands at its home, with its edits applied in order. The edits are in memory and in the journal
-//! (`journal.rs`). So a block is marked or cleared without its page being in memory, and a checkpoint writes a page
-//! *whole* only when it has gathered many edits.
+//! The content of a map page is its stored copy with its edits applied in order. Edits are kept in memory and in the
+//! journal (`journal.rs`). A block can therefore be marked or unmarked without loading its page, and a checkpoint
+//! writes a page in full only once it has accumulated many edits.
 //!
-//! The count of a page that is not in memory follows its edits blindly. It is wrong only after a part of the index was
-//! lost, and is put right when the page is loaded. No block is given out on the strength of a count.
+//! For a page that is not in memory, the count of marked blocks follows the edits without verification. It can be wrong
+//! only after part of the index was lost, and is corrected when the page is loaded. No block is ever allocated on the
+//! basis of a count.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -23,12 +24,12 @@ use crate::store::limits::{MAP_EDITS_PART, MAP_PAGE_BLOCKS};
 use crate::store::space::bitmap::{Bitmap, Edit, Words, count_ones, set_bit};
 use crate::store::space::journal::Journal;
 
-/// The number of a page of the map.
+/// Index of a page of the free-space map.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct MapPage(pub(crate) u32);
 
-/// Where the two copies of a block of the map stand, and the CRC of their content. The block is needed by both
-/// checkpoints while it is not changed, so one copy would not do.
+/// Locations of the two copies of a free-space map block, and their CRC. While it is unchanged, both checkpoints share
+/// the block, so a single copy would be a single point of failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct MapHome {
     pub(crate) places: [u64; 2],
@@ -36,76 +37,79 @@ pub(crate) struct MapHome {
 }
 
 impl MapHome {
-    /// Whether this is what was written there.
+    /// Whether `block` matches the expected size and CRC.
     pub(crate) fn has(&self, block: &[u8]) -> bool {
         block.len() == BLOCK_BYTES && crc32fast::hash(block) == self.crc
     }
 }
 
-/// A page that has, or lately had, marked blocks.
+/// State of a free-space map page that has, or recently had, blocks in use.
 #[derive(Clone, Debug, Default)]
 struct Page {
     home: Option<MapHome>,
-    /// About so many free blocks were in long runs when it was last written whole.
+    /// Approximate number of free blocks in long runs when the page was last written in full.
     long: u16,
     marked: u16,
     edits: Vec<Edit>,
-    /// So many of the edits are in the journal, and so many blocks are marked after these.
+    /// Number of `edits` that are already in the journal, and the number of marked blocks after applying them.
     journaled: (u32, u16),
-    /// The next checkpoint writes it whole. It gathers no further edits, and stays in memory.
+    /// Whether the next checkpoint writes the page in full. Until then it stays in memory and records no further edits.
     is_whole: bool,
-    /// The checkpoint, counted from the opening, that has its last change.
+    /// Number of the checkpoint (counted since opening) that includes the page's last change.
     changed_for: u32,
-    /// The one that last wrote it whole: it stays in memory until that is durable.
+    /// Number of the checkpoint that last wrote the page in full. The page stays in memory until that checkpoint is
+    /// durable.
     written_by: u32,
 }
 
-/// The map in memory, and what the next checkpoint writes of it.
+/// The persistent bitmap of blocks that hold data or index pages, with the changes that the next checkpoint must write.
 #[derive(Clone, Debug)]
 pub(crate) struct FreeSpaceMap {
-    /// Blocks that the index points to: data, and index pages.
+    /// Bitmap of the blocks that hold data or index pages.
     marked: Bitmap,
     resident: BTreeSet<MapPage>,
     pages: BTreeMap<MapPage, Page>,
-    /// The first block after the space.
+    /// Exclusive end of the device's allocatable area, as a block number.
     end: u64,
     page_blocks: u64,
-    /// Sums over the pages.
+    /// Total number of marked blocks. This and the next three fields are sums over all pages.
     count: u64,
     edits: usize,
     whole_pages: usize,
     whole_edits: usize,
-    /// Pages that are not in memory and are to be written whole.
+    /// Map pages that are due to be written in full, but must be loaded first.
     overdue: BTreeSet<MapPage>,
-    /// Pages that were changed since the last checkpoint began.
+    /// Map pages changed since the last checkpoint started.
     dirty: BTreeSet<MapPage>,
-    /// Pages that the checkpoint being written has yet to encode: unchanged since it began.
+    /// Map pages that the checkpoint in progress has yet to encode. They are unchanged since it started.
     frozen: BTreeSet<MapPage>,
-    /// Whole pages that were encoded and not taken yet.
+    /// Map pages encoded in full and waiting to be written. The content is `None` for a page without marked blocks.
     encoded: VecDeque<(MapPage, Option<Bytes>)>,
-    /// The checkpoint that begins next, and the last durable one; counted from the opening.
+    /// Number of the next checkpoint to start, counted since opening. `stored` is the number of the last durable one.
     next: u32,
     stored: u32,
     pub(crate) journal: Journal,
-    /// A block of the journal is damaged, or in the way: the next checkpoint restates all pages.
+    /// Whether the next checkpoint must rewrite the entire journal, because a journal block is damaged or lies in a
+    /// region being cleared.
     is_journal_damaged: bool,
-    /// What the checkpoint being written restates.
+    /// Progress of the current checkpoint in repeating page states in the journal, so that old journal blocks can be
+    /// dropped.
     restating: Option<Restating>,
     planted: Planted,
 }
 
 #[derive(Clone, Debug)]
 struct Restating {
-    /// What is left of one round.
+    /// Positions left in one full round of restating all map pages.
     turns: Range<u64>,
-    /// Bytes of the journal when the checkpoint began.
+    /// Value of `Journal::bytes` when the checkpoint started.
     began: u64,
-    /// Bytes of the journal at which it is enough; known when the edits are in it.
+    /// Value of `Journal::bytes` at which restating stops. `None` until the new edits have been appended.
     enough: Option<u64>,
 }
 
 impl FreeSpaceMap {
-    /// The map of a space that ends before `end`, with no block marked and no page in memory.
+    /// Creates a map for the blocks before `end`, with no block marked and no page in memory.
     pub(crate) fn new(end: u64, page_blocks: u64, planted: Planted) -> FreeSpaceMap {
         FreeSpaceMap {
             marked: Bitmap::paged(end, page_blocks),
@@ -130,7 +134,8 @@ impl FreeSpaceMap {
         }
     }
 
-    /// All blocks of a page that is not in memory read as marked.
+    /// Returns the bitmap of blocks that hold data or index pages. All blocks of a page that is not in memory read as
+    /// marked.
     pub(crate) fn marked(&self) -> &Bitmap {
         &self.marked
     }
@@ -140,7 +145,7 @@ impl FreeSpaceMap {
         &mut self.marked
     }
 
-    /// Whether a block is marked; `None` if that is not known without loading its page.
+    /// Whether block `place` is marked as used, or `None` if that is unknown without loading its map page.
     pub(crate) fn get(&self, place: u64) -> Option<bool> {
         match self.marked.has(place) {
             true => Some(self.marked.get(place)),
@@ -148,12 +153,14 @@ impl FreeSpaceMap {
         }
     }
 
-    /// Marks a block, or clears it. Returns whether that is a change, as far as is known.
+    /// Marks block `place` as used, or unmarks it if `value` is `false`. Returns `false` if it is known to be in that
+    /// state already.
     pub(crate) fn set(&mut self, place: u64, value: bool) -> bool {
         self.edit(place, value, if value { 1 } else { -1 })
     }
 
-    /// Clears a block that is hardly ever marked.
+    /// Unmarks block `place`, which is probably not marked. If its page is not in memory, the count of marked blocks is
+    /// left unchanged.
     pub(crate) fn forget(&mut self, place: u64) {
         self.edit(place, false, -i16::from(self.marked.has(place)));
     }
@@ -181,7 +188,8 @@ impl FreeSpaceMap {
         true
     }
 
-    /// A page that is about to change. The checkpoint being written gets it as it is before that.
+    /// Returns map page `number` for modification and marks it dirty. If the checkpoint in progress still needs it, it
+    /// is encoded first.
     fn change(&mut self, number: MapPage) -> &mut Page {
         if self.frozen.remove(&number) {
             self.encode(number);
@@ -193,7 +201,8 @@ impl FreeSpaceMap {
         page
     }
 
-    /// The next checkpoint writes a page whole; or a later one, once the page is in memory.
+    /// Schedules map page `number` to be written in full by the next checkpoint, or by a later one if it must be loaded
+    /// first.
     pub(super) fn write_whole(&mut self, number: MapPage) {
         if !self.resident.contains(&number) {
             self.overdue.insert(number);
@@ -207,7 +216,7 @@ impl FreeSpaceMap {
         }
     }
 
-    /// Edits above which a page is written whole.
+    /// Returns the number of edits above which a map page is written in full.
     pub(super) fn edits_max(&self) -> usize {
         (self.page_blocks / MAP_EDITS_PART) as usize
     }
@@ -216,28 +225,30 @@ impl FreeSpaceMap {
         MapPage((place >> self.page_blocks.ilog2()) as u32)
     }
 
-    /// Pages that it has.
+    /// Returns the total number of pages in the map.
     pub(crate) fn pages(&self) -> usize {
         self.end.div_ceil(self.page_blocks) as usize
     }
 
-    /// Blocks that a page describes.
+    /// Returns the number of device blocks that one map page describes.
     pub(crate) fn page_blocks(&self) -> u64 {
         self.page_blocks
     }
 
-    /// Marked blocks.
+    /// Returns the total number of blocks marked as used.
     pub(crate) fn count(&self) -> u64 {
         self.count
     }
 
-    /// The pages that may have marked blocks, ascending: how many, and about how many free blocks are in long runs.
+    /// Returns each map page that may have used blocks, in ascending order, with its number of used blocks and its
+    /// approximate number of free blocks in long runs.
     pub(crate) fn used(&self) -> impl DoubleEndedIterator<Item = (MapPage, u16, u16)> {
         let long = |page: &Page| page.home.map_or(u16::MAX, |_| page.long);
         self.pages.iter().map(move |(at, page)| (*at, page.marked, long(page)))
     }
 
-    /// The block after the last marked one, or the end of its page if that is not in memory; zero if none is marked.
+    /// Returns one past the last block marked as used, or zero if there is none. Rounds up to the end of the map page
+    /// if that is not in memory.
     pub(crate) fn marked_end(&self) -> u64 {
         let end_of = |number: &MapPage| {
             let first = u64::from(number.0) * self.page_blocks;
@@ -250,13 +261,13 @@ impl FreeSpaceMap {
         self.pages.keys().rev().find_map(end_of).unwrap_or(0)
     }
 
-    /// Where a page stands, if it was ever written whole.
+    /// Returns the on-disk location of map page `page`, or `None` if it has no stored copy.
     pub(crate) fn home(&self, page: MapPage) -> Option<MapHome> {
         self.pages.get(&page)?.home
     }
 
-    /// Where the last checkpoint has the blocks of the map, from a number on. The numbers after those of the pages
-    /// stand for the blocks of the journal.
+    /// Returns the on-disk locations of the map's blocks, starting at number `from`. Numbers beyond the last map page
+    /// denote journal blocks.
     pub(crate) fn homes(&self, from: MapPage) -> impl Iterator<Item = (MapPage, MapHome)> {
         let pages = self
             .pages
@@ -268,7 +279,8 @@ impl FreeSpaceMap {
         pages.chain(journal.map(|(at, block)| (at, block.home)))
     }
 
-    /// A copy of one of the [homes](FreeSpaceMap::homes) is damaged, or in the way: it is written anew.
+    /// Schedules a rewrite of block `number` of the [homes](FreeSpaceMap::homes), because one copy is damaged or lies
+    /// in a region being cleared.
     pub(crate) fn rewrite(&mut self, number: MapPage) {
         if number.0 as usize >= self.pages() {
             self.is_journal_damaged = true;
@@ -277,7 +289,7 @@ impl FreeSpaceMap {
         }
     }
 
-    /// Takes in the next block of the journal of the checkpoint that is being opened. Returns whether it makes sense.
+    /// Applies the next journal block of the checkpoint being recovered. Returns `false` if it is malformed.
     pub(crate) fn restore(&mut self, block: &[u8]) -> bool {
         let mut reader = Reader::new(block);
         loop {
@@ -311,7 +323,7 @@ impl FreeSpaceMap {
         }
     }
 
-    /// The bits of a page whose blocks lie in the space.
+    /// Returns the range of bits in `page` whose blocks lie in the allocatable area.
     fn bits_of(&self, page: MapPage) -> Range<u64> {
         let first = u64::from(page.0) * self.page_blocks;
         SPACE_START.saturating_sub(first)..self.end.saturating_sub(first).min(self.page_blocks)
@@ -326,13 +338,13 @@ impl FreeSpaceMap {
     }
 }
 
-/// Pages come into memory, and leave it.
+/// Loading and eviction of map pages.
 impl FreeSpaceMap {
     pub(crate) fn resident(&self) -> &BTreeSet<MapPage> {
         &self.resident
     }
 
-    /// A page comes into memory. `block` is what stands at its home, if it has one.
+    /// Brings map page `number` into memory and applies its edits. `block` is its stored copy, if it has one.
     pub(crate) fn page_in(&mut self, number: MapPage, block: Option<&[u8]>) {
         assert_eq!(block.is_some(), self.home(number).is_some(), "the home of {number:?}");
         let mut words = self.marked.clear_page(number.0);
@@ -343,7 +355,8 @@ impl FreeSpaceMap {
         self.install(number, words);
     }
 
-    /// A page comes into memory though its home can't be read. All blocks are marked of which nothing else is known.
+    /// Brings map page `number` into memory although both stored copies are unreadable. All blocks are marked as used,
+    /// except those that its edits clear and those in `busy` (allocated for other purposes).
     pub(super) fn page_in_lost(&mut self, number: MapPage, busy: &[u64]) {
         let mut words = self.marked.clear_page(number.0);
         words.fill(u64::MAX);
@@ -379,59 +392,62 @@ impl FreeSpaceMap {
         self.pages.get(&number).map_or(0, |page| page.marked)
     }
 
-    /// Whether a page can be had again from its home and its edits.
+    /// Whether map page `number` may be evicted, because it can be rebuilt from its durable stored copy and its edits.
     pub(super) fn may_leave(&self, number: MapPage) -> bool {
         let is_stored = |page: &Page| page.written_by <= self.stored || self.planted.is(Planted::MapPageLeavesEarly);
         (self.pages.get(&number)).is_none_or(|page| !page.is_whole && is_stored(page))
     }
 
-    /// A page leaves memory. Returns its bits.
+    /// Evicts map page `number`, and returns its bitmap.
     pub(super) fn page_out(&mut self, number: MapPage) -> Words {
         assert!(self.may_leave(number) && self.resident.remove(&number));
         self.marked.put_page(number.0, None).expect("it is in memory")
     }
 
-    /// Pages that are not in memory and are to be written whole.
+    /// Returns the map pages that are due to be written in full, but must be loaded first.
     pub(super) fn overdue(&self) -> &BTreeSet<MapPage> {
         &self.overdue
     }
 
-    /// The pages after one, going round, with the edits that writing each whole would save.
+    /// Iterates over the map pages after `hand`, wrapping around, each with the number of edits that writing it in full
+    /// would eliminate.
     pub(super) fn edits_after(&self, hand: MapPage) -> impl Iterator<Item = (MapPage, usize)> {
         let pages = self.pages.range(MapPage(hand.0 + 1)..).chain(self.pages.range(..=hand));
         pages.map(|(at, page)| (*at, if page.is_whole { 0 } else { page.edits.len() }))
     }
 
-    /// Edits in memory, and those of them that the next checkpoint leaves.
+    /// Returns the number of edits in memory, and the number that will remain after the next checkpoint.
     pub(super) fn edits(&self) -> (usize, usize) {
         (self.edits, self.edits - self.whole_edits)
     }
 
-    /// Pages that may have marked blocks, and those of them that the next checkpoint writes whole.
+    /// Returns the number of map pages that may have used blocks, and the number that the next checkpoint writes in
+    /// full.
     pub(super) fn used_pages(&self) -> (usize, usize) {
         (self.pages.len(), self.whole_pages)
     }
 
-    /// Bytes that it takes, without the pages in memory. A B-tree, and a list that grows, is about two thirds full.
+    /// Returns the estimated memory use in bytes, excluding resident bitmaps. Assumes that B-trees and vectors are
+    /// about two thirds full.
     pub(super) fn memory(&self) -> usize {
         (self.pages.len() * size_of::<(MapPage, Page)>() + self.edits * size_of::<Edit>()) * 3 / 2
     }
 }
 
-/// What a checkpoint does with it, in this order.
+/// The steps of writing the map in a checkpoint, in the order in which they are called.
 impl FreeSpaceMap {
-    /// Blocks, with their second copies, that one checkpoint writes at the most, if so many pages may have marked
-    /// blocks and so many of these may be whole.
+    /// Returns the maximum number of map blocks, including second copies, that one checkpoint writes if `used` pages
+    /// have used blocks and `whole` pages are written in full.
     pub(super) fn blocks_max(&self, used: usize, whole: usize) -> u64 {
         2 * (whole as u64 + Journal::blocks_max(2 * used, 2 * self.edits))
     }
 
-    /// Blocks that the journal has at the most after the next checkpoint.
+    /// Returns the maximum length of the journal in blocks after the next checkpoint.
     pub(crate) fn journal_blocks_max(&self) -> usize {
         self.journal.blocks().len() + self.blocks_max(self.pages.len() + self.resident.len(), 0) as usize
     }
 
-    /// A checkpoint begins: it has the pages that were changed since the last one, as they are now.
+    /// Starts a checkpoint, which will contain the current state of all map pages changed since the previous one.
     pub(crate) fn freeze(&mut self) {
         assert!(self.frozen.is_empty() && self.encoded.is_empty());
         self.frozen = std::mem::take(&mut self.dirty);
@@ -444,13 +460,14 @@ impl FreeSpaceMap {
         });
     }
 
-    /// Pages that the checkpoint may yet write whole; `None` if it has nothing of the map left to write.
+    /// Returns the maximum number of map pages that the checkpoint in progress may still write in full, or `None` if it
+    /// has nothing of the map left to write.
     pub(super) fn whole_left(&self) -> Option<usize> {
         let left = (self.frozen.len() + self.encoded.len()).min(self.resident.len());
         self.restating.as_ref().map(|_| left)
     }
 
-    /// Encodes about a block of what was frozen. Returns false if nothing was left.
+    /// Encodes about one block of the checkpoint's changed map pages. Returns `false` if none were left.
     pub(crate) fn encode_next(&mut self) -> bool {
         let (enough, is_left) = (self.journal.bytes() + BLOCK_BYTES as u64, !self.frozen.is_empty());
         while self.encoded.is_empty() && self.journal.bytes() < enough {
@@ -490,12 +507,13 @@ impl FreeSpaceMap {
         self.encoded.push_back((number, content));
     }
 
-    /// The next whole page, unless it is all clear with its content. [`FreeSpaceMap::set_home`] is told its places.
+    /// Removes the next map page encoded in full, with its content (`None` if no block is marked). The caller reports
+    /// its location to [`FreeSpaceMap::set_home`].
     pub(crate) fn take_encoded(&mut self) -> Option<(MapPage, Option<Bytes>)> {
         self.encoded.pop_front()
     }
 
-    /// The checkpoint has a whole page there. Returns where the last one has it.
+    /// Sets the location at which the current checkpoint stores map page `number`, and returns the previous location.
     pub(crate) fn set_home(&mut self, number: MapPage, home: Option<MapHome>) -> Option<MapHome> {
         let page = self.pages.get_mut(&number).expect("it was encoded");
         let old = std::mem::replace(&mut page.home, home);
@@ -504,7 +522,7 @@ impl FreeSpaceMap {
         old
     }
 
-    /// Adds all that the checkpoint has of a page to the journal.
+    /// Appends the complete checkpointed state of map page `number` (its location and edits) to the journal.
     fn restate(&mut self, number: MapPage) {
         let page = &self.pages[&number];
         let head = Head {
@@ -515,8 +533,8 @@ impl FreeSpaceMap {
         self.journal.add(head, &page.edits[..page.journaled.0 as usize]);
     }
 
-    /// Restates about a block of pages. All that was frozen is encoded, and has its home. Returns false when it is
-    /// enough.
+    /// Repeats the state of further map pages in the journal, about one block's worth. All changed pages must already
+    /// be encoded and have locations. Returns `false` once enough has been restated.
     pub(crate) fn restate_next(&mut self) -> bool {
         let (pages, bytes) = (self.pages() as u64, self.journal.bytes());
         let Some(mut state) = self.restating.take() else {
@@ -541,7 +559,8 @@ impl FreeSpaceMap {
         goes_on
     }
 
-    /// All blocks of the journal have their places. Returns the places of those that the checkpoint does without.
+    /// Finishes the journal for this checkpoint, once all its blocks have locations. Returns the locations of the
+    /// journal blocks that are now obsolete.
     pub(crate) fn end_journal(&mut self) -> Vec<u64> {
         let pages = self.pages() as u64;
         let round = if self.planted.is(Planted::MapJournalCutShort) {
@@ -555,11 +574,12 @@ impl FreeSpaceMap {
         })
     }
 
-    /// The checkpoint is durable.
+    /// Records that the checkpoint in progress has become durable.
     pub(crate) fn checkpoint_stored(&mut self) {
         self.stored = self.next - 1;
     }
 }
 
-/// Words of a page of the usual size that make a long run, for the estimate that the journal keeps.
+/// Number of all-free bitmap words that count as a long run in a map page of the default size. Used for the estimate
+/// stored in the journal.
 const LONG_RUN_WORDS: u64 = 4;

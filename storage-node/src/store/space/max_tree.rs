@@ -1,7 +1,6 @@
-//! A row of numbers in which the first one that is large enough is found in logarithmic time.
+//! An array of numbers that finds the first element of at least a given value in logarithmic time.
 
-/// The numbers, with the maxima of halves, quarters and so on above: a tree in an array, its root at 1, its leaves from
-/// `leaves` on.
+/// A segment tree of maxima, stored in an array. The root is at index 1, and the elements start at index `leaves`.
 #[derive(Clone, Debug)]
 pub(super) struct MaxTree {
     nodes: Vec<u16>,
@@ -9,7 +8,7 @@ pub(super) struct MaxTree {
 }
 
 impl MaxTree {
-    /// So many zeroes.
+    /// Creates a tree of `length` elements, all zero.
     pub(super) fn new(length: usize) -> MaxTree {
         let leaves = length.next_power_of_two();
         MaxTree {
@@ -31,13 +30,13 @@ impl MaxTree {
         }
     }
 
-    /// The first place from `from` on, before `end`, that has at least `want`.
+    /// Returns the first index in `from..end` whose value is at least `want`.
     pub(super) fn first(&self, from: u32, end: u32, want: u16) -> Option<u32> {
         if from >= end {
             return None;
         }
         let mut node = self.leaves + from as usize;
-        // Up and to the right, until a subtree has one; then down to its first leaf.
+        // Move up and right until a subtree contains a match, then descend to its first matching leaf.
         while self.nodes[node] < want {
             while node & 1 == 1 {
                 node /= 2;
@@ -57,7 +56,7 @@ impl MaxTree {
         (found < end).then_some(found)
     }
 
-    /// The highest number of a range.
+    /// Returns the largest value in `from..end`.
     pub(super) fn max(&self, from: u32, end: u32) -> u16 {
         let (left, right) = (from as usize, end.max(from) as usize);
         let (mut left, mut right) = (self.leaves + left, self.leaves + right);

@@ -1,8 +1,9 @@
-//! The space of a device: what is free, what holds data, where the log goes on, and what is not free yet.
+//! Space management of a device: tracks which blocks are free, which hold data, where the log continues, and which
+//! blocks are waiting to be freed.
 //!
-//! A block that nobody needs any more becomes free in two steps at least: the change that says so is durable, and no
-//! read is in flight that was sent before. Metadata stays until two checkpoints do without it, so that either
-//! checkpoint can be recovered from.
+//! A block that is no longer needed becomes free only when the change that released it is durable and all reads issued
+//! before then have completed. Metadata blocks are kept until two checkpoints no longer use them, so that recovery
+//! works from either checkpoint.
 
 pub(crate) mod allocator;
 mod away;
@@ -34,61 +35,64 @@ use crate::store::format::superblock::SPACE_START;
 use crate::store::index::Effects;
 use crate::store::limits::StoreLimits;
 
-/// All about the blocks of the device.
+/// Tracks the state of every block on the device: the allocator, the persistent free-space map, and the log's runs.
 ///
-/// A block goes through it like this: [`SpaceMap::take`] gives it to a batch; [`SpaceMap::settle`] marks it when the
-/// batch is durable, and puts it into quarantine when a later batch has superseded it; [`SpaceMap::release_quarantine`]
-/// makes it free when no read may be on its way to it.
+/// Life cycle of a block: [`SpaceMap::take`] allocates it for a batch. [`SpaceMap::settle`] marks it as used when the
+/// batch is durable, and quarantines it when a later batch has superseded it. [`SpaceMap::release_quarantine`] frees it
+/// once no read in flight can refer to it.
 #[derive(Debug)]
 pub(crate) struct SpaceMap {
     pub(crate) allocator: Allocator,
     map: FreeSpaceMap,
     paging: Paging,
-    /// Index pages. These and the data are marked in the map.
+    /// Number of blocks that hold index pages. Like data blocks, they are marked in `map`.
     index_blocks: u64,
-    /// What the last record built says of where the log goes on.
+    /// Forward pointers in the most recently built log record, which constrain where the log may continue.
     promised: LogAhead,
-    /// Where the next record goes. Taken.
+    /// Device location of the next log record. Already allocated.
     next: u64,
-    /// What is left of the log's run after `next`. Taken.
+    /// Rest of the log's current run, after `next`. Already allocated.
     run: Extent,
-    /// Where the log goes on when the run is used up. Taken; never empty.
+    /// Run in which the log continues when `run` is used up. Already allocated, and never empty.
     reserved: Extent,
     run_blocks: u32,
-    /// Reads in flight: blocks that were given back are not reused before those end.
+    /// Tracks reads in flight, so that released blocks are not reused before earlier reads complete.
     reads: ReadFence,
-    /// Blocks to be freed when all reads before the number have ended.
+    /// Released blocks, each list to be freed once all reads before its `ReadNumber` have completed.
     quarantine: VecDeque<(ReadNumber, Vec<u64>)>,
     quarantined: u64,
-    /// Metadata that the last checkpoint has and the next will not.
+    /// Metadata blocks that the last checkpoint uses and the next one will not.
     stale: Vec<u64>,
-    /// A block that was given back twice: the index contradicts itself, and nothing can be said of what stands there.
+    /// A block that was freed twice, if any. This means that the index is inconsistent and the block's content cannot
+    /// be trusted.
     claimed_twice: Option<u64>,
     room: Room,
     zero_ahead: ZeroAhead,
 }
 
-/// What opening has found of the space.
+/// Space state reconstructed by recovery, from which a `SpaceMap` is built.
 #[derive(Debug)]
 pub(crate) struct FoundSpace {
-    /// The first block after the space.
+    /// Exclusive end of the device's allocatable area, as a block number.
     pub(crate) end: u64,
     pub(crate) map: FreeSpaceMap,
-    /// So many of its blocks are index pages, the others are data.
+    /// Number of the blocks marked in `map` that hold index pages. The others hold data.
     pub(crate) index_blocks: u64,
-    /// Blocks that are taken though they are not in the map, in any order and any number of times; without `ahead`.
+    /// Allocated blocks that are not marked in `map`, excluding those in `ahead`. Unordered, and may contain
+    /// duplicates.
     pub(crate) taken: Vec<u64>,
-    /// Metadata that the next checkpoint will not have.
+    /// Metadata blocks that the next checkpoint will not use.
     pub(crate) stale: Vec<u64>,
-    /// Where the log goes on.
+    /// Device locations at which the log continues.
     pub(crate) ahead: LogAhead,
-    /// The block after the highest one that the checkpoint knew to be used or zeroed.
+    /// One past the highest block that the checkpoint recorded as used or zeroed.
     pub(crate) written_end: u64,
 }
 
 impl SpaceMap {
-    /// Goes on where the last record said. What of the log's run is taken all the same, or is not in memory, is not
-    /// used for the log; `None` if one of the two places that have to be free is not.
+    /// Builds the space state, with the log continuing at `found.ahead`. The log's runs are shortened where blocks are
+    /// already allocated or their map page is not in memory. Returns `None` if the next record's location or the start
+    /// of the reserved run is not free.
     pub(crate) fn new(mut found: FoundSpace, limits: &StoreLimits) -> Option<SpaceMap> {
         let (ahead, run_blocks) = (found.ahead, limits.run_blocks);
         let sizes = (found.map.page_blocks(), limits.region_blocks);
@@ -100,7 +104,7 @@ impl SpaceMap {
         found.taken.dedup();
         found.taken.iter().for_each(|place| _ = allocator.take(*place));
         let mut used_end = (found.map.marked_end()).max(found.taken.last().map_or(0, |place| place + 1));
-        // The header counts zeroes too: were they taken for used, each start would write more beyond them.
+        // `written_end` includes zeroed blocks. If they counted as used, every restart would zero more beyond them.
         let written_end = found.written_end.max(used_end);
         if limits.zero_ahead {
             allocator.frontier = written_end;
@@ -140,18 +144,18 @@ impl SpaceMap {
         })
     }
 
-    /// The first block after the space.
+    /// Returns the exclusive end of the device's allocatable area, as a block number.
     pub(crate) fn end(&self) -> u64 {
         self.allocator.space().end
     }
 
-    /// Blocks that the index points to: data, and index pages. All blocks of a page that is not in memory read as
-    /// marked.
+    /// Returns the bitmap of blocks that hold data or index pages. All blocks of a map page that is not in memory read
+    /// as marked.
     pub(crate) fn marked(&self) -> &Bitmap {
         self.map.marked()
     }
 
-    /// Whether a block is known to be marked.
+    /// Whether block `place` is known to hold data or index pages. `false` if its map page is not in memory.
     pub(crate) fn is_marked(&self, place: u64) -> bool {
         self.map.get(place) == Some(true)
     }
@@ -177,12 +181,14 @@ impl SpaceMap {
         &mut self.map
     }
 
-    /// Blocks that can be taken now, or when their pages of the map are in memory.
+    /// Returns the number of free blocks, including the unused parts of the log's runs and blocks whose map page is not
+    /// in memory.
     pub(crate) fn free(&self) -> u64 {
         self.allocator.free() + u64::from(self.run.count) + u64::from(self.reserved.count - 1)
     }
 
-    /// Blocks that the log has taken for what comes next.
+    /// Returns the extents allocated to the log in advance: the next record's block, the rest of the current run, and
+    /// the reserved run.
     pub(crate) fn log_runs(&self) -> [Extent; 3] {
         let next = Extent {
             place: self.next,
@@ -191,12 +197,14 @@ impl SpaceMap {
         [next, self.run, self.reserved]
     }
 
-    /// The end of the two places where the log goes on for certain.
+    /// Returns one past the higher of the two blocks to which the log is committed: the next record's location and the
+    /// start of the reserved run.
     pub(crate) fn log_end(&self) -> u64 {
         self.next.max(self.reserved.place) + 1
     }
 
-    /// Gives back what the log has taken from `end` on. Returns whether the places where it goes on lie before that.
+    /// Releases the blocks of the log's runs from `end` on. Returns `false`, and releases nothing, if the log is
+    /// committed to a block at or after `end`.
     pub(crate) fn cut_log(&mut self, end: u64) -> bool {
         if self.log_end() > end {
             return false;
@@ -210,12 +218,12 @@ impl SpaceMap {
         true
     }
 
-    /// Where the next record goes.
+    /// Returns the device location of the next log record.
     pub(crate) fn next(&self) -> u64 {
         self.next
     }
 
-    /// Where the log goes on after the last record built.
+    /// Returns the locations at which the log continues after the most recently built record.
     pub(crate) fn ahead(&self) -> LogAhead {
         LogAhead {
             next: self.next,
@@ -224,8 +232,8 @@ impl SpaceMap {
         }
     }
 
-    /// Takes up to `want` blocks for the batch being built: what is left of the run first. Panics if nothing is free:
-    /// admission keeps a reserve.
+    /// Allocates up to `want` contiguous blocks for the batch being built, preferring the log's current run. Panics if
+    /// nothing is free, which admission control prevents by keeping a reserve.
     pub(crate) fn take(&mut self, want: u32) -> Extent {
         if self.run.count == 0 {
             return self.take_elsewhere(want);
@@ -239,9 +247,9 @@ impl SpaceMap {
         taken
     }
 
-    /// Decides where the record after the one being built goes: in the run while it lasts, else at the start of the
-    /// reserved one. The record before the one being built has promised just that, so that recovery knows where to look
-    /// when the one being built is damaged.
+    /// Chooses the location of the log record after the one being built: in the current run while it lasts, otherwise
+    /// at the start of the reserved run. The previous record has announced exactly these options, so that recovery
+    /// knows where to search if the record being built is damaged.
     pub(crate) fn advance(&mut self) -> LogAhead {
         if self.run.count > 0 {
             self.next = self.take(1).place;
@@ -262,7 +270,8 @@ impl SpaceMap {
         self.promised
     }
 
-    /// Takes up to `want` blocks away from the log's run if possible; else from the ends of its runs.
+    /// Allocates up to `want` contiguous blocks outside the log's runs if possible, and otherwise from the ends of
+    /// those runs.
     pub(crate) fn take_elsewhere(&mut self, want: u32) -> Extent {
         if let Some(extent) = self.allocator.take_run(want) {
             return extent;
@@ -275,18 +284,18 @@ impl SpaceMap {
         take_last(&mut self.run, want)
     }
 
-    /// Whether long runs are kept for long writes now.
+    /// Whether long free runs are scarce, and therefore currently reserved for long writes.
     pub(crate) fn spares_long_runs(&self) -> bool {
         self.allocator.runs_for_small() == Runs::Short
     }
 
-    /// Takes up to `want` blocks for a long write while long runs are spared.
+    /// Allocates up to `want` contiguous blocks for a long write, which may use the long runs reserved for such writes.
     pub(crate) fn take_long(&mut self, want: u32) -> Extent {
         let run = self.allocator.take_open_run(want, Runs::Any);
         run.unwrap_or_else(|| self.take(want))
     }
 
-    /// These blocks hold data from now on, or do so no more.
+    /// Marks `places` as holding data, or unmarks them if `value` is `false`. Panics if one is already in that state.
     pub(crate) fn mark_data(&mut self, places: &[u64], value: bool) {
         for place in places {
             let is_change = self.mark(*place, value);
@@ -294,8 +303,8 @@ impl SpaceMap {
         }
     }
 
-    /// These blocks are given back. Takes those out that are not in the map, and returns one of them: two parts of the
-    /// index have claimed it, and the other one has given it back already.
+    /// Unmarks the freed `places`. Blocks that were not marked are removed from the list, and one of them is returned:
+    /// two index entries referred to it, and it has already been freed.
     fn unmark(&mut self, places: &mut Vec<u64>) -> Option<u64> {
         let mut twice = None;
         places.retain(|place| {
@@ -306,7 +315,7 @@ impl SpaceMap {
         twice
     }
 
-    /// These blocks are index pages of the next checkpoint from now on.
+    /// Marks `places` as holding index pages of the next checkpoint.
     pub(crate) fn mark_index(&mut self, places: impl IntoIterator<Item = u64>) {
         for place in places {
             self.mark_data(&[place], true);
@@ -314,7 +323,7 @@ impl SpaceMap {
         }
     }
 
-    /// Returns whether that is a change, as far as is known.
+    /// Sets the mark of block `place` to `value`. Returns `false` if the mark is known to have had that value already.
     fn mark(&mut self, place: u64, value: bool) -> bool {
         let is_change = self.map.set(place, value);
         if is_change {
@@ -323,7 +332,7 @@ impl SpaceMap {
         is_change
     }
 
-    /// A read is sent. What is given back from now on is not reused before it has ended.
+    /// Registers a read in flight. Blocks released from now on are not reused until `end_read` is called for it.
     pub(crate) fn begin_read(&mut self) -> ReadNumber {
         self.reads.begin()
     }
@@ -332,11 +341,11 @@ impl SpaceMap {
         self.reads.end(read);
     }
 
-    /// Accounts for what a change of the index did to space. Returns how many blocks of data it gave back.
+    /// Applies the `effects` of an index change to the free-space map. Returns the number of data blocks released.
     pub(crate) fn settle(&mut self, mut effects: Effects) -> u64 {
         let miscounted = effects.miscounted;
         assert!(miscounted.is_none(), "the blocks of {miscounted:?} are miscounted");
-        // A block that was used and freed by the same batch is in both lists.
+        // Mark before unmarking: a block that was used and freed by the same batch is in both lists.
         self.mark_data(&effects.used, true);
         let freed_twice = self.unmark(&mut effects.freed);
         let stale_twice = self.unmark(&mut effects.stale);
@@ -349,12 +358,12 @@ impl SpaceMap {
         freed
     }
 
-    /// Whether a block was given back twice since this was last asked.
+    /// Whether a block has been freed twice since the last call, which indicates a corrupt index.
     pub(crate) fn take_contradiction(&mut self) -> bool {
         self.claimed_twice.take().is_some()
     }
 
-    /// Metadata that the next checkpoint does without.
+    /// Returns the metadata blocks that the next checkpoint will not use.
     pub(crate) fn stale(&self) -> &[u64] {
         &self.stale
     }
@@ -363,12 +372,12 @@ impl SpaceMap {
         self.stale.extend(places);
     }
 
-    /// A checkpoint begins that does without these.
+    /// Removes and returns the metadata blocks that a starting checkpoint no longer uses.
     pub(crate) fn take_stale(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.stale)
     }
 
-    /// Nobody needs these blocks any more, but reads may be on their way to them.
+    /// Quarantines the unreferenced blocks `places`, to be freed once all reads now in flight have completed.
     pub(crate) fn free_after_reads(&mut self, places: Vec<u64>) {
         let after = self.reads.cut();
         if !places.is_empty() {
@@ -377,12 +386,12 @@ impl SpaceMap {
         }
     }
 
-    /// Blocks that become free when reads end.
+    /// Returns the number of released blocks that are waiting for reads in flight to complete.
     pub(crate) fn quarantined(&self) -> u64 {
         self.quarantined
     }
 
-    /// Frees the blocks that no read may be on its way to any more.
+    /// Frees the quarantined blocks that no read in flight can refer to any more.
     pub(crate) fn release_quarantine(&mut self) {
         let oldest = self.reads.oldest();
         while self.quarantine.front().is_some_and(|(before, _)| *before <= oldest) {
@@ -392,7 +401,7 @@ impl SpaceMap {
         }
     }
 
-    /// Panics if a block is counted twice, or data stands on a free block.
+    /// Panics if a block is counted twice, or if a free block holds data.
     pub(crate) fn check_invariants(&self) {
         self.allocator.check_invariants();
         let log = [self.run, self.reserved].into_iter();
@@ -414,7 +423,7 @@ impl SpaceMap {
     }
 }
 
-/// What follows the first block of a run.
+/// Returns `run` without its first block.
 fn tail(run: Extent) -> Extent {
     Extent {
         place: run.place + 1,
@@ -422,7 +431,7 @@ fn tail(run: Extent) -> Extent {
     }
 }
 
-/// Cuts blocks from the end of a run.
+/// Splits off and returns the last `count` blocks of `run`.
 fn take_last(run: &mut Extent, count: u32) -> Extent {
     assert!(count > 0 && count <= run.count, "the reserve keeps blocks for the log");
     run.count -= count;

@@ -1,8 +1,8 @@
-//! Which pages of the free-space map are in memory.
+//! Decides which pages of the free-space map are in memory.
 //!
-//! A page is loaded for its free blocks, or to be written whole because of its edits. Loads run ahead of the need, so
-//! that a write rarely waits for one. Nothing takes blocks unless the next checkpoint's stay at hand: a checkpoint
-//! can't wait for a page half way.
+//! A page is loaded either for its free blocks, or because it has so many edits that it should be written in full.
+//! Loads run ahead of demand, so that a write rarely waits for one. No allocation may leave fewer free blocks on
+//! resident pages than the next checkpoint needs, because a checkpoint cannot pause to wait for a page.
 
 use std::collections::BTreeMap;
 
@@ -18,41 +18,42 @@ use crate::store::space::map::MapPage;
 
 #[derive(Debug, Default)]
 pub(super) struct Paging {
-    /// Blocks that must stay at hand for the log and the checkpoints.
+    /// Number of free blocks that must stay available on resident map pages for the log and checkpoints.
     need: u64,
-    /// The most that anybody has waited for beyond that.
+    /// Largest number of blocks beyond `need` that an allocation has had to wait for.
     extra: u64,
-    /// Pages being read: which copy, and what they bring.
+    /// Map pages being read, each with the copy being read (0 or 1) and its expected free block counts.
     loading: BTreeMap<MapPage, (usize, Summary)>,
-    /// When so many blocks were given out, the pages that were loaded for them are used up.
+    /// Value of `Allocator::given_out` at which the free blocks of the last page chosen for loading will be used up.
     supplied: u64,
-    /// The pages that were last looked at for eviction, and for their edits.
+    /// Last map page examined for eviction. `edits_hand` is the last one selected to be written in full.
     hand: MapPage,
     edits_hand: MapPage,
 }
 
-/// What became of a read of a page.
+/// Result of handling a completed read of a free-space map page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum PageRead {
     Done,
-    /// Neither copy can be had. Its blocks count as used: some of them are orphans.
+    /// Neither copy is usable. The page's blocks now count as used, which leaks those that were free.
     Lost,
 }
 
 impl SpaceMap {
-    /// Whether any page is not in memory, or has to leave it.
+    /// Whether the free-space map needs paging: some page is not in memory, or too many are.
     pub(crate) fn is_paged(&self, limits: &StoreLimits) -> bool {
         let resident = self.map.resident().len();
         resident < self.map.pages() || resident > limits.map_pages_max()
     }
 
-    /// Whether so many blocks can be taken without waiting for a page. Whether they are free is another question.
+    /// Whether allocating `blocks` blocks needs no wait for a map page to load. Does not check that the device has
+    /// enough free space.
     pub(crate) fn is_at_hand(&self, blocks: u64) -> bool {
         let at_hand = self.allocator.at_hand();
         at_hand >= self.paging.need + blocks || at_hand == self.allocator.free()
     }
 
-    /// The same; if not, pages are loaded for them.
+    /// Like `is_at_hand`, but if the result is `false`, also requests that map pages be loaded for `blocks` blocks.
     pub(crate) fn want_at_hand(&mut self, blocks: u64) -> bool {
         let is_at_hand = self.is_at_hand(blocks);
         if !is_at_hand {
@@ -61,53 +62,54 @@ impl SpaceMap {
         is_at_hand
     }
 
-    /// Blocks that the map takes in the next checkpoint at the most, whichever pages are in memory then. With them
-    /// comes a slack: else the last free blocks of a large device might lie in more pages than memory holds.
+    /// Returns the maximum number of blocks that the free-space map takes in the next checkpoint, whichever pages are
+    /// resident then. Includes some slack; otherwise the last free blocks of a large device might be spread over more
+    /// pages than fit in memory.
     pub(crate) fn map_reserve(&self) -> u64 {
         let pages = self.map.pages();
         let slack = if pages > 1 { self.end() / MAP_SLACK_PART } else { 0 };
         self.map.blocks_max(pages, pages) + slack
     }
 
-    /// Blocks that it takes at the most in a checkpoint that begins now.
+    /// Returns the maximum number of blocks that the free-space map takes in a checkpoint that starts now.
     pub(crate) fn map_blocks_next(&self) -> u64 {
         let resident = self.map.resident().len();
         let used = (self.map.used_pages().0 + resident).min(self.map.pages());
         self.map.blocks_max(used, resident)
     }
 
-    /// Blocks that it still takes at the most in the checkpoint being written.
+    /// Returns the maximum number of blocks that the free-space map still needs in the checkpoint in progress.
     pub(crate) fn map_blocks_left(&self) -> u64 {
         let left = self.map.whole_left();
         left.map_or(0, |whole| self.map.blocks_max(self.map.used_pages().0, whole))
     }
 
-    /// Bytes of memory that map and allocator take.
+    /// Returns the memory used by the free-space map and the allocator, in bytes.
     pub(crate) fn memory(&self) -> usize {
         let bits = self.map.resident().len() * 2 * self.map.page_blocks().min(self.end()) as usize / 8;
         self.map.pages() * MAP_PAGE_MEMORY + bits + self.map.memory() + self.allocator.memory()
     }
 
-    /// Edits above which pages are loaded only to be written whole. It does not follow the memory that the device has
-    /// at the moment: when that shrinks, batches would wait for minutes.
+    /// Returns the total number of edits above which map pages are loaded just to be written in full. It deliberately
+    /// ignores the current memory limit: if that shrank, batches would stall for minutes.
     fn edits_max(&self, limits: &StoreLimits) -> usize {
         limits.map_pages_resident * self.map.edits_max()
     }
 
-    /// Whether batches wait, because edits come faster than checkpoints write them into their pages.
+    /// Whether batches must wait, because map edits accumulate faster than checkpoints write them into their pages.
     pub(crate) fn is_behind(&self, limits: &StoreLimits) -> bool {
         self.map.edits().0 > 2 * self.edits_max(limits)
     }
 
-    /// Whether the map takes too much memory until a checkpoint has written its pages.
+    /// Whether a checkpoint is needed to reduce the memory use of the free-space map by writing out its pages.
     pub(crate) fn wants_checkpoint(&self, limits: &StoreLimits) -> bool {
         let (whole, most) = (self.map.used_pages().1, limits.map_pages_max());
         let is_stuck = whole >= most && self.map.edits().1 > self.edits_max(limits);
         is_stuck || whole >= 2 * most || (whole > 0 && self.is_behind(limits) && self.paging.loading.is_empty())
     }
 
-    /// Evicts pages and begins to load others, so that `need` blocks and more are at hand. Returns whether a page came
-    /// into memory at once.
+    /// Evicts map pages and starts loading others, so that resident pages have at least `need` free blocks plus a
+    /// margin. Returns whether a page became resident without a read.
     pub(crate) fn balance_pages(&mut self, need: u64, limits: &StoreLimits, io: &mut Io) -> bool {
         self.paging.need = need;
         let long = 4 * u64::from(limits.run_blocks);
@@ -134,7 +136,8 @@ impl SpaceMap {
         false
     }
 
-    /// The page to be loaded for its free blocks, if too few are at hand or on their way; `long` of them in long runs.
+    /// Chooses a map page to load if resident and loading pages have too few free blocks. The targets are `want` free
+    /// blocks, and `long` blocks in long runs.
     fn page_for_space(&mut self, want: u64, long: u64) -> Option<MapPage> {
         let coming = |of: fn(Summary) -> u16| -> u64 {
             let loading = self.paging.loading.values();
@@ -142,7 +145,8 @@ impl SpaceMap {
         };
         let (free_coming, long_coming) = (coming(|page| page.free), coming(|page| page.long));
         let is_short = self.allocator.open_at_hand() + free_coming < want;
-        // Else the last short runs at hand would be used up before any better page is loaded.
+        // Also load once the last page's worth is allocated. Otherwise the last short runs in memory would be used up
+        // before any better page is loaded.
         let given_out = self.allocator.given_out();
         let is_due = given_out >= self.paging.supplied;
         let runs = self.allocator.runs_for_small();
@@ -166,7 +170,8 @@ impl SpaceMap {
         Some(page)
     }
 
-    /// The page to be loaded so that a checkpoint writes it whole. One that is in memory needs only be told.
+    /// Chooses a map page to load so that a checkpoint can write it in full. Candidates that are already in memory are
+    /// only flagged for writing.
     fn page_for_edits(&mut self, limits: &StoreLimits) -> Option<MapPage> {
         let (used, whole) = self.map.used_pages();
         if whole + self.paging.loading.len() >= limits.map_pages_max() {
@@ -178,7 +183,7 @@ impl SpaceMap {
         if overdue.is_some() || edits <= self.edits_max(limits) {
             return overdue;
         }
-        // Going round, the next page has waited longest. One that has far fewer edits than others waits on.
+        // In round-robin order the next page has waited longest. Skip pages with far fewer edits than average.
         let mut pages = self.map.edits_after(self.paging.edits_hand);
         let (page, _) = pages.find(|(page, count)| *count > edits / used / 2 && is_idle(page))?;
         drop(pages);
@@ -190,7 +195,8 @@ impl SpaceMap {
         }
     }
 
-    /// Drops the fullest of the next few pages, if that leaves `want` blocks at hand, and `long` in long runs.
+    /// Evicts the fullest of the next few map pages, provided that resident pages keep `want` free blocks and `long`
+    /// blocks in long runs. Returns whether a page was evicted.
     fn evict(&mut self, want: u64, long: u64) -> bool {
         let (resident, hand) = (self.map.resident(), self.paging.hand);
         let next = resident.range(MapPage(hand.0 + 1)..).chain(resident.range(..=hand));
@@ -210,7 +216,8 @@ impl SpaceMap {
         leaves
     }
 
-    /// A page's home stays while the page is not in memory, so the read needs no fence.
+    /// Starts reading copy number `copy` of map page `page`. The read needs no protection against block reuse, because
+    /// a page is never relocated while it is not in memory.
     fn read_page(&mut self, page: MapPage, copy: usize, io: &mut Io) {
         let home = self.map.home(page).expect("a page that is read has a home");
         self.paging.loading.insert(page, (copy, self.allocator.summary(page)));
@@ -218,7 +225,7 @@ impl SpaceMap {
         io.begin_read(Purpose::MapLoad(page), home.places[copy], 1);
     }
 
-    /// A read of a page has ended.
+    /// Handles a completed read of map page `page`. If the first copy is bad, tries the second.
     pub(crate) fn page_read(&mut self, page: MapPage, result: Result<Bytes, DiskError>, io: &mut Io) -> PageRead {
         let (copy, _) = self.paging.loading.remove(&page).expect("it was being read");
         let home = self.map.home(page).expect("a page that is read has a home");
@@ -247,7 +254,8 @@ impl SpaceMap {
         self.allocator.page_in(page, marked);
     }
 
-    /// Has the blocks of the map that stand in closed regions written elsewhere. Else they might stay for months.
+    /// Schedules a rewrite of the map blocks stored in regions that compaction is clearing. Otherwise they might stay
+    /// there for months.
     pub(crate) fn rewrite_map_in_closed_regions(&mut self) {
         let homes = self.map.homes(MapPage(0));
         let closed = homes.filter(|(_, home)| home.places.iter().any(|place| self.allocator.is_closed(*place)));
@@ -255,7 +263,7 @@ impl SpaceMap {
         closed.into_iter().for_each(|number| self.map.rewrite(number));
     }
 
-    /// Puts all pages of a fresh device into memory.
+    /// Brings all map pages of a freshly formatted device into memory.
     #[cfg(test)]
     pub(crate) fn page_in_all(&mut self) {
         for page in (0..self.map.pages() as u32).map(MapPage) {
@@ -265,7 +273,8 @@ impl SpaceMap {
         }
     }
 
-    /// Nothing is given out from this block on. It lies behind all that is marked, so its page needs no read.
+    /// Sets the allocation limit to `end`. It lies beyond all used blocks, so its map page can be made resident without
+    /// a read.
     pub(super) fn set_end(&mut self, end: u64) {
         if end < self.end() && !end.is_multiple_of(self.map.page_blocks()) && !self.map.marked().has(end) {
             self.page_in(self.map.page_of(end), None);

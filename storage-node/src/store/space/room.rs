@@ -1,6 +1,6 @@
-//! Room for a device that is a file. A file system finds room for a block only when it is written first, and may have
-//! none left by then; a write that fails would end the device. So it has to promise room before anything is given out
-//! there, and where it does not, the device is full for now.
+//! Preallocation for a device that is a sparse file. A file system allocates a block only on its first write and may be
+//! full by then, and a failed write would stop the store. The store therefore uses only blocks that the file system has
+//! preallocated. If preallocation fails, the device counts as full for the time being.
 
 use std::ops::Range;
 
@@ -9,35 +9,36 @@ use cairn_proto::time::Time;
 use crate::store::limits::{ROOM_PAUSE, StoreLimits};
 use crate::store::space::SpaceMap;
 
-/// What the file system has promised.
+/// State of preallocation in the sparse file that backs the device.
 #[derive(Debug, Default)]
 pub(super) struct Room {
-    /// There is room for all blocks before it.
+    /// All blocks before this one are preallocated.
     promised: u64,
-    /// Free blocks that a request waits for.
+    /// Number of free blocks that a waiting request needs.
     needed: u64,
-    /// When it is asked again, if it had no room when it was asked last.
+    /// Time at which to retry preallocation, if the last attempt failed for lack of space.
     ask_at: Option<Time>,
 }
 
 impl Room {
-    /// Whether the device is full because the file system is.
+    /// Whether the last preallocation fell short because the file system is full.
     fn is_refused(&self) -> bool {
         self.ask_at.is_some()
     }
 }
 
-/// Why room is asked for.
+/// Situation in which the store requests preallocation of its backing file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RoomFor {
-    /// The store is open.
+    /// Normal operation of an open store.
     Use,
-    /// A device that is being opened goes on with its log where it was, which may be far beyond what is used now.
+    /// Opening the device. The log continues at its previous position, which may be far beyond the space in use.
     Opening,
 }
 
 impl SpaceMap {
-    /// Nothing is given out but where there is room: what was used has it. Returns whether that is all of the device.
+    /// Restricts allocation to the part of the backing file that has already been used, and thus is allocated. Returns
+    /// whether that is the entire device.
     pub(crate) fn limit_to_room(&mut self) -> bool {
         self.room.promised = self.zero_ahead.used_end();
         if self.room.promised >= self.allocator.space().end {
@@ -47,7 +48,8 @@ impl SpaceMap {
         false
     }
 
-    /// Free blocks for which there will be room when it is asked for, as far as is known.
+    /// Returns the number of free blocks that are not preallocated yet but are expected to be. Zero while the file
+    /// system is full.
     pub(crate) fn to_be_promised(&self) -> u64 {
         if self.room.is_refused() {
             0
@@ -56,22 +58,23 @@ impl SpaceMap {
         }
     }
 
-    /// A request waits for so many free blocks.
+    /// Records that a request is waiting for `blocks` free blocks, so that the next preallocation covers them.
     pub(crate) fn note_needed(&mut self, blocks: u64) {
         self.room.needed = blocks;
     }
 
-    /// Whether the file system may be asked for room now.
+    /// Whether preallocation may be requested now: part of the file is still unallocated, and no retry delay is
+    /// pending.
     pub(crate) fn may_ask_for_room(&self, now: Time) -> bool {
         let is_enough = self.room.promised >= self.allocator.space().end;
         !is_enough && self.room.ask_at.is_none_or(|at| at <= now)
     }
 
-    /// Blocks for which room is to be promised now, the first ones first. `reserve` is what log, checkpoints and
-    /// overwrites may need.
+    /// Returns the blocks to preallocate now, in ascending order, if any. `reserve` is the number of blocks reserved
+    /// for the log, checkpoints and overwrites.
     pub(crate) fn room_wanted(&self, reserve: u64, limits: &StoreLimits, purpose: RoomFor) -> Option<Range<u64>> {
         let ahead = u64::from(limits.room_ahead_blocks);
-        // Beside what comes next there is always room for the reserve.
+        // Keep the reserve preallocated in addition to the space for upcoming writes.
         let missing = (reserve + ahead).max(self.room.needed).saturating_sub(self.free());
         let log = match purpose {
             RoomFor::Opening => self.log_end(),
@@ -83,8 +86,8 @@ impl SpaceMap {
         (needed > self.room.promised).then_some(self.room.promised..more)
     }
 
-    /// There is room for all blocks before `end`, of those that were `wanted`. Returns whether the device is full by
-    /// this, and was not before.
+    /// Records that the request for `wanted` has preallocated all blocks before `end`. Returns `true` if a shortfall
+    /// has newly made the device full.
     pub(crate) fn set_room(&mut self, now: Time, wanted: Range<u64>, end: u64) -> bool {
         let was_refused = self.room.is_refused();
         self.room.needed = 0;
@@ -94,8 +97,8 @@ impl SpaceMap {
         self.room.is_refused() && !was_refused
     }
 
-    /// Gives back what the log has taken beyond the room that there is: its runs were taken before anybody knew how far
-    /// that goes. Returns whether the places where it goes on have room.
+    /// Releases the parts of the log's runs beyond the preallocated area; they were allocated before its size was
+    /// known. Returns whether the blocks at which the log must continue are preallocated.
     pub(crate) fn cut_log_to_room(&mut self) -> bool {
         self.cut_log(self.room.promised)
     }

@@ -1,5 +1,5 @@
-//! Zeroes written ahead of the allocator: the first write to an unwritten extent of a file costs a commit of the file
-//! system's journal, so it is made in the background. The allocator prefers blocks that were written before.
+//! Writes zeroes ahead of the allocator. The first write to an unwritten extent of a file costs a commit of the file
+//! system's journal, so it is done in the background. The allocator prefers blocks that have been written before.
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
@@ -10,12 +10,12 @@ use crate::store::io::{Io, Purpose};
 use crate::store::limits::StoreLimits;
 use crate::store::space::SpaceMap;
 
-/// How far the device was written.
+/// State of pre-zeroing a backing file ahead of the allocator.
 #[derive(Debug, Default)]
 pub(super) struct ZeroAhead {
-    /// The block after the highest one used.
+    /// One past the highest block that has been used.
     used_end: u64,
-    /// Blocks of the write in flight.
+    /// Size in blocks of the zeroing write in flight, if any.
     in_flight: Option<u32>,
     zeroes: Bytes,
 }
@@ -34,18 +34,18 @@ impl ZeroAhead {
 }
 
 impl SpaceMap {
-    /// The block after the highest one ever used or known to have been written.
+    /// Returns one past the highest block that has ever been used or zeroed.
     pub(crate) fn used_end(&self, limits: &StoreLimits) -> u64 {
         let written = if limits.zero_ahead { self.allocator.frontier } else { 0 };
         self.zero_ahead.used_end.max(written)
     }
 
-    /// Blocks before this one are used.
+    /// Extends the used area of the device to include all blocks before `end`.
     pub(crate) fn note_used(&mut self, end: u64) {
         self.zero_ahead.used_end = self.zero_ahead.used_end.max(end);
     }
 
-    /// These writes use blocks.
+    /// Extends the used area of the device to cover `writes`.
     pub(crate) fn note_writes(&mut self, writes: &[(u64, Vec<Bytes>)]) {
         for (place, buffers) in writes {
             let bytes: usize = buffers.iter().map(Bytes::len).sum();
@@ -53,12 +53,12 @@ impl SpaceMap {
         }
     }
 
-    /// Blocks that are taken only while zeroes are written to them.
+    /// Returns the number of blocks that are temporarily allocated for the zeroing write in flight.
     pub(crate) fn being_zeroed(&self) -> u64 {
         u64::from(self.zero_ahead.in_flight.unwrap_or(0))
     }
 
-    /// Where zeroes are to be written next, beyond everything used and taken; `None` if not now.
+    /// Returns the next extent to zero, beyond all used and allocated blocks, or `None` if no zeroing is due.
     pub(crate) fn next_zeroes(&mut self, limits: &StoreLimits) -> Option<Extent> {
         if self.zero_ahead.in_flight.is_some() {
             return None;
@@ -67,11 +67,11 @@ impl SpaceMap {
         let ahead = u64::from(want) * u64::from(limits.zero_ahead_runs);
         let end = self.allocator.end().min(self.zero_ahead.used_end + ahead);
         let from = self.allocator.frontier.max(self.zero_ahead.used_end);
-        // Not a few blocks for every few that are used.
+        // Wait until a full write is due, rather than zeroing a few blocks at a time.
         if from + u64::from(want) > end {
             return None;
         }
-        // What is taken beyond the frontier is written by whoever took it, and a gap between two such is not worth a
+        // Allocated blocks beyond the frontier are written by their owners, and a small gap between them is not worth a
         // write.
         let run = self.allocator.first_free(from..end, want);
         let whole = run.filter(|run| run.count == want);
@@ -81,7 +81,7 @@ impl SpaceMap {
         whole
     }
 
-    /// Writes zeroes there. The blocks are taken until that has ended.
+    /// Issues a write of zeroes to `run`. Its blocks stay allocated until the write completes.
     pub(crate) fn write_zeroes(&mut self, run: Extent, io: &mut Io) {
         for block in run.places() {
             self.allocator.take(block);
@@ -96,7 +96,7 @@ impl SpaceMap {
         io.begin_write(Purpose::ZeroAhead, run.place, vec![zeroes]);
     }
 
-    /// Returns how many blocks were zeroed.
+    /// Handles the completion of the zeroing write: frees its blocks, and returns their number.
     pub(crate) fn zeroes_written(&mut self) -> u64 {
         let blocks = self.zero_ahead.in_flight.take().expect("zeroes were being written");
         let from = self.allocator.frontier;

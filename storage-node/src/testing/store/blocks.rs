@@ -1,4 +1,4 @@
-//! The blocks of a replica, run-length: a discarded chunk is one run, as it is in the store.
+//! A run-length encoded map of a replica's block states. A discarded chunk is a single run, as it is in the store.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,10 @@ use cairn_proto::block::{BlockState, Content, Run};
 use cairn_proto::ids::{ChunkIndex, Layer};
 use cairn_proto::units::BlockRange;
 
-/// A block's name: chunk, layer, block.
+/// Address of a block: chunk, layer, and block index within the chunk.
 pub type Key = (u32, u32, u32);
 
-/// Blocks `start .. end` that are all the same.
+/// A run of blocks `start .. end` that all have the same state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Piece {
     start: u32,
@@ -17,20 +17,21 @@ struct Piece {
     state: BlockState,
 }
 
-/// All blocks but those never written. Two of the same content are equal.
+/// The states of all blocks of a replica that have ever been written. The representation is canonical, so maps with the
+/// same content compare equal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Blocks {
-    /// By chunk and layer; in order, apart, and as long as they can be.
+    /// Runs by chunk and layer. They are sorted, disjoint and of maximal length.
     pieces: BTreeMap<(u32, u32), Vec<Piece>>,
 }
 
 impl Blocks {
-    /// No block.
+    /// The empty map.
     pub const NONE: Blocks = Blocks {
         pieces: BTreeMap::new(),
     };
 
-    /// A block; `None` if it was never written.
+    /// Returns the state of a block, or `None` if it was never written.
     pub fn get(&self, key: &Key) -> Option<&BlockState> {
         let (chunk, layer, block) = *key;
         let pieces = self.pieces.get(&(chunk, layer))?;
@@ -38,12 +39,13 @@ impl Blocks {
         (piece.start <= block).then_some(&piece.state)
     }
 
-    /// Makes all blocks of the range the same.
+    /// Sets all blocks of `range` in `layer` to `state`.
     pub fn set(&mut self, layer: u32, range: BlockRange, state: BlockState) {
         self.update(layer, range, |_| Some(state));
     }
 
-    /// Changes blocks of the range: `new` is told what a block is and says what it becomes, if anything else.
+    /// Updates the blocks of `range` in `layer`. `new` maps a block's state to its new state, or to `None` to leave it
+    /// unchanged.
     pub fn update(&mut self, layer: u32, range: BlockRange, new: impl Fn(BlockState) -> Option<BlockState>) {
         let pieces = self.pieces.entry((range.chunk().0, layer)).or_default();
         let (start, end) = (range.start(), range.end());
@@ -73,12 +75,11 @@ impl Blocks {
         }
     }
 
-    /// Forgets all blocks.
     pub fn clear(&mut self) {
         self.pieces.clear();
     }
 
-    /// All blocks, in order.
+    /// Iterates over all runs of written blocks, in order.
     pub fn runs(&self) -> impl Iterator<Item = Run> {
         self.pieces.iter().flat_map(|((chunk, layer), pieces)| {
             pieces.iter().map(|piece| Run {
@@ -90,7 +91,8 @@ impl Blocks {
         })
     }
 
-    /// The blocks with each layer put into another one, or left out. Where layers meet, the newest version stays.
+    /// Returns a copy with each layer mapped to the layer that `into` returns, or omitted for `None`. Where layers
+    /// overlap, the newest version wins.
     pub fn merged(&self, into: impl Fn(Layer) -> Option<Layer>) -> Blocks {
         let mut merged = Blocks::NONE;
         for Run { layer, range, state } in self.runs() {
@@ -101,7 +103,7 @@ impl Blocks {
         merged
     }
 
-    /// Blocks that hold data.
+    /// Returns the number of blocks that hold data.
     pub fn data(&self) -> u64 {
         let data = self
             .pieces
@@ -111,7 +113,7 @@ impl Blocks {
         data.map(|piece| u64::from(piece.end - piece.start)).sum()
     }
 
-    /// The first block in which two differ.
+    /// Returns the first block whose state differs between `self` and `other`.
     pub fn difference(&self, other: &Blocks) -> Option<Key> {
         let keys = self.pieces.keys().chain(other.pieces.keys());
         let differs = |key: &&(u32, u32)| self.pieces.get(key) != other.pieces.get(key);
@@ -126,7 +128,7 @@ impl Blocks {
     }
 }
 
-/// Makes one piece of those from one place to another that follow each other and are the same.
+/// Coalesces adjacent runs with the same state among `pieces[from..to]`.
 fn merge(pieces: &mut Vec<Piece>, from: usize, to: usize) {
     for i in (from + 1..to.min(pieces.len())).rev() {
         let (before, piece) = (pieces[i - 1], pieces[i]);

@@ -1,4 +1,4 @@
-//! Names and content for tests: every block says which block it is and which version wrote it.
+//! Ids and block content for tests. Each block's content encodes its address and the version that wrote it.
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
@@ -16,7 +16,7 @@ pub const GROUP: GroupId = GroupId {
     index: GroupIndex(1),
 };
 
-/// Who a test device is.
+/// Returns the fixed format parameters of test devices.
 pub fn params() -> FormatParams {
     FormatParams {
         cluster: ClusterId([1; 16]),
@@ -26,12 +26,12 @@ pub fn params() -> FormatParams {
     }
 }
 
-/// Blocks of a chunk. Panics if they are not within it.
+/// Builds a range of `blocks` blocks from `start` in `chunk`. Panics if it does not fit in the chunk.
 pub fn range(chunk: u32, start: u32, blocks: u32) -> BlockRange {
     BlockRange::new(ChunkIndex(chunk), start, blocks).expect("a range within a chunk")
 }
 
-/// What a version wrote to a block of the volume.
+/// Returns the deterministic test content that `version` writes to the block `volume_block`.
 pub fn content(volume_block: u64, version: Version) -> Vec<u8> {
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     block.extend_from_slice(&volume_block.to_le_bytes());
@@ -42,7 +42,7 @@ pub fn content(volume_block: u64, version: Version) -> Vec<u8> {
     block
 }
 
-/// The same for a range.
+/// Returns the deterministic test content that `version` writes to all blocks of `range`.
 pub fn contents(range: BlockRange, version: Version) -> Bytes {
     let mut buf = BlockBuf::zeroed(range.count() as usize);
     for (i, block) in (0..).zip(buf.chunks_exact_mut(BLOCK_BYTES)) {
@@ -51,7 +51,7 @@ pub fn contents(range: BlockRange, version: Version) -> Bytes {
     buf.freeze()
 }
 
-/// What a write puts into its range if it is of data.
+/// Builds the payload (test content and checksums) of a data write of `version` to `range`.
 pub fn data(range: BlockRange, version: Version) -> WriteContent {
     let bytes = contents(range, version);
     WriteContent::Data {
@@ -60,7 +60,7 @@ pub fn data(range: BlockRange, version: Version) -> WriteContent {
     }
 }
 
-/// A write to [`GROUP`].
+/// Builds a write request for the test group [`GROUP`].
 pub fn write(layer: Layer, range: BlockRange, version: Version, content: WriteContent) -> StoreRequest {
     StoreRequest::Write {
         group: GROUP,

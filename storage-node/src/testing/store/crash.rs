@@ -1,7 +1,9 @@
-//! Crash consistency, exhaustively. A workload that its seed fixes is run once to learn what each commit holds. Then it
-//! is run again, and power is cut at every operation: when it is submitted, when it completes, and when its end is
-//! acknowledged. Recovery must find exactly the state after the last acknowledged commit, or after one that holds whole
-//! requests of the one batch that was in flight. Power is cut at every operation of recovery too.
+//! Exhaustive crash consistency test of the store.
+//!
+//! A seeded workload is run once to record the expected state after each commit. It is then run again, and power is cut
+//! at every operation: when it is submitted, when it completes, and when its result is acknowledged. Recovery must find
+//! exactly the state after the last acknowledged commit, or after one that adds complete requests of the one batch that
+//! was in flight. Power is also cut at every operation of recovery.
 
 use std::cell::Cell;
 use std::fmt;
@@ -21,68 +23,69 @@ use crate::store::inspect::{InspectOptions, inspect};
 use crate::store::{ScrubCursor, StoreLimits, StoreState};
 use crate::testing::{Cut, MemoryDevice, Prng};
 
-/// What is run, and how much of it.
+/// Parameters of one crash consistency test run.
 #[derive(Clone, Debug)]
 pub struct CrashRun {
-    /// Chooses the workload, the order of completions, and what power cuts leave.
+    /// Seed that determines the workload, the order of completions, and the outcome of each power cut.
     pub seed: u64,
-    /// Blocks of the device.
+    /// Size of the device in blocks.
     pub blocks: u64,
-    /// Whether completed writes need a flush.
+    /// Whether the device has a volatile cache, so that completed writes need a flush.
     pub volatile_cache: bool,
-    /// Limits of the store.
     pub limits: StoreLimits,
     /// Whether the workload has snapshots, deletions and rollbacks.
     pub has_views: bool,
-    /// Requests of the workload.
+    /// Number of requests in the workload.
     pub requests: u64,
-    /// Blocks of each chunk that data is written to.
+    /// Number of blocks at the start of each chunk to which the workload writes data.
     pub span: u32,
-    /// Blocks of one request of data at the most.
+    /// Maximum size of a data write, in blocks.
     pub largest: u64,
-    /// Outcomes by chance for each cut that puts more than [`SUBSETS_MAX`] blocks at risk.
+    /// Number of random outcomes of each kind to try for a power cut that puts more than [`SUBSETS_MAX`] blocks at
+    /// risk.
     pub torn: u32,
-    /// After every so many cuts, recovery is cut at each of its own operations.
+    /// Interval, in power cuts, at which the recovery itself is also cut at each of its operations.
     pub nested_every: u64,
-    /// After every so many cuts, the store goes on working and is opened anew.
+    /// Interval, in power cuts, at which the recovered store serves further requests and is then reopened.
     pub works_on_every: u64,
-    /// After every so many cuts, each block of the device must have one owner.
+    /// Interval, in power cuts, at which the device is audited to check that each allocated block has exactly one
+    /// owner.
     pub audit_every: u64,
-    /// Only this moment, to replay a failure.
+    /// If set, power is cut only at the moment with this number, to replay a failure.
     pub only: Option<u64>,
 }
 
-/// Where so few blocks are at risk, every subset of them is kept once.
+/// If at most this many blocks have non-durable writes at a power cut, every subset of surviving blocks is tested.
 pub const SUBSETS_MAX: usize = 3;
 
-/// What was done.
+/// Statistics of crash consistency test runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CrashTotals {
-    /// Operations that the device completed in the workload.
+    /// Number of disk operations completed in the workload.
     pub operations: u64,
-    /// Commits of the workload.
+    /// Number of commits in the workload.
     pub commits: u64,
-    /// Checkpoints of the workload.
+    /// Number of checkpoints in the workload.
     pub checkpoints: u64,
     /// Requests refused because the device was full.
     pub no_space: u64,
-    /// Blocks that were moved together.
+    /// Number of blocks moved by compaction.
     pub moved: u64,
     /// Blocks that were written to the device.
     pub blocks_written: u64,
-    /// Moments at which power was cut.
+    /// Number of points in time at which power was cut.
     pub moments: u64,
-    /// Recoveries from those cuts: each moment has several outcomes.
+    /// Number of recoveries tested. Each power cut is tested with several outcomes.
     pub recoveries: u64,
-    /// Recoveries from cuts during recovery.
+    /// Number of recoveries from power cuts that interrupted another recovery.
     pub nested: u64,
-    /// Outcomes of cuts while the device was formatted.
+    /// Number of outcomes tested for power cuts during formatting.
     pub formatted: u64,
-    /// Blocks that were moved only to make room for others.
+    /// Number of blocks moved only to free space for other blocks.
     pub moved_for_room: u64,
-    /// Writes that were buffered.
+    /// Number of writes whose index changes were buffered.
     pub buffered: u64,
-    /// Merges of buffered changes in the background.
+    /// Number of background merges of buffered index changes.
     pub merges: u64,
 }
 
@@ -104,19 +107,18 @@ impl std::ops::AddAssign for CrashTotals {
     }
 }
 
-/// What went wrong, and where.
+/// A failure of a crash consistency test, with the information needed to replay it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CrashFailure {
-    /// The seed.
     pub seed: u64,
-    /// The moment of the cut; `None` if it went wrong before any.
+    /// Number of the moment at which power was cut, or `None` if the failure happened without a power cut.
     pub moment: Option<u64>,
-    /// What was found.
+    /// Description of the failure.
     pub words: String,
 }
 
 impl CrashFailure {
-    /// The command that shows it again.
+    /// Returns the command line that reproduces the failure.
     pub fn replay(&self) -> String {
         let moment = self.moment.map(|moment| format!(" --moment {moment}"));
         format!("chaos store --seed {}{}", self.seed, moment.unwrap_or_default())
@@ -137,8 +139,8 @@ impl fmt::Display for CrashFailure {
 impl std::error::Error for CrashFailure {}
 
 impl CrashRun {
-    /// The run of a seed: device, limits and mix of requests differ from seed to seed, all small enough that the log
-    /// wraps, checkpoints come often, and many devices fill up.
+    /// Derives the parameters of a run from `seed`. The device, limits and request mix vary by seed, and all are small
+    /// enough that the log wraps, checkpoints are frequent, and many devices fill up.
     pub fn of_seed(seed: u64) -> CrashRun {
         let mut prng = Prng::new(seed ^ 0x6372_6173_6865_6473);
         let full = seed.is_multiple_of(3);
@@ -171,16 +173,16 @@ impl CrashRun {
         };
         run.limits.takes_room = run.limits.zero_ahead;
         if seed % 7 >= 4 {
-            // Pages of the free-space map come and go, as on a large device.
+            // Force pages of the free-space map to be loaded and evicted, as on a large device.
             run.limits.map_page_blocks = 64;
             run.limits.map_pages_resident = 1 + seed as usize % 3;
         }
         if run.has_views {
-            // Comparing all views takes about three times as long.
+            // Checking all views takes about three times as long, so test fewer nested cuts.
             run.nested_every *= 3;
         }
         if run.has_views && !full && prng.chance(1, 2) {
-            // Views are to have the same blocks.
+            // Use a small range, so that different views write the same blocks.
             run.span = 24;
         }
         run.limits.block_pages_max = prng.between(1, 3) as u32;
@@ -188,7 +190,7 @@ impl CrashRun {
         run
     }
 
-    /// The next request of the workload, beside those that are open.
+    /// Generates the workload's next request, given the requests in flight in `open`.
     fn request(
         &self,
         workload: &mut Workload,
@@ -205,7 +207,7 @@ impl CrashRun {
         workload.request_with_views(prng, &rig.store, open.is_empty(), !has_table)
     }
 
-    /// Runs it: first the formatting of the device alone, then the workload.
+    /// Runs the test: first power cuts during formatting, then power cuts during the workload.
     pub fn run(&self) -> Result<CrashTotals, Box<CrashFailure>> {
         let moment = Cell::new(None);
         let outcome = unwinding(|| {
@@ -239,7 +241,7 @@ impl CrashRun {
         })
     }
 
-    /// Runs the workload; shows each moment of it to `visit`.
+    /// Runs the workload, and calls `visit` at each moment at which power could be cut.
     fn play(&self, learned: &mut Learned, visit: &mut dyn FnMut(Moment) -> Result<(), String>) -> Result<(), String> {
         let mut prng = Prng::new(self.seed);
         let geometry = DiskGeometry {
@@ -284,7 +286,7 @@ impl CrashRun {
         Ok(())
     }
 
-    /// Opens the device anew between two requests. What was acknowledged before goes on to be there.
+    /// Reopens the device between two requests, and checks that the last commit is recovered.
     fn open_anew(
         &self,
         mut rig: Rig,
@@ -305,7 +307,7 @@ impl CrashRun {
         Ok(rig)
     }
 
-    /// What is left of a moment's writes.
+    /// Returns the power cut outcomes to test for the non-durable writes of `device`.
     fn cuts(&self, device: &MemoryDevice, prng: &mut Prng) -> Vec<Cut> {
         let at_risk = device.blocks_at_risk();
         if at_risk <= SUBSETS_MAX {
@@ -321,8 +323,8 @@ impl CrashRun {
         cuts
     }
 
-    /// Each block that is taken must have one owner, and all data be what the index says, without opening the device.
-    /// That costs ten times as much as opening it.
+    /// On every `audit_every`-th turn, inspects the device offline: each allocated block must have one owner, and all
+    /// data must match the index. An audit costs ten times as much as opening the store.
     fn audit(&self, device: &MemoryDevice, turn: u64) -> Result<(), String> {
         if !turn.is_multiple_of(self.audit_every) {
             return Ok(());
@@ -338,7 +340,8 @@ impl CrashRun {
         }
     }
 
-    /// Opens a device. All of the index may stay in memory, so that all of them can be compared.
+    /// Opens the store on `device` and runs recovery. The memory limit is raised, so that the whole index can stay
+    /// cached for the comparison.
     fn recovered(&self, device: MemoryDevice, seed: u64) -> Result<Rig, String> {
         let limits = StoreLimits {
             index_memory_max: 16 << 20,
@@ -362,12 +365,12 @@ fn settle(rig: &mut Rig, visit: &mut dyn FnMut(Moment) -> Result<(), String>) ->
     }
 }
 
-/// What the first run of the workload has shown.
+/// The expected states, recorded during the first run of the workload.
 #[derive(Default)]
 struct Learned {
-    /// In flight, by ticket.
+    /// Requests in flight, with their tickets.
     open: Vec<(u64, StoreRequest)>,
-    /// What the store holds after each commit that acknowledged something, in order of the commits.
+    /// Expected content of the store after each commit that acknowledged a request, in commit order.
     states: Vec<(u64, Arc<Model>)>,
     totals: CrashTotals,
 }
@@ -378,7 +381,8 @@ impl Learned {
         self.open.push((ticket, request));
     }
 
-    /// What goes on in the background of a device. What the read finds is moved together if it is scattered.
+    /// Generates a random background request: clearing regions, compaction, scrub, or a read whose range is then
+    /// compacted if it is fragmented.
     fn housekeeping(&self, prng: &mut Prng) -> StoreRequest {
         let from = ScrubCursor::START;
         match prng.below(5) {
@@ -449,7 +453,7 @@ impl Learned {
         self.states.last().map_or(&NOTHING, |(_, model)| model)
     }
 
-    /// What the store holds after a commit.
+    /// Returns the expected content of the store after `commit`.
     fn after(&self, commit: u64) -> Arc<Model> {
         let index = self.states.partition_point(|(held, _)| *held <= commit);
         index
@@ -457,7 +461,7 @@ impl Learned {
             .map_or_else(Default::default, |index| self.states[index].1.clone())
     }
 
-    /// How many commits that acknowledge something there are above one and up to another.
+    /// Counts the commits that acknowledged a request and are greater than `above` and at most `to`.
     fn between(&self, above: u64, to: u64) -> usize {
         let commits = self
             .states
@@ -466,7 +470,7 @@ impl Learned {
         commits.count()
     }
 
-    /// A store is about to be forgotten, and its counters with it.
+    /// Adds a store's counters to the totals before the store is dropped.
     fn end_of_life(&mut self, rig: &Rig) {
         self.totals.operations += rig.completed;
         self.totals.commits = rig.store.commit_seq().0;
@@ -478,7 +482,7 @@ impl Learned {
     }
 }
 
-/// Cuts power at each moment of the second run.
+/// Cuts power at each moment of the workload's second run, and checks what is recovered.
 struct Checker<'a> {
     run: &'a CrashRun,
     learned: &'a Learned,
@@ -494,7 +498,7 @@ impl Checker<'_> {
             return Ok(());
         }
         self.moment.set(Some(number));
-        // Draws of one moment do not shift those of the next: it can be replayed alone.
+        // Seed each moment separately, so that it can be replayed alone.
         let mut prng = Prng::new(Prng::new(self.run.seed ^ number.rotate_left(32)).next_u64());
         for (i, cut) in (0..).zip(self.run.cuts(&at.device, &mut prng)) {
             let mut device = at.device.clone();
@@ -530,8 +534,8 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// What was recovered must be a state that the workload went through, no older than what was acknowledged, and
-    /// newer by one batch at the most. Returns the commit.
+    /// Checks that the recovered state is one that the workload went through, no older than the commit `acknowledged`
+    /// and at most one batch newer. Returns the recovered commit.
     fn check(&self, rig: &mut Rig, acknowledged: u64) -> Result<u64, String> {
         let commit = rig.store.recovered_seq().0;
         if commit < acknowledged {
@@ -549,7 +553,7 @@ impl Checker<'_> {
         Ok(commit)
     }
 
-    /// The store must hold this, and account for it.
+    /// Checks that the store's content equals `expected`, and that its space accounting matches.
     fn holds(&self, rig: &mut Rig, expected: &Model) -> Result<(), String> {
         let found = Model::observe(rig)?;
         if rig.store.pages_left(GROUP.volume) {
@@ -567,13 +571,14 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// A recovered store serves, and keeps what it then acknowledges.
+    /// Checks that a recovered store serves new requests, and keeps those that it acknowledges across another power
+    /// cut.
     fn works_on(&self, mut rig: Rig, commit: u64, prng: &mut Prng) -> Result<(), String> {
         let mut model = Model::clone(&self.learned.after(commit));
         let mut workload = Workload::new(self.run.span, self.run.largest);
         workload.seq = 1_000_000;
         if self.run.has_views {
-            // A cut is above all that was written before.
+            // A snapshot's cut must be above all versions written earlier.
             workload.generation = 1000;
         }
         let mut done = Vec::new();
@@ -597,7 +602,7 @@ impl Checker<'_> {
             .map_err(|words| format!("opened a second time: {words}"))
     }
 
-    /// Cuts power at each operation of a recovery that comes to `commit`.
+    /// Cuts power at each operation of a recovery that would reach `commit`, and checks the recovery that follows.
     fn cut_recovery(
         &mut self,
         device: MemoryDevice,
@@ -624,10 +629,12 @@ impl Checker<'_> {
         }
     }
 
-    /// A recovery that follows another one, which came to `commit`. Once that one was open it may have told so: then
-    /// nothing but `commit` may be found, and on top the batch that ended the other recovery and those that gave back
-    /// what was dropped, which change nothing that can be seen. Before, nobody knows of it, and the batch that it did
-    /// not believe may be found after all: see "Power cuts, case by case" in DESIGN.md.
+    /// Checks a recovery that follows an interrupted one, which would have reached `commit`.
+    ///
+    /// If `told` is set, the first recovery had finished and may have reported its result. Then only the state of
+    /// `commit` may be found, plus the batch that ended that recovery and those that freed dropped data, which change
+    /// nothing visible. Otherwise its result was never exposed, and the batch that it rejected may be recovered after
+    /// all. See "Power cuts, case by case" in DESIGN.md.
     fn check_again(&self, rig: &mut Rig, acknowledged: u64, commit: u64, told: bool) -> Result<(), String> {
         let found = rig.store.recovered_seq().0;
         if found <= commit {
@@ -640,15 +647,15 @@ impl Checker<'_> {
         outcome.or_else(|_| self.check(rig, acknowledged).map(|_| ()))
     }
 
-    /// The process is killed, not the machine: what it wrote without a flush is seen by the next one. Power fails when
-    /// that one has just opened the device; it may have told others what it found.
+    /// Tests a process kill followed by a power failure. The next process sees the unflushed writes and may report them
+    /// as recovered, so they must survive a power cut right after it has opened the device.
     fn killed(&mut self, at: &Moment, prng: &mut Prng) -> Result<(), String> {
         let mut device = at.device.clone();
         device.process_killed(prng);
         self.totals.recoveries += 1;
         let mut rig = self.run.recovered(device, prng.next_u64())?;
         let commit = self.check(&mut rig, at.acknowledged)?;
-        // Beside the batch that ends recovery, those that give back what was dropped.
+        // This includes the batch that ends recovery and those that free dropped data.
         let expected = rig.store.commit_seq().0;
         rig.device.power_cut_as(Cut::AllLost, prng);
         let mut again = self.run.recovered(rig.device, prng.next_u64())?;
@@ -670,7 +677,7 @@ fn compare(expected: &Model, found: &Model) -> Result<(), String> {
     }
 }
 
-/// A request without its content.
+/// Formats a request for error messages, omitting its data.
 pub fn brief(request: &StoreRequest) -> String {
     use crate::store::api::WriteContent;
     match request {
@@ -706,7 +713,7 @@ pub fn brief(request: &StoreRequest) -> String {
     }
 }
 
-/// A panic is a failure like others: the store's assertions are part of the proof.
+/// Calls `run` and converts a panic into an error, because the store's assertions are part of the test.
 pub fn unwinding<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let words = panic.downcast_ref::<String>().cloned();

@@ -1,6 +1,6 @@
-//! Power cuts while a device is being formatted: at every operation, with what was not flushed lost, torn and
-//! reordered. Afterwards it is well formatted, or as it was before anything counted, or formatting can begin anew
-//! without anybody being asked again.
+//! Tests power cuts at every operation of formatting a device, with unflushed writes lost, torn and reordered.
+//! Afterwards the device must be fully formatted, or be as it was before, or be formattable again without a new
+//! confirmation from the operator.
 
 use cairn_proto::disk::{DeviceBlock, DiskGeometry};
 use cairn_proto::ids::Incarnation;
@@ -14,22 +14,21 @@ use crate::store::{Formatter, Identity, Store, StoreLimits, StoreState};
 use crate::testing::store::workload::Workload;
 use crate::testing::{Cut, MemoryDevice, Prng};
 
-/// What stood on the device before.
+/// Content of the test device before it is formatted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Before {
-    /// Nothing.
+    /// The device is blank.
     Blank,
-    /// A device of Cairn with data; it is formatted with the same UUID and another incarnation.
+    /// A Cairn store with data. It is reformatted with the same UUID and a new incarnation.
     Cairn,
-    /// Something else's data in every block.
+    /// Foreign data in every block.
     Foreign,
 }
 
-/// Formats a device of so many blocks and cuts power at every operation of it. Returns how many outcomes were looked
-/// at.
+/// Formats a device of the given `geometry`, cutting power at every operation. Returns the number of outcomes checked.
 ///
 /// # Errors
-/// What was found, in words.
+/// A description of the violation that was found.
 pub fn cut_formatting(geometry: DiskGeometry, before: Before, seed: u64) -> Result<u64, String> {
     let mut prng = Prng::new(seed);
     let (mut device, former) = prepared(geometry, before, &mut prng);
@@ -123,7 +122,7 @@ fn after_cut(
             }
             Ok(())
         }
-        // Nothing of it counted yet.
+        // Formatting had not taken effect yet.
         Probe::Foreign { .. } if before == Before::Foreign => Ok(()),
         Probe::Blank | Probe::Unfinished => {
             let geometry = device.geometry();
@@ -146,7 +145,7 @@ fn after_cut(
     }
 }
 
-/// Who the device is when it is opened; it must open, and all superblocks must be whole then.
+/// Opens the store and returns its identity. Fails unless it opens and all superblocks are intact afterwards.
 fn opened(device: MemoryDevice, prng: &mut Prng) -> Result<Option<Identity>, String> {
     let mut rig = Rig::opening(device, StoreLimits::tiny(), prng.next_u64());
     rig.settle();

@@ -1,5 +1,5 @@
-//! A store of any size on a device that drops the data and keeps the rest: what its index costs, counted in bytes and
-//! reads. All data is zeroes, so every block reads back with a right checksum.
+//! Measures the cost of the store's index, in bytes and reads, at any volume size. The fake device discards data blocks
+//! and keeps only metadata. All data is zeroes, so every block reads back with a valid checksum.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,19 +18,17 @@ use crate::store::api::{StoreAction, StoreReply, StoreRequest, Ticket, WriteCont
 use crate::store::{Store, StoreLimits, StoreState};
 use crate::testing::Prng;
 
-/// Blocks of a request that fills the volume: 1 MiB.
+/// Size in blocks of the writes that fill the volume: 1 MiB.
 const FILL_BLOCKS: u32 = 256;
-/// Random writes in flight.
+/// Queue depth of the random overwrites.
 const DEPTH: u64 = 64;
-/// Where the checkpoint headers stand.
+/// Device blocks that hold the checkpoint headers.
 const HEADERS: [u64; 2] = [2, 3];
 
-/// A volume that is written all over, and its store.
+/// A store with one fully written volume, on a fake device that discards the data.
 #[derive(Debug)]
 pub struct Dense {
-    /// The store.
     pub store: Store,
-    /// Its device.
     pub device: Hollow,
     blocks: u64,
     version: u64,
@@ -38,35 +36,35 @@ pub struct Dense {
     in_flight: u64,
 }
 
-/// A device that keeps no data. Its operations end in the order in which they came.
+/// A fake device that keeps the store's metadata but discards data blocks. Its operations complete in FIFO order.
 #[derive(Debug)]
 pub struct Hollow {
-    /// What it has done.
+    /// I/O counters of the device.
     pub traffic: Traffic,
     geometry: DiskGeometry,
-    /// The data of every write. Its address tells it from what the store writes for itself.
+    /// The buffer used as the data of every write. Its address distinguishes data from the store's own metadata writes.
     zeroes: Bytes,
     metadata: BTreeMap<u64, Box<[u8]>>,
-    /// Blocks of metadata from which on it forgets those that the store has freed.
+    /// Number of stored metadata blocks at which `trim` next discards those that the store has freed.
     trim_at: usize,
     queue: VecDeque<DiskOp>,
 }
 
-/// What a device has done, the dropped data included.
+/// I/O counters of a fake device, including the data that it discards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Traffic {
-    /// Operations that read.
+    /// Number of read operations.
     pub reads: u64,
-    /// How often it was waited for with reads in flight: reads that go together count once.
+    /// Number of read round trips. Reads that are in flight together count once.
     pub read_rounds: u64,
-    /// Bytes that they have read.
+    /// Total bytes read.
     pub read_bytes: u64,
     /// Bytes written.
     pub written_bytes: u64,
 }
 
 impl Hollow {
-    /// Bytes of memory that it takes, roughly.
+    /// Returns the approximate memory use of the fake device in bytes.
     pub fn memory(&self) -> usize {
         self.metadata.len() * (BLOCK_BYTES + 64)
     }
@@ -109,7 +107,8 @@ impl Hollow {
         self.metadata.extend(kept);
     }
 
-    /// Forgets what the store has freed. Else it would keep all metadata that was ever written.
+    /// Discards the metadata blocks that the store has freed. Otherwise the device would keep all metadata ever
+    /// written.
     fn trim(&mut self, store: &Store) {
         if self.metadata.len() >= self.trim_at {
             self.metadata.retain(|place, _| !store.is_free(DeviceBlock(*place)));
@@ -119,7 +118,8 @@ impl Hollow {
 }
 
 impl Dense {
-    /// Writes a volume of so many blocks, a multiple of 256, in requests of 1 MiB. The device is a quarter larger.
+    /// Creates a store and fills a volume of `blocks` blocks, a multiple of 256, with 1 MiB writes. The device is a
+    /// quarter larger than the volume.
     pub fn filled(blocks: u64, limits: StoreLimits) -> Dense {
         let geometry = DiskGeometry {
             blocks: blocks + (blocks / 4).max(1 << 15),
@@ -152,7 +152,7 @@ impl Dense {
             epoch: Epoch(1),
             config: Default::default(),
         });
-        // A CRC is linear: the blocks of each request differ from its first one in the same way.
+        // CRCs are linear, so in every write the checksums differ from the first block's by the same XOR offsets.
         let offsets: Vec<u32> = (0..FILL_BLOCKS.into()).map(|i| checksum(i) ^ checksum(0)).collect();
         for block in (0..blocks).step_by(FILL_BLOCKS as usize) {
             let first = checksum(block);
@@ -165,7 +165,7 @@ impl Dense {
         dense
     }
 
-    /// Hands the store a request, and waits until it has nothing more to do. Panics if the request fails.
+    /// Submits a request and runs the store until it is idle. Panics if the request fails.
     pub fn call(&mut self, request: StoreRequest) {
         self.submit(request);
         self.settle();
@@ -177,7 +177,7 @@ impl Dense {
         Version::new(generation, Seq::new(self.version).expect("fewer writes than that"))
     }
 
-    /// Overwrites so many random blocks, 64 at a time. The last ones stay in flight.
+    /// Overwrites `writes` random blocks at queue depth 64. The last writes stay in flight.
     pub fn overwrite(&mut self, writes: u64) {
         for _ in 0..writes {
             while self.in_flight >= DEPTH {
@@ -188,8 +188,8 @@ impl Dense {
         }
     }
 
-    /// Bytes that the device reads and writes for each further write, over at least so many writes. It counts from the
-    /// end of one checkpoint to that of another.
+    /// Measures the device bytes read and written per random overwrite, over at least `writes_min` writes. The
+    /// measurement runs from the end of one checkpoint to the end of a later one.
     pub fn bytes_per_write(&mut self, writes_min: u64) -> f64 {
         let bytes = |dense: &Dense| dense.device.traffic.read_bytes + dense.device.traffic.written_bytes;
         self.overwrite_until_checkpoint();
@@ -206,7 +206,7 @@ impl Dense {
         }
     }
 
-    /// Reads a random block. Returns what the device has done meanwhile.
+    /// Reads a random block, and returns the device I/O that the read caused.
     pub fn read(&mut self) -> Traffic {
         let before = std::mem::take(&mut self.device.traffic);
         let block = self.prng.below(self.blocks);
@@ -222,7 +222,8 @@ impl Dense {
         std::mem::replace(&mut self.device.traffic, before)
     }
 
-    /// Overwrites blocks, and kills the store just before a checkpoint would count: then the log is longest.
+    /// Overwrites blocks, and kills the store just before a checkpoint header is written, when the log to replay is
+    /// longest.
     pub fn kill_before_checkpoint(&mut self) {
         let is_header = |op: &DiskOp| matches!(op, DiskOp::Write { at, .. } if HEADERS.contains(&at.0));
         while !self.device.queue.iter().any(is_header) {
@@ -233,7 +234,7 @@ impl Dense {
         self.in_flight = 0;
     }
 
-    /// Opens the device anew, with other limits. Returns the bytes that this has read.
+    /// Reopens the store with `limits`, and returns the number of bytes read during recovery.
     pub fn reopen(&mut self, limits: StoreLimits) -> u64 {
         assert!(self.device.queue.is_empty(), "nothing is in flight");
         let before = self.device.traffic.read_bytes;
@@ -245,7 +246,7 @@ impl Dense {
         self.device.traffic.read_bytes - before
     }
 
-    /// Waits until the store has nothing more to do.
+    /// Runs the store until it is idle.
     pub fn settle(&mut self) {
         while self.turn() {}
         assert_eq!(self.in_flight, 0, "an idle store has answered");
@@ -271,8 +272,8 @@ impl Dense {
         self.store.submit(Time::ZERO, Ticket(self.version), request);
     }
 
-    /// Ends the operations in flight, and takes what follows. Answers come first, so that the next requests share a
-    /// batch. Returns whether there was anything to do.
+    /// Completes the disk operations in flight and collects the store's actions. Replies are collected first, so that
+    /// the next requests share a batch. Returns whether there was any work.
     fn turn(&mut self) -> bool {
         let ops = std::mem::take(&mut self.device.queue);
         let (in_flight, is_busy) = (self.in_flight, !ops.is_empty());
@@ -304,7 +305,8 @@ impl Dense {
     }
 }
 
-/// The default limits for a store that is so many times smaller than a real one: its checkpoints come as much sooner.
+/// Returns the default limits scaled down for a store `scale` times smaller than a real one, so that its checkpoints
+/// come proportionally sooner.
 pub fn scaled_limits(scale: usize, memory: usize) -> StoreLimits {
     let real = StoreLimits::default();
     StoreLimits {

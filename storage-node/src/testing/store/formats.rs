@@ -1,4 +1,4 @@
-//! The store's decoders, for the golden files.
+//! Exposes the store's decoders to the golden file tests.
 
 use cairn_proto::codec::{DecodeError, Reader};
 
@@ -8,8 +8,8 @@ use crate::store::format::record::{BatchHeader, Record};
 use crate::store::limits::DEVICE_BLOCKS_MAX;
 use crate::testing::MemoryDevice;
 
-/// The records on a device that follow a commit. Each begins with its type. Panics unless this program would write
-/// their batches as they stand there.
+/// Returns the encoded log records on `device` that follow `commit`. Each begins with its type. Panics if re-encoding a
+/// batch does not reproduce its bytes on the device.
 pub fn records_after(device: &MemoryDevice, commit: u64) -> Vec<Vec<u8>> {
     let mut found = Vec::new();
     for batch in contents_of(device, Kind::Record) {

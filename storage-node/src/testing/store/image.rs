@@ -1,6 +1,6 @@
-//! Devices whose metadata says nonsense that is well-formed: a structure of a real device is replaced, its CRC is made
-//! right again, and so is every CRC of it that other structures keep. What opens such a device must not panic, must not
-//! go on for ever, and must not return data that its checksum does not match.
+//! Generates device images with corrupt but well-formed metadata, for fuzzing. One structure of a real device is
+//! replaced, and then its CRC and all references to that CRC in other structures are fixed up. Opening such a device
+//! must not panic, loop forever, or return data that does not match its checksum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,22 +23,22 @@ use crate::store::inspect::{InspectOptions, inspect};
 use crate::store::{ScrubCursor, StoreLimits, StoreState};
 use crate::testing::{MemoryDevice, Prng};
 
-/// What a structure is.
+/// Type of an on-disk metadata structure.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
     /// A copy of the superblock.
     Superblock,
     /// The header of a checkpoint.
     Checkpoint,
-    /// All pages of a batch's record.
+    /// All pages of the log record of one batch.
     Record,
     /// A block of a checkpoint's directory.
     Directory,
-    /// A page that others refer to by its CRC: of the index, or of the free-space map.
+    /// A page of the index or of the free-space map, which other structures reference by its CRC.
     Page,
 }
 
-/// A structure on the device.
+/// An on-disk metadata structure, with its block addresses and content.
 #[derive(Clone, Debug)]
 struct Structure {
     kind: Kind,
@@ -46,7 +46,7 @@ struct Structure {
     content: Vec<u8>,
 }
 
-/// A device with everything on it, to be damaged with care.
+/// A populated device image with a list of its metadata structures, for targeted corruption.
 #[derive(Clone, Debug)]
 pub struct Image {
     device: MemoryDevice,
@@ -54,21 +54,23 @@ pub struct Image {
     references: Vec<Vec<(usize, usize)>>,
 }
 
-/// Where every structure has its own CRC; pages have none.
+/// Byte offset of a structure's own CRC. Structures of kind `Page` have none.
 const CRC_FIELD: usize = 12;
-/// Where a record has the CRC of its first bytes, and how many these are.
+/// Byte offset of the CRC over a log record's first `HEAD_BYTES` bytes.
 const HEAD_CRC_FIELD: usize = 188;
 const HEAD_BYTES: usize = 192;
-/// Where a record has its number of pages, and their places.
+/// Byte offsets of a log record's page count and of its page addresses.
 const RECORD_PAGES_FIELD: usize = 10;
 const RECORD_PLACES_FIELD: usize = 74;
-/// Structures whose CRCs are made right for one change at the most: a change to an old record goes through all later ones.
+/// Maximum number of structures whose CRCs are fixed up for one change. A change to an old log record cascades through
+/// all later ones.
 const MENDED_MAX: usize = 400;
-/// Steps of opening and reading a device at the most: more is taken for an endless loop.
+/// Maximum number of disk operations for opening and reading a device. More is treated as an endless loop.
 const STEPS_MAX: u64 = 200_000;
 
 impl Image {
-    /// A device that has been in use for a while; different for each seed. With an odd seed it has snapshots.
+    /// Builds a device image by running a random workload that depends on `seed`. With an odd seed, the volume has
+    /// snapshots.
     pub fn new(seed: u64) -> Image {
         let mut prng = Prng::new(seed);
         let limits = StoreLimits {
@@ -110,24 +112,25 @@ impl Image {
         }
     }
 
-    /// The numbers of all structures of a kind.
+    /// Iterates over the indexes of all structures of type `kind`.
     pub fn all(&self, kind: Kind) -> impl Iterator<Item = usize> {
         let structures = self.structures.iter().enumerate();
         structures.filter_map(move |(number, structure)| (structure.kind == kind).then_some(number))
     }
 
-    /// How many structures there are.
+    /// Returns the number of metadata structures in the image.
     pub fn structures(&self) -> usize {
         self.structures.len()
     }
 
-    /// What one of them is now.
+    /// Returns the content of the structure with index `number`.
     pub fn content(&self, number: usize) -> &[u8] {
         &self.structures[number].content
     }
 
-    /// The device with other content in place of a structure: what is missing is as it was, what is too much is left out.
-    /// `mend` makes CRCs right, as far as they are its own or say what it is.
+    /// Returns a copy of the device in which structure `number` is overwritten with `content`. Shorter content leaves
+    /// the remaining bytes unchanged, and longer content is truncated. If `mend` is set, the structure's CRC and the
+    /// references to it are fixed up.
     pub fn with(&self, number: usize, content: &[u8], mend: bool) -> MemoryDevice {
         let mut changed = BTreeMap::from([(number, self.structures[number].clone())]);
         let target = changed.get_mut(&number).expect("it was just put there");
@@ -149,7 +152,7 @@ impl Image {
             for &(other, at) in &self.references[number] {
                 let structure = changed.entry(other).or_insert_with(|| self.structures[other].clone());
                 let name = structure.name();
-                // What was replaced may have held the name too.
+                // The reference itself may have been overwritten by the new content.
                 if structure.content[at..at + 4] == old {
                     structure.content[at..at + 4].copy_from_slice(&new);
                     waiting.push_back((other, name));
@@ -167,8 +170,8 @@ impl Image {
 }
 
 impl Image {
-    /// The device with some numbers of one structure changed, all CRCs being right: blocks are said to stand where others
-    /// stand, or nowhere, and counts are wrong by a little. Different for each seed.
+    /// Returns a copy of the device with a few integers in one structure changed and all CRCs valid. Block addresses
+    /// then point to other blocks or out of range, and counts are slightly off. `seed` selects the changes.
     pub fn nonsense(&self, seed: u64) -> MemoryDevice {
         let mut prng = Prng::new(seed);
         let number = self.of_interest(&mut prng);
@@ -177,7 +180,7 @@ impl Image {
         for _ in 0..prng.between(1, 3) {
             let first = prng.below(content.len() as u64 - 4) as usize;
             let number_at = |at: usize| u32::from_le_bytes(content[at..at + 4].try_into().expect("four bytes"));
-            // The next thing that may be a place or a count; from the start if there is none behind.
+            // Find the next integer that could be a block address or a count, wrapping around to the start.
             let at = (first..content.len() - 4)
                 .chain(0..first)
                 .find(|at| (1..blocks).contains(&number_at(*at)));
@@ -198,7 +201,8 @@ impl Image {
 }
 
 impl Image {
-    /// One of the structures, of every kind equally often, and rather one that was written lately: others may not matter.
+    /// Picks a structure to corrupt. All kinds are equally likely, and recently written structures are preferred,
+    /// because older ones may no longer be read.
     fn of_interest(&self, prng: &mut Prng) -> usize {
         let kinds = [
             Kind::Superblock,
@@ -218,7 +222,7 @@ impl Image {
     }
 }
 
-/// Where the name of each structure stands in others: structure and byte.
+/// Returns, for each structure, the places where other structures contain its CRC, as (structure index, byte offset).
 fn references(structures: &[Structure]) -> Vec<Vec<(usize, usize)>> {
     let mut references = vec![Vec::new(); structures.len()];
     let names: BTreeMap<[u8; 4], usize> = structures.iter().map(Structure::name).zip(0..).collect();
@@ -231,14 +235,14 @@ fn references(structures: &[Structure]) -> Vec<Vec<(usize, usize)>> {
     references
 }
 
-/// The content of all structures of a kind on a device.
+/// Iterates over the contents of all structures of type `kind` on `device`.
 pub(super) fn contents_of(device: &MemoryDevice, kind: Kind) -> impl Iterator<Item = Vec<u8>> {
     structures(device)
         .into_iter()
         .filter_map(move |it| (it.kind == kind).then_some(it.content))
 }
 
-/// Finds the metadata of a device: what is not zero and not the content that tests write.
+/// Finds the metadata structures on a device: all blocks that are neither zeroes nor test data.
 fn structures(device: &MemoryDevice) -> Vec<Structure> {
     let mut structures = Vec::new();
     let mut later_pages = BTreeSet::new();
@@ -266,13 +270,13 @@ fn structures(device: &MemoryDevice) -> Vec<Structure> {
         let content = blocks.collect::<Vec<_>>().concat();
         structures.push(Structure { kind, places, content });
     }
-    // A later page that was met before its record.
+    // Remove continuation pages of log records that were scanned before their record's first page.
     structures.retain(|structure| structure.kind != Kind::Page || !later_pages.contains(&structure.places[0]));
     structures
 }
 
 impl Structure {
-    /// The CRC by which others know it.
+    /// Returns the CRC by which other structures reference this one.
     fn name(&self) -> [u8; 4] {
         match self.kind {
             Kind::Page => crc32fast::hash(&self.content).to_le_bytes(),
@@ -280,7 +284,7 @@ impl Structure {
         }
     }
 
-    /// Makes its own CRCs right.
+    /// Recomputes the structure's own CRC fields.
     fn mend(&mut self) {
         if self.kind == Kind::Page {
             return;
@@ -299,8 +303,8 @@ fn put_crc(bytes: &mut [u8], field: usize) {
     bytes[field..field + 4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Opens a device that may say anything and reads all that it is said to hold. Returns whether it could be opened.
-/// Panics if data is returned that does not match its checksum, or if there is no end to it.
+/// Opens a device with arbitrary metadata, and reads all the data that it lists. Returns whether the store could be
+/// opened. Panics if returned data does not match its checksum, or if the store does not terminate.
 pub fn examine(mut device: MemoryDevice, seed: u64) -> bool {
     let options = InspectOptions {
         verify: true,
@@ -331,7 +335,7 @@ pub fn examine(mut device: MemoryDevice, seed: u64) -> bool {
     true
 }
 
-/// Reads all that a view is said to show, or the own blocks of all views.
+/// Lists and reads all data visible in `view`. With `None`, does so for the blocks that were written in each view.
 fn read_listed(rig: &mut Rig, view: Option<Layer>) {
     let mut from = Some(Cursor {
         layer: view.unwrap_or_default(),

@@ -1,7 +1,7 @@
-//! Proving the store: it is driven over a [`MemoryDevice`](super::MemoryDevice), its power is cut at every operation,
-//! and what it holds afterwards is compared with a model that is too plain to be wrong.
+//! Test harness for the store. It drives the store on a [`MemoryDevice`](super::MemoryDevice), cuts the power at every
+//! operation, and compares the recovered content with a simple reference model.
 //!
-//! Only the store's public interface is used here, so nothing of this depends on how it keeps what it keeps.
+//! The harness uses only the store's public interface, so it does not depend on the store's internal layout.
 
 pub mod blocks;
 pub mod content;

@@ -1,4 +1,4 @@
-//! What a store must hold, kept as plainly as can be.
+//! The reference model of a store's content, kept as simple as possible.
 
 use std::collections::BTreeMap;
 
@@ -14,25 +14,26 @@ use super::content::{GROUP, content};
 use super::rig::Rig;
 use crate::store::api::{Note, StoreReply, StoreRequest, Subject, WriteContent};
 
-/// What a group's replica holds.
+/// Reference model of the store's content for the test group: its replica, seal, notes, view table and blocks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Model {
     /// The replica's epoch and role, if there is one.
     pub replica: Option<(Epoch, u8)>,
     /// The highest generation sealed; zero if none.
     pub seal: u32,
-    /// The notes about the cluster, the volume and the group.
+    /// The stored notes (small metadata records) about the cluster, the volume and the group.
     pub notes: BTreeMap<Subject, Note>,
-    /// The volume's table.
+    /// The volume's table of views (head and snapshots).
     pub table: Option<StampedTable>,
-    /// The version up to which the replica is whole.
+    /// Version through which the replica is marked as synced.
     pub whole: Version,
-    /// All blocks but those never written, each in the view of its birth. The checksum stands for the content.
+    /// States of all blocks ever written, each under the view in which it was written. Checksums stand in for the
+    /// content.
     pub blocks: Blocks,
 }
 
 impl Model {
-    /// A device that was just formatted.
+    /// The model of a freshly formatted device.
     pub const NOTHING: Model = Model {
         replica: None,
         seal: 0,
@@ -42,7 +43,7 @@ impl Model {
         blocks: Blocks::NONE,
     };
 
-    /// Does what a request asks for, as the store must if it answers that it is durable.
+    /// Applies `request` to the model, with the effect that the store must give it if it reports the request durable.
     pub fn apply(&mut self, request: &StoreRequest) {
         match request {
             StoreRequest::Seal { .. }
@@ -108,7 +109,7 @@ impl Model {
         }
     }
 
-    /// Does what changes seals, replicas and notes.
+    /// Applies a request that changes the seal, the replica, the notes or the view table.
     fn apply_to_root(&mut self, request: &StoreRequest) {
         match request {
             StoreRequest::Seal { volume, generation } if *volume == GROUP.volume => {
@@ -170,13 +171,13 @@ impl Model {
         self.blocks.update(layer.0, range, new);
     }
 
-    /// Blocks that hold data.
+    /// Returns the number of blocks that hold data.
     pub fn data_blocks(&self) -> u64 {
         self.blocks.data()
     }
 
-    /// What a store holds, by its own account; blocks that it finds damaged are `Damaged`. Fails if it returns content
-    /// that is not what it says.
+    /// Builds a model by listing and reading the store's actual content. Blocks that the store finds damaged become
+    /// `Damaged`. Fails if the data read does not match the listed state.
     pub fn observe(rig: &mut Rig) -> Result<Model, String> {
         let subjects = [Subject::Cluster, Subject::Volume(GROUP.volume), Subject::Group(GROUP)];
         let mut model = Model {
@@ -201,7 +202,8 @@ impl Model {
     }
 }
 
-/// Lists and reads the blocks above a version: all that a view shows, or each in the view of its birth.
+/// Lists and reads the blocks with versions above `above`. Covers all blocks visible in `view`, or, with `None`, each
+/// block in the view in which it was written.
 pub fn list(rig: &mut Rig, view: Option<Layer>, above: Version) -> Result<Blocks, String> {
     let (mut found, born_only) = (Blocks::NONE, view.is_none());
     let mut from = Some(Cursor {
@@ -261,7 +263,7 @@ fn read_run(rig: &mut Rig, run: Run, born_only: bool, found: &mut Blocks) -> Res
     Ok(())
 }
 
-/// The content of each block must be what the model says was written under its version.
+/// Checks that each data block holds the test content for its address and version.
 fn check_read(range: BlockRange, blocks: &[BlockState], bytes: &[Bytes]) -> Result<(), String> {
     let bytes = bytes.concat();
     let mut left = bytes.chunks_exact(BLOCK_BYTES);
@@ -271,7 +273,7 @@ fn check_read(range: BlockRange, blocks: &[BlockState], bytes: &[Bytes]) -> Resu
         }
         let block = left.next().ok_or_else(|| format!("too few bytes for {range}"))?;
         let name = range.volume_block(i);
-        // The checksum itself is compared with the model's.
+        // The checksum is checked separately, by comparison with the model.
         if block != content(name, state.version) {
             return Err(format!(
                 "block {i} of {range} does not hold what {} wrote",
@@ -286,7 +288,7 @@ fn check_read(range: BlockRange, blocks: &[BlockState], bytes: &[Bytes]) -> Resu
     }
 }
 
-/// Where the two differ first, for people.
+/// Describes the first difference between two models, for error messages.
 pub fn difference(expected: &Model, found: &Model) -> String {
     if (expected.replica, expected.seal) != (found.replica, found.seal) {
         let (e, f) = ((expected.replica, expected.seal), (found.replica, found.seal));
@@ -308,7 +310,7 @@ pub fn difference(expected: &Model, found: &Model) -> String {
         })
 }
 
-/// A block of a range.
+/// Returns block `i` of `range` as a range of one block.
 fn one_of(range: &BlockRange, i: u32) -> BlockRange {
     BlockRange::new(range.chunk(), range.start() + i, 1).expect("a block of the range")
 }

@@ -1,4 +1,4 @@
-//! A store on a device in memory, driven one operation at a time.
+//! A test rig that runs a store on an in-memory device, one disk operation at a time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,40 +11,40 @@ use crate::store::api::{StoreAction, StoreReply, StoreRequest, Ticket};
 use crate::store::{OpenExpectation, Store, StoreLimits, StoreState};
 use crate::testing::{Fault, MemoryDevice, Prng};
 
-/// A store, its device, and what it has answered.
+/// A store on an in-memory device, with a simulated clock and the replies collected so far.
 #[derive(Debug)]
 pub struct Rig {
-    /// The device.
     pub device: MemoryDevice,
-    /// The store.
     pub store: Store,
-    /// The store's time.
+    /// Current simulated time.
     pub now: Time,
-    /// Chooses which operation completes next.
+    /// Random generator that chooses which disk operation completes next.
     pub prng: Prng,
-    /// Answers by ticket, until they are taken.
+    /// The store's replies that have not been taken yet, by ticket.
     pub replies: BTreeMap<u64, StoreReply>,
-    /// Tickets in the order in which they were answered.
+    /// Tickets in the order in which the store replied to them.
     answered: Vec<u64>,
     /// The last ticket that was used.
     pub next_ticket: u64,
-    /// Blocks of the device for which there is room, if its store takes it bit by bit.
+    /// Number of device blocks for which the simulated file system has space. Matters only if the store preallocates
+    /// space incrementally.
     pub room: u64,
-    /// Operations completed since it was made.
+    /// Number of disk operations completed since the rig was created.
     pub completed: u64,
-    /// [`Rig::settle`] completes only reads, so the store can be looked at in the middle of its work.
+    /// If set, [`Rig::settle`] completes only reads, so that the store can be inspected while writes are still in
+    /// flight.
     pub only_reads: bool,
     moments: Option<Moments>,
 }
 
-/// A moment at which power may be cut.
+/// A captured state at which a test can cut the power.
 #[derive(Clone, Debug)]
 pub struct Moment {
-    /// The device as it is then.
+    /// Copy of the device at that moment.
     pub device: MemoryDevice,
-    /// The highest commit acknowledged by then.
+    /// Highest commit acknowledged up to that moment.
     pub acknowledged: u64,
-    /// Whether the store had said that it is open.
+    /// Whether the store had finished opening.
     pub is_open: bool,
 }
 
@@ -55,7 +55,7 @@ struct Moments {
     last: Option<(u64, u64, bool)>,
 }
 
-/// A device that was just formatted.
+/// Returns a freshly formatted in-memory device.
 pub fn formatted(geometry: DiskGeometry) -> MemoryDevice {
     let mut device = MemoryDevice::new(geometry);
     let mut formatter = Store::format(params(), geometry).expect("the device is long enough");
@@ -76,19 +76,18 @@ pub fn formatted(geometry: DiskGeometry) -> MemoryDevice {
     device
 }
 
-/// The token of an operation.
 pub fn token(op: &DiskOp) -> DiskToken {
     let (DiskOp::Read { token, .. } | DiskOp::Write { token, .. } | DiskOp::Flush { token }) = op;
     *token
 }
 
 impl Rig {
-    /// An open store on a fresh device with a volatile cache.
+    /// Creates a rig with an open store, on a fresh device with a volatile cache.
     pub fn new(blocks: u64, limits: StoreLimits, seed: u64) -> Rig {
         Rig::on(blocks, true, limits, seed)
     }
 
-    /// An open store on a fresh device.
+    /// Creates a rig with an open store on a fresh device.
     pub fn on(blocks: u64, volatile_cache: bool, limits: StoreLimits, seed: u64) -> Rig {
         let geometry = DiskGeometry { blocks, volatile_cache };
         let mut rig = Rig::opening(formatted(geometry), limits, seed);
@@ -97,12 +96,13 @@ impl Rig {
         rig
     }
 
-    /// A store that begins to open a device.
+    /// Creates a rig whose store has just started to open `device`.
     pub fn opening(device: MemoryDevice, limits: StoreLimits, seed: u64) -> Rig {
         Rig::begin(device, limits, seed, None, u64::MAX)
     }
 
-    /// The same; every moment from now on is kept until it is taken with [`Rig::take_moments`].
+    /// Like `opening`, but also captures every moment at which power could be cut. Collect them with
+    /// [`Rig::take_moments`].
     pub fn opening_watched(device: MemoryDevice, limits: StoreLimits, seed: u64) -> Rig {
         Rig::begin(device, limits, seed, Some(Moments::default()), u64::MAX)
     }
@@ -126,7 +126,7 @@ impl Rig {
         rig
     }
 
-    /// Opens the device anew, after a power cut or not.
+    /// Starts reopening the store after a power cut, or after a process kill if `power_cut` is false.
     pub fn reopen(mut self, power_cut: bool) -> Rig {
         if power_cut {
             self.device.power_cut(&mut self.prng);
@@ -143,7 +143,7 @@ impl Rig {
         Rig::begin(self.device, limits, seed, moments, self.room)
     }
 
-    /// Hands the store a request; returns its ticket.
+    /// Submits a request to the store, and returns its ticket.
     pub fn submit(&mut self, request: StoreRequest) -> u64 {
         self.next_ticket += 1;
         self.store.submit(self.now, Ticket(self.next_ticket), request);
@@ -151,7 +151,8 @@ impl Rig {
         self.next_ticket
     }
 
-    /// Does what the store wants done.
+    /// Executes the store's pending actions: submits its disk operations, collects its replies, and grants it file
+    /// space.
     pub fn take_actions(&mut self) {
         self.take_room();
         self.take_ready();
@@ -183,7 +184,7 @@ impl Rig {
         }
     }
 
-    /// Keeps this moment, unless the last one is the same to whoever looks at the device after a power cut.
+    /// Captures the current moment, unless a power cut now would be indistinguishable from one at the previous moment.
     fn note_moment(&mut self) {
         let Some(moments) = &mut self.moments else { return };
         let is_open = self.store.state() == StoreState::Open;
@@ -197,14 +198,14 @@ impl Rig {
         }
     }
 
-    /// The moments since they were last taken.
+    /// Returns the power cut moments captured since the previous call.
     pub fn take_moments(&mut self) -> Vec<Moment> {
         self.moments
             .as_mut()
             .map_or_else(Vec::new, |moments| std::mem::take(&mut moments.seen))
     }
 
-    /// The answers that were not taken yet, in the order in which they came.
+    /// Removes and returns the pending replies, in the order in which the store produced them.
     pub fn take_replies(&mut self) -> Vec<(u64, StoreReply)> {
         let answered = std::mem::take(&mut self.answered);
         let replies = answered
@@ -213,17 +214,17 @@ impl Rig {
         replies.collect()
     }
 
-    /// Completes one operation in flight, any of them; false if there is none.
+    /// Completes one randomly chosen disk operation. Returns `false` if none is in flight.
     pub fn step(&mut self) -> bool {
         self.step_with(|_| None)
     }
 
-    /// The same; some operations fail.
+    /// Like `step`, but injects the fault that `fault` returns for the chosen operation, if any.
     pub fn step_with(&mut self, fault: impl Fn(&DiskOp) -> Option<Fault>) -> bool {
         self.step_among(|_| true, fault)
     }
 
-    /// The same, of those operations that may complete now.
+    /// Like `step_with`, but chooses only among the operations that satisfy `may`.
     pub fn step_among(&mut self, may: impl Fn(&DiskOp) -> bool, fault: impl Fn(&DiskOp) -> Option<Fault>) -> bool {
         self.wait_while_opening();
         let count = self.device.in_flight().filter(|op| may(op)).count() as u64;
@@ -251,7 +252,7 @@ impl Rig {
         true
     }
 
-    /// A store that is being opened may wait before it reads something again.
+    /// Advances the clock if the opening store is waiting on a timer before it retries a read.
     fn wait_while_opening(&mut self) {
         let waits = matches!(self.store.state(), StoreState::Opening(_)) && self.device.in_flight().next().is_none();
         if let Some(at) = self.store.poll_timeout().filter(|_| waits) {
@@ -261,21 +262,21 @@ impl Rig {
         }
     }
 
-    /// Completes all operations, and those that follow.
+    /// Completes disk operations until the store issues no more.
     pub fn settle(&mut self) {
         let only_reads = self.only_reads;
         while self.step_among(|op| !only_reads || matches!(op, DiskOp::Read { .. }), |_| None) {}
     }
 
-    /// Whether the store counts so many blocks of data, on the device and for the replica. Each buffered change may
-    /// keep one more.
+    /// Whether the store counts `blocks` data blocks, both for the device and for the replica. Each buffered index
+    /// change may add one to the count.
     pub fn counts_data(&self, blocks: u64) -> bool {
         let data = self.store.space().data;
         let replica = self.store.replica_of(GROUP).map_or(data, |replica| replica.blocks_used);
         replica == data && (blocks..=blocks + self.store.counters().changes_buffered).contains(&data)
     }
 
-    /// Has the store merge its buffered changes, so that its counts of blocks are exact.
+    /// Makes the store merge its buffered index changes, so that its block counts are exact.
     pub fn merge(&mut self) {
         if self.store.counters().changes_buffered > 0 {
             self.store.merge_buffered(self.now);
@@ -284,7 +285,7 @@ impl Rig {
         }
     }
 
-    /// Lets the store's timer run out.
+    /// Advances the clock to the store's next timeout, and runs the store until it is idle.
     pub fn pass_time(&mut self) {
         if let Some(at) = self.store.poll_timeout() {
             self.now = self.now.max(at);
@@ -294,7 +295,7 @@ impl Rig {
         self.settle();
     }
 
-    /// Hands the store a request and takes its answer.
+    /// Submits a request, runs the store until it is idle, and returns the reply.
     pub fn call(&mut self, request: StoreRequest) -> StoreReply {
         let ticket = self.submit(request);
         self.settle();

@@ -1,4 +1,5 @@
-//! Compares each whole view of a store with the blocks that were born on its path.
+//! Checks each view (head or snapshot) of a store against the model: a view must show the blocks written in it and in
+//! its ancestors.
 
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::ids::{Layer, Version};
@@ -11,18 +12,18 @@ use super::rig::Rig;
 use crate::store::{StoreRequest, ViewUsage};
 
 impl Model {
-    /// The views of the volume.
+    /// Returns the volume's table of views, or the initial table if none has been stored.
     pub fn views(&self) -> &ViewTable {
         self.table.as_ref().map_or(ViewTable::first(), |held| &held.table)
     }
 
-    /// All that a view shows, as blocks of its layer.
+    /// Returns all blocks visible in `view`, including inherited ones, keyed under that view's layer.
     pub fn shown(&self, view: Layer) -> Blocks {
         self.blocks
             .merged(|layer| self.views().path(view).any(|on_path| on_path == layer).then_some(view))
     }
 
-    /// Whether a request names a view that is not there, or brings a version of another view.
+    /// Whether `request` names a view that does not exist, or carries a version that belongs to another view.
     pub fn is_of_other_table(&self, request: &StoreRequest) -> bool {
         let (StoreRequest::Write { layer, .. }
         | StoreRequest::Copy { layer, .. }
@@ -36,12 +37,13 @@ impl Model {
         self.views().view(*layer).is_none() || request.versions().any(is_foreign)
     }
 
-    /// Each view must show what was born on its path, list what has changed in it, and be counted right.
+    /// Checks that each view shows the blocks written in it and its ancestors, lists its changes correctly, and has
+    /// correct usage counts.
     pub(super) fn check_views(&self, rig: &mut Rig) -> Result<(), String> {
         let table = self.views();
         for view in table.views().iter().map(|view| view.layer) {
             let shown = self.shown(view);
-            // As for a mark: a cut that the table does not have.
+            // Also list above a version that is not a cut in the table, as a bookmark would.
             let middle = shown.runs().nth(shown.runs().count() / 2).map(|run| run.state.version);
             for above in middle.into_iter().chain([Version::ZERO]) {
                 let (expected, found) = (
@@ -100,7 +102,8 @@ impl Model {
     }
 }
 
-/// The blocks above a version. Data and damage count as the same: a read may find damage, or find it gone.
+/// Returns the blocks with versions above `above`. Data and damaged blocks are treated as equal, because a read may
+/// discover damage or find it gone.
 fn versions(blocks: &Blocks, above: Version) -> Blocks {
     let mut kept = Blocks::NONE;
     for run in blocks.runs().filter(|run| run.state.version > above) {

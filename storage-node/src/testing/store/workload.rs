@@ -1,4 +1,4 @@
-//! Random requests, with versions that mostly grow.
+//! Generates random store requests, with mostly increasing versions.
 
 mod views;
 
@@ -15,23 +15,24 @@ use crate::store::api::{BlockState, Note, StoreRequest, Subject, WriteContent};
 use crate::store::limits::NOTE_BYTES_MAX;
 use crate::testing::Prng;
 
-/// A source of requests to [`GROUP`].
+/// A generator of random requests for the test group [`GROUP`].
 #[derive(Clone, Debug)]
 pub struct Workload {
-    /// Counts versions.
+    /// Counter from which the sequence numbers of versions are derived.
     pub seq: u64,
     /// The generation of the next versions.
     pub generation: u32,
-    /// The view of the next request, in a volume with snapshots.
+    /// View that the next request targets, in a volume with snapshots.
     view: Option<View>,
-    /// Blocks of each chunk that data is written to.
+    /// Number of blocks at the start of each chunk to which data is written.
     pub span: u32,
-    /// Blocks of one request of data at the most.
+    /// Maximum size of a data write, in blocks.
     pub largest: u64,
 }
 
 impl Workload {
-    /// Requests of at most `largest` blocks of data, within the first `span` blocks of four chunks.
+    /// Creates a workload that writes at most `largest` blocks of data per request, within the first `span` blocks of
+    /// four chunks.
     pub fn new(span: u32, largest: u64) -> Workload {
         Workload {
             seq: 0,
@@ -48,7 +49,7 @@ impl Workload {
             return version;
         }
         let late = if prng.chance(1, 8) { prng.below(6) } else { 0 };
-        // No version is used twice, as in life.
+        // Keep versions unique, as they are in production.
         let seq = Seq::new(self.seq.saturating_sub(late) * 16 + self.seq % 16).expect("small numbers");
         Version::new(Generation::new(self.generation).expect("small numbers"), seq)
     }
@@ -64,7 +65,8 @@ impl Workload {
         (chunk, start, count.min(self.span - start))
     }
 
-    /// The next request. `alone` says that none is in flight: then it may be one that others must not overtake.
+    /// Generates the next request. `alone` means that no request is in flight, which allows requests whose result
+    /// depends on ordering.
     pub fn request(&mut self, prng: &mut Prng, alone: bool) -> StoreRequest {
         let (chunk, start, count) = self.place(prng);
         let chunk = chunk + u32::from(prng.chance(1, 6));
@@ -91,7 +93,7 @@ impl Workload {
                 }
             }
             19 if !self.seq.is_multiple_of(4) => StoreRequest::KeepNote {
-                // A seal that is under way may come before the note or after it.
+                // A volume note needs a seal, and a seal in flight could be applied before or after it.
                 subject: if alone {
                     Subject::Volume(GROUP.volume)
                 } else {
@@ -131,7 +133,7 @@ impl Workload {
         }
     }
 
-    /// A note of any length. Most are newer than those before, and no two are equally new.
+    /// Generates a note of varying length. Most notes are newer than the preceding ones, and no two have the same age.
     fn note(&self) -> Note {
         Note {
             incarnation: ClusterIncarnation(self.seq / 16 + self.seq % 2),
@@ -183,7 +185,7 @@ impl Workload {
     }
 }
 
-/// Where a hole goes: now and then a whole chunk, or whole index pages.
+/// Chooses the range of a hole: usually `at`, but sometimes a whole chunk or whole index pages.
 fn long(prng: &mut Prng, at: BlockRange) -> BlockRange {
     match prng.below(4) {
         0 => BlockRange::whole(at.chunk()),

@@ -1,4 +1,4 @@
-//! The guests of a simulated client. In seeds without names their operations go around the gate.
+//! The guests of a simulated client. In seeds where guests have no names, their operations bypass the fencing gate.
 
 use std::collections::{BTreeMap, BTreeSet};
 

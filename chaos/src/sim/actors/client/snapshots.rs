@@ -1,4 +1,5 @@
-//! Between a simulated client's core and meta: tasks, amendments, and the snapshots that it reads.
+//! Snapshot-related traffic between a simulated client's core and the metadata servers: the leader's tasks, amendments,
+//! and lookups of the snapshots that the client reads.
 
 use cairn_client::core::api::{Amendment, ChainEnd, Event, Lineage, MetaReply, Source};
 use cairn_meta::state::command::{CloseSpans, Command, EndAttempt, EndOrigin, Selector};

@@ -1,5 +1,5 @@
-//! What the leader's service does about snapshots: it connects production's [`SnapshotJobs`] to Raft and to the
-//! holders.
+//! Simulates the snapshot handling of the metadata leader's service: connects the production [`SnapshotJobs`] to Raft
+//! and to the holders.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::{Ctx, MetaActor, Output, placed, unix_ms};
 use crate::sim::msg::{Answer, Msg};
 use crate::sim::setup::process_of;
 
-/// What a user asks of the leader. Each order may be repeated.
+/// A user's request to the metadata leader. Any such request may be retried.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Order {
     /// Snapshots, or a rollback.
@@ -23,7 +23,7 @@ pub enum Order {
     Command(Command),
 }
 
-/// Who waits for a proposal.
+/// The party that is waiting for the outcome of a Raft proposal.
 pub(super) enum Proposer {
     SnapshotJobs(Proposal),
     Order(usize),

@@ -1,4 +1,4 @@
-//! What the leader's service does about feature levels, in seeds that mix them.
+//! Simulates how the metadata leader's service handles feature levels, in seeds that mix old and new versions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! One connection through the proxy: its two ends, and a pipe each way.
+//! One proxied connection: its client and target sockets, and a buffer for each direction.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -17,7 +17,7 @@ use super::pipe::Pipe;
 use super::switches::Switches;
 use crate::rng::Rng;
 
-/// Its end at the target.
+/// State of the proxy's connection to the target.
 #[derive(Debug)]
 enum Target {
     /// It is not made: the connection is half open, or the target's end is gone.
@@ -28,14 +28,14 @@ enum Target {
     Connected(TcpStream),
 }
 
-/// Which end of a connection a socket is.
+/// The client side or the target side of a proxied connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum End {
     Client,
     Target,
 }
 
-/// What is to become of a connection after a step.
+/// The action to take on a proxied connection after it has been serviced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fate {
     GoOn,
@@ -45,7 +45,7 @@ pub(super) enum Fate {
     Reset,
 }
 
-/// See the module.
+/// One proxied connection: its client and target sockets, and a buffer for each direction.
 #[derive(Debug)]
 pub(super) struct Connection {
     client: Option<TcpStream>,
@@ -60,7 +60,7 @@ pub(super) struct Connection {
     reset_left: Option<u64>,
 }
 
-/// What a connection's step may use.
+/// Proxy-wide state that is passed to a connection while it is serviced.
 pub(super) struct Context<'a> {
     pub(super) now: Instant,
     pub(super) switches: &'a Switches,

@@ -1,4 +1,4 @@
-//! What a proxy can be told to do, as values and as words.
+//! The faults that a proxy can inject, and their text form for control commands.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::super::limits::PROXY_DELAY_MAX;
 
-/// From whom to whom.
+/// Direction of traffic through the proxy.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Direction {
     /// From who has connected to the target.
@@ -15,8 +15,8 @@ pub enum Direction {
     ToClient,
 }
 
-/// One fault. Each lasts until [`Proxy::heal`](super::Proxy::heal), but for those of one moment, `Drop` and `Silence`. Several
-/// work together; one that is set again replaces its older self.
+/// A network fault. It lasts until [`Proxy::heal`](super::Proxy::heal), except for the one-shot faults `Drop` and
+/// `Silence`. Different faults combine, and setting a fault again replaces its previous parameters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
     /// Bytes arrive so much later, in order.

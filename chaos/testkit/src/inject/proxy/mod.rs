@@ -1,9 +1,10 @@
-//! A TCP proxy that does what bad networks do: `Proxy::start(listen, target, seed)`, then [`Proxy::set`] and
+//! A TCP proxy that injects network faults. Call `Proxy::start(listen, target, seed)`, then [`Proxy::set`] and
 //! [`Proxy::heal`].
 //!
-//! A process is put behind it by advertising its address: `cairn serve node --listen A --advertise PROXY`, the same for
-//! `cairn serve meta`. One thread serves all connections; what is under way is bounded, so a slow end holds the other one
-//! back, as TCP does. Reading order: [`fault`], then `connection` and `pipe`, then the loop here.
+//! To put a process behind the proxy, have it advertise the proxy's address: `cairn serve node --listen A --advertise
+//! PROXY`, and likewise for `cairn serve meta`. One thread serves all connections. Buffering is bounded, so a slow end
+//! applies backpressure to the other, as with TCP. Reading order: [`fault`], then `connection` and `pipe`, then the
+//! event loop in this file.
 
 mod connection;
 pub mod fault;
@@ -37,7 +38,7 @@ const BACKLOG: i32 = 128;
 /// Whatever happens, the loop looks around this often.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// What a proxy did since its start.
+/// Counters of a proxy's connections, traffic and injected faults since it started.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Counters {
     /// Connections accepted.
@@ -211,7 +212,7 @@ impl Drop for Proxy {
     }
 }
 
-/// What stands at the address.
+/// State of the proxy's listening socket.
 #[derive(Debug)]
 enum Listener {
     Open(TcpListener),
@@ -237,7 +238,7 @@ struct Loop {
     shown: Arc<Mutex<Counters>>,
 }
 
-/// Whose socket something can be done at.
+/// Identifies the socket that a readiness event belongs to.
 #[derive(Clone, Copy, Debug)]
 enum Source {
     Waker,

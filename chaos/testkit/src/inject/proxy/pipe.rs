@@ -1,4 +1,4 @@
-//! One direction of one connection: bytes that were read from one end and not yet written to the other.
+//! The buffer for one direction of a proxied connection: bytes read from one end and not yet written to the other.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _, Write as _};
@@ -21,7 +21,7 @@ struct Chunk {
     written: usize,
 }
 
-/// See the module.
+/// Buffer for one direction of a proxied connection. It applies delays, bandwidth limits and corruption.
 #[derive(Debug)]
 pub(super) struct Pipe {
     queue: VecDeque<Chunk>,
@@ -38,7 +38,7 @@ pub(super) struct Pipe {
     told: bool,
 }
 
-/// What a step did.
+/// Counts of the bytes moved, corrupted and delayed by one read or write of a `Pipe`.
 #[derive(Default, Debug)]
 pub(super) struct Moved {
     /// Bytes.

@@ -1,10 +1,10 @@
-//! The faults that are on.
+//! The set of faults that are currently active in a proxy.
 
 use std::time::Duration;
 
 use super::fault::{Direction, Fault};
 
-/// See the module.
+/// The faults that are currently active in a proxy.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Switches {
     pub(super) delay: Option<(Duration, Duration)>,

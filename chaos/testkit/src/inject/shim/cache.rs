@@ -1,5 +1,5 @@
-//! A volatile write cache: writes are in memory until a flush, reads see them, and a power cut loses of them what it
-//! likes.
+//! A simulated volatile write cache. Writes stay in memory until a flush, reads see them, and a power cut loses an
+//! arbitrary subset of them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +13,7 @@ pub const SECTOR: usize = 512;
 /// Sectors written in one go when the cache is flushed.
 const RUN_SECTORS: usize = 2048;
 
-/// What a power cut did to sectors that were not flushed.
+/// Numbers of unflushed sectors that a power cut kept and lost.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Cut {
     /// Sectors that have what was written to them last.
@@ -22,7 +22,7 @@ pub struct Cut {
     pub lost: u64,
 }
 
-/// What a power cut does to what is not flushed.
+/// Policy that selects which unflushed sectors survive a power cut.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Taste {
     /// All of it is lost.
@@ -47,7 +47,7 @@ impl Taste {
     }
 }
 
-/// See the module.
+/// A simulated volatile write cache in front of the durable storage `M`.
 #[derive(Debug)]
 pub struct Cache<M> {
     media: M,

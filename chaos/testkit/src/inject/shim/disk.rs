@@ -1,4 +1,4 @@
-//! The device as a state machine: requests in, answers out; time is an argument.
+//! The fault-injecting disk as a state machine: it takes requests and the current time, and returns responses.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,7 +11,7 @@ use super::media::Media;
 use super::rules::{Effect, Kind, Rule};
 use crate::rng::Rng;
 
-/// One request.
+/// An I/O request to the simulated disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Request {
     /// Of so many bytes.
@@ -32,7 +32,7 @@ pub enum Request {
     Flush,
 }
 
-/// Why a request fails.
+/// Error with which a request to the simulated disk fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Trouble {
     /// EIO.
@@ -43,10 +43,10 @@ pub enum Trouble {
     Outside,
 }
 
-/// What a request gets: what was read (nothing for others), or why it fails.
+/// Result of a request to the simulated disk: the data read (empty for writes and flushes), or an error.
 pub type Answer = Result<Vec<u8>, Trouble>;
 
-/// Who chooses what a power cut loses.
+/// Selects how the writes lost in a power cut are chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CutBy {
     /// The shim, by its own seed and what it did before.
@@ -64,7 +64,7 @@ impl From<Option<u64>> for CutBy {
     }
 }
 
-/// What a shim did since its start.
+/// Counters of a simulated disk's requests and injected faults since it started.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Counters {
     /// Reads that were answered with data.
@@ -130,7 +130,7 @@ impl fmt::Display for Counters {
     }
 }
 
-/// What the rules make of a request.
+/// The effect that the fault rules have on one request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Outcome {
     Normal,
@@ -141,7 +141,7 @@ enum Outcome {
     Rot,
 }
 
-/// When a request that waits goes on.
+/// The time at which a delayed or stuck request resumes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Due {
     At(Instant),
@@ -155,7 +155,8 @@ struct Waiting<T> {
     ticket: T,
 }
 
-/// See the module. `T` is what the caller knows a request again by.
+/// A simulated disk with a volatile cache and fault rules. `T` is the caller's tag for matching a response to its
+/// request.
 pub struct Disk<M, T> {
     cache: Cache<M>,
     powered: bool,

@@ -1,4 +1,5 @@
-//! The file system with the one file: FUSE requests become requests to the disk, and its answers replies.
+//! The shim's single-file FUSE file system. It translates FUSE requests into requests to the simulated disk, and the
+//! results into FUSE replies.
 
 use std::ffi::{OsStr, OsString};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -22,7 +23,7 @@ const TTL: Duration = Duration::ZERO;
 /// From the writing to the end of the flush of a write that is to be durable: as on a real device, the power can go between the two.
 const FLUSH_TIME: Duration = Duration::from_millis(1);
 
-/// Where an answer goes.
+/// The pending FUSE reply for a request to the simulated disk.
 #[derive(Debug)]
 pub(super) enum Ticket {
     Read(ReplyData),
@@ -52,7 +53,7 @@ impl Ticket {
 
 pub(super) type ShimDisk = Disk<Backing, Ticket>;
 
-/// What the file system, its worker and the commands share.
+/// State shared by the FUSE file system, its worker thread and the control commands.
 #[derive(Debug)]
 pub(super) struct Shared {
     state: Mutex<State>,
@@ -147,7 +148,7 @@ impl Shared {
     }
 }
 
-/// See the module.
+/// A FUSE file system that exposes the simulated disk as its only file.
 pub(super) struct ShimFs {
     pub(super) shared: Arc<Shared>,
     /// The file's.

@@ -1,4 +1,4 @@
-//! Where a shim keeps what is durable.
+//! The durable storage behind the shim's volatile cache.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -11,7 +11,7 @@ use rustix::fs::{SeekFrom, seek};
 /// Extents of data that are looked for at the most when bits are to rot.
 const EXTENTS_MAX: usize = 100_000;
 
-/// Bytes that stay.
+/// Durable storage behind the simulated disk's volatile cache.
 pub trait Media {
     /// How many.
     fn bytes(&self) -> u64;
@@ -37,9 +37,9 @@ pub trait Media {
     fn data(&self) -> io::Result<Vec<Range<u64>>>;
 }
 
-/// A file: the backing of a shim.
+/// The file that holds a simulated disk's durable content.
 ///
-/// It is not flushed: a shim survives the power cuts that it makes itself, not those of the machine.
+/// The file is never flushed, so it survives simulated power cuts but not a power failure of the real machine.
 #[derive(Debug)]
 pub struct Backing {
     file: File,

@@ -1,28 +1,28 @@
-//! A device that loses power, fails, sticks and lies on demand: one file, `device`, in a FUSE file system of its own,
-//! between a process and a backing file. Direct I/O and io_uring work on it.
+//! The *shim*: a fake device that loses power, fails, hangs and loses writes on demand. It is a single file, `device`,
+//! in its own FUSE file system, between a process and a backing file. It supports direct I/O and io_uring.
 //!
 //! # What it models
 //!
-//! 1. A write is in memory when it is answered. A flush (`fsync`, `fdatasync`) makes all writes that were answered
-//!    before it durable, which means: written to the backing file.
-//! 2. A power cut leaves of each unflushed sector of 512 bytes the last flushed content or one of the newest four that
-//!    were written since, chosen by seed, each sector for itself: so writes are lost, torn and reordered. Writes under
-//!    way count as unflushed.
-//! 3. Above 64 MiB of unflushed content it writes some back by itself, as devices do.
-//! 4. The backing file itself is not flushed: the shim survives its own power cuts, not those of the machine.
-//! 5. A write that is answered with an error changed nothing. Real devices may have written part of it: a power cut
-//!    shows that.
+//! 1. A write is acknowledged when it is in memory. A flush (`fsync`, `fdatasync`) makes all previously acknowledged
+//!    writes durable, which means written to the backing file.
+//! 2. After a power cut, each unflushed 512-byte sector holds either its last flushed content or one of the newest four
+//!    written since. The choice is seeded and independent for each sector, so writes are lost, torn and reordered.
+//!    Writes in flight count as unflushed.
+//! 3. Above 64 MiB of unflushed content, the shim writes some back on its own, as real devices do.
+//! 4. The backing file itself is not flushed: the shim survives its own power cuts, but not those of the machine.
+//! 5. A write that returns an error has changed nothing. Real devices may have written part of it; a power cut covers
+//!    that case.
 //!
-//! To cut the power of a machine, kill its processes first (or freeze them, cut, and kill them): a process that lives
-//! on sees EIO, which is another fault, a dead disk.
+//! To simulate a machine losing power, kill its processes first (or freeze them, cut the power, and kill them). A
+//! process that keeps running sees EIO, which is a different fault: a dead disk.
 //!
-//! A process with I/O stuck here does not end by SIGKILL before the shim is healed, its power cut, or it is dropped: as
-//! with a disk that hangs. The kernel holds writes back while a flush is under way: a stuck or slow flush stops writes,
-//! but not reads.
+//! As with a hung disk, a process with I/O stuck in the shim does not exit on SIGKILL until the shim is healed, loses
+//! power, or is dropped. The kernel holds back writes while a flush is in flight, so a stuck or slow flush blocks
+//! writes, but not reads.
 //!
-//! Mounting needs root, or the program `fusermount3`.
+//! Mounting requires root, or the program `fusermount3`.
 //!
-//! Reading order: [`cache`] and [`rules`], which [`disk`] puts together; then `fs`, which serves it, and [`Shim`].
+//! Reading order: [`cache`] and [`rules`], which [`disk`] combines; then `fs`, which serves it, and [`Shim`].
 
 pub mod cache;
 pub mod disk;
@@ -55,8 +55,8 @@ const SOURCE: &str = "cairn-shim";
 pub const COMMANDS: &str =
     "on RULE, heal, power-cut [SEED|lose-all], power-on, rot BITS [FIRST_BYTE..END], wipe, swap FILE, settle, status";
 
-/// A running shim. Dropping it is an orderly end: what was written is in the backing file, what waited fails with EIO,
-/// and the mount is gone.
+/// A mounted fault-injecting FUSE device. Dropping it shuts it down cleanly: written data goes to the backing file,
+/// waiting requests fail with EIO, and the file system is unmounted.
 #[derive(Debug)]
 pub struct Shim {
     device: PathBuf,

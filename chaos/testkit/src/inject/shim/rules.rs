@@ -1,4 +1,4 @@
-//! What a shim does to I/O that matches, as values and as words.
+//! The fault rules that the shim applies to matching I/O, and their text form for control commands.
 
 use std::fmt;
 use std::ops::Range;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::super::limits::SHIM_DELAY_MAX;
 use crate::rng::Rng;
 
-/// Which I/O.
+/// The type of I/O that a fault rule matches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// Reads.
@@ -19,7 +19,7 @@ pub enum Kind {
     Flush,
 }
 
-/// What happens to it.
+/// The fault that a rule injects into a matching request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
     /// It fails with EIO. A write that fails changes nothing, a flush that fails flushes nothing.
@@ -45,7 +45,7 @@ pub enum Effect {
     Rot,
 }
 
-/// How often.
+/// Frequency with which a fault rule applies to matching requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum When {
     /// Every time.
@@ -56,7 +56,8 @@ pub enum When {
     OneIn(u64),
 }
 
-/// One rule. It lasts until the shim is healed, or as often as it says.
+/// A fault injection rule of the simulated disk. It lasts until the disk is healed, or until its count in `when` is
+/// used up.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rule {
     /// Which I/O; `None` for all of it.

@@ -1,4 +1,5 @@
-//! The commands that reach a store by themselves, without a cluster.
+//! The `cairn backup` commands that access a backup store directly, without a running cluster: `export`, and `list`,
+//! `verify` and `sweep` with `--url`.
 
 use std::path::PathBuf;
 
@@ -84,7 +85,8 @@ pub(crate) struct Export {
 }
 
 impl Direct {
-    /// `name` counts if there is no URL.
+    /// Opens the backup store at `--url`. Without a URL, opens the store called `name` in this host's configuration, or
+    /// the only configured store if `name` is `None`.
     async fn open(&self, global: &Global, name: Option<&str>, as_of_unix_ms: Option<u64>) -> Result<Opened, Failure> {
         let Direct {
             url,
@@ -161,7 +163,8 @@ impl Opened {
         pick(&self.list(place, Some(&wanted.volume)).await?, wanted).cloned()
     }
 
-    /// Prints what a job of the cluster would.
+    /// Prints the result of a directly executed operation in the format used for cluster jobs. If `verdict` is an
+    /// error, returns it with any further damage as hints.
     fn report(
         &self,
         json: bool,
@@ -215,7 +218,7 @@ pub(super) async fn export(global: &Global, args: &Export) -> Result<(), Failure
     let job = export::Export {
         source,
         output: args.output.clone(),
-        // A recovery reads the metadata as it is.
+        // Metadata backups default to the raw format, because that is what metadata recovery reads.
         format: args
             .format
             .or((found.volume == cairn_api::names::METADATA).then_some(Format::Raw)),

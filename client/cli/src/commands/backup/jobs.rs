@@ -1,4 +1,4 @@
-//! Lists jobs, and watches them.
+//! `cairn backup jobs`: lists backup jobs, and shows their progress while waiting for them to finish.
 
 use std::time::Instant;
 
@@ -85,7 +85,7 @@ fn details(job: &Job) -> String {
     }
 }
 
-/// These jobs, in this order.
+/// Fetches the jobs with the given `ids`, in that order. Fails if any id is unknown.
 async fn look_up(meta: &MetaClient, ids: Vec<u64>) -> Result<Vec<Job>, Failure> {
     let request = ListJobsRequest {
         ids: ids.clone(),
@@ -103,7 +103,8 @@ async fn look_up(meta: &MetaClient, ids: Vec<u64>) -> Result<Vec<Job>, Failure> 
     ids.into_iter().map(known).collect()
 }
 
-/// Watches jobs until all have ended, and prints what they have done. It fails like the first one that has failed.
+/// Waits for all `jobs` to finish (unless `--no-wait` is given) and prints their results. If any job failed, returns
+/// the error of the first such job.
 pub(super) async fn follow(meta: &MetaClient, json: bool, mut jobs: Vec<Job>, wait: &Wait) -> Result<(), Failure> {
     if !wait.no_wait {
         watch(&meta.clone().with_deadline(JOB_WATCH_DEADLINE), &mut jobs).await?;
@@ -173,7 +174,8 @@ async fn watch(meta: &MetaClient, jobs: &mut [Job]) -> Result<(), Failure> {
     }
 }
 
-/// The mover detaches a restored volume just after the job's end. The next command of a script must find it free.
+/// Waits up to `JOB_QUIET_BOUND` for the mover to detach the restored volume `name`. The mover detaches just after the
+/// job ends, and a script's next command must find the volume unattached.
 async fn released(meta: &MetaClient, name: &str) {
     let began = Instant::now();
     let is_held = |volume: Volume| volume.attachment.is_some_and(|it| it.command);

@@ -1,4 +1,4 @@
-//! `cairn backup`: its arguments, and the calls that list backups and queue jobs.
+//! `cairn backup`: argument definitions, and the admin API calls that list backups and enqueue backup jobs.
 
 mod direct;
 mod jobs;
@@ -225,7 +225,8 @@ fn cant<'a>(meta: &'a MetaClient, doing: &'a str) -> impl Fn(ClientError) -> Fai
     move |error| failed(meta, doing.to_string(), &error)
 }
 
-/// For a call that waits until a mover has read the store.
+/// Returns a copy of `meta` with the longer `STORE_DEADLINE`, for requests that wait for a mover to read the backup
+/// store.
 fn patient(meta: &MetaClient) -> MetaClient {
     meta.clone().with_deadline(STORE_DEADLINE)
 }

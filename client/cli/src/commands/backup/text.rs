@@ -1,4 +1,5 @@
-//! How backups are named and shown, with a cluster and without one.
+//! Parses backup names and formats backup lists and job results. Shared by the commands that go through the cluster and
+//! those that access a store directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -17,7 +18,7 @@ use crate::output::{self, Table};
 const NO_BACKUP: &str = "no backup matches: `cairn backup list` shows all, and `cairn backup create` makes one\n";
 const BACKUP_FORM: &str = "write a backup as VOLUME@NAME, such as demo@latest";
 
-/// `VOLUME@NAME`, or `VOLUME`.
+/// A backup as named on the command line: `VOLUME@NAME`, or just `VOLUME`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct BackupName {
     pub(super) volume: String,
@@ -42,7 +43,7 @@ impl FromStr for BackupName {
 }
 
 impl BackupName {
-    /// Takes only `VOLUME@NAME`.
+    /// Parses a backup name in the full form `VOLUME@NAME`. Rejects a bare `VOLUME`.
     pub(super) fn whole(text: &str) -> Result<BackupName, &'static str> {
         if text.contains('@') {
             text.parse()
@@ -52,7 +53,7 @@ impl BackupName {
     }
 }
 
-/// A time in UTC, or a span before now, as Unix time in milliseconds.
+/// Parses a UTC timestamp, or a duration before now such as `2d`, into Unix time in milliseconds.
 pub(super) fn parse_time(text: &str) -> Result<u64, &'static str> {
     let before_now = || SystemTime::now().checked_sub(text.parse::<Span>().ok()?.0);
     let time = humantime::parse_rfc3339_weak(text).ok().or_else(before_now);
@@ -62,7 +63,8 @@ pub(super) fn parse_time(text: &str) -> Result<u64, &'static str> {
         .ok_or("write a time in UTC, as 2026-12-24T18:00:00Z, or how long ago, as 2d")
 }
 
-/// The backup that is meant; without a name the newest one. It never guesses between two series.
+/// Selects the backup `wanted` from `all`, or the volume's newest backup if no backup name is given. Fails rather than
+/// guessing if several backup series (different volumes with the same name) match.
 pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Result<&'a StoredBackup, Failure> {
     let (volume, name) = (&wanted.volume, wanted.name.as_deref().unwrap_or(LATEST));
     let mut series = BTreeMap::new();
@@ -78,7 +80,7 @@ pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Res
             Failure::new(Kind::NotFound, format!("there is no backup {volume}@{name}"))
                 .hint("`cairn backup list` shows those that exist.")
         })),
-        // The series that can't be read may be a newer one of this name.
+        // An unreadable series could hold a newer backup of a volume with this name.
         [(_, last)] if name == LATEST && !all.unreadable.is_empty() => {
             let words = format!("the newest backup of `{volume}` is unknown: {}", all.unreadable[0]);
             let hint = format!(
@@ -120,7 +122,8 @@ fn unreadable(all: &ListBackupsResponse) -> Option<Failure> {
     Some(Failure::new(Kind::Damaged, words).hint("--as-of TIME reads what the store had before."))
 }
 
-/// Prints the backups, and fails if series are missing from the list.
+/// Prints the list of backups, then returns an error if any backup series was unreadable and is therefore missing from
+/// the list.
 pub(super) fn print_list(json: bool, all: &ListBackupsResponse) -> Result<(), Failure> {
     output::show(json, &Json(all), || match all.backups.is_empty() {
         true if all.unreadable.is_empty() => NO_BACKUP.to_string(),
@@ -156,7 +159,8 @@ fn table(backups: &[StoredBackup]) -> String {
     table.render()
 }
 
-/// What a job has done; nothing if it has failed.
+/// Formats the result of `job` for the user, or a "queued" notice if it has no result yet. Returns an empty string for
+/// a failed job.
 pub(super) fn outcome(job: &Job) -> String {
     let (id, what, store) = (job.id, job.object(), &job.store);
     let result = match &job.result {

@@ -1,4 +1,5 @@
-//! `cairn device format`.
+//! `cairn device format`: formats or wipes a local disk or file. Existing contents are erased only after explicit
+//! confirmation.
 
 use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
@@ -92,7 +93,8 @@ pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
     })
 }
 
-/// It works on the device alone. Whoever names a configuration means a cluster, and would have it formatted for another.
+/// Rejects `--config` and `--meta`, which this command does not use. A user who passes them intends a specific cluster,
+/// but the device could end up formatted for a different one.
 fn refuse_cluster(global: &Global) -> Result<(), Failure> {
     let given = [
         ("--config", global.config.is_some()),
@@ -112,7 +114,8 @@ fn failure(error: NodeError) -> Failure {
     }
 }
 
-/// Whether what would be lost was named: by a flag, or now. `ask` puts a question to a person; `None` if nobody is there.
+/// Checks that the user has explicitly named the data to be erased, with `--wipe`, with `--wipe-foreign` or at a
+/// prompt. `ask` prompts the user, and returns `None` if no prompt is possible.
 fn consent(args: &FormatDevice, loss: &Loss, ask: impl Fn(&str) -> Option<String>) -> Result<(), Failure> {
     let path = args.path.display();
     let refuse = |words: String| Err(Failure::new(Kind::Refused, words));
@@ -154,7 +157,7 @@ fn consent(args: &FormatDevice, loss: &Loss, ask: impl Fn(&str) -> Option<String
     }
 }
 
-/// What is destroyed is typed, not nodded at.
+/// Confirms an erase by making the user type `expected` (the device's UUID or path) instead of a simple yes.
 fn typed(
     what: &str,
     name: &str,
@@ -179,12 +182,12 @@ fn ask(question: &str) -> Option<String> {
     }
     eprint!("{}", cairn_api::FreeText(question).escaped());
     let mut answer = String::new();
-    // What can't be read is no consent.
+    // A read error counts as no confirmation.
     io::stdin().read_line(&mut answer).ok()?;
     Some(answer)
 }
 
-/// What became of it, for programs.
+/// JSON output of `cairn device format`: the state of the device after formatting.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
 struct Record {
     path: String,

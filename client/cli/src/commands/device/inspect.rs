@@ -1,4 +1,4 @@
-//! `cairn device inspect`.
+//! `cairn device inspect`: reads a local device without modifying it, and reports its contents and any damage.
 
 use std::path::PathBuf;
 
@@ -60,7 +60,7 @@ pub(crate) fn run(global: &Global, args: &InspectDevice) -> Result<(), Failure> 
     verdict(args, &device, &found)
 }
 
-/// What it ends with.
+/// Converts the inspection result into the command's exit status: `Ok` only for an undamaged Cairn device.
 fn verdict(args: &InspectDevice, device: &DeviceReader, found: &Inspection) -> Result<(), Failure> {
     let path = args.path.display();
     let start = || {
@@ -75,7 +75,7 @@ fn verdict(args: &InspectDevice, device: &DeviceReader, found: &Inspection) -> R
             let failure = Failure::new(Kind::Damaged, format!("{path}: {number}"));
             Err(failure.hint("Replicas of the blocks are on other devices: while they are, replace this one."))
         }
-        // Too short for anything to have been looked for.
+        // The device is too small, so its contents were not probed at all.
         Err(OpenError::Length { .. }) => {
             let bytes = device.bytes();
             let words = format!("{path} is no device of Cairn: it has {bytes} bytes; {}", start());
@@ -100,12 +100,12 @@ fn verdict(args: &InspectDevice, device: &DeviceReader, found: &Inspection) -> R
     }
 }
 
-/// Blocks as bytes. What a damaged device counts may be any number.
+/// Converts a block count to bytes. Saturates, because counts read from a damaged device can be arbitrarily large.
 pub(super) fn bytes(blocks: u64) -> u64 {
     blocks.saturating_mul(BLOCK_BYTES as u64)
 }
 
-/// `shown` is the stage whose bar stands on the terminal.
+/// Updates the progress bar. `shown` holds the current stage's name and bar, and is replaced when the stage changes.
 fn show_progress(shown: &mut Option<(&'static str, Meter)>, progress: InspectProgress) {
     let (stage, blocks, total) = match progress {
         InspectProgress::Opening => ("reading the log", 0, None),

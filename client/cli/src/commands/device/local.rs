@@ -1,4 +1,4 @@
-//! Commands about one device, on the machine that has it. They ask no cluster.
+//! Helpers for the commands that open a local device directly, without contacting the cluster.
 
 use std::path::Path;
 use std::time::Instant;
@@ -8,7 +8,8 @@ use cairn_storage_node::driver::DeviceError;
 
 use crate::limits::{IN_USE_TIMEOUT, POLL_INTERVAL};
 
-/// Opens a device. A node that was just stopped or killed may have it for a moment longer: that is waited for.
+/// Calls `open`, retrying for up to `IN_USE_TIMEOUT` while the device is in use. A storage node that was just stopped
+/// or killed may still hold the device briefly.
 pub(super) fn patiently<T, E>(mut open: impl FnMut() -> Result<T, E>, in_use: impl Fn(&E) -> bool) -> Result<T, E> {
     let end = Instant::now() + IN_USE_TIMEOUT;
     loop {
@@ -19,7 +20,7 @@ pub(super) fn patiently<T, E>(mut open: impl FnMut() -> Result<T, E>, in_use: im
     }
 }
 
-/// A device that can't be opened.
+/// Converts an error from opening the device at `path` into a command failure with the matching exit code.
 pub(super) fn failure_of(path: &Path, error: &DeviceError) -> Failure {
     let kind = match error {
         DeviceError::Missing | DeviceError::NoDisk | DeviceError::Kind(_) => Kind::NotFound,

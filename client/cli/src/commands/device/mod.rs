@@ -1,4 +1,5 @@
-//! `cairn device`. [`inspect`] and [`format`](mod@format) work on a disk of this machine, the others ask the cluster.
+//! `cairn device`: manages storage devices. [`inspect`] and [`format`](mod@format) operate directly on a local disk;
+//! the other subcommands call the metadata servers.
 
 mod format;
 mod inspect;
@@ -130,7 +131,8 @@ pub(crate) fn run(global: &Global, command: &DeviceCommand) -> Result<(), Failur
     }
 }
 
-/// The newest format of the one device that is meant.
+/// Finds the single device whose UUID starts with `wanted` or whose serial number equals it. Ignores records that were
+/// superseded by reformatting the device.
 fn find(all: Vec<Device>, wanted: &str) -> Result<Device, Failure> {
     let is_meant = |device: &Device| device.uuid.starts_with(wanted) || device.serial() == wanted;
     let mut found = all
@@ -148,7 +150,8 @@ fn name(device: &Device) -> String {
     format!("device {:.8} of node {}", device.uuid, device.node)
 }
 
-/// Shows what would stop without the device, and returns the question.
+/// Prints a preview of what would become unavailable without `device`, and returns the confirmation prompt for the
+/// action `verb`.
 fn prepare(global: &Global, verb: &str, device: &Device) -> Result<String, Failure> {
     let request = ExplainStopRequest {
         device: Some(device.uuid.clone()),

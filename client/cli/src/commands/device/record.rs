@@ -1,4 +1,4 @@
-//! What `cairn device inspect` has found, for programs. The keys are in `guide/reference/devices.md`.
+//! JSON output of `cairn device inspect`. The keys are documented in `guide/reference/devices.md`.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,8 @@ pub(super) struct Record {
     pub(super) cluster_id: Option<String>,
     pub(super) cluster_incarnation: Option<u64>,
     pub(super) uuid: Option<String>,
-    /// As text: programs that know only floating-point numbers would round it.
+    /// Id that identifies one formatting of the device. Emitted as a string, because JSON parsers that use
+    /// floating-point numbers would round it.
     pub(super) incarnation: Option<String>,
     pub(super) format: Option<u16>,
     pub(super) feature_level: Option<u32>,
@@ -97,7 +98,7 @@ pub(super) struct SpaceRecord {
     pub(super) metadata_bytes: u64,
 }
 
-/// Times are `null` where they were not known.
+/// Progress of the device's current and last finished scrub pass. Unknown timestamps are `null`.
 #[derive(Serialize, Clone, Debug)]
 pub(super) struct ScrubRecord {
     pub(super) pass: u64,
@@ -129,16 +130,17 @@ pub(super) struct ReplicaRecord {
     pub(super) volume_id: u64,
     pub(super) group: u8,
     pub(super) role: String,
-    /// The configuration of the group that last named it.
+    /// Epoch of the most recent group configuration that listed this replica.
     pub(super) epoch: u64,
     pub(super) configuration: Option<ConfigRecord>,
     pub(super) data_bytes: u64,
-    /// Runs of data per chunk that has data; 1 at best. `null` without data.
+    /// Average number of extents per chunk that has data, as a measure of fragmentation: 1 is ideal. `null` if the
+    /// replica has no data.
     pub(super) extents_per_chunk: Option<f64>,
     pub(super) layers: Vec<LayerRecord>,
 }
 
-/// Devices are named by their UUIDs.
+/// A replica group's membership configuration, as stored on the device. Members are listed by device UUID.
 #[derive(Serialize, Clone, Debug)]
 pub(super) struct ConfigRecord {
     cluster_incarnation: u64,
@@ -171,10 +173,10 @@ pub(super) struct DamageRecord {
     pub(super) group: Option<u8>,
     pub(super) layer: Option<u32>,
     pub(super) chunk: Option<u32>,
-    /// Counted from the start of the chunk.
+    /// Index of the first damaged block, relative to the start of its chunk.
     pub(super) block: Option<u32>,
     pub(super) blocks: Option<u32>,
-    /// Bytes from the start of the volume.
+    /// Offset of the damage from the start of the volume, in bytes.
     pub(super) volume_offset: Option<u64>,
     pub(super) version: Option<String>,
     pub(super) device_block: Option<u64>,

@@ -1,4 +1,4 @@
-//! What `cairn device inspect` has found, for people.
+//! Human-readable output of `cairn device inspect`.
 
 use cairn_proto::units::ByteSize;
 
@@ -6,9 +6,9 @@ use super::record::{CheckpointRecord, Record, SuperblockRecord};
 use crate::commands::percent;
 use crate::output::{Table, count};
 
-/// Damage that is printed line by line at the most: `--json` has more of it.
+/// Maximum number of damage entries listed in text output. `--json` lists more.
 const DAMAGE_LINES_MAX: usize = 100;
-/// Seals that are printed line by line at the most: `--json` has all of them.
+/// Maximum number of seals listed in text output. `--json` lists all of them.
 const SEAL_LINES_MAX: usize = 20;
 
 pub(super) fn describe(record: &Record) -> String {

@@ -1,4 +1,5 @@
-//! The files of a recovery: a backup, and the directory of the first new server.
+//! The file-writing steps of metadata recovery: saving a metadata backup, and creating the data directory of the first
+//! new metadata server.
 
 use std::path::PathBuf;
 
@@ -83,7 +84,8 @@ pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
     )
 }
 
-/// The new server would stop the running ones for good.
+/// Fails if the cluster still has a metadata leader, because starting a recovery server would permanently stop the
+/// running servers.
 fn check_nobody_leads(credential: &Credential) -> Result<(), Failure> {
     let status = block_on(
         context::client_of(credential)

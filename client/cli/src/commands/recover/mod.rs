@@ -1,4 +1,5 @@
-//! `cairn meta backup`, `cairn meta recover` and `cairn volume adopt`.
+//! Commands for recovering from the loss of the metadata servers: `cairn meta backup`, `cairn meta recover` and `cairn
+//! volume adopt`.
 
 mod begin;
 mod report;
@@ -166,7 +167,8 @@ async fn finish(meta: &MetaClient, args: &FinishRecovery) -> Result<Report, Fail
         lost: given_up(&report, &args.give_up, &args.accept_loss)?,
     };
     let answer = meta.finish_recovery(request).await;
-    // With many volumes the server goes on long after the call has run out of time.
+    // With many volumes, the server keeps working long after the request has timed out, so check whether it finished
+    // anyway.
     let may_be_done = answer
         .as_ref()
         .is_err_and(|error| error.outcome_unknown || error.code == cairn_api::Code::NotRecovering);
@@ -199,7 +201,8 @@ pub(super) async fn adopt(global: &Global, meta: &MetaClient, args: &AdoptVolume
     output::show(global.json, &Json(&volume), || words)
 }
 
-/// The UUIDs of `--lost`, once the operator has seen what may be lost.
+/// Resolves the `--lost` devices to full UUIDs. Asks the operator to confirm the possible data loss from these devices
+/// and from the volumes in `accept_loss`.
 fn given_up(report: &Report, args: &GiveUp, accept_loss: &[String]) -> Result<Vec<String>, Failure> {
     let lost = args.lost.iter().map(|device| Ok(report.device(device)?.to_string()));
     let lost: Vec<String> = lost.collect::<Result<_, Failure>>()?;

@@ -1,4 +1,5 @@
-//! How far a recovery is.
+//! Formats the progress of a metadata recovery, and resolves the volumes and devices that the operator names against
+//! it.
 
 use cairn_api::admin;
 use cairn_api::admin::RecoveredState;
@@ -10,7 +11,7 @@ use crate::commands::explain::list as listed;
 use crate::commands::utc;
 use crate::output::Table;
 
-/// The answer of the leader.
+/// Status of a metadata recovery, as reported by the metadata leader.
 pub(super) struct Report(pub(super) admin::Recovery);
 
 impl std::ops::Deref for Report {
@@ -22,7 +23,8 @@ impl std::ops::Deref for Report {
 }
 
 impl Report {
-    /// The only volume with this id or name. An id may be of a volume beyond the list.
+    /// Resolves `text` (a volume name, an id or `id:N`) to exactly one volume id. If the report's volume list is
+    /// truncated, ids that are not listed are accepted too.
     pub(super) fn volume_id(&self, text: &str) -> Result<u64, Failure> {
         let named = self
             .volumes
@@ -42,7 +44,7 @@ impl Report {
         )
     }
 
-    /// A volume in the words of a question.
+    /// Describes the volume `id` by name, id and size, for use in a confirmation prompt.
     pub(super) fn volume_message(&self, id: u64) -> String {
         let known = self.volumes.iter().find(|volume| volume.id == id);
         known.map_or(id.to_string(), |volume| {
@@ -50,7 +52,7 @@ impl Report {
         })
     }
 
-    /// The device with this UUID, or else the only missing one whose UUID starts so.
+    /// Resolves `text` to a device UUID. Accepts any full UUID, or a prefix that matches exactly one missing device.
     pub(super) fn device(&self, text: &str) -> Result<DeviceUuid, Failure> {
         let meant = self
             .missing_devices
@@ -71,7 +73,7 @@ impl Report {
             .any(|volume| volume.id == id && volume.state() == RecoveredState::NewerReplica)
     }
 
-    /// What may be lost with the missing devices.
+    /// Returns a warning about the data that could be lost if the missing devices never return.
     pub(super) fn risk(&self) -> String {
         let names = self
             .volumes

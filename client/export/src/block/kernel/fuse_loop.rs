@@ -1,4 +1,4 @@
-//! A loop device on a file of `nbdfuse`, for tests on a kernel without NBD.
+//! Block devices for tests on kernels without NBD: a loop device backed by a file that `nbdfuse` provides.
 
 use std::io::Write as _;
 use std::os::fd::OwnedFd;
@@ -15,7 +15,7 @@ use crate::limits::BLOCK_STEP_DEADLINE;
 
 const OLDSTYLE_MAGIC: u64 = 0x4202_8186_1253;
 
-/// Sends NBD's oldstyle handshake, which needs no answer.
+/// Sends the NBD oldstyle handshake, to which the client does not reply.
 pub(super) fn greet(device: &Device, mut socket: &UnixStream) -> io::Result<()> {
     let mut greeting = [*b"NBDMAGIC", OLDSTYLE_MAGIC.to_be_bytes(), device.size.to_be_bytes()].concat();
     greeting.extend(u32::from(transmission_flags(device)).to_be_bytes());
@@ -27,7 +27,8 @@ pub(super) fn create(device: &Device, socket: UnixStream, scratch: &Path) -> io:
     let mount = scratch.join(&device.guest);
     fs::create_dir(&mount)?;
     let made = create_on(device, socket, &mount.join(format!("{MARK}{}", device.guest)));
-    // From now on only the loop device keeps the file system, so nbdfuse ends with it.
+    // After a lazy unmount only the loop device keeps the file system alive, so nbdfuse exits when the device is
+    // removed.
     let _ = unmount(&mount, UnmountFlags::DETACH);
     let _ = fs::remove_dir(&mount);
     made

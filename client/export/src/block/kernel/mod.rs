@@ -1,4 +1,5 @@
-//! The kernel's side of a device. Only the functions that read sysfs never wait.
+//! Creates, inspects and removes block devices in the kernel. All functions here may block, except those that only read
+//! sysfs.
 
 #![allow(
     clippy::disallowed_methods,
@@ -23,11 +24,11 @@ use crate::AttachError;
 use crate::limits::{BLOCK_LOOK_PAUSE, BLOCK_SOCKET_BYTES};
 use crate::nbd::protocol::export_flag::{HAS_FLAGS, READ_ONLY, SEND_TRIM, SEND_WRITE_ZEROES};
 
-/// Stands before the guest's name in sysfs. The udev rule looks for it.
+/// Prefix of the guest name in a device's sysfs identifier. The udev rule matches on this prefix.
 const MARK: &str = "cairn-";
 const SECTOR_BYTES: u64 = 512;
 
-/// Whether this process can make such a device.
+/// Checks that this process can create block devices with `driver`.
 pub(super) fn check(driver: Driver) -> io::Result<()> {
     if driver == Driver::Nbd {
         nbd::open()?;
@@ -40,7 +41,7 @@ pub(super) fn check(driver: Driver) -> io::Result<()> {
     }
 }
 
-/// The export's end of a new connection, and the kernel's.
+/// Creates the socket pair for a device. Returns the export's end and the kernel's end, in that order.
 pub(super) fn socket_pair(device: &Device) -> io::Result<(UnixStream, UnixStream)> {
     let (own, theirs) = UnixStream::pair()?;
     if device.driver == Driver::Loop {
@@ -53,7 +54,7 @@ pub(super) fn socket_pair(device: &Device) -> io::Result<(UnixStream, UnixStream
     Ok((own, theirs))
 }
 
-/// Makes a device on a socket that is served already. Returns its path.
+/// Creates a kernel block device on `socket`, whose other end must already be served. Returns the device's path.
 pub(super) fn create(device: &Device, socket: UnixStream, scratch: &Path) -> io::Result<PathBuf> {
     match device.driver {
         Driver::Nbd => nbd::connect(device, &socket),
@@ -61,10 +62,11 @@ pub(super) fn create(device: &Device, socket: UnixStream, scratch: &Path) -> io:
     }
 }
 
-/// Refuses a device that is in use (B5). An NBD device is gone afterwards.
+/// Checks that a device is unused before a detach, and fails otherwise (B5). On success an NBD device has also been
+/// removed.
 ///
-/// The export must not call this. Opening and closing can wait for the device's I/O, and a killed export would then
-/// never end.
+/// The export process must not call this function. Opening or closing the device can block on its I/O, and a killed
+/// export would then never exit.
 pub(super) fn release(device: &Device) -> Result<(), AttachError> {
     let opened = fs::File::options()
         .read(true)
@@ -82,7 +84,7 @@ pub(super) fn release(device: &Device) -> Result<(), AttachError> {
     }
 }
 
-/// Removes a device, if it is still there. Its open requests fail.
+/// Removes a block device if it still exists. Its in-flight requests fail.
 pub(super) fn remove(device: &Device) -> io::Result<()> {
     match device.driver {
         Driver::Nbd => nbd::disconnect(device),
@@ -96,12 +98,13 @@ pub(super) fn size(device: &Device) -> io::Result<u64> {
     Ok(sectors.trim().parse::<u64>().map_err(io::Error::other)? * SECTOR_BYTES)
 }
 
-/// Whether the device at this path is still this guest (B2).
+/// Returns whether the kernel device at `device.path` still carries the guest name of `device`, as paths are reused
+/// (B2).
 pub(super) fn is_ours(device: &Device) -> io::Result<bool> {
     Ok(guest_at(&device.path)?.is_some_and(|guest| guest == device.guest))
 }
 
-/// The devices of all exports of this host.
+/// Returns the paths of all Cairn block devices on this host, from any export, keyed by guest name.
 pub(super) fn paths_by_guest() -> io::Result<BTreeMap<String, PathBuf>> {
     let mut paths = BTreeMap::new();
     for entry in fs::read_dir("/sys/block")? {
@@ -130,7 +133,8 @@ fn sysfs(path: &Path) -> PathBuf {
     Path::new("/sys/block").join(path.file_name().unwrap_or_default())
 }
 
-/// There is no flush: an answered write is durable, so the kernel sees a write-through disk.
+/// Returns the NBD transmission flags for `device`. Flush is not advertised: acknowledged writes are already durable,
+/// so the kernel treats the disk as write-through.
 fn transmission_flags(device: &Device) -> u16 {
     match device.read_only {
         true => HAS_FLAGS | READ_ONLY,
@@ -138,7 +142,7 @@ fn transmission_flags(device: &Device) -> u16 {
     }
 }
 
-/// Waits for a condition, at most so long.
+/// Polls `is_met` until it returns true or `bound` has elapsed. A timeout is not an error.
 fn wait(bound: Duration, mut is_met: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
     let end = Instant::now() + bound;
     while !is_met()? && Instant::now() < end {

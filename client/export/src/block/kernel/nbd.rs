@@ -1,4 +1,4 @@
-//! The kernel's NBD client. The numbers are those of `linux/nbd-netlink.h`.
+//! Configures the kernel's NBD client over netlink. The constants come from `linux/nbd-netlink.h`.
 
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixStream;
@@ -39,7 +39,7 @@ pub(super) fn open() -> io::Result<Family> {
     })
 }
 
-/// Makes a device of no size, which gets no requests. [`resize`] does the rest.
+/// Creates an NBD device of size 0, which receives no requests until [`resize`] is called. Returns its path.
 pub(super) fn connect(device: &Device, socket: &UnixStream) -> io::Result<PathBuf> {
     let attributes = [
         backend(device),
@@ -47,7 +47,7 @@ pub(super) fn connect(device: &Device, socket: &UnixStream) -> io::Result<PathBu
         number(SIZE_BYTES, 0),
         number(BLOCK_SIZE_BYTES, SECTOR_BYTES),
         number(SERVER_FLAGS, transmission_flags(device).into()),
-        // B3. With `NBD_ATTR_TIMEOUT` the kernel would end a connection whose request is slow.
+        // B3. `NBD_ATTR_TIMEOUT` is not set, because the kernel would then close the connection after a slow request.
         number(DEAD_CONN_TIMEOUT, BLOCK_REQUEST_PATIENCE.as_secs()),
     ];
     let nbd = open()?;
@@ -60,9 +60,9 @@ pub(super) fn connect(device: &Device, socket: &UnixStream) -> io::Result<PathBu
     Ok(path)
 }
 
-/// The kernel first waits for all open requests, and no signal ends that.
+/// Sets the size of an NBD device. The kernel first waits, uninterruptibly, for all in-flight requests.
 pub(in crate::block) fn resize(device: &Device, bytes: u64) -> io::Result<()> {
-    // This write would wait in the same way, so it comes while there can be no request.
+    // Writing `io_timeout` also waits for in-flight requests, so do it while the size is 0 and there can be none.
     if is_ours(device)? && super::size(device)? == 0 {
         let file = sysfs(&device.path).join("queue/io_timeout");
         let written = fs::write(&file, BLOCK_REPEAT_PERIOD.as_millis().to_string());
@@ -74,12 +74,14 @@ pub(in crate::block) fn resize(device: &Device, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// Returns false if the device is gone. A kernel that has not yet seen the end of the old socket closes the new one.
+/// Gives an NBD device a new socket. Returns false if the device no longer exists. If the kernel has not yet noticed
+/// that the old socket closed, it closes the new one.
 pub(in crate::block) fn reconnect(device: &Device, socket: &UnixStream) -> io::Result<bool> {
     reconfigure(device, sockets(socket))
 }
 
-/// Has the kernel remove the device if `file` is its last user. Only the kernel sees the users in all containers.
+/// Closes `file` and has the kernel remove the device if that was its last user; only the kernel can see users in all
+/// containers. Returns whether the device was removed.
 pub(super) fn close_last(device: &Device, file: fs::File) -> io::Result<bool> {
     reconfigure(device, number(CLIENT_FLAGS, DISCONNECT_ON_CLOSE))?;
     drop(file);
@@ -87,22 +89,23 @@ pub(super) fn close_last(device: &Device, file: fs::File) -> io::Result<bool> {
     Ok(!keep(device)?)
 }
 
-/// Lets the device outlive its last user. Returns false if it is gone.
+/// Clears `DISCONNECT_ON_CLOSE` so that the device survives its last close. Returns false if the device no longer
+/// exists.
 pub(in crate::block) fn keep(device: &Device) -> io::Result<bool> {
     reconfigure(device, number(CLIENT_FLAGS, 0))
 }
 
 pub(super) fn disconnect(device: &Device) -> io::Result<()> {
-    // The command itself takes no identifier, and would remove whichever device has the number.
+    // Check the identifier first: `DISCONNECT` takes none, and would remove whichever device now has this index.
     if reconfigure(device, Vec::new())? {
         open()?.call(DISCONNECT, &[index(device)?])?;
     }
     Ok(())
 }
 
-/// Returns false if the device is gone.
+/// Applies the netlink attribute `change` to an NBD device. Returns false if the device no longer exists.
 fn reconfigure(device: &Device, change: Vec<u8>) -> io::Result<bool> {
-    // B2. The kernel compares the identifiers too, but only if the device has one.
+    // B2. The kernel also compares backend identifiers, but only if the device has one.
     if !is_ours(device)? {
         return Ok(false);
     }

@@ -1,4 +1,4 @@
-//! Requests to a family of generic netlink, as in `linux/genetlink.h`. Numbers are in the host's order.
+//! A minimal generic netlink client, following `linux/genetlink.h`. Integers are in host byte order.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -9,7 +9,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
 use crate::limits::NETLINK_BYTES_MAX;
 
 const HEADER_BYTES: usize = 16;
-/// With the command and its version.
+/// Size of the netlink header plus the generic netlink header, which holds the command and version.
 const HEADERS_BYTES: usize = HEADER_BYTES + 4;
 
 pub(in crate::block) struct Family {
@@ -18,7 +18,8 @@ pub(in crate::block) struct Family {
 }
 
 impl Family {
-    /// The kernel loads the family's module if it can. Otherwise the error is `NotFound`.
+    /// Opens the generic netlink family `name`. The kernel tries to load the family's module; if it cannot, the error
+    /// is `NotFound`.
     pub(super) fn open(name: &str) -> io::Result<Family> {
         let protocol = Some(netlink::GENERIC);
         let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
@@ -30,7 +31,7 @@ impl Family {
         Ok(family)
     }
 
-    /// Returns the attributes of the answer.
+    /// Sends `command` with `attributes` to the kernel and returns the attributes of the response.
     pub(super) fn call(&self, command: u8, attributes: &[Vec<u8>]) -> io::Result<Vec<u8>> {
         let attributes = attributes.concat();
         let mut request = Vec::from(((HEADERS_BYTES + attributes.len()) as u32).to_ne_bytes());
@@ -44,7 +45,7 @@ impl Family {
         loop {
             let count = retry_on_intr(|| read(&self.socket, &mut buf[..]))?;
             let message = &buf[..count];
-            // The acknowledgement comes last, as an error with the number 0.
+            // The acknowledgement comes last, as an error message with code 0.
             if u16::from_ne_bytes(field(message, 4)?) == libc::NLMSG_ERROR as u16 {
                 return match i32::from_ne_bytes(field(message, HEADER_BYTES)?) {
                     0 => Ok(answer),
@@ -63,7 +64,7 @@ pub(super) fn attribute(kind: u16, value: impl AsRef<[u8]>) -> Vec<u8> {
     bytes
 }
 
-/// The value of an attribute.
+/// Returns the first `N` bytes of the value of the netlink attribute of type `kind`.
 pub(super) fn find<const N: usize>(attributes: &[u8], kind: u16) -> io::Result<[u8; N]> {
     let mut at = 0;
     while u16::from_ne_bytes(field(attributes, at + 2)?) != kind {

@@ -1,7 +1,8 @@
-//! How an NBD connection gets its [`Pass`], and loses it.
+//! Authentication of NBD connections: how a connection obtains and loses its [`Pass`], the set of volumes that it may
+//! open.
 //!
-//! A connection without a pass is an *unauthenticated peer*. These have the bounds of [`cairn_trust::limits`], and take
-//! no place from other connections.
+//! A connection without a pass is an *unauthenticated peer*. Such peers are subject to [`cairn_trust::limits`] and do
+//! not count against the limit for authorized connections.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::{fmt, io};
@@ -20,10 +21,10 @@ use crate::limits::{HANDSHAKE_IDLE, HANDSHAKE_READ_BYTES, NBD_CONNECTIONS_DEFAUL
 use crate::nbd::places::{Client, Places};
 use crate::nbd::protocol::TlsMode;
 
-/// The other end of a connection, as the kernel tells it.
+/// The peer of a connection, as reported by the kernel.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Caller {
-    /// The id of a user of this host.
+    /// A local user on a Unix socket, by user id.
     User(u32),
     Tcp(SocketAddr),
 }
@@ -44,7 +45,7 @@ impl Caller {
         }
     }
 
-    /// All refused users of this host share one address.
+    /// Returns the IP address under which an unauthenticated peer is counted. All local users share one address.
     fn address(self) -> IpAddr {
         match self {
             Caller::User(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -62,24 +63,24 @@ impl fmt::Display for Caller {
     }
 }
 
-/// What an export keeps about all its NBD connections.
+/// Admission state shared by all NBD connections of an export.
 #[derive(Default)]
 pub(crate) struct Admission {
-    /// The unauthenticated peers. All of them are on the first thread.
+    /// Connections that have not authenticated. All of them run on the first I/O thread.
     pending: PendingConnections<Address>,
-    /// The other connections. They may have moved to other threads.
+    /// Slots of the authorized connections, which may have moved to other threads.
     pub(super) places: Places,
-    /// Steps of TLS handshakes in the turn of the loop that began then.
+    /// Number of TLS handshake steps in the current event loop iteration, and the start time of that iteration.
     tls_steps: (u32, Time),
-    /// When the log may say again that clients wait for meta.
+    /// Earliest time for the next log warning that clients are waiting for the metadata servers.
     pub(super) next_wait_log: Time,
 }
 
-/// Tells an unauthenticated peer that a newer one has its place.
+/// Message that tells an unauthenticated peer's connection to close, because a newer peer has taken its slot.
 pub(super) struct Displaced;
 
 impl Admission {
-    /// Counts a step of a TLS handshake. Returns false if it must wait for the next turn.
+    /// Counts one TLS handshake step. Returns false if the step must wait for the next event loop iteration.
     fn take_tls_step(&mut self, now: Time) -> bool {
         let (count, turn) = self.tls_steps;
         self.tls_steps = (if turn == now { count + 1 } else { 1 }, now);
@@ -94,7 +95,7 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    /// For logs.
+    /// Describes the client for log messages.
     pub(super) fn who(&self) -> String {
         match self.pass.peer() {
             Some(peer) => format!("`{}` at {}", peer.claims.name, self.caller),
@@ -127,7 +128,7 @@ impl Connection {
         matches!(self.pass, Pass::Nothing)
     }
 
-    /// Gives a new connection what it may have without a certificate.
+    /// Authorizes a new connection if it needs no certificate, and otherwise registers it as unauthenticated.
     pub(super) fn welcome(&mut self, cx: &mut Context<'_>) {
         let access = &self.export.config.access;
         match self.caller {
@@ -158,7 +159,8 @@ impl Connection {
         self.export.admission().pending.leave(&cx.address());
     }
 
-    /// Lets a peer in, or has all its options refused with a message.
+    /// Grants `pass` to the connection. If `pass` is an error or a connection limit is reached, all further options are
+    /// rejected with the error message.
     fn admit(&mut self, cx: &mut Context<'_>, pass: Result<Pass, String>) {
         match pass.and_then(|pass| self.take_place(&pass).map(|()| pass)) {
             Ok(pass) => {
@@ -173,7 +175,8 @@ impl Connection {
         }
     }
 
-    /// Starts TLS with the newest key of this process. From now on only the client's certificate counts.
+    /// Starts TLS with this process's newest key. Any earlier authorization is dropped; only the client's certificate
+    /// counts from now on.
     pub(super) fn start_tls(&mut self, cx: &Context<'_>) {
         let tls = Tls::server(server_config(&cx.identity().key()));
         self.channel.start_tls(tls, std::mem::take(&mut self.outbox));
@@ -182,7 +185,8 @@ impl Connection {
         }
     }
 
-    /// Reads once during the NBD handshake. Returns `None` if the connection must wait for the next turn.
+    /// Performs one read during the NBD handshake. Returns `None` if the connection must wait for the next event loop
+    /// iteration.
     pub(super) fn read_options(&mut self, cx: &mut Context<'_>) -> Result<Option<ReadOutcome>, Over> {
         let was_handshaking = self.channel.is_tls_handshaking();
         if was_handshaking && !self.export.admission().take_tls_step(cx.now()) {

@@ -1,4 +1,5 @@
-//! The options of the handshake that need meta: lists of exports and of dirty bitmaps, and the choice of an export.
+//! Handles the NBD handshake options that need the metadata servers: listing exports, listing dirty bitmaps, and
+//! selecting an export.
 
 use cairn_client::core::api::{MetaError, VolumeDescription};
 use cairn_client::driver::OpenError;
@@ -19,7 +20,7 @@ use crate::shared::{claim_mode, split_name};
 use crate::takeover::Disk;
 
 impl Connection {
-    /// Does what the handshake wants, until it waits or has chosen an export.
+    /// Executes the handshake's actions until it has to wait or the client has selected an export.
     pub(super) fn take_options(&mut self, cx: &mut Context<'_>) -> Result<(), Over> {
         while self.closing.is_none()
             && self.chosen.is_none()
@@ -50,7 +51,8 @@ impl Connection {
         Ok(())
     }
 
-    /// The handshake waits for each answer of meta, so none comes after its end.
+    /// Returns the handshake state machine. Panics after the handshake, which is safe for metadata callbacks: the
+    /// handshake waits for each response, so none arrives late.
     pub(super) fn handshake(&mut self) -> &mut Handshake {
         match &mut self.stage {
             Stage::Handshake(handshake) => handshake,
@@ -58,7 +60,7 @@ impl Connection {
         }
     }
 
-    /// Notes the volume or snapshot that the client means. Returns whether it is served here.
+    /// Stores the volume or snapshot that the export name refers to. Returns whether this export serves it.
     fn select(&mut self, export: &str) -> bool {
         let name = Some(split_name(export).0).filter(|name| !name.is_empty());
         let name = name.or_else(|| self.export.config.default_export.clone());
@@ -78,8 +80,8 @@ impl Connection {
         self.handshake().catalogue(names);
     }
 
-    /// The dirty bitmaps are the snapshots and bookmarks from which the disk descends. Without an answer of meta there are
-    /// none: the client must still get `base:allocation`.
+    /// Passes the dirty bitmaps to the handshake: one for each snapshot or bookmark that the disk descends from. If the
+    /// metadata servers did not respond the list is empty, because the client must still get `base:allocation`.
     pub(super) fn bitmaps_listed(&mut self, answer: Result<Bases, MetaError>) {
         if let Err(error @ MetaError::Unreachable(_)) = &answer {
             tracing::warn!(export = self.name, "an NBD client gets no dirty bitmaps: {error}");
@@ -131,8 +133,8 @@ impl Connection {
         self.handshake().description(info);
     }
 
-    /// After a loss of power the metadata servers may start last, and a VM whose disk is refused does not start again
-    /// by itself.
+    /// Schedules a retry of the volume lookup instead of rejecting the client. After a power failure the metadata
+    /// servers may start last, and a VM whose disk was rejected does not restart by itself.
     fn describe_later(&mut self, cx: &Context<'_>, why: &OpenError) {
         let now = cx.now();
         (self.deadline, self.describe_at) = (now + HANDSHAKE_IDLE, Some(now + DESCRIBE_PAUSE));
@@ -143,7 +145,8 @@ impl Connection {
         }
     }
 
-    /// The last answer of the handshake stays in the outbox. So the client hears it when the volume is open.
+    /// Opens the volume that the client has selected. The final handshake reply stays in the outbox, so the client
+    /// receives it only once the volume is open.
     fn choose(&mut self, cx: &mut Context<'_>, negotiated: Negotiated) -> Result<(), Over> {
         let volume = self
             .described
@@ -168,7 +171,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Tells the fencing who has connected, and ends the handshake.
+    /// Registers the connected guest with the fencing layer and switches from the handshake to the transmission phase.
     pub(super) fn start_transmission(&mut self, cx: &mut Context<'_>, volume: &VolumeDescription) {
         if let Some(state) = self.adopted.take() {
             return self.resume_transmission(cx, &state);
@@ -199,7 +202,8 @@ impl Connection {
         self.stage = Stage::Transmission(Box::new(transmission));
     }
 
-    /// Whether each connection of this client claims the volume for itself (D4).
+    /// Returns whether this is a TCP client with a guest ID. Each connection of such a client claims the volume
+    /// separately (D4).
     pub(super) fn is_remote(&self) -> bool {
         self.id.is_some() && matches!(self.caller, Caller::Tcp(_))
     }

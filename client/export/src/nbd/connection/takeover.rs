@@ -1,4 +1,4 @@
-//! How a connection goes from one process of its export to the next.
+//! Transfers an NBD connection from the old export process to the new one during a take-over.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::nbd::protocol::{self, ExportInfo, Negotiated, Transmission, Transmiss
 use crate::shared::{Shared, claim_mode, split_name};
 use crate::takeover::{self, Client, NbdClient, Parcel};
 
-/// Serves a connection of the old process.
+/// Starts serving an NBD connection received from the old process.
 pub(crate) fn adopt(
     cx: &mut Context<'_>,
     export: &Arc<Shared>,
@@ -56,7 +56,8 @@ pub(crate) fn adopt(
 }
 
 impl Connection {
-    /// The configuration of this process decides whether an adopted connection may stay.
+    /// Opens the volume of a connection received in a take-over. Fails if this process's configuration no longer allows
+    /// the client to use it.
     pub(super) fn open_adopted(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let Some((state, volume)) = self.adopted.as_ref().zip(self.described.clone()) else {
             return Ok(());
@@ -82,7 +83,8 @@ impl Connection {
     pub(super) fn resume_transmission(&mut self, cx: &mut Context<'_>, state: &takeover::Connection) {
         cx.begin_session(self.guest.clone(), claim_mode(&self.guest, self.is_remote()), None);
         cx.carry_on(state.carried());
-        // An idle guest claims too. Otherwise its next request would need meta, and its goodbye would not count (D2).
+        // Claim the volume even for an idle guest. Otherwise its next request would depend on the metadata servers, and
+        // its clean disconnect would not count (D2).
         self.is_claiming = state.has_disk && cx.is_open();
         if self.is_claiming {
             cx.submit(CLAIM, VolumeOp::Read { offset: 0, length: 1 }, false);
@@ -93,7 +95,7 @@ impl Connection {
         self.stage = Stage::Transmission(Box::new(transmission));
     }
 
-    /// Tells the take-over when the last open request is answered.
+    /// Notifies the take-over that this connection is quiescent, once its last in-flight request has been answered.
     pub(super) fn come_to_rest(&mut self, cx: &Context<'_>) {
         let is_quiet = !self.is_claiming && self.channel.has_sent(&self.outbox);
         let (Stage::Transmission(transmission), true) = (&mut self.stage, is_quiet) else {

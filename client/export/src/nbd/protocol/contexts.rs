@@ -1,4 +1,5 @@
-//! Metadata contexts: what a block status tells.
+//! NBD metadata contexts, which select the information that a block status request returns: allocation or changed
+//! blocks.
 
 use bytes::BufMut;
 use cairn_client::volume::api::VolumeOp;
@@ -8,21 +9,23 @@ use super::limits::CONTEXTS_MAX;
 use super::options::MetaContextRequest;
 use super::wire::{BASE_ALLOCATION, DIRTY_BITMAP_PREFIX, STATE_DIRTY, STATE_HOLE, STATE_ZERO};
 
-/// A snapshot or a mark since which an export can list its changes.
+/// An NBD dirty bitmap: a snapshot or bookmark relative to which an export can list its changed blocks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bitmap {
     /// The `NAME` in `qemu:dirty-bitmap:NAME`.
     pub name: String,
-    /// Its cut.
+    /// Version at which the snapshot or bookmark was taken (its cut). Blocks with a higher version are dirty.
     pub above: Version,
 }
 
-/// A selected context. Its id on the wire is its place among the selected ones, from 1.
+/// A metadata context selected by the client. Its id on the wire is its position among the selected contexts, starting
+/// at 1.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Context {
-    /// `base:allocation`.
+    /// The `base:allocation` context, which reports holes.
     Allocation,
-    /// `qemu:dirty-bitmap:NAME` (`docs/interop/nbd.rst` of QEMU), with the cut of `NAME`.
+    /// The `qemu:dirty-bitmap:NAME` context (see QEMU's `docs/interop/nbd.rst`), with the version at which snapshot or
+    /// bookmark `NAME` was taken.
     Dirty(Version),
 }
 
@@ -34,7 +37,7 @@ impl Context {
         }
     }
 
-    /// The flags of an extent that the volume has answered.
+    /// Returns the NBD status flags for an extent. `data` means allocated or changed, depending on the context.
     pub(super) fn flags(self, data: bool) -> u32 {
         match (self, data) {
             (Context::Allocation, false) => STATE_HOLE | STATE_ZERO,
@@ -44,7 +47,7 @@ impl Context {
     }
 }
 
-/// A client lists or selects contexts.
+/// A client's request to list or select metadata contexts.
 #[derive(Debug)]
 pub(super) struct ContextRequest {
     pub(super) selects: bool,
@@ -62,19 +65,20 @@ impl ContextRequest {
         }
     }
 
-    /// Whether the answer depends on the export's snapshots.
+    /// Returns whether the response depends on the export's snapshots and bookmarks.
     pub(super) fn needs_bitmaps(&self) -> bool {
         self.means(DIRTY_BITMAP_PREFIX) || self.queries.iter().any(|query| query.starts_with(DIRTY_BITMAP_PREFIX))
     }
 
-    /// Only a list knows wildcards: no query at all, or one that ends with a colon.
+    /// Returns whether the request's queries match the context `name`. Wildcards (no query at all, or a query that ends
+    /// with a colon) apply only to list requests.
     fn means(&self, name: &str) -> bool {
         let is_wildcard = |query: &String| !self.selects && query.ends_with(':') && name.starts_with(query);
         (!self.selects && self.queries.is_empty())
             || self.queries.iter().any(|query| query == name || is_wildcard(query))
     }
 
-    /// The contexts that are meant, each with the data of its `NBD_REP_META_CONTEXT`.
+    /// Returns the matching contexts, each with the payload of its `NBD_REP_META_CONTEXT` reply.
     pub(super) fn answer(&self, bitmaps: &[Bitmap]) -> Vec<(Context, Vec<u8>)> {
         let dirty = bitmaps
             .iter()

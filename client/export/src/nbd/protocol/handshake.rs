@@ -1,4 +1,5 @@
-//! The handshake: from the first byte to the choice of an export, or to the end of the connection.
+//! The NBD handshake as a state machine without I/O. It runs from the server's greeting until the client selects an
+//! export or the connection ends.
 
 use std::collections::VecDeque;
 
@@ -15,111 +16,112 @@ use super::wire::{
     option, option_reply,
 };
 
-/// What a client needs to know of an export before it uses it.
+/// Properties of an export that are sent to the client during the handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ExportInfo {
-    /// Its size in bytes.
+    /// Size of the export in bytes.
     pub size: u64,
-    /// Whether writes are refused.
+    /// Whether the export rejects writes.
     pub read_only: bool,
 }
 
-/// Why a question of the handshake has no answer.
+/// Reason for rejecting a handshake option.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refusal {
-    /// There is no such export.
+    /// The requested export does not exist.
     #[error("there is no such volume: `cairn volume list` shows those that exist")]
     Unknown,
     /// The server is shutting down.
     #[error("the server is shutting down")]
     Shutdown,
-    /// It can't be told now, in words for a person.
+    /// The request cannot be answered right now. Contains a human-readable reason.
     #[error("{0}")]
     Unavailable(String),
     /// The client must start TLS first.
     #[error("this export wants TLS and a guest's certificate: use nbds://, or `tls-creds` with QEMU")]
     TlsRequired,
-    /// The client has no right to it, in words for a person.
+    /// The client is not authorized. Contains a human-readable reason.
     #[error("{0}")]
     Denied(String),
 }
 
-/// What a server does about `NBD_OPT_STARTTLS`.
+/// The server's policy for `NBD_OPT_STARTTLS`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TlsMode {
-    /// It refuses the option.
+    /// TLS is not offered, and the option is rejected.
     Off,
-    /// The client chooses.
+    /// The client may choose whether to start TLS.
     Optional,
-    /// It refuses all other options until TLS has started.
+    /// All other options are rejected until TLS has started.
     Required,
 }
 
-/// Why a connection is to be closed.
+/// Reason for closing an NBD connection.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CloseReason {
-    /// The client said good-bye.
+    /// The client disconnected in an orderly way.
     #[error("the client disconnected")]
     Finished,
-    /// What arrived is not this protocol.
+    /// A message began with the wrong magic number, so the peer is not speaking NBD.
     #[error("not the NBD protocol: the {place} starts with {found:#x}")]
     BadMagic {
-        /// Where.
+        /// Kind of message that was expected: "option" or "request".
         place: &'static str,
-        /// What arrived instead.
+        /// The value received instead of the magic number.
         found: u64,
     },
-    /// The client set handshake flags that do not exist.
+    /// The client set unknown handshake flags.
     #[error("the client set unknown handshake flags ({0:#x})")]
     BadClientFlags(u32),
-    /// An option is too long to be skipped.
+    /// An option exceeds even the length that the server is willing to skip.
     #[error("{what} of {length} bytes is too long")]
     TooLong {
-        /// Which.
+        /// Description of the oversized item, for the error message.
         what: &'static str,
-        /// Its length in bytes.
+        /// Length of the oversized item in bytes.
         length: u32,
     },
-    /// The client would not stop asking.
+    /// The client sent more than `OPTIONS_MAX` options.
     #[error("the client sent more than {OPTIONS_MAX} options")]
     TooManyOptions,
-    /// Plain bytes followed `NBD_OPT_STARTTLS`.
+    /// Unencrypted bytes followed `NBD_OPT_STARTTLS`.
     #[error("plain bytes followed the request to start TLS")]
     PlainAfterStartTls,
-    /// The export can't be had, and the client asked in the way that has no error answer.
+    /// The export was denied, and the client used `NBD_OPT_EXPORT_NAME`, which has no error reply.
     #[error("the export was refused: {0}")]
     Refused(String),
 }
 
-/// What was agreed: the start of a [`Transmission`](super::Transmission).
+/// Parameters agreed in the handshake, from which a [`Transmission`](super::Transmission) starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Negotiated {
-    /// The chosen export's name; empty if the client left the choice to the server.
+    /// Name of the selected export. Empty if the client asked for the default export.
     pub export: String,
-    /// What the client was told of it.
+    /// Size and read-only flag of the export, as sent to the client.
     pub info: ExportInfo,
-    /// Whether replies are structured.
+    /// Whether the client negotiated structured replies.
     pub structured: bool,
     /// The selected metadata contexts.
     pub contexts: Vec<Context>,
 }
 
-/// What the driver has to do.
+/// An action that the owner of a `Handshake` must carry out.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum HandshakeAction {
-    /// Write it.
+    /// Write these bytes to the socket.
     Send(Vec<u8>),
-    /// Answer with [`Handshake::catalogue`].
+    /// Look up the names of all exports and pass them to [`Handshake::catalogue`].
     ListExports,
-    /// Answer with [`Handshake::description`]. An empty name stands for the default export, if there is one.
+    /// Look up the named export and pass the result to [`Handshake::description`]. An empty name means the default
+    /// export, if there is one.
     Describe(String),
-    /// Answer with [`Handshake::bitmaps`] for this export.
+    /// Look up the dirty bitmaps of the named export and pass them to [`Handshake::bitmaps`].
     ListBitmaps(String),
-    /// Write what was to be sent as it is. All later bytes, in both directions, go through TLS.
+    /// Send the queued output unencrypted, then use TLS for all further bytes in both directions.
     StartTls,
-    /// Write what was to be sent, and close.
+    /// Send the queued output, then close the connection.
     Close(CloseReason),
-    /// The handshake is over; bytes that came after it are in [`Handshake::into_rest`].
+    /// The handshake is complete. [`Handshake::into_rest`] returns any bytes received after it.
     Transmission(Negotiated),
 }
 
@@ -134,7 +136,7 @@ enum State {
     Over,
 }
 
-/// Which option waits for the description of an export.
+/// A handshake option that is waiting for the lookup of an export.
 #[derive(Debug)]
 struct Question {
     option: u32,
@@ -142,10 +144,14 @@ struct Question {
     wants_name: bool,
 }
 
-/// One connection's handshake.
+/// The server-side handshake state machine of one NBD connection. Performs no I/O.
+///
+/// The owner passes received bytes to `receive` while `wants_input` is true, and then executes everything that
+/// `poll_action` returns. Actions that request a lookup suspend the handshake until the owner calls `catalogue`,
+/// `description` or `bitmaps`. The last action is `Close` or `Transmission`.
 #[derive(Debug)]
 pub struct Handshake {
-    /// Whether the client must not use several connections at once.
+    /// Whether the client is limited to one connection, in which case `CAN_MULTI_CONN` is not advertised.
     is_single: bool,
     state: State,
     inbox: Vec<u8>,
@@ -153,11 +159,11 @@ pub struct Handshake {
     options: u32,
     tls: TlsMode,
     tls_started: bool,
-    /// The answer to every option, while the client may do nothing.
+    /// If set, options are rejected with this error, because the client must start TLS first or was denied.
     barred: Option<Refusal>,
     no_zeroes: bool,
     structured: bool,
-    /// The export for which contexts were selected last, and these.
+    /// The most recently selected metadata contexts, and the export name for which they were selected.
     selected: Option<(String, Vec<Context>)>,
 }
 
@@ -168,12 +174,12 @@ impl Default for Handshake {
 }
 
 impl Handshake {
-    /// Starts with the server's greeting, and offers no TLS.
+    /// Creates a handshake that offers no TLS. Its first action sends the server's greeting.
     pub fn new() -> Handshake {
         Handshake::with_tls(TlsMode::Off)
     }
 
-    /// Starts with the server's greeting.
+    /// Creates a handshake with the given TLS policy. Its first action sends the server's greeting.
     pub fn with_tls(tls: TlsMode) -> Handshake {
         let mut greeting = Vec::with_capacity(18);
         greeting.put_u64(NBDMAGIC);
@@ -194,28 +200,30 @@ impl Handshake {
         }
     }
 
-    /// Refuses all further options with these words. QEMU prints them; of a closed socket it says only "Broken pipe".
+    /// Rejects all further options with the error message `words`. QEMU prints that message, whereas for a closed
+    /// socket it only says "Broken pipe".
     pub fn deny(&mut self, words: String) {
         self.barred = Some(Refusal::Denied(words));
     }
 
-    /// Whether the socket should be read. It should not while a question is open, and after the end of the handshake.
+    /// Returns whether the socket should be read. False while a lookup is pending, and after the handshake has ended.
     pub fn wants_input(&self) -> bool {
         matches!(self.state, State::ClientFlags | State::Option | State::Skip { .. })
     }
 
-    /// Takes bytes that arrived. Give it at most a few KiB at a time: what follows an open question is kept in memory.
+    /// Processes bytes received from the client. Pass at most a few KiB per call, because bytes that follow a pending
+    /// lookup are buffered.
     pub fn receive(&mut self, bytes: &[u8]) {
         self.inbox.extend_from_slice(bytes);
         self.advance();
     }
 
-    /// The next thing to do.
+    /// Returns the next action for the caller to execute, or `None` if none is queued.
     pub fn poll_action(&mut self) -> Option<HandshakeAction> {
         self.actions.pop_front()
     }
 
-    /// Answers [`HandshakeAction::ListExports`].
+    /// Supplies the export names requested by [`HandshakeAction::ListExports`].
     pub fn catalogue(&mut self, answer: Result<Vec<String>, Refusal>) {
         assert!(
             matches!(self.state, State::AwaitCatalogue),
@@ -244,7 +252,7 @@ impl Handshake {
         self.advance();
     }
 
-    /// Answers [`HandshakeAction::Describe`].
+    /// Supplies the result of the export lookup requested by [`HandshakeAction::Describe`].
     pub fn description(&mut self, answer: Result<ExportInfo, Refusal>) {
         let state = std::mem::replace(&mut self.state, State::Option);
         let State::AwaitDescription(question) = state else {
@@ -275,12 +283,13 @@ impl Handshake {
         self.advance();
     }
 
-    /// Whether the open [`HandshakeAction::ListBitmaps`] is for a selection, and not for a list.
+    /// Returns whether the pending [`HandshakeAction::ListBitmaps`] is for selecting metadata contexts, as opposed to
+    /// listing them.
     pub fn is_selecting(&self) -> bool {
         matches!(&self.state, State::AwaitBitmaps(question) if question.selects)
     }
 
-    /// Answers [`HandshakeAction::ListBitmaps`].
+    /// Supplies the dirty bitmaps requested by [`HandshakeAction::ListBitmaps`].
     pub fn bitmaps(&mut self, bitmaps: &[Bitmap]) {
         let state = std::mem::replace(&mut self.state, State::Option);
         let State::AwaitBitmaps(question) = state else {
@@ -290,7 +299,7 @@ impl Handshake {
         self.advance();
     }
 
-    /// What arrived after the handshake's last option: the start of the transmission.
+    /// Returns the bytes received after the last handshake option, which belong to the transmission phase.
     pub fn into_rest(self) -> Vec<u8> {
         self.inbox
     }
@@ -366,7 +375,8 @@ impl Handshake {
         true
     }
 
-    /// Drops the data of an option that is too long to be looked at, then refuses it.
+    /// Discards the data of an option that is too long to parse, then rejects the option. Returns whether parsing can
+    /// continue.
     fn skip(&mut self, option: u32, remaining: u32) -> bool {
         let count = self.inbox.len().min(remaining as usize);
         self.inbox.drain(..count);
@@ -436,12 +446,14 @@ impl Handshake {
         if self.tls_started {
             return self.reply(option, option_reply::ERR_INVALID, b"TLS has started already");
         }
-        // 1. An attacker on the network appends options and a write to the client's request. 2. The client proves who
-        // it is. 3. The attacker's bytes would run with the client's rights.
+        // Buffered plaintext would allow an injection attack:
+        // 1. An attacker on the network appends options and a write to the client's request.
+        // 2. The client authenticates.
+        // 3. The attacker's bytes run with the client's rights.
         if !self.inbox.is_empty() {
             return self.close(CloseReason::PlainAfterStartTls);
         }
-        // The attacker may also have sent the earlier options.
+        // Forget the earlier options, which an attacker may also have sent.
         self.structured = false;
         self.selected = None;
         self.tls_started = true;
@@ -525,14 +537,14 @@ impl Handshake {
         self.send(out);
     }
 
-    /// Says whether the export that is described next allows only one connection for each client.
+    /// Sets whether the export described next allows only one connection per client.
     pub fn set_single(&mut self, is_single: bool) {
         self.is_single = is_single;
     }
 
     fn transmission_flags(&self, export: ExportInfo) -> u16 {
         use export_flag::*;
-        // An answered write is durable, and every connection reads it: that is what CAN_MULTI_CONN promises.
+        // An acknowledged write is durable and visible on every connection, as CAN_MULTI_CONN requires.
         let mut flags = HAS_FLAGS | SEND_FLUSH | SEND_FUA;
         flags |= if self.is_single { 0 } else { CAN_MULTI_CONN };
         flags |= if export.read_only {
@@ -560,7 +572,7 @@ impl Handshake {
             Refusal::Shutdown => option_reply::ERR_SHUTDOWN,
             Refusal::TlsRequired => option_reply::ERR_TLS_REQD,
             Refusal::Denied(_) | Refusal::Unavailable(_) => option_reply::ERR_POLICY,
-            // libnbd drops the words, and says that the server has no export of this name.
+            // For this code libnbd ignores the message and reports that the server has no export of this name.
             Refusal::Unknown => option_reply::ERR_UNKNOWN,
         };
         self.reply(option, reply, refusal.to_string().as_bytes());

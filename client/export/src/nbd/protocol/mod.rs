@@ -1,14 +1,15 @@
-//! The server's side of the Network Block Device protocol, without any I/O: bytes in, questions and bytes out.
+//! The server side of the Network Block Device protocol, as state machines without I/O: bytes go in, and actions and
+//! bytes come out.
 //!
-//! Written from the protocol's own description (`doc/proto.md` of the NBD project): fixed newstyle handshake, simple
-//! and structured replies, the metadata contexts `base:allocation` and `qemu:dirty-bitmap:NAME`.
-//! Numbers are big-endian.
+//! Based on the protocol specification (`doc/proto.md` of the NBD project). Supports the fixed newstyle handshake,
+//! simple and structured replies, and the metadata contexts `base:allocation` and `qemu:dirty-bitmap:NAME`. Integers
+//! are big-endian.
 //!
-//! Reading order: [`handshake`] up to the choice of an export, then [`transmission`], which turns requests into
-//! [`VolumeOp`](cairn_client::volume::api::VolumeOp)s and their results into replies; `options`, `request` and `reply` are the
-//! formats below them, `wire` the numbers, [`limits`] the bounds.
+//! Reading order: [`handshake`] runs until an export is selected. Then [`transmission`] turns requests into
+//! [`VolumeOp`](cairn_client::volume::api::VolumeOp)s and their results into replies. `options`, `request` and `reply`
+//! implement the message formats, `wire` has the constants, and [`limits`] the limits.
 //!
-//! Deliberately absent: oldstyle negotiation, extended headers, `NBD_CMD_CACHE`.
+//! Deliberately not supported: oldstyle negotiation, extended headers, `NBD_CMD_CACHE`.
 
 mod contexts;
 pub mod handshake;

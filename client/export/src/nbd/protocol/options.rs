@@ -1,16 +1,16 @@
-//! The data of options that carry more than a name.
+//! Parsers for the data of NBD handshake options.
 
 use bytes::Buf;
 
 use super::limits::STRING_BYTES_MAX;
 
-/// Why an option's data can't be read: words for `NBD_REP_ERR_INVALID`.
+/// A parse error in an option's data. Contains the message for `NBD_REP_ERR_INVALID`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Malformed(pub(super) &'static str);
 
 const TRUNCATED: Malformed = Malformed("the option's data ends too early");
 
-/// What `NBD_OPT_INFO` and `NBD_OPT_GO` carry.
+/// Parsed data of `NBD_OPT_INFO` or `NBD_OPT_GO`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct InfoRequest<'a> {
     pub(super) name: &'a str,
@@ -36,7 +36,7 @@ impl<'a> InfoRequest<'a> {
     }
 }
 
-/// What `NBD_OPT_LIST_META_CONTEXT` and `NBD_OPT_SET_META_CONTEXT` carry.
+/// Parsed data of `NBD_OPT_LIST_META_CONTEXT` or `NBD_OPT_SET_META_CONTEXT`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct MetaContextRequest<'a> {
     pub(super) name: &'a str,
@@ -49,7 +49,7 @@ impl<'a> MetaContextRequest<'a> {
         let count = data.try_get_u32().map_err(|_| TRUNCATED)?;
         let mut queries = Vec::new();
         for _ in 0..count {
-            // Each takes at least the four bytes of its length, so what was received bounds the list.
+            // Each query consumes at least its four length bytes, so the received data bounds the size of the list.
             queries.push(string(&mut data)?);
         }
         if !data.is_empty() {
@@ -59,7 +59,7 @@ impl<'a> MetaContextRequest<'a> {
     }
 }
 
-/// A name that takes all of an option's data.
+/// Parses all of `data` as one protocol string: UTF-8 without zero bytes.
 pub(super) fn whole_string(data: &[u8]) -> Result<&str, Malformed> {
     if data.len() > STRING_BYTES_MAX {
         return Err(Malformed("a string is longer than 4096 bytes"));

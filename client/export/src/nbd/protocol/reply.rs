@@ -1,4 +1,4 @@
-//! Replies, simple and structured.
+//! Encoding of simple and structured NBD replies.
 
 use bytes::{BufMut, Bytes};
 use cairn_client::volume::api::{StatusExtent, VolumeError, VolumeReply};
@@ -8,7 +8,7 @@ use cairn_wire::outbox::Outbox;
 use super::contexts::Context;
 use super::wire::{Errno, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC, chunk};
 
-/// What is kept of a request to shape its reply.
+/// The fields of a request that are kept in order to build its reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReplyShape {
     Read {
@@ -23,14 +23,14 @@ pub(super) enum ReplyShape {
     },
 }
 
-/// A block status is answered with one chunk for each selected context.
+/// State for building a block status reply, which has one NBD reply chunk per selected metadata context.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct StatusShape {
     pub(super) cookie: u64,
     pub(super) offset: u64,
     pub(super) length: u32,
     pub(super) one: bool,
-    /// The index of the context whose chunk comes next.
+    /// Index of the metadata context whose reply chunk is sent next.
     pub(super) context: usize,
 }
 
@@ -44,14 +44,15 @@ impl ReplyShape {
     }
 }
 
-/// Writes replies in the form that was negotiated.
+/// Encodes replies in the negotiated format, simple or structured.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Replier {
     pub(super) structured: bool,
 }
 
 impl Replier {
-    /// Queues the reply. A result that does not answer the request is a bug of the volume, and panics.
+    /// Queues the reply to a request. Panics if `result` does not match the request, which would be a bug in the volume
+    /// layer.
     pub(super) fn reply(self, out: &mut Outbox, shape: ReplyShape, result: Result<VolumeReply, VolumeError>) {
         match (shape, result) {
             (_, Err(error)) => self.error(out, shape.cookie(), errno(&error), &error.to_string()),
@@ -78,7 +79,7 @@ impl Replier {
         }
     }
 
-    /// Success without data.
+    /// Queues a success reply without data.
     pub(super) fn done(self, out: &mut Outbox, cookie: u64) {
         if self.structured {
             put_chunk(out, chunk::FLAG_DONE, chunk::NONE, cookie, 0, &[]);
@@ -105,8 +106,7 @@ fn errno(error: &VolumeError) -> Errno {
     match error {
         VolumeError::Invalid(_) => Errno::Invalid,
         VolumeError::NoSpace => Errno::NoSpace,
-        // Not the error of a shutdown: after that the client may connect again, and take the volume from its new
-        // holder.
+        // Not `ESHUTDOWN`: after that error the client may reconnect and take the volume from its new holder.
         VolumeError::Fenced | VolumeError::Lost(_) | VolumeError::Gone(_) | VolumeError::Damaged => Errno::Io,
         VolumeError::Shutdown => Errno::Shutdown,
     }
@@ -120,7 +120,8 @@ fn put_simple(out: &mut Outbox, errno: u32, cookie: u64) {
     out.push_small(&head);
 }
 
-/// A chunk whose payload starts with `head`; the rest of its `length` bytes is to be queued behind it.
+/// Queues the header of a structured reply chunk and `head`, the start of its payload. The caller must queue the rest
+/// of the `length` payload bytes.
 fn put_chunk(out: &mut Outbox, flags: u16, kind: u16, cookie: u64, length: usize, head: &[u8]) {
     let mut header = [0; 20];
     header[..4].copy_from_slice(&STRUCTURED_REPLY_MAGIC.to_be_bytes());
@@ -132,8 +133,8 @@ fn put_chunk(out: &mut Outbox, flags: u16, kind: u16, cookie: u64, length: usize
     out.push_small(head);
 }
 
-/// Turns pieces of zeroes into holes, unless one chunk must carry everything. The search costs little beside sending:
-/// in each piece it ends at the first block that is not zero.
+/// Queues a structured read reply. All-zero buffers are sent as holes, unless `whole` requires a single chunk. The zero
+/// check is cheap compared with sending, because it stops at the first non-zero block of each buffer.
 fn read_chunks(out: &mut Outbox, cookie: u64, mut offset: u64, pieces: Vec<Bytes>, whole: bool) {
     let mut runs: Vec<(bool, usize, Vec<Bytes>)> = Vec::with_capacity(1);
     for piece in pieces.into_iter().filter(|piece| !piece.is_empty()) {
@@ -174,7 +175,8 @@ fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(BLOCK_BYTES).all(|block| *block == ZEROES[..block.len()])
 }
 
-/// Joins neighbours of one kind to one extent, and cuts the last extent at the end of the request.
+/// Queues the block status chunk for one context. Merges adjacent extents of the same kind, and truncates the last
+/// extent at the end of the request.
 pub(super) fn block_status(out: &mut Outbox, shape: StatusShape, contexts: &[Context], extents: &[StatusExtent]) {
     let StatusShape {
         cookie,

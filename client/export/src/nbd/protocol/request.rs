@@ -1,4 +1,4 @@
-//! A request's header, and what it asks of a volume.
+//! Parses and validates NBD request headers, and translates them into volume operations.
 
 use bytes::Bytes;
 use cairn_client::volume::api::VolumeOp;
@@ -7,7 +7,7 @@ use super::handshake::{ExportInfo, Negotiated};
 use super::limits::{BLOCK_BYTES_PREFERRED, PAYLOAD_BYTES_MAX};
 use super::wire::{Errno, REQUEST_BYTES, command, command_flag};
 
-/// The 28 bytes at the start of every request.
+/// The 28-byte header of an NBD request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct RequestHeader {
     pub(super) magic: u32,
@@ -54,8 +54,8 @@ impl RequestHeader {
         self.flags & flag != 0
     }
 
-    /// What it asks for, `None` if there is nothing to do, or the error to answer with. A write comes back without its
-    /// data, which is yet to arrive.
+    /// Validates the request and returns its volume operation, `None` if there is nothing to do, or the error to reply
+    /// with. A write is returned without its data, which has not been received yet.
     pub(super) fn plan(&self, negotiated: &Negotiated) -> Result<Option<VolumeOp>, Refused> {
         self.check_flags(negotiated)?;
         let export = negotiated.info;
@@ -66,7 +66,8 @@ impl RequestHeader {
             };
         }
         if self.length == 0 {
-            // What an empty request does is left open, except that there is no status of nothing.
+            // The specification leaves zero-length requests undefined. Treat them as no-ops, except for block status,
+            // which has nothing to report.
             return match self.command {
                 command::BLOCK_STATUS => Err(refused(Errno::Invalid, "a block status needs a length")),
                 _ => Ok(None),
@@ -101,7 +102,7 @@ impl RequestHeader {
             command::TRIM => VolumeOp::Discard { offset, length },
             command::WRITE_ZEROES => {
                 if self.has(command_flag::FAST_ZERO) && !whole_blocks(offset, length, export.size) {
-                    // Zeroes are a run-length record here, except that parts of blocks are read and merged.
+                    // Zeroing whole blocks is one run-length record, but partial blocks need a read-modify-write.
                     return Err(refused(
                         Errno::NotSupported,
                         "only whole blocks of 4096 bytes are zeroed fast",
@@ -117,7 +118,7 @@ impl RequestHeader {
         }))
     }
 
-    /// Unknown commands, and flags that do not belong to the command.
+    /// Rejects unknown commands, and flags that are not valid for the command.
     fn check_flags(&self, negotiated: &Negotiated) -> Result<(), Refused> {
         let allowed = match self.command {
             command::READ if negotiated.structured => command_flag::DF,
@@ -152,7 +153,7 @@ impl RequestHeader {
     }
 }
 
-/// An error that needs no volume to be found.
+/// An error found by validating a request, before it reaches the volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Refused {
     pub(super) errno: Errno,

@@ -1,4 +1,5 @@
-//! The transmission: requests in, operations out; results in, replies out.
+//! The NBD transmission phase as a state machine without I/O. It turns requests into volume operations, and their
+//! results into replies.
 
 use cairn_client::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
 use cairn_proto::buffer::BlockBuf;
@@ -15,33 +16,35 @@ use super::reply::{Replier, ReplyShape, StatusShape, block_status};
 use super::request::{Refused, RequestHeader};
 use super::wire::{REQUEST_BYTES, REQUEST_MAGIC, command, command_flag};
 
-/// Pairs a result with its request: unique among the requests in flight of one connection, whatever the client's
-/// cookies are.
+/// Token that matches a result to its request. Unique among one connection's in-flight requests, even if the client
+/// reuses cookies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RequestToken(pub usize);
 
-/// What the input holds next.
+/// The next item parsed from the client's input.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// An operation; give its result to [`Transmission::complete`].
+    /// A request to execute. Pass its result to [`Transmission::complete`].
     Request {
-        /// Which.
+        /// Identifies the request when its result is delivered.
         token: RequestToken,
-        /// What.
+        /// The volume operation to execute.
         op: VolumeOp,
     },
-    /// There is no more input: finish what is in flight, write what is queued if the client is still there, and close.
+    /// End of input. The caller should finish in-flight requests, send queued replies if the client is still connected,
+    /// and close.
     End(CloseReason),
 }
 
-/// How much one connection may have in flight.
+/// Back-pressure limits for one NBD connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TransmissionLimits {
-    /// Requests without an answer.
+    /// Maximum number of in-flight requests.
     pub requests: usize,
-    /// Bytes of payload of requests without an answer and of answers not yet written. One request is always let in.
+    /// Maximum payload bytes in in-flight requests and unsent replies. One request is always admitted, whatever its
+    /// size.
     pub bytes: u64,
-    /// Pieces of answers not yet written.
+    /// Maximum number of unsent reply buffers.
     pub queued_pieces: usize,
 }
 
@@ -62,28 +65,29 @@ enum State {
         data: BlockBuf,
         filled: usize,
     },
-    /// The payload of a refused write is dropped. The error follows it, because libnbd ends a connection that answers
-    /// a request which is still being sent.
+    /// Discarding the payload of a rejected write. The error is sent afterwards, because libnbd closes the connection
+    /// if it gets a reply to a request that it is still sending.
     Drain {
         remaining: usize,
         cookie: u64,
         refused: Refused,
     },
-    /// Another process may get the socket, so nothing is read.
+    /// Reading is suspended because the socket may be passed to another process.
     Parked,
     Ended,
 }
 
 struct Pending {
     shape: ReplyShape,
-    /// Its share of the bytes in flight.
+    /// Bytes that this request contributes to `bytes_in_flight`.
     cost: u64,
 }
 
-/// One connection after its handshake.
+/// The state machine of one NBD connection after its handshake. Performs no I/O.
 ///
-/// Its input is read into [`read_target`](Transmission::read_target) and taken out with
-/// [`next_input`](Transmission::next_input); its output waits in [`outbox`](Transmission::outbox).
+/// The owner reads from the socket into [`read_target`](Transmission::read_target), reports the byte count to
+/// `received`, and takes parsed requests from [`next_input`](Transmission::next_input). It passes each result to
+/// `complete`, and writes the replies queued in [`outbox`](Transmission::outbox) to the socket.
 pub struct Transmission {
     negotiated: Negotiated,
     limits: TransmissionLimits,
@@ -94,14 +98,14 @@ pub struct Transmission {
     bytes_in_flight: u64,
     replier: Replier,
     outbox: Outbox,
-    /// How far a block status for a single extent looks ahead.
+    /// Range in bytes that is currently examined for a single-extent (`REQ_ONE`) block status request.
     status_window: u32,
-    /// Block statuses that go on with their next context.
+    /// Operations for block status requests that still have to query their next metadata context.
     follow_ups: Vec<(RequestToken, VolumeOp)>,
 }
 
 impl Transmission {
-    /// Starts after a handshake; `rest` is what came behind it.
+    /// Starts the transmission phase. `rest` holds any bytes received after the handshake.
     pub fn new(negotiated: Negotiated, rest: &[u8], limits: TransmissionLimits) -> Transmission {
         let replier = Replier {
             structured: negotiated.structured,
@@ -121,13 +125,13 @@ impl Transmission {
         }
     }
 
-    /// What was agreed in the handshake.
+    /// Returns the parameters agreed in the handshake.
     pub fn negotiated(&self) -> &Negotiated {
         &self.negotiated
     }
 
-    /// Where to read to: first the rest of a payload, straight into its aligned buffer (possibly empty), then what
-    /// comes behind it. `None` while nothing more may be read: that is the back-pressure.
+    /// Returns the two buffers for the next socket read: the unfilled part of the current write's aligned payload
+    /// buffer (possibly empty), then the buffer for subsequent bytes. Returns `None` to apply back-pressure.
     pub fn read_target(&mut self) -> Option<(&mut [u8], &mut [u8])> {
         match &mut self.state {
             State::Header if self.ahead.filled().len() >= REQUEST_BYTES => None,
@@ -140,7 +144,7 @@ impl Transmission {
         }
     }
 
-    /// That `count` bytes were read into the [`read_target`](Transmission::read_target), in its order.
+    /// Records that `count` bytes were read into the buffers of [`read_target`](Transmission::read_target), in order.
     pub fn received(&mut self, count: usize) {
         let mut behind = count;
         if let State::Payload { header, filled, .. } = &mut self.state {
@@ -152,8 +156,8 @@ impl Transmission {
         self.drain();
     }
 
-    /// Takes the next thing out of the input. `None`: read more, or, when that is not allowed, wait for results to be
-    /// given and written.
+    /// Parses the next request. After `None`, the caller should read more input or, if `read_target` does not allow
+    /// that, wait for requests to complete and replies to be sent.
     pub fn next_input(&mut self) -> Option<Input> {
         loop {
             match &mut self.state {
@@ -194,7 +198,8 @@ impl Transmission {
         }
     }
 
-    /// Queues the reply to a request. Look at [`next_follow_up`](Self::next_follow_up) afterwards.
+    /// Queues the reply to the request `token`. Call [`next_follow_up`](Self::next_follow_up) afterwards, because the
+    /// request may need another operation.
     pub fn complete(&mut self, token: RequestToken, result: Result<VolumeReply, VolumeError>) {
         match (&mut self.pending[token.0].shape, result) {
             (ReplyShape::BlockStatus(shape), Ok(VolumeReply::BlockStatus(extents))) => {
@@ -214,17 +219,18 @@ impl Transmission {
         self.bytes_in_flight -= self.pending.remove(token.0).cost;
     }
 
-    /// A further operation that a request needs. Its result goes to [`complete`](Self::complete) too.
+    /// Returns a further operation needed by a block status request with several contexts. Pass its result to
+    /// [`complete`](Self::complete) as well.
     pub fn next_follow_up(&mut self) -> Option<(RequestToken, VolumeOp)> {
         self.follow_ups.pop()
     }
 
-    /// The client sends no more. An incomplete request is dropped.
+    /// Records that the client will send no more data. A partially received request is discarded.
     pub fn close_input(&mut self) {
         self.state = State::Ended;
     }
 
-    /// While it is paused, no further request begins. One whose payload is arriving goes on.
+    /// Pauses or resumes the admission of new requests. A write whose payload is already arriving continues.
     pub fn set_paused(&mut self, is_paused: bool) {
         self.is_paused = is_paused;
         if matches!(self.state, State::Parked) && !is_paused {
@@ -232,8 +238,8 @@ impl Transmission {
         }
     }
 
-    /// If it is idle and between two requests, it reads nothing until its pause ends. Returns the `rest` with which
-    /// a [new](Self::new) one can go on.
+    /// If the connection is idle and between two requests, stops reading until the pause ends and returns the unparsed
+    /// input, to be passed as `rest` to [new](Self::new). Otherwise returns `None`.
     pub fn park(&mut self) -> Option<Vec<u8>> {
         (self.is_idle() && matches!(self.state, State::Header | State::Parked)).then(|| {
             self.state = State::Parked;
@@ -241,7 +247,7 @@ impl Transmission {
         })
     }
 
-    /// Bytes of payload that this connection holds in memory.
+    /// Returns the number of payload bytes that this connection holds in memory.
     pub fn held_bytes(&self) -> u64 {
         let arriving = match &self.state {
             State::Payload { data, .. } => data.len() as u64,
@@ -250,33 +256,33 @@ impl Transmission {
         self.bytes_in_flight + self.outbox.bytes() + arriving
     }
 
-    /// How many requests have no result yet.
+    /// Returns the number of requests that have not completed yet.
     pub fn in_flight(&self) -> usize {
         self.pending.len()
     }
 
-    /// The requests that have no result yet.
+    /// Returns the tokens of the requests that have not completed yet.
     pub fn tokens(&self) -> impl Iterator<Item = RequestToken> {
         self.pending.iter().map(|(index, _)| RequestToken(index))
     }
 
-    /// What is to be written.
+    /// Returns the queue of reply bytes waiting to be written to the socket.
     pub fn outbox(&mut self) -> &mut Outbox {
         &mut self.outbox
     }
 
-    /// Whether everything that was asked for is answered and written. A write whose payload is still on its way is not
-    /// asked for yet.
+    /// Returns whether all requests have completed and their replies have been sent. A write whose payload is still
+    /// arriving does not count.
     pub fn is_idle(&self) -> bool {
         self.pending.is_empty() && self.outbox.is_empty()
     }
 
-    /// Whether the input has ended, and it is idle.
+    /// Returns whether the input has ended and all replies have been sent.
     pub fn is_finished(&self) -> bool {
         matches!(self.state, State::Ended) && self.is_idle()
     }
 
-    /// Whether there is room for a request. Its room is taken before its payload is read.
+    /// Returns whether the request fits within the connection's limits. This is checked before its payload is read.
     fn admits(&self, header: &RequestHeader) -> bool {
         let used = self.bytes_in_flight + self.outbox.bytes();
         !self.is_paused
@@ -328,8 +334,8 @@ impl Transmission {
         }
     }
 
-    /// Drops what has come of a refused payload. That needs no room, so it is done as it comes, and not when the next
-    /// input is taken: back-pressure may put that off, and what is read meanwhile would fill the read-ahead.
+    /// Discards the received part of a rejected write's payload. This needs no capacity, so it happens on receipt and
+    /// not in `next_input`, which back-pressure may delay until the input buffer is full.
     fn drain(&mut self) {
         let State::Drain {
             remaining,
@@ -359,9 +365,9 @@ impl Transmission {
         Input::Request { token, op }
     }
 
-    /// A client that wants one extent at a time, as QEMU does, always asks up to the end of what it copies. To look
-    /// there each time would cost the square of the number of extents; so the look ahead follows the lengths that are
-    /// found.
+    /// Adapts the range examined for single-extent block status requests to the extent lengths just found. Clients such
+    /// as QEMU ask for one extent at a time but always up to the end of their copy range; examining all of it each time
+    /// would be quadratic in the number of extents.
     fn learn_window(&mut self, extents: &[StatusExtent]) {
         let first = extents.first().map(|extent| extent.data);
         let run = extents.iter().take_while(|extent| Some(extent.data) == first);
@@ -407,16 +413,16 @@ impl Transmission {
     }
 }
 
-/// The bytes of payload that a request holds in memory until its answer is written.
+/// Returns the payload bytes that a request holds in memory until its reply is sent.
 fn cost(header: &RequestHeader) -> u64 {
     match header.command {
-        // One that is longer is refused, and holds nothing.
+        // A longer request is rejected and holds no memory.
         command::READ | command::WRITE if header.length <= PAYLOAD_BYTES_MAX => header.length.into(),
         _ => 0,
     }
 }
 
-/// Bytes read ahead of the request that is being taken apart.
+/// Buffer for input that has been received but not yet parsed.
 struct ReadAhead {
     buf: Box<[u8]>,
     start: usize,
@@ -450,7 +456,8 @@ impl ReadAhead {
         }
     }
 
-    /// Room for more. It is only asked for while less than a header is left, so moving that to the front is cheap.
+    /// Returns the free space for more input. Called only when less than a request header is buffered, so compacting
+    /// the buffer is cheap.
     fn free(&mut self) -> &mut [u8] {
         if self.start > 0 {
             self.buf.copy_within(self.start..self.end, 0);

@@ -1,4 +1,4 @@
-//! The protocol's numbers.
+//! Numeric constants of the NBD protocol.
 
 pub(super) const NBDMAGIC: u64 = 0x4e42_444d_4147_4943;
 pub(super) const IHAVEOPT: u64 = 0x4948_4156_454f_5054;
@@ -11,7 +11,7 @@ pub(super) const REQUEST_BYTES: usize = 28;
 pub(super) const OPTION_HEADER_BYTES: usize = 16;
 pub(super) const EXPORT_NAME_ZEROES: usize = 124;
 
-/// Handshake flags, and with the same bits the client's.
+/// The server's handshake flags. The client flags use the same bits.
 pub(super) mod handshake_flag {
     pub(crate) const FIXED_NEWSTYLE: u16 = 1 << 0;
     pub(crate) const NO_ZEROES: u16 = 1 << 1;
@@ -96,7 +96,7 @@ pub(super) const STATE_DIRTY: u32 = 1;
 pub(super) const STATE_HOLE: u32 = 1 << 0;
 pub(super) const STATE_ZERO: u32 = 1 << 1;
 
-/// The protocol's error numbers.
+/// Error codes of the NBD protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
 pub(super) enum Errno {

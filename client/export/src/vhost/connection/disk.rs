@@ -1,4 +1,4 @@
-//! How a vhost-user guest gets its volume, and how it gives the volume up.
+//! Opens, claims, hands over and releases the volume of a vhost-user connection.
 
 use cairn_client::core::api::VolumeDescription;
 use cairn_client::driver::OpenError;
@@ -13,28 +13,30 @@ use crate::limits::{DESCRIBE_PAUSE, HANDOVER_DEADLINE};
 use crate::shared::claim_mode;
 use crate::vhost::protocol;
 
-/// The volume of a connection.
+/// State of a vhost-user connection's volume.
 #[derive(Clone, Copy)]
 pub(super) enum Disk {
-    /// Nothing needs it yet.
+    /// The volume is not open because nothing needs it yet.
     Closed,
-    /// It is looked up; again at this time, if meta has not answered.
+    /// The volume is being looked up. Holds the time of the next retry if the last lookup failed.
     Opening(Option<Time>),
     Open(VolumeId),
-    /// The running guest's volume is gone. All requests fail.
+    /// The running guest's volume no longer exists, so all requests fail.
     Gone,
 }
 
-/// The guest's standing with the fencing. A session outlasts pauses and resets, so these need no metadata server.
+/// State of the guest's session with the fencing layer. A session survives VM pauses and device resets, so those do not
+/// need the metadata servers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Session {
     None,
-    /// It begins when the volume is open, with the rings there.
+    /// The session starts as soon as the volume is open. Holds the position at which the virtqueues started.
     Wanted(Option<RingPosition>),
-    /// The export's own first read runs.
+    /// The export's own one-byte read, which claims the volume, is in flight.
     Claiming,
     Serving,
-    /// It has ended for a migration. The hypervisor waits for meta's note, at most until then.
+    /// The session has ended for a live migration. The hypervisor waits until the metadata servers have recorded the
+    /// handover, or until this deadline.
     HandingOver(Time),
 }
 
@@ -49,13 +51,14 @@ impl Connection {
         self.disk = Disk::Opening(None);
     }
 
-    /// Takes the opened volume, or the reason why there is none.
+    /// Handles the result of looking up and opening the volume.
     pub(super) fn take_disk(
         &mut self,
         cx: &mut Context<'_>,
         opened: Result<Box<VolumeDescription>, OpenError>,
     ) -> Result<(), Over> {
-        // A hypervisor that waits for the size has not started its guest. It is better refused than kept waiting.
+        // A hypervisor that is still waiting for the disk size has not started its guest, so rejecting it is better
+        // than keeping it waiting.
         let is_running = self.session != Session::None;
         match opened {
             Ok(volume) => {
@@ -87,13 +90,14 @@ impl Connection {
         Ok(())
     }
 
-    /// The rings have started there.
+    /// Starts the guest's fencing session, opening the volume first if necessary. `rings` is the position at which the
+    /// virtqueues started.
     pub(super) fn begin_session(&mut self, cx: &mut Context<'_>, rings: Option<RingPosition>) {
         match (self.session, self.disk) {
             (Session::Claiming, _) => {}
             (Session::Serving, _) | (_, Disk::Gone) => self.device.serve(),
             (_, Disk::Open(_)) if cx.is_open() => {
-                // Meta can't tell a guest without a name from its own target.
+                // For an unnamed guest, the metadata servers cannot distinguish the migration source from the target.
                 let rings = rings.filter(|_| self.guest.name != GuestName::NONE);
                 cx.begin_session(self.guest.clone(), claim_mode(&self.guest, false), rings);
                 self.claim_disk(cx);
@@ -107,8 +111,9 @@ impl Connection {
         }
     }
 
-    /// A read has the fencing claim the disk, before the guest's first request. So meta knows the name of each guest
-    /// whose rings have moved, and a guest can be migrated without any I/O (D6).
+    /// Submits a one-byte read so that the fencing layer claims the volume before the guest's first request. The
+    /// metadata servers thus know every guest whose virtqueues have advanced, and a guest can be migrated without
+    /// having done any I/O (D6).
     fn claim_disk(&mut self, cx: &mut Context<'_>) {
         if self.export.is_read_only(&self.disk_name) {
             return self.serve();
@@ -122,7 +127,8 @@ impl Connection {
         self.device.serve();
     }
 
-    /// The rings have stopped there for a migration. Leaving the volume releases it, so the target need not wait.
+    /// Hands the volume over after the virtqueues have stopped at position `rings` for a live migration. Also releases
+    /// the volume, so that the target does not have to wait.
     pub(super) fn hand_over(&mut self, cx: &mut Context<'_>, rings: Option<RingPosition>) {
         if self.session != Session::Serving || self.is_snapshot() {
             return self.device.handed_over();
@@ -133,15 +139,18 @@ impl Connection {
         (self.disk, self.session) = (Disk::Closed, Session::HandingOver(cx.now() + HANDOVER_DEADLINE));
     }
 
-    /// Ends the wait for meta's note of the handover.
+    /// Stops waiting for the metadata servers to record the migration handover, and lets the hypervisor continue.
     pub(super) fn end_handover(&mut self) {
         self.session = Session::None;
         self.device.handed_over();
     }
 
-    /// Ends the session of a connection that is over. Only a guest that has stopped its rings says goodbye (D2). One
-    /// whose rings are idle hands over, and so does a paused one when the export ends: a paused VM may be migrated, and
-    /// the next export never sees its rings stop.
+    /// Ends the fencing session when the connection closes. It counts as a clean disconnect only if the guest has
+    /// stopped its virtqueues (D2).
+    ///
+    /// A migration handover is recorded if the hypervisor disconnects with running but idle virtqueues. One is also
+    /// recorded for a paused VM when the export shuts down, because a paused VM may be migrated and the next export
+    /// would never see its virtqueues stop.
     pub(super) fn end_session(&mut self, cx: &mut Context<'_>, over: &Over) {
         let is_named = self.guest.name != GuestName::NONE;
         let (rings, is_stopped) = self.device.at_rest().unzip();
@@ -159,14 +168,15 @@ impl Connection {
             });
             absent.take_if(|_| is_goodbye);
         }
-        // The end of a process is noticed anyway. The process may also use the volume over another socket.
+        // A guest without an ID is identified by its process, whose exit is detected anyway. That process may also be
+        // using the volume over another socket.
         let absent = absent.filter(|_| self.name != self.disk_name);
         if let Some((volume, guest)) = self.sitting.leave(absent) {
             cx.guest_ended(volume, guest);
         }
     }
 
-    /// Does what is due, and follows the volume's size.
+    /// Handles expired timers and passes changes of the volume's size on to the device.
     pub(super) fn tick(&mut self, cx: &mut Context<'_>) -> Result<(), Over> {
         if matches!(self.session, Session::HandingOver(until) if until <= cx.now()) {
             let socket = &self.name;

@@ -1,5 +1,5 @@
-//! What the buffers of a virtio-blk request mean: a header of 16 bytes, the data, and one byte of status. The guest may
-//! cut them into segments anywhere.
+//! Parses virtio-blk requests. A request's buffers hold a 16-byte header, the data, and one status byte, and the guest
+//! may split them into segments at any position.
 
 use cairn_client::volume::api::{OP_BYTES_MAX, VolumeOp};
 use cairn_proto::buffer::BlockBuf;
@@ -23,16 +23,16 @@ const DISCARD: u32 = 11;
 const WRITE_ZEROES: u32 = 13;
 const MAY_UNMAP: u32 = 1;
 
-/// The volume behind a device.
+/// Id and size of the volume that backs a virtio-blk device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Disk {
-    /// Its id. Guests see it as the serial number `cairn-ID`.
+    /// Id of the volume. Guests see it in the disk's serial number, `cairn-ID`.
     pub volume: VolumeId,
-    /// Its size in bytes.
+    /// Size of the volume in bytes.
     pub bytes: u64,
 }
 
-/// How a request has ended, as the guest reads it.
+/// The virtio-blk status code returned to the guest for a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Status {
     Done = 0,
@@ -46,14 +46,14 @@ impl From<Fault> for Status {
     }
 }
 
-/// What a request asks for.
+/// A parsed virtio-blk request: a volume operation, or a query for the serial number.
 pub(super) enum Request {
     Op(VolumeOp),
     Serial,
 }
 
 impl Disk {
-    /// `struct virtio_blk_config`.
+    /// Returns the device's configuration space, laid out as `struct virtio_blk_config`.
     pub(super) fn config(&self) -> [u8; CONFIG_BYTES_MAX] {
         let sectors_of_block = (BLOCK_BYTES as u64 / SECTOR_BYTES) as u32;
         let mut config = [0; CONFIG_BYTES_MAX];
@@ -62,17 +62,17 @@ impl Disk {
         put(8, &SEGMENT_BYTES_MAX.to_le_bytes());
         put(12, &SEGMENTS_MAX.to_le_bytes());
         put(20, &(SECTOR_BYTES as u32).to_le_bytes());
-        // The physical block, and the smallest request that needs no read.
+        // Physical block size, and the smallest write that needs no read-modify-write.
         put(24, &[sectors_of_block.ilog2() as u8]);
         put(26, &(sectors_of_block as u16).to_le_bytes());
         put(34, &(RINGS_MAX as u16).to_le_bytes());
-        // Discard: sectors, ranges, alignment. Write zeroes: sectors, ranges, may unmap.
+        // Limits for discard (sectors, ranges, alignment), then for write-zeroes (sectors, ranges, may unmap).
         let ranges = [RANGE_SECTORS_MAX, 1, sectors_of_block, RANGE_SECTORS_MAX, 1, 1];
         put(36, ranges.map(u32::to_le_bytes).as_flattened());
         config
     }
 
-    /// As much of the serial number as the request has room for.
+    /// Returns the disk's serial number, padded or truncated to fit the request's buffer.
     pub(super) fn serial(&self, chain: &Chain) -> Vec<u8> {
         let mut serial = format!("cairn-{}", self.volume.0).into_bytes();
         serial.resize((length(&chain.writable) - 1).min(SERIAL_BYTES as u64) as usize, 0);
@@ -84,15 +84,16 @@ fn length(segments: &[Segment]) -> u64 {
     segments.iter().map(|segment| u64::from(segment.bytes)).sum()
 }
 
-/// The address of the status. A request without one can't be answered.
+/// Returns the guest address of the request's status byte. Fails if there is none, since such a request cannot be
+/// completed.
 pub(super) fn status_address(chain: &Chain) -> Result<u64, Broken> {
     let last = chain.writable.iter().rfind(|segment| segment.bytes > 0);
     last.map(|segment| segment.address + u64::from(segment.bytes) - 1)
         .ok_or(Broken("a request has no room for its status"))
 }
 
-/// Reads a request that has a status. A write's data is copied now: the guest may change it at any time, and each
-/// device must get the same bytes (rule 1).
+/// Parses the request in `chain`, which must have a status byte. Write data is copied here, because the guest may
+/// change it at any time and every replica must get the same bytes (rule 1).
 pub(super) fn parse<M: Memory>(memory: &GuestMemory<M>, chain: &Chain) -> Result<Request, Status> {
     let header = fields(memory, chain, 0)?;
     let (kind, sector) = (header as u32, (header >> 64) as u64);
@@ -131,7 +132,7 @@ pub(super) fn parse<M: Memory>(memory: &GuestMemory<M>, chain: &Chain) -> Result
     Ok(Request::Op(op))
 }
 
-/// Sixteen bytes that the guest has sent, as one little-endian number.
+/// Reads 16 bytes at offset `skip` of the request's readable buffers, as one little-endian integer.
 fn fields<M: Memory>(memory: &GuestMemory<M>, chain: &Chain, skip: u64) -> Result<u128, Fault> {
     let mut raw = [0; 16];
     gather(memory, &chain.readable, skip, &mut raw)?;
@@ -159,7 +160,7 @@ fn gather<M: Memory>(
     into.is_empty().then_some(()).ok_or(Fault)
 }
 
-/// Copies the pieces into the writable buffers. Returns their length.
+/// Copies `pieces` into the request's writable buffers. Returns the number of bytes copied.
 pub(super) fn scatter<M: Memory>(
     memory: &GuestMemory<M>,
     chain: &Chain,

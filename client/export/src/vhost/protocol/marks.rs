@@ -1,15 +1,15 @@
-//! The requests that an export has taken and not answered. The hypervisor keeps this memory while there is no export,
-//! so the next export takes them up.
+//! In-flight tracking: shared memory in which the export *marks* each request that it has taken but not completed. The
+//! hypervisor keeps this memory while no export is connected, so that the next export can replay those requests.
 //!
-//! The memory begins with the id of the volume (`u64`; 0 until it is known) and 56 bytes of zeroes. One part for each
-//! ring follows, in the layout of "Inflight I/O tracking" in the specification of vhost-user:
+//! The memory starts with the volume id (`u64`; 0 until it is known) and 56 zero bytes. One section per virtqueue
+//! follows, in the layout of "Inflight I/O tracking" in the vhost-user specification:
 //!
-//! | offset | |
+//! | offset | content |
 //! |---|---|
 //! | 8 | `u16` version: 1 |
-//! | 10 | `u16` entries |
-//! | 12 | `u16` the request that was answered last |
-//! | 14 | `u16` the used index up to which marks are cleared |
+//! | 10 | `u16` number of entries |
+//! | 12 | `u16` head descriptor of the most recently completed request |
+//! | 14 | `u16` used index up to which marks are cleared |
 //! | 16 | 16 bytes for each descriptor: `u8` marked, 7 unused, `u64` order |
 
 use cairn_proto::ids::VolumeId;
@@ -24,21 +24,21 @@ const USED: u64 = 14;
 const ENTRY_BYTES: u64 = 16;
 const ORDER: u64 = 8;
 
-/// The marks of all rings of a disk.
+/// The shared memory that tracks the in-flight requests of all virtqueues of a disk.
 pub(super) struct AllMarks<M> {
     memory: M,
     rings: u16,
     ring_size: u16,
 }
 
-/// The marks of one ring.
+/// One virtqueue's section of the in-flight tracking memory.
 pub(super) struct Marks<'a, M> {
     memory: &'a M,
     start: u64,
     entries: u16,
 }
 
-/// Bytes of the memory for so many rings of this size.
+/// Returns the size in bytes of the in-flight tracking memory for `rings` virtqueues of `ring_size` descriptors each.
 pub(super) fn bytes_for(rings: u16, ring_size: u16) -> u64 {
     STAMP_BYTES + u64::from(rings) * (ENTRY_BYTES * (1 + u64::from(ring_size))).next_multiple_of(64)
 }
@@ -52,7 +52,7 @@ impl<M: Memory> AllMarks<M> {
         }
     }
 
-    /// The volume that an export has served with these marks. The hypervisor can forge it.
+    /// Returns the volume id that an export has stored in this memory, if any. The hypervisor can forge it.
     pub(super) fn volume(&self) -> Option<VolumeId> {
         let mut id = [0; 8];
         self.memory.read(0, &mut id).ok()?;
@@ -63,7 +63,7 @@ impl<M: Memory> AllMarks<M> {
         self.memory.write(0, &volume.0.to_le_bytes())
     }
 
-    /// Whether there is room for this ring.
+    /// Returns whether the tracking memory is large enough for virtqueue `ring` with `size` descriptors.
     pub(super) fn covers(&self, ring: usize, size: u16) -> bool {
         ring < self.rings.into() && size <= self.ring_size
     }
@@ -82,9 +82,11 @@ impl<M: Memory> Marks<'_, M> {
         self.start + ENTRY_BYTES * (1 + u64::from(head))
     }
 
-    /// Returns the marked requests with their order, the oldest first. `used` is the ring's used index.
+    /// Returns the requests marked as in flight, as pairs of order number and head descriptor, oldest first. `used` is
+    /// the virtqueue's used index.
     pub(super) fn recover(&self, size: u16, used: u16) -> Result<Vec<(u64, u16)>, Fault> {
-        // The last export died between its answer and the clearing of the mark. In fresh memory this clears nothing.
+        // The previous export died between completing a request and clearing its mark. In fresh memory this clears
+        // nothing.
         if self.memory.load(self.start + USED)? != used {
             let last = self.memory.load(self.start + LAST)?;
             self.clear(last % size, used)?;
@@ -108,12 +110,12 @@ impl<M: Memory> Marks<'_, M> {
         self.memory.store(self.entry(head), 1)
     }
 
-    /// Comes before the used index shows the answer.
+    /// Records `head` as the most recently completed request. Must be called before the used index is advanced.
     pub(super) fn announce(&self, head: u16) -> Result<(), Fault> {
         self.memory.store(self.start + LAST, head)
     }
 
-    /// Comes after the used index has become `used`.
+    /// Clears the in-flight mark of request `head`. Must be called after the used index has been advanced to `used`.
     pub(super) fn clear(&self, head: u16, used: u16) -> Result<(), Fault> {
         self.memory.store(self.entry(head), 0)?;
         self.memory.store(self.start + USED, used)

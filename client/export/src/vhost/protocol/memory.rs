@@ -1,37 +1,41 @@
-//! Memory that the export shares with a hypervisor. The other side may change any of it at any time.
+//! Access to memory that the export shares with a hypervisor. The other side may change any of it at any time.
 
 use super::limits::REGIONS_MAX;
 use super::message::{RegionPlace, Violation};
 
-/// Bytes for which one bit of the dirty log stands.
+/// Number of bytes of guest memory covered by one bit of the migration dirty log.
 const LOG_PAGE_BYTES: u64 = 4096;
 
-/// An access outside the memory, or a number at an odd address.
+/// Error for a shared memory access that is out of bounds or misaligned, or hits a missing page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fault;
 
-/// One mapping of shared memory. Offsets count from its start. A method that returns a [`Fault`] has done nothing,
-/// unless the memory is lost for good.
+/// One mapping of shared memory. Offsets are relative to its start. A method that returns a [`Fault`] has had no
+/// effect, unless the memory is permanently lost.
 #[allow(clippy::missing_errors_doc, reason = "all methods fail in the same way")]
 pub trait Memory {
-    /// Copies bytes out.
+    /// Copies bytes from the shared memory at `offset` to `into`.
     fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), Fault>;
-    /// Copies bytes in.
+    /// Copies `from` to the shared memory at `offset`.
     fn write(&self, offset: u64, from: &[u8]) -> Result<(), Fault>;
-    /// Reads a little-endian number in one step. No later access happens before it.
+    /// Atomically loads a little-endian `u16`, with acquire ordering.
     fn load(&self, offset: u64) -> Result<u16, Fault>;
-    /// Writes a little-endian number in one step. No earlier access happens after it.
+    /// Atomically stores a little-endian `u16`, with release ordering.
     fn store(&self, offset: u64, value: u16) -> Result<(), Fault>;
-    /// Sets bits of one byte in one step. No earlier access happens after it.
+    /// Atomically sets `bits` in one byte, with release ordering.
     fn set_bits(&self, offset: u64, bits: u8) -> Result<(), Fault>;
 }
 
-/// A guest's memory by its physical addresses. During a live migration each write is noted in the dirty log.
+/// A guest's memory, addressed by guest physical address. During a live migration every write is recorded in the dirty
+/// log.
 pub(super) struct GuestMemory<M> {
-    /// In the order of their addresses, and without overlap.
+    /// Memory regions, sorted by guest address and non-overlapping.
     regions: Vec<(RegionPlace, M)>,
-    /// Regions that were removed lately, the newest last. They serve where no other region does. *Why:* 1. QEMU splits a
-    /// region: it removes the region, and then adds the parts. 2. The rings run meanwhile. 3. A sound ring would break.
+    /// Recently removed regions, newest last, used as a fallback for addresses that no current region covers. Without
+    /// them:
+    /// 1. QEMU splits a region by removing it and then adding the parts.
+    /// 2. The virtqueues keep running in between.
+    /// 3. A valid virtqueue would be treated as broken.
     pub(super) removed: Vec<(RegionPlace, M)>,
     pub(super) log: Option<M>,
     pub(super) is_logging: bool,
@@ -69,7 +73,7 @@ impl<M: Memory> GuestMemory<M> {
         self.regions.clear();
     }
 
-    /// The physical address for an address in the hypervisor's process.
+    /// Translates an address in the hypervisor's process to a guest physical address.
     pub(super) fn translate(&self, host_address: u64) -> Option<u64> {
         self.regions.iter().find_map(|(place, _)| {
             let offset = host_address.checked_sub(place.host_address)?;
@@ -77,7 +81,8 @@ impl<M: Memory> GuestMemory<M> {
         })
     }
 
-    /// The mapping that has this address, the offset in it, and how many bytes follow there.
+    /// Returns the mapping that contains `address`, the offset within it, and the number of bytes from there to its
+    /// end.
     fn find(&self, address: u64) -> Result<(&M, u64, u64), Fault> {
         let at = self.regions.partition_point(|(place, _)| place.end() <= address);
         let mut candidates = self.regions.get(at).into_iter().chain(self.removed.iter().rev());
@@ -87,7 +92,7 @@ impl<M: Memory> GuestMemory<M> {
         Ok((mapping, offset, place.bytes - offset))
     }
 
-    /// Whether one region has all these bytes.
+    /// Returns whether the given range lies entirely within one memory region.
     pub(super) fn has(&self, address: u64, bytes: u64) -> bool {
         self.find(address).is_ok_and(|(.., room)| bytes <= room)
     }
@@ -125,14 +130,16 @@ impl<M: Memory> GuestMemory<M> {
         Ok(())
     }
 
-    /// Call it after the write. *Why:* 1. The bit is set. 2. The hypervisor clears it, and copies the page. 3. The
-    /// page is written, and the target never gets it.
+    /// Marks a range in the migration dirty log. Must be called after the write. Otherwise:
+    /// 1. The bit is set.
+    /// 2. The hypervisor clears the bit and copies the page.
+    /// 3. The page is written, and the migration target never gets the new content.
     pub(super) fn note_dirty(&self, address: u64, bytes: u64) {
         let Some(log) = self.log.as_ref().filter(|_| self.is_logging) else {
             return;
         };
         for page in address / LOG_PAGE_BYTES..(address + bytes).div_ceil(LOG_PAGE_BYTES) {
-            // The hypervisor's log covers all that it migrates.
+            // Out-of-range pages can be ignored: the hypervisor's log covers all memory that it migrates.
             let _ = log.set_bits(page / 8, 1 << (page % 8));
         }
     }

@@ -1,23 +1,24 @@
-//! Messages on the control socket: a header, a payload, and files beside them. All numbers are little-endian.
+//! Encoding and decoding of vhost-user control messages. Each has a header, a payload and optional file descriptors.
+//! All integers are little-endian.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 
 use super::limits::{CONFIG_BYTES_MAX, FILES_MAX, PAYLOAD_BYTES_MAX, RING_SIZE_MAX, RINGS_MAX};
 use super::marks;
 
-/// Bytes of a header: request, flags, and length of the payload.
+/// Size in bytes of a message header, which holds the request type, flags and payload length.
 pub const HEADER_BYTES: usize = 12;
 
 const VERSION: u32 = 1;
 const VERSION_MASK: u32 = 3;
 const IS_REPLY: u32 = 4;
 const NEEDS_REPLY: u32 = 8;
-/// Beside a ring's number: no file comes with the message.
+/// Flag next to a virtqueue index, meaning that no file descriptor is attached to the message.
 const HAS_NO_FILE: u64 = 0x100;
-/// The back end's request that says that the configuration space has changed.
+/// Type of the back-end request that notifies the hypervisor of a change in the configuration space.
 const CONFIG_CHANGED: u32 = 2;
 
-/// The hypervisor has broken the protocol, in this way. Its connection ends.
+/// A vhost-user protocol violation by the hypervisor, with a description. The connection must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the hypervisor does not follow vhost-user: {0}")]
 pub struct Violation(pub &'static str);
@@ -28,35 +29,35 @@ impl From<DecodeError> for Violation {
     }
 }
 
-/// The header of a request.
+/// The header of a vhost-user control request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
     request: u32,
     pub(super) needs_reply: bool,
-    /// Bytes that follow; at most [`PAYLOAD_BYTES_MAX`].
+    /// Size in bytes of the payload that follows the header; at most [`PAYLOAD_BYTES_MAX`].
     pub payload_bytes: usize,
 }
 
-/// A part of a file that is to be mapped. Its end does not overflow.
+/// A byte range of a file that is to be memory-mapped. `offset + bytes` does not overflow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Window {
-    /// Where it begins in the file.
+    /// Start of the range in the file, in bytes.
     pub offset: u64,
-    /// Its length; not zero.
+    /// Length of the range in bytes; never zero.
     pub bytes: u64,
 }
 
-/// Where a region of the guest's memory is. Its end does not overflow.
+/// Location and size of one region of guest memory. Its end address does not overflow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RegionPlace {
     pub(super) address: u64,
     pub(super) bytes: u64,
-    /// Its address in the hypervisor's process.
+    /// Start address of the region in the hypervisor's process.
     pub(super) host_address: u64,
     file_offset: u64,
 }
 
-/// A request of the hypervisor. Ring numbers are below [`RINGS_MAX`].
+/// A vhost-user control request from the hypervisor. All virtqueue indexes are below [`RINGS_MAX`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[allow(missing_docs, reason = "the names are those of the specification")]
 pub enum Message {
@@ -65,7 +66,8 @@ pub enum Message {
     SetMemTable(Vec<RegionPlace>),
     SetLogBase(Window),
     SetVringNum(usize, u16),
-    /// Descriptors, used ring and available ring, in the hypervisor's addresses.
+    /// Sets a virtqueue's descriptor table, used ring and available ring, given as addresses in the hypervisor's
+    /// process.
     SetVringAddr(usize, [u64; 3]),
     SetVringBase(usize, u16),
     GetVringBase(usize),
@@ -77,7 +79,7 @@ pub enum Message {
     GetQueueNum,
     SetVringEnable(usize, bool),
     SetBackendReqFd,
-    /// A range within [`CONFIG_BYTES_MAX`].
+    /// Reads a range of the virtio configuration space. The range lies within [`CONFIG_BYTES_MAX`].
     GetConfig {
         offset: usize,
         bytes: usize,
@@ -94,15 +96,15 @@ pub enum Message {
     GetMaxMemSlots,
     AddMemReg(RegionPlace),
     RemMemReg(RegionPlace),
-    /// `SET_OWNER`, `RESET_OWNER`, `SET_LOG_FD` and `SET_CONFIG`: nothing here depends on them.
+    /// One of `SET_OWNER`, `RESET_OWNER`, `SET_LOG_FD` and `SET_CONFIG`, which have no effect on this back end.
     Ignored,
 }
 
 impl Header {
-    /// Reads a header.
+    /// Parses a message header.
     ///
     /// # Errors
-    /// It is of another version, is a reply, or announces too long a payload.
+    /// The header has an unsupported version, belongs to a reply, or announces a payload that is too long.
     pub fn decode(bytes: &[u8]) -> Result<Header, Violation> {
         let mut reader = Reader::new(bytes);
         let (request, flags, payload_bytes) = (reader.u32()?, reader.u32()?, reader.u32()? as usize);
@@ -116,7 +118,7 @@ impl Header {
         })
     }
 
-    /// The whole reply to this request.
+    /// Encodes the reply to this request: a header followed by `payload`.
     pub(super) fn reply(&self, payload: &[u8]) -> Vec<u8> {
         frame(self.request, IS_REPLY, payload)
     }
@@ -131,7 +133,7 @@ fn frame(request: u32, flags: u32, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Tells the hypervisor to read the configuration space again.
+/// Encodes the message that tells the hypervisor to reread the configuration space.
 pub(super) fn config_changed() -> Vec<u8> {
     frame(CONFIG_CHANGED, 0, &[])
 }
@@ -175,10 +177,10 @@ impl RegionPlace {
 }
 
 impl Message {
-    /// Reads the payload of a request with which so many files have come.
+    /// Parses a request's payload. `files` is the number of file descriptors that were attached to the request.
     ///
     /// # Errors
-    /// The request is unknown, a number is out of its range, or a file is missing.
+    /// The request type is unknown, a value is out of range, or a file descriptor is missing.
     pub fn decode(header: Header, payload: &[u8], files: usize) -> Result<Message, Violation> {
         let reader = &mut Reader::new(payload);
         let message = match header.request {
@@ -241,7 +243,7 @@ impl Message {
         }
     }
 
-    /// What to map of each of its files; nothing if they are no memory.
+    /// Returns the range to map for each attached file, in order. Empty if the message shares no memory.
     pub fn windows(&self) -> Vec<Window> {
         match self {
             Message::SetMemTable(places) => places.iter().map(RegionPlace::window).collect(),

@@ -1,11 +1,11 @@
-//! The back end of vhost-user-blk, without I/O. The hypervisor shares the guest's memory, and the
-//! guest puts its requests into *rings* there.
+//! The vhost-user-blk back end, as a state machine without I/O. The hypervisor shares the guest's memory, and the guest
+//! places its requests in virtqueues (called *rings* here) in that memory.
 //!
-//! Sources: `docs/interop/vhost-user.rst` of QEMU, and sections 2.7 (split virtqueues) and 5.2 (block device) of
-//! VIRTIO 1.2. `DESIGN.md` has the invariants.
+//! Based on QEMU's `docs/interop/vhost-user.rst`, and on sections 2.7 (split virtqueues) and 5.2 (block device) of
+//! VIRTIO 1.2. `DESIGN.md` lists the invariants.
 //!
-//! Reading order: `memory` (what is shared), `ring` and `marks` (taking and answering requests), `block` (what a request
-//! means), `message` (what the hypervisor says), `device` (all of it for one connection).
+//! Reading order: `memory` (shared memory), `ring` and `marks` (taking, tracking and completing requests), `block`
+//! (virtio-blk request format), `message` (control messages), `device` (the state machine for one connection).
 
 mod block;
 mod device;

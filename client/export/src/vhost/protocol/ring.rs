@@ -1,5 +1,5 @@
-//! One split virtqueue. The guest offers chains of descriptors in the *available* ring. The export answers in the *used*
-//! ring.
+//! One split virtqueue. The guest submits descriptor chains in the *available* ring, and the export completes them in
+//! the *used* ring.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{Ordering, fence};
@@ -14,10 +14,10 @@ const DESCRIPTOR_BYTES: u64 = 16;
 const HAS_NEXT: u16 = 1;
 const IS_WRITABLE: u16 = 2;
 const IS_INDIRECT: u16 = 4;
-/// In the flags of either ring: its writer wants no notifications.
+/// Bit in the flags of the available or used ring, by which that ring's writer suppresses notifications.
 const IS_QUIET: u16 = 1;
 
-/// The guest has broken the rules of its ring, in this way.
+/// Error for a virtqueue that the guest has corrupted, with a description.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Broken(pub(super) &'static str);
 
@@ -27,26 +27,26 @@ impl From<Fault> for Broken {
     }
 }
 
-/// Where a ring is, in physical addresses.
+/// Size and guest physical addresses of a virtqueue.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Layout {
-    /// A power of two.
+    /// Number of descriptors in the virtqueue; a power of two.
     pub(super) size: u16,
     pub(super) descriptors: u64,
     pub(super) available: u64,
     pub(super) used: u64,
-    /// Whether notifications are asked for by index (`EVENT_IDX`), and not by flags.
+    /// Whether notifications are controlled by event indexes (`EVENT_IDX`) instead of flags.
     pub(super) has_events: bool,
 }
 
-/// Bytes of the guest's memory that follow each other.
+/// A contiguous range of guest memory.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Segment {
     pub(super) address: u64,
     pub(super) bytes: u32,
 }
 
-/// The export's own copy of a request's descriptors.
+/// The export's private copy of a request's descriptor chain.
 #[derive(Default, Debug)]
 pub(super) struct Chain {
     pub(super) head: u16,
@@ -54,16 +54,16 @@ pub(super) struct Chain {
     pub(super) writable: SmallVec<[Segment; 2]>,
 }
 
-/// A ring that runs.
+/// State of a started virtqueue.
 pub(super) struct Ring {
     layout: Layout,
     next_available: u16,
     next_used: u16,
-    /// The used index when the guest was last considered for an interrupt.
+    /// Used index at the time of the last check whether the guest wants an interrupt.
     signalled: u16,
-    /// Requests that an earlier export has taken, the oldest first.
+    /// Head descriptors of the requests that a previous export process took but did not complete, oldest first.
     inherited: VecDeque<u16>,
-    /// By head: whether the request is taken and not answered.
+    /// Whether each request is in flight, indexed by its head descriptor.
     is_open: Vec<bool>,
     order: u64,
 }
@@ -79,8 +79,8 @@ impl Layout {
 }
 
 impl Ring {
-    /// Starts at `base`. With marks, it starts behind the requests that are answered or marked: a hypervisor that has
-    /// lost its export does not know how far that export was.
+    /// Starts the virtqueue at available index `base`. If `marks` is given, it starts after the completed and in-flight
+    /// requests instead, because a hypervisor whose export died does not know how far that export got.
     pub(super) fn start<M: Memory>(
         layout: Layout,
         base: u16,
@@ -96,7 +96,7 @@ impl Ring {
         if !parts.iter().all(|(address, bytes)| memory.has(*address, *bytes)) {
             return Err(Fault.into());
         }
-        // The last export may have died between a write and its bit in the dirty log.
+        // The previous export may have died between writing to the used ring and setting the bit in the dirty log.
         memory.note_dirty(parts[2].0, parts[2].1);
         let used = memory.load(layout.used + 2)?;
         let marked = marks.map(|marks| marks.recover(layout.size, used)).transpose()?;
@@ -116,7 +116,7 @@ impl Ring {
         Ok(ring)
     }
 
-    /// The index of the first request that no export has taken.
+    /// Returns the available index of the first request that no export process has taken.
     pub(super) fn next_available(&self) -> u16 {
         self.next_available
     }
@@ -125,12 +125,12 @@ impl Ring {
         !self.inherited.is_empty()
     }
 
-    /// Whether [`take`](Self::take) would give something, or fail.
+    /// Returns whether [`take`](Self::take) would return a request or an error, as opposed to `None`.
     pub(super) fn has_more<M: Memory>(&self, memory: &GuestMemory<M>) -> bool {
         self.has_inherited() || memory.load(self.layout.available + 2) != Ok(self.next_available)
     }
 
-    /// Takes the next request, and marks it.
+    /// Takes the next request and marks it as in flight. Requests inherited from a previous export process come first.
     pub(super) fn take<M: Memory>(
         &mut self,
         memory: &GuestMemory<M>,
@@ -158,7 +158,8 @@ impl Ring {
         Ok(Some(chain))
     }
 
-    /// Reads each descriptor once.
+    /// Copies the descriptor chain that starts at `head`. Each descriptor is read only once, since the guest may modify
+    /// it.
     fn walk<M: Memory>(&self, memory: &GuestMemory<M>, head: u16) -> Result<Chain, Broken> {
         let mut chain = Chain {
             head,
@@ -196,7 +197,7 @@ impl Ring {
         Err(Broken("a chain of descriptors does not end"))
     }
 
-    /// Gives a request back. `written` counts the bytes that were put into its buffers.
+    /// Completes request `head` by adding it to the used ring. `written` is the number of bytes written to its buffers.
     pub(super) fn answer<M: Memory>(
         &mut self,
         memory: &GuestMemory<M>,
@@ -224,10 +225,11 @@ impl Ring {
         Ok(())
     }
 
-    /// Whether the guest wants an interrupt for the answers since the last call.
+    /// Returns whether the guest wants an interrupt for the completions since the last call.
     pub(super) fn wants_interrupt<M: Memory>(&mut self, memory: &GuestMemory<M>) -> bool {
         let before = std::mem::replace(&mut self.signalled, self.next_used);
-        // The guest asks, then looks. The export answers, then looks. One of them must see the other.
+        // The guest enables interrupts and then checks for completions; the export does the reverse. The fence ensures
+        // that at least one sees the other's write.
         fence(Ordering::SeqCst);
         let wanted = match self.layout.has_events {
             true => memory
@@ -238,12 +240,13 @@ impl Ring {
         wanted.unwrap_or(true)
     }
 
-    /// Tells the guest whether to kick for its next request. After asking for kicks, look at the ring once more.
+    /// Enables or suppresses guest notifications (kicks) for new requests. After enabling them, check the virtqueue
+    /// once more to avoid missing a request.
     pub(super) fn want_kicks<M: Memory>(&self, memory: &GuestMemory<M>, wants: bool) {
-        // A fault shows at the next request or answer.
+        // A fault can be ignored here, because it recurs at the next request or completion.
         let _ = match (self.layout.has_events, wants) {
             (true, true) => memory.store(self.layout.used_at(self.layout.size), self.next_available),
-            // The guest kicks only when it passes the index that stands there.
+            // Nothing to do: the guest kicks only when it passes the event index that is already stored.
             (true, false) => return,
             (false, _) => memory.store(self.layout.used, if wants { 0 } else { IS_QUIET }),
         };

@@ -1,5 +1,5 @@
-//! Damaged and lost blocks (rules 36 to 39). A member that can't read a block counts as one that lacks it, and gets a
-//! copy. DESIGN.md, "Damage", says what the block still counts for. A read of a lost block ends in
+//! Handling of damaged and lost blocks (rules 36 to 39). A member that can't read a block is treated as lacking it, and
+//! gets a copy. DESIGN.md, "Damage", lists what a damaged block still counts for. Reads of lost blocks are handled in
 //! `read_out_of_members`.
 
 use std::collections::BTreeSet;
@@ -15,30 +15,30 @@ use crate::replication::limits::DAMAGE_NOTED_MAX;
 use crate::units::BlockRange;
 use crate::views::ViewTable;
 
-/// Known damaged blocks of one member, so that each is logged and counted once. Their number is bounded: further ones
-/// are copied too, but not counted.
+/// The known damaged blocks of one member, so that each is logged and counted only once. The set is bounded; further
+/// blocks are still repaired, but not counted.
 #[derive(Default)]
 pub(crate) struct Noted {
     blocks: BTreeSet<(ChunkIndex, Layer, u32)>,
 }
 
 impl Noted {
-    /// How many.
+    /// Returns the number of recorded damaged blocks.
     pub(crate) fn len(&self) -> usize {
         self.blocks.len()
     }
 
-    /// Adds a block. False if it is known, or there is no room.
+    /// Adds a block. Returns false if it is already recorded or the set is full.
     fn insert(&mut self, layer: Layer, block: BlockRange) -> bool {
         self.blocks.len() < DAMAGE_NOTED_MAX && self.blocks.insert((block.chunk(), layer, block.start()))
     }
 
-    /// Forgets the blocks of views that are gone. The device names them again if an heir shows them.
+    /// Drops the entries of deleted views. The device reports such blocks again if a child view inherited them.
     pub(crate) fn keep_views(&mut self, table: &ViewTable) {
         self.blocks.retain(|(_, layer, _)| table.view(*layer).is_some());
     }
 
-    /// Takes out the blocks of a range, and returns how many there were.
+    /// Removes the blocks of `range`, and returns how many were removed.
     pub(crate) fn take(&mut self, layer: Layer, range: BlockRange) -> u64 {
         if self.blocks.is_empty() {
             return 0;
@@ -51,14 +51,15 @@ impl Noted {
 }
 
 impl Group {
-    /// A device says which blocks of the group it can't read. It may say so again, and of blocks that are being copied.
+    /// Handles a device's report of unreadable blocks in this group. Reports may be repeated, and may list blocks that
+    /// are already being repaired.
     pub(crate) fn told_damaged(&mut self, cx: &mut Context, member: MemberId, runs: &[(Layer, BlockRange)]) {
         let Some(slot) = self.slots(|replica| replica.member == member).iter().next() else {
             return;
         };
         let replica = &self.replicas[slot];
         if !self.phase.is_serving() || !replica.joined || replica.role == Role::Out {
-            // During a comparison members list their damage. Otherwise the device says it again.
+            // Safe to ignore: a comparison lists damaged blocks anyway, and the device repeats its report.
             return;
         }
         for (layer, range) in runs {
@@ -66,7 +67,7 @@ impl Group {
                 let words = format!("it says that {range} is damaged, which is not of group {}", self.index);
                 return cx.refused(member, words);
             }
-            // The device may have had an older table.
+            // The report may be based on an older view table, so map the layer to its current view.
             if let Some(view) = cx.views.table.view_of_layer(*layer) {
                 self.note_damage(cx, slot, view, *range);
             }
@@ -74,7 +75,7 @@ impl Group {
         self.touch(cx);
     }
 
-    /// Blocks are damaged on a member of a served group: from now on it counts as one that lacks them.
+    /// Records damaged blocks on a member of a served group, which from now on is treated as lacking them.
     pub(crate) fn note_damage(&mut self, cx: &mut Context, slot: Slot, layer: Layer, range: BlockRange) {
         let last = self.is_last(cx, slot);
         for block in blocks_of(range) {
@@ -82,7 +83,8 @@ impl Group {
                 continue;
             }
             if last {
-                // No other member is waited for: it is lost as soon as a joining member needs it (rule 38).
+                // No other member can supply the block, so it becomes lost as soon as a joining member needs it (rule
+                // 38).
                 self.replicas[slot].dirty.remove(layer, block);
             } else {
                 self.miss(slot, layer, block);
@@ -91,7 +93,8 @@ impl Group {
         }
     }
 
-    /// A member has read these blocks. Those that counted as lost are lost no more, and the `others` lack them.
+    /// Records that a member has read these blocks successfully. Any that were lost no longer are, and are marked dirty
+    /// on the members in `others`.
     pub(crate) fn found_again(&mut self, cx: &mut Context, others: Mask, layer: Layer, range: BlockRange) {
         if !self.lost.intersects(layer, range) {
             return;
@@ -99,7 +102,7 @@ impl Group {
         for block in blocks_of(range) {
             let was_lost = self.lost.intersects(layer, block);
             self.lost.remove(layer, block);
-            // If the whole chunk counts as lost, no single block can be taken out.
+            // If the entire chunk is marked as lost, a single block can't be removed from the set.
             if was_lost && !self.lost.intersects(layer, block) {
                 for other in others.iter() {
                     self.miss(other, layer, block);
@@ -109,12 +112,12 @@ impl Group {
         self.touch(cx);
     }
 
-    /// A comparison copies these blocks. Those that the source has read are not lost, even if it listed them as damaged.
-    /// Otherwise: 1. A read error passes, and the copy is good. 2. A device joins. 3. Guests' reads of the block fail,
-    /// because reads of lost blocks fail at once while a device joins.
+    /// Clears the lost mark of blocks that a copy's source read successfully during a comparison, even if it had listed
+    /// them as damaged. Otherwise: 1. A read error is transient, and the copy is good. 2. A device joins. 3. Guest
+    /// reads of the block fail, because reads of lost blocks fail immediately while a device joins.
     pub(super) fn found_by_copy(&mut self, cx: &mut Context, target: Slot, job: u64, states: &[BlockState]) {
         let compared = self.phase.comparison().map_or(Mask::NONE, Comparison::participants);
-        // A member that may have a lost block keeps its version, which may be newer. It must be compared first.
+        // A member that may have a lost block keeps its own version, which may be newer, so it must be compared first.
         let is_open = self.replicas.values().any(|replica| replica.may_have_lost);
         if !compared.contains(target) || is_open || cx.limits.found_stays_lost() {
             return;
@@ -129,7 +132,7 @@ impl Group {
         }
     }
 
-    /// Counts a damaged block, and tells the log, once.
+    /// Counts and logs a damaged block, unless it was already recorded.
     pub(crate) fn tell_damage(&mut self, cx: &mut Context, slot: Slot, layer: Layer, block: BlockRange) {
         if !self.replicas[slot].damaged.insert(layer, block) {
             return;
@@ -143,14 +146,14 @@ impl Group {
         });
     }
 
-    /// The same for what a comparison has shown.
+    /// Counts and logs the damaged blocks that a comparison found on a member.
     pub(crate) fn tell_damages(&mut self, cx: &mut Context, slot: Slot, found: &[(Layer, BlockRange)]) {
         for (layer, range) in found {
             blocks_of(*range).for_each(|block| self.tell_damage(cx, slot, *layer, block));
         }
     }
 
-    /// A copy of these blocks is durable on a member: damage there is repaired.
+    /// Counts and logs as repaired any damaged blocks in `range`, now that a copy of it is durable on the member.
     pub(crate) fn damage_copied(&mut self, cx: &mut Context, slot: Slot, layer: Layer, range: BlockRange) {
         let blocks = self.replicas[slot].damaged.take(layer, range);
         if blocks == 0 {
@@ -165,8 +168,8 @@ impl Group {
         });
     }
 
-    /// Whether a member is the *last* (rule 38): no other member of `I` can be asked any more. It must have been told
-    /// of everything acknowledged: that is so if any one member of `I` completes an attachment.
+    /// Returns true if a member is the *last* one (rule 38): every other in-sync member has been given up on. It must
+    /// also have received every acknowledged write, which is guaranteed if the seal quorum is a single member.
     pub(crate) fn is_last(&self, cx: &Context, slot: Slot) -> bool {
         let others = self.in_sync.minus(Mask::one(slot));
         self.in_sync.contains(slot)
@@ -175,7 +178,7 @@ impl Group {
             && others.minus(self.given_up(cx)).is_empty()
     }
 
-    /// Members of `I` that can be asked, and may have lost blocks.
+    /// Returns the usable in-sync members that may hold a good copy of blocks currently marked as lost.
     pub(crate) fn finders(&self, cx: &Context) -> Mask {
         if self.lost.is_empty() || !self.phase.is_serving() {
             return Mask::NONE;
@@ -184,7 +187,7 @@ impl Group {
         finders.and(self.in_sync).minus(self.given_up(cx))
     }
 
-    /// Whether damage may soon be repaired from a member that has been away only for a short time.
+    /// Returns true if there is damage that may soon be repaired from a member that has only briefly been unavailable.
     pub(crate) fn may_be_repaired_soon(&self, cx: &Context) -> bool {
         let has_damage = |slot: Slot| self.replicas[slot].damaged.len() > 0;
         let away = self
@@ -194,12 +197,12 @@ impl Group {
     }
 }
 
-/// The view in which a block that the head shows was born (rule V7).
+/// Returns the view in which a block visible in the head was written (rule V7).
 pub(crate) fn birth_view(cx: &Context, block: &BlockState) -> Layer {
     cx.views.table.view_of_version(block.version).unwrap_or(cx.head())
 }
 
-/// The blocks of a range, one by one.
+/// Iterates over `range` as single-block ranges.
 pub(crate) fn blocks_of(range: BlockRange) -> impl Iterator<Item = BlockRange> {
     (range.start()..range.end())
         .map(move |start| BlockRange::new(range.chunk(), start, 1).expect("it lies within the range"))

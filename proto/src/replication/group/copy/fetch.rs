@@ -1,7 +1,7 @@
-//! Fetches (rules 41 to 44): a member is told to read the blocks that it lacks from another member.
+//! Fetches (rules 41 to 44): copies in which the target member reads the blocks directly from the source member.
 //!
-//! If that fails, the coordinator copies the blocks itself, and sees for itself what is wrong. It concludes nothing
-//! from what one member says of another (rule 44).
+//! If a fetch fails, the coordinator copies the blocks itself and observes any error first-hand. It draws no
+//! conclusions from what one member reports about another (rule 44).
 
 use crate::frame::Class;
 use crate::message::{Failed, FailureKind, Fetch, Message};
@@ -9,12 +9,13 @@ use crate::replication::attachment::context::Context;
 use crate::replication::group::{Ask, Group, Mask, Slot};
 
 impl Group {
-    /// Tells a member to fetch a copy from its source. False if that is not possible or not allowed.
+    /// Requests that `target` fetch a copy job's blocks directly from the source. Returns false if a fetch is not
+    /// possible or not allowed.
     pub(crate) fn start_fetch(&mut self, cx: &mut Context, target: Slot, job: u64) -> bool {
         let state = &self.replicas[target].jobs[&job];
         let (from, to) = (self.replicas[state.source].member, self.replicas[target].member);
 
-        // Before a group is served guests wait, and a frozen source would have its target skipped.
+        // Don't fetch before the group is served: guests are waiting, and a hung source would get the target skipped.
         if !self.phase.is_serving() || cx.members.is_cut((from, to), cx.now) {
             return false;
         }
@@ -28,7 +29,7 @@ impl Group {
         true
     }
 
-    /// The fetch of a job; `None` if its target can't fetch from its source.
+    /// Builds the `Fetch` request for a copy job; `None` if the target can't fetch from the job's source.
     pub(super) fn fetch_of(&self, cx: &Context, target: Slot, job: u64) -> Option<Fetch> {
         let state = &self.replicas[target].jobs[&job];
         let (from, to) = (self.member_at(state.source), self.member_at(target));
@@ -51,8 +52,8 @@ impl Group {
         })
     }
 
-    /// A member can't reach the source of a snapshot's blocks. They have no other way (rule T3), so another source is
-    /// tried, and the member counts as one that takes no copies.
+    /// Handles a member that can't reach the source of a snapshot's blocks. These can only be fetched (rule T3), so
+    /// another source is tried, and the member is treated as rejecting copies.
     pub(crate) fn source_unreachable(&mut self, cx: &mut Context, target: Slot, job: u64, failed: &Failed) {
         if let Some(state) = self.replicas[target].jobs.get(&job) {
             cx.note_cut((self.member_at(state.source), self.member_at(target)), failed);
@@ -60,18 +61,18 @@ impl Group {
         }
     }
 
-    /// A fetch is durable on its member.
+    /// Handles the response that a fetch is durable on `target`.
     pub(crate) fn fetch_done(&mut self, cx: &mut Context, target: Slot, job: u64) {
         let given_up = self.replicas[target].jobs.get(&job).is_some_and(|job| job.given_up);
         if given_up {
-            // Its source was lost or has left meanwhile (rule 42).
+            // The source disconnected or left in the meantime, so the result can't be trusted (rule 42).
             self.copy_lost(cx, target, job);
         } else {
             self.copy_done(cx, target, job);
         }
     }
 
-    /// A fetch failed: the blocks are copied through the coordinator (rule 44).
+    /// Handles a failed fetch by copying the blocks through the coordinator instead (rule 44).
     pub(crate) fn fetch_failed(&mut self, cx: &mut Context, target: Slot, job: u64, failed: &Failed) {
         let Some(state) = self.replicas[target].jobs.get(&job) else {
             return;
@@ -91,8 +92,8 @@ impl Group {
         self.read_for_copy(cx, target, job);
     }
 
-    /// A member was lost or leaves: what others fetch from it does not count any more (rule 42). Their answers are
-    /// awaited all the same, because until then a copy may still be written (rule 43).
+    /// Invalidates all in-flight fetches from a member that disconnected or is leaving (rule 42). Their responses are
+    /// still awaited, because until then the copies may still be written (rule 43).
     pub(crate) fn give_up_fetches_from(&mut self, slot: Slot) {
         for replica in self.replicas.values_mut() {
             for job in replica

@@ -1,8 +1,9 @@
-//! Holes that a member lacks: a discarded chunk is one message, not a copy that lists its blocks.
+//! Copies holes (absent or zero ranges) to a member efficiently: a discarded chunk takes one message instead of
+//! per-block copies.
 //!
-//! Before a run that is longer than one copy is read, its source lists it. Each long hole in the list is sent as one
-//! [`CopyHole`], by the same rules as other copies; the rest is read and copied as data. For each member one such list
-//! is asked for at a time.
+//! Before reading a dirty run that is longer than one copy, the source lists it (a *survey*). Each long hole in the
+//! list is sent as one [`CopyHole`], under the same rules as other copies; the rest is read and copied as data. At most
+//! one survey per target member is in flight.
 
 use crate::block::{BlockState, Cursor};
 use crate::frame::Class;
@@ -13,17 +14,18 @@ use crate::replication::group::copy::job::Job;
 use crate::replication::group::{Ask, Group, Mask, Slot};
 use crate::units::BlockRange;
 
-/// What a list says of a range.
+/// The holes found in a source member's block list for a range.
 #[derive(PartialEq, Eq, Debug)]
 struct Survey {
-    /// The holes in it, in order.
+    /// The holes and their block states, in block order.
     holes: Vec<(BlockRange, BlockState)>,
-    /// The first block of which the list says nothing.
+    /// Offset of the first block that the list does not cover.
     end: u32,
 }
 
 impl Survey {
-    /// `None` if the list is not in order, or says nothing.
+    /// Extracts the holes of `range` from a list page. `None` if the page is out of order or covers nothing of the
+    /// range.
     fn of(layer: Layer, range: BlockRange, page: &Collected) -> Option<Survey> {
         let at = |block| Cursor {
             chunk: range.chunk(),
@@ -44,7 +46,7 @@ impl Survey {
             if run.range.end() <= known {
                 return None;
             }
-            // The first run may begin before the position that was asked for.
+            // Only the first run may start before the requested position.
             if run.range.start() < known && known > range.start() {
                 return None;
             }
@@ -74,7 +76,7 @@ impl Survey {
 }
 
 impl Group {
-    /// Asks which parts of a long run that a member lacks are holes.
+    /// Requests a block list from `source`, to find the holes in a long run that `target` lacks.
     pub(crate) fn start_survey(
         &mut self,
         cx: &mut Context,
@@ -97,7 +99,8 @@ impl Group {
         };
         let job = self.add_job(target, Job::new(layer, range, source));
         let replica = &mut self.replicas[target];
-        // A block that enters the dirty map from here on may be newer than the list, and stays in the map.
+        // Take the range out now: a block that becomes dirty from here on may be newer than the list, and must stay in
+        // the map.
         replica.dirty.take(layer, range);
         replica.jobs.get_mut(&job).expect("it was just added").is_survey = true;
         let what = Ask::Survey { target, job };
@@ -111,7 +114,8 @@ impl Group {
         job
     }
 
-    /// The list of a run is there: its long holes are sent, and the rest goes back into the dirty map.
+    /// Handles the source's block list for a dirty run: sends its long holes to `target`, and puts the rest back into
+    /// the dirty map.
     pub(crate) fn surveyed(&mut self, cx: &mut Context, target: Slot, job: u64, page: &Collected) {
         let limits = cx.limits;
         let replica = &mut self.replicas[target];
@@ -125,7 +129,7 @@ impl Group {
         let mut from = range.start();
         for (hole, state) in holes.into_iter().filter(|(hole, _)| hole.count() >= limits.copy_blocks) {
             if !self.replicas[target].takes_copy(&limits) {
-                // The rest is listed again later.
+                // The remainder is listed again later.
                 end = hole.start();
                 break;
             }

@@ -1,21 +1,22 @@
-//! One copy on its way.
+//! State of one in-flight copy to a member.
 
 use crate::ids::Layer;
 use crate::replication::group::Slot;
 use crate::units::BlockRange;
 
-/// A copy on its way to a member, or the survey of a range that it lacks.
+/// An in-flight copy to a member, or an in-flight survey that looks for holes in a range the member lacks.
 pub(crate) struct Job {
     pub(crate) layer: Layer,
     pub(crate) range: BlockRange,
     pub(crate) source: Slot,
-    /// Whether it only asks which parts of the range are holes.
+    /// True if this job only lists the range on the source, to find its holes.
     pub(crate) is_survey: bool,
-    /// Whether the member fetches it from the source.
+    /// True if the target fetches the blocks directly from the source.
     pub(crate) is_fetch: bool,
-    /// Whether the source of this fetch was lost: the blocks are lacking, whatever the answer is (rule 42).
+    /// True if the source of this fetch disconnected or left. The blocks then count as missing regardless of the
+    /// response (rule 42).
     pub(crate) given_up: bool,
-    /// Blocks that writes have brought to the member meanwhile, one bit each.
+    /// Bitmap of the blocks that guest writes have made durable on the target since the job started.
     superseded: Vec<u64>,
 }
 
@@ -32,7 +33,8 @@ impl Job {
         }
     }
 
-    /// A write of these blocks is durable on the member: if the copy fails, they are not lacking.
+    /// Records that a write of these blocks is durable on the target, so that they don't become dirty again if the copy
+    /// fails.
     pub(crate) fn supersede(&mut self, layer: Layer, range: BlockRange) {
         if layer != self.layer {
             return;
@@ -49,12 +51,12 @@ impl Job {
         self.superseded[(block / 64) as usize] >> (block % 64) & 1 != 0
     }
 
-    /// The runs of `part` that are lacking if the copy fails.
+    /// Returns the runs of `part` that the target still lacks if the copy fails.
     pub(crate) fn lacking(&self, part: BlockRange) -> Vec<BlockRange> {
         self.runs(part, false)
     }
 
-    /// The runs of `part` that writes have brought.
+    /// Returns the runs of `part` that guest writes have brought up to date on the target.
     pub(crate) fn written(&self, part: BlockRange) -> Vec<BlockRange> {
         self.runs(part, true)
     }

@@ -1,7 +1,8 @@
-//! Copies to members that lack blocks (rule 14), while writes go on: what is copied next, and from which member.
+//! Background copies to members that lack blocks (rule 14), concurrent with guest writes: chooses which blocks to copy
+//! next, and from which member.
 //!
-//! `resync` first compares members whose content is unknown. `fetch` copies from node to node, `holes` long holes.
-//! `damage` notes what members can't read.
+//! `resync` first compares members whose content is unknown. `fetch` copies directly between nodes, and `holes` copies
+//! long holes. `damage` tracks blocks that members can't read.
 
 pub(super) mod damage;
 mod fetch;
@@ -22,23 +23,25 @@ use crate::replication::group::{Ask, Group, Mask, Phase, Replica, Role, Slot};
 use crate::time::Time;
 use crate::units::BlockRange;
 
-/// How many runs without a member to copy from are skipped in one go.
+/// Maximum number of dirty runs examined in one pass, which bounds the work if they have no source to copy from.
 const SKIPS_MAX: usize = 32;
 
 impl Group {
-    /// Whether a copy to a member may begin. Copies that a group must have before it is served never wait.
+    /// Returns true if the throttle allows a copy to start. Copies that a group needs before it can be served are never
+    /// throttled.
     fn may_copy(&self, cx: &mut Context) -> bool {
         !self.phase.is_serving() || cx.may_copy(self.index)
     }
 
-    /// A copy of so many blocks has begun.
+    /// Charges a copy of `blocks` blocks to the throttle, if the group is served.
     fn note_copy(&self, cx: &mut Context, blocks: u32) {
         if self.phase.is_serving() {
             cx.note_copy(blocks);
         }
     }
 
-    /// Continues the comparison, and the copies to all members.
+    /// Advances the group's background work after an event: the replica comparison, flattening, and copies to all
+    /// members.
     pub(crate) fn catch_up(&mut self, cx: &mut Context) {
         if self.io.reads_wait {
             self.ask_idle_reads(cx);
@@ -56,7 +59,7 @@ impl Group {
             Phase::Comparing(_) => self.go_on_reconcile(cx),
             Phase::Sealing | Phase::Waiting | Phase::Fenced => return,
         }
-        // Only a comparison gives a starved read a source. Paced copies must not delay that comparison.
+        // A read with no usable member can only proceed after a new comparison. Don't let throttled copies delay it.
         let holds_back =
             self.has_starved_read(cx) && self.may_drain(cx) && self.can_end_drain(cx) && !self.may_be_repaired_soon(cx);
         let mut stalled = holds_back;
@@ -106,7 +109,8 @@ impl Group {
         self.advance_stable(cx.holder.generation);
     }
 
-    /// Starts copies to a member. False if it lacks something that no other member has.
+    /// Starts copies of dirty blocks to `target`. Returns false if it is stuck because no other member is known to have
+    /// the blocks.
     fn start_copies(&mut self, cx: &mut Context, target: Slot) -> bool {
         if self.replicas[target].copy_paused.is_some_and(|until| cx.now < until) {
             self.arm_retry(cx);
@@ -150,7 +154,8 @@ impl Group {
         found_source || !self.replicas[target].jobs.is_empty()
     }
 
-    /// The member to copy from.
+    /// Chooses the best member to copy `range` from: one that has the blocks, preferring healthy and then fast ones.
+    /// `None` if there is none.
     pub(crate) fn fastest_source(&self, cx: &Context, target: Slot, layer: Layer, range: BlockRange) -> Option<Slot> {
         let silent = self.slots(|replica| replica.silent);
         let sources = self.holders(layer, range).minus(Mask::one(target)).minus(silent);
@@ -184,7 +189,7 @@ impl Group {
         }
     }
 
-    /// Reads from its source what is to be copied.
+    /// Reads the blocks of a copy job from its source member.
     pub(crate) fn read_for_copy(&mut self, cx: &mut Context, target: Slot, job: u64) {
         let state = &self.replicas[target].jobs[&job];
         let source = state.source;
@@ -199,7 +204,7 @@ impl Group {
         self.send(cx, Mask::one(source), Class::Repair, read, what);
     }
 
-    /// What is to be copied was read.
+    /// Handles the source's read response for a copy job: verifies the blocks and sends them to `target`.
     pub(crate) fn copy_read(&mut self, cx: &mut Context, target: Slot, job: u64, answer: ReadAnswer) {
         let volume = cx.settings.id;
         let Some(state) = self.replicas[target].jobs.get(&job) else {
@@ -213,11 +218,11 @@ impl Group {
             self.lost.saw(layer, block, state.version);
         }
         let mut bad = bad_blocks(volume, range, &answer);
-        // A lost block is copied as damaged (rule 37).
+        // A lost block is deliberately copied as damaged (rule 37).
         bad.retain(|i| answer.blocks[*i as usize].content != Content::Damaged || !self.is_lost(layer, range, *i));
         if !bad.is_empty() {
-            // A block that the source calls good was spoilt on the way (rule 39): others are asked first, then the
-            // source again.
+            // A bad checksum on a block that the source reports as good means corruption in transit (rule 39). Other
+            // sources are tried first, then this one again.
             let (damaged, spoilt): (Vec<u32>, Vec<u32>) = bad
                 .into_iter()
                 .partition(|block| answer.blocks[*block as usize].content == Content::Damaged);
@@ -231,7 +236,7 @@ impl Group {
         }
         self.replicas[source].spoilt = 0;
         self.found_by_copy(cx, target, job, &answer.blocks);
-        // A member takes no block of a snapshot from the holder (rule T3).
+        // A member accepts snapshot blocks only from another member, never from the holder (rule T3).
         if let Some(mut fetch) = cx
             .views
             .table
@@ -254,8 +259,9 @@ impl Group {
         self.send_copy(cx, target, job, copy);
     }
 
-    /// Whether copies to a member are repair or resync copies. While something can raise the base there must be no
-    /// resync copy (rules 21 and 34): if late, it could undo a repair with a higher version of an older generation.
+    /// Chooses between repair and resync copies for `target`. Resync copies are forbidden while a member may still
+    /// reveal a newer version (rules 21 and 34): a delayed one could undo a repair that carried a higher version of an
+    /// older generation.
     pub(crate) fn copy_source(&self, cx: &Context, target: Slot) -> CopySource {
         if self.is_base_final() && self.replicas[target].resync && !cx.limits.resync_by_highest() {
             CopySource::Resync
@@ -264,8 +270,9 @@ impl Group {
         }
     }
 
-    /// The source of a copy has damaged blocks: it lacks them too. They are lost if a comparison has shown that no
-    /// other member has them, or if the source is the last one (rules 37 and 38). Then the next copy says so.
+    /// Handles damaged blocks on a copy's source by marking them dirty there too. They are lost instead if a comparison
+    /// has shown that no other member has them, or if the source is the last usable member (rules 37 and 38); the next
+    /// copy then marks them as lost on the target.
     fn source_is_damaged(
         &mut self,
         cx: &mut Context,
@@ -295,7 +302,7 @@ impl Group {
         }
     }
 
-    /// A copy is durable.
+    /// Completes a copy job whose blocks are now durable on `target`.
     pub(crate) fn copy_done(&mut self, cx: &mut Context, target: Slot, job: u64) {
         let replica = &mut self.replicas[target];
         if let Some(job) = replica.jobs.remove(&job) {
@@ -305,7 +312,7 @@ impl Group {
         }
     }
 
-    /// A copy failed: the member still lacks its blocks.
+    /// Handles a failed copy job: puts its blocks back into the dirty map of `target`, and retries after a pause.
     pub(crate) fn copy_lost(&mut self, cx: &mut Context, target: Slot, job: u64) {
         let pause: Time = cx.now + cx.limits.retry_pause;
         let replica = &mut self.replicas[target];
@@ -318,8 +325,9 @@ impl Group {
         self.arm_retry(cx);
     }
 
-    /// All members that can be asked are there, and yet none is known to have what another one lacks: the known state
-    /// is too coarse. So all are compared anew, when open writes have ended (DESIGN.md, "Write and catch up").
+    /// Triggers a new comparison of all members, after in-flight writes have finished, if copies are stuck. That
+    /// happens when all usable members are available, yet none is known to have what another lacks, because the dirty
+    /// maps are too coarse (DESIGN.md, "Write and catch up").
     fn drain_if_stalled(&mut self, cx: &mut Context) {
         let is_copying =
             |replica: &Replica| !replica.jobs.is_empty() || replica.copy_paused.is_some_and(|until| cx.now < until);
@@ -339,31 +347,33 @@ impl Group {
         }
     }
 
-    /// Whether the members could be compared anew once their copies have ended.
+    /// Returns true if a new comparison of the members could start once their copies have finished.
     fn may_drain(&self, cx: &Context) -> bool {
         let there = self.in_sync.and(self.joined()).minus(self.given_up(cx));
         there.len() >= cx.settings.quorums.seal(self.in_sync.len()).max(2)
             && !self.drain_waits_for(cx, |replica| replica.behind || replica.compare.is_some())
     }
 
-    /// Whether a member is busy whose end must be awaited before all are compared.
+    /// Returns true if a new comparison must wait for some in-sync member that satisfies `is_busy`.
     fn drain_waits_for(&self, cx: &Context, is_busy: impl Fn(&Replica) -> bool) -> bool {
         let given_up = self.given_up(cx);
         self.in_sync.and(self.joined()).iter().any(|slot| {
             let replica = &self.replicas[slot];
-            // A late resync copy would undo what the comparison brings.
+            // A delayed resync copy could undo the comparison's repairs, so wait even for a member that was given up
+            // on.
             is_busy(replica) && (!given_up.contains(slot) || replica.resync)
         })
     }
 
-    /// Whether a comparison can end. Missing members must be ejected first, which needs meta.
+    /// Returns true if a new comparison could complete: either all in-sync members are usable, or meta is reachable to
+    /// eject the missing ones.
     fn can_end_drain(&self, cx: &Context) -> bool {
         self.in_sync.and(self.joined()).minus(self.given_up(cx)) == self.in_sync || cx.is_meta_fresh()
     }
 
-    /// Compares the members of a group that stops serving, now that no write is open. Nothing else is awaited, because
-    /// a device that hangs never answers. Reads are sent again afterwards, and acknowledged writes that a member has
-    /// not answered count as lacking there.
+    /// Stops normal service and starts a new comparison, now that no write is unacknowledged. Waits for nothing else,
+    /// because a hung device never responds. Reads are resent later, and acknowledged writes without a member's
+    /// response are marked dirty on that member.
     fn end_drain(&mut self, cx: &mut Context) {
         self.queue_reads(cx);
         for slot in self.writers().iter() {

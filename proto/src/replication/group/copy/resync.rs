@@ -1,4 +1,5 @@
-//! A member that joins, or has forgotten something, is compared with a complete one (rules 21, 22 and 27).
+//! Finds the blocks to copy to a member that is joining or has lost writes, by comparing it with a complete member
+//! (rules 21, 22 and 27).
 
 use super::damage::blocks_of;
 use crate::block::{BlockState, Content, Cursor};
@@ -8,25 +9,26 @@ use crate::replication::attachment::context::Context;
 use crate::replication::group::listing::{Segment, Stream, is_ended, names_views, next_segment};
 use crate::replication::group::{Ask, Group, Replica, Role, Slot};
 
-/// The comparison of such a member with a complete one.
+/// A running comparison of a member whose content is unknown with a complete member (the source).
 pub(crate) struct Compare {
     id: u64,
     source: Slot,
-    /// Both have the same versions up to here, and list only newer or damaged blocks (rule 72).
+    /// Both members have the same versions up to this one, so they list only newer or damaged blocks (rule 72).
     above: Version,
-    /// Writes above this version began after it did.
+    /// Last version assigned before the comparison started. Writes with higher versions started after it.
     cut: Version,
-    /// What the source holds, and what the member holds.
+    /// The block lists of the source and of the target, in this order.
     streams: [Stream; 2],
 }
 
 impl Compare {
-    /// The slot of the complete member.
+    /// Returns the slot of the complete member that the target is compared with.
     pub(crate) fn source(&self) -> Slot {
         self.source
     }
 
-    /// Views have merged, so the lists begin anew (rule V16). Chunks that were equal in each view are still equal.
+    /// Restarts both lists at `chunk` under a new `id`, because views have merged (rule V16). Earlier chunks that were
+    /// equal in every view are still equal.
     pub(crate) fn repeat_chunk(&mut self, id: u64, chunk: ChunkIndex) {
         self.id = id;
         self.streams = [Stream::from_chunk(chunk), Stream::from_chunk(chunk)];
@@ -34,7 +36,8 @@ impl Compare {
 }
 
 impl Group {
-    /// Continues the comparison of a member. False if there is no complete member to compare it with.
+    /// Advances the comparison of `target` with a complete member. Returns false if there is no such member and none is
+    /// expected.
     pub(super) fn go_on_compare(&mut self, cx: &mut Context, target: Slot) -> bool {
         let refusing = self.slots(|replica| replica.health.refuses.is_some());
         let (silent, given_up) = (self.slots(|replica| replica.silent), self.given_up(cx));
@@ -47,7 +50,7 @@ impl Group {
         if self.replicas[target].compare.is_none() {
             let willing = sources.minus(refusing);
             let Some(source) = willing.iter().chain(sources.iter()).next() else {
-                // A silent member may answer again, or copies on their way may complete one.
+                // Not stuck yet: an unresponsive member may recover, or in-flight copies may make a member complete.
                 let copies = self.replicas.values().any(|replica| !replica.jobs.is_empty());
                 return copies || !complete.minus(given_up).is_empty();
             };
@@ -75,11 +78,11 @@ impl Group {
         true
     }
 
-    /// Begins a comparison, or goes on with one that was interrupted.
+    /// Starts comparing `target` with `source`, resuming at the chunk where an interrupted comparison stopped.
     fn start_compare(&mut self, cx: &Context, target: Slot, source: Slot) {
         let id = self.next_job;
         self.next_job += 1;
-        // The source may list a block before it gets an acknowledged write of it: such blocks count as lacking.
+        // The source may list a block before it receives an acknowledged write of it, so mark such blocks dirty.
         for write in self.io.writes.values() {
             if write.acknowledged && !write.pending.contains(target) {
                 self.replicas[target].dirty.insert(write.layer, write.range);
@@ -95,8 +98,8 @@ impl Group {
         });
     }
 
-    /// The version up to which a member that returns has what the others have: its own watermark, unless blocks below
-    /// that may have changed since (rule 72).
+    /// Returns the version up to which a returning member is known to match the others: its own watermark, or zero if
+    /// blocks below that may have changed since (rule 72).
     fn shared_until(&self, cx: &Context, target: Slot) -> Version {
         let replica = &self.replicas[target];
         let is_rewritten = cx.flattens()
@@ -106,24 +109,25 @@ impl Group {
         match is_trusted && (!is_rewritten || cx.limits.old_watermark_trusted()) {
             _ if cx.limits.whole_rejoin() => Version::ZERO,
             true if replica.stable.generation() == cx.holder.generation => replica.stable,
-            // Disks that lied may have lost what is above their own watermarks, before this holder could notice it.
+            // Disks that lied about flushes may have lost writes above their own watermarks before this holder could
+            // notice.
             true => replica.stable.min(self.compared_above),
             false => Version::ZERO,
         }
     }
 
-    /// Puts a segment into the member's dirty map, if the member lacks what the source has there.
+    /// Marks a segment of blocks as dirty on `target` if it differs from the source there.
     fn note_difference(&mut self, cx: &mut Context, target: Slot, compare: &Compare, segment: &Segment) {
         let (layer, range, source, mut own) = (segment.layer, segment.range, segment.states[0], segment.states[1]);
         if own == BlockState::ABSENT && source.version <= compare.above {
-            // Only the source's damage has listed the block. The member has that version.
+            // The source listed the block only because it is damaged there. The target has that version.
             own.version = source.version;
         }
         self.lost.saw(layer, range, source.version);
         let (is_lost, is_settled) = (self.lost.intersects(layer, range), self.is_base_final());
         let replica = &mut self.replicas[target];
         if source.content == Content::Damaged && is_lost {
-            // No member has the block, except perhaps this one.
+            // No member has a good copy of the block, except perhaps the target.
             if own.version < source.version {
                 replica.dirty.insert(layer, range);
             } else if own.version > source.version || own.content != Content::Damaged {
@@ -131,8 +135,8 @@ impl Group {
             }
             return;
         }
-        // A higher version of this generation is a write that came after the source was asked. Any other higher version
-        // is a write that nobody was told of, and is replaced (rule 21).
+        // A higher version of this generation is a write that arrived after the source was listed. Any other higher
+        // version is a write that was never acknowledged, and is replaced (rule 21).
         let is_live = own.version.generation() == cx.holder.generation;
         let is_higher = own.version > source.version.max(compare.above).max(Version::OF_ORIGIN)
             && !is_live
@@ -140,7 +144,7 @@ impl Group {
         let lacks =
             own.version < source.version && !Group::is_tracked(&self.io.writes, cx, source.version, compare.cut);
         if is_higher && is_lost {
-            // The source has an older version of a lost block, and this one may be the newest. It is kept until all
+            // The source has an older version of a lost block, and the target's may be the newest. Keep it until all
             // members are compared.
             for block in blocks_of(range).filter(|block| !self.lost.intersects(layer, *block)) {
                 replica.dirty.insert(layer, block);
@@ -156,7 +160,7 @@ impl Group {
         }
     }
 
-    /// A page of one of the two lists.
+    /// Handles a page of the source's or the target's block list for the comparison `id`.
     pub(crate) fn compare_page(&mut self, cx: &mut Context, target: Slot, id: u64, slot: Slot, page: Collected) {
         let compare = self.replicas[target].compare.as_mut();
         let Some(compare) = compare.filter(|compare| compare.id == id) else {
@@ -171,7 +175,7 @@ impl Group {
         self.touch(cx);
     }
 
-    /// This comparison can't continue: another one goes on where it was.
+    /// Aborts the comparison `id` of `target`. A later comparison resumes where it stopped.
     pub(crate) fn compare_lost(&mut self, cx: &mut Context, target: Slot, id: u64) {
         let compare = &mut self.replicas[target].compare;
         compare.take_if(|compare| compare.id == id);

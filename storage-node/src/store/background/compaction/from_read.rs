@@ -1,8 +1,9 @@
-//! Moves together what a read has found scattered, from the content that the read has brought.
+//! Compacts data that a read has found scattered, reusing the content that the read returned.
 //!
-//! It is a move like the others (see `mod.rs`), but begins with its data in memory: it costs one write sequentially, and
-//! not the scattered read again. The read has compared the data with its checksums. What was written meanwhile has
-//! another version and stays where it is; it is looked at now, and again when the batch takes in the records.
+//! This is an ordinary move (see `mod.rs`), except that the data is already in memory. It costs one sequential write
+//! and does not repeat the scattered read. The read has already verified the checksums. Blocks overwritten since then
+//! have another version and are not moved; this is checked on submission, and again when the records are added to a
+//! batch.
 
 use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
@@ -22,7 +23,7 @@ use crate::store::io::WriteList;
 use crate::store::limits::{COMPACT_READS_MAX, REQUEST_BLOCKS_MAX};
 
 impl Compaction {
-    /// `states` and `bytes` are what a read of `at` has returned.
+    /// Starts a `CompactRead` request. `states` and `bytes` are the result of a read of `at`.
     pub(crate) fn submit_read(
         &mut self,
         cx: &mut Context,
@@ -70,7 +71,8 @@ impl Compaction {
     }
 }
 
-/// The blocks that were born in the view and are still what was read, with their content.
+/// Returns the blocks of `at` that were written in its view (not inherited) and are unchanged since the read, each with
+/// its index entry and content.
 fn unchanged(index: &Index, at: Target, states: &[BlockState], bytes: Vec<Bytes>) -> Vec<(u32, Entry, Bytes)> {
     let mut contents = bytes.into_iter().flat_map(|buffer| {
         let blocks = buffer.len() / BLOCK_BYTES;

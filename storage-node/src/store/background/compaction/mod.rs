@@ -1,16 +1,16 @@
-//! Moves fragmented data together, so that what is sequential in a volume is sequential on the device.
+//! Compaction: moves fragmented data so that blocks that are sequential in a volume are also sequential on the device.
 //!
-//! One window (the blocks of an index page) at a time:
-//! 1. long runs of free blocks are taken for it;
-//! 2. its data is read and compared; what is damaged stays where it is;
-//! 3. the data is written to the runs;
-//! 4. when all of that is written, a batch takes in records of type move, for the blocks that are still what was read.
-//!    Its flush makes data and records durable together.
+//! It processes one window (the 256 blocks of an index page) at a time:
+//! 1. Long runs of free blocks are allocated for the window.
+//! 2. The data is read and verified. Damaged blocks are not moved.
+//! 3. The data is written to the new runs.
+//! 4. When all writes have completed, move records are added to a batch for the blocks that have not changed since they
+//!    were read. The batch's flush makes data and records durable together.
 //!
-//! Until the batch is durable the index says the old places, so that a crash at any point loses nothing but the work.
+//! The index points to the old locations until the batch is durable, so a crash at any point loses only the work done.
 //!
-//! Where free space has no long runs, some are made first: see `regions.rs`. What a guest's read has found scattered
-//! and has in memory begins with step 3: see `from_read.rs`.
+//! If free space has no long runs, some are created first; see `regions.rs`. Scattered data that a guest's read has
+//! already brought into memory starts at step 3; see `from_read.rs`.
 
 mod from_read;
 mod regions;
@@ -41,31 +41,32 @@ use crate::store::limits::{MOVE_BATCHES_MAX, MOVE_EXTENT_BLOCKS, MOVE_EXTENTS_MI
 use crate::store::space::SpaceMap;
 use crate::store::space::allocator::Runs;
 
-/// The compaction of a store.
+/// State of compaction: the requests in progress and the current phase.
 #[derive(Debug, Default)]
 pub(crate) struct Compaction {
-    /// One request at a time walks over the device.
+    /// The request that is scanning the index, if any. Only one may do so at a time.
     walking: Option<Job>,
-    /// Requests that move what a read has returned: a few.
+    /// `CompactRead` requests in progress, which move data that a read has already returned. At most
+    /// `COMPACT_READS_MAX`.
     from_reads: Vec<Job>,
-    /// What the walk is for: it goes over all that the device holds once in each phase.
+    /// Current phase. A phase that scans the index makes one full pass over it.
     phase: Phase,
     demand: Demand,
 }
 
-/// A request under way.
+/// A compaction request in progress.
 #[derive(Debug)]
 struct Job {
     ticket: Ticket,
-    /// The walk has come to what the request moves.
+    /// Position of the index scan, which has reached the window that this request moves.
     walk: Walk,
-    /// It moves what a read has returned, and does not walk.
+    /// Whether the job moves data already returned by a read, instead of scanning the index.
     is_from_read: bool,
     result: Outcome,
     stage: Stage,
 }
 
-/// What has come of a request so far.
+/// Results that a compaction request has accumulated for its response.
 #[derive(Debug, Default)]
 struct Outcome {
     moved: u32,
@@ -77,26 +78,26 @@ struct Outcome {
 
 #[derive(Debug)]
 enum Stage {
-    /// Nothing is on its way.
+    /// No I/O is in flight for the job.
     Idle,
-    /// A leaf of the index is being loaded.
+    /// Waiting for an index leaf to be loaded.
     Leaf,
-    /// Checkpoints give back what was freed.
+    /// Waiting for checkpoints to release freed blocks.
     Checkpoint,
-    /// The index page is being read, and then, into the places that were taken for it, the data.
+    /// Reading the window's index page, then its data. The queue holds the device blocks allocated as the destination.
     Reading(Box<Window>, VecDeque<u64>),
-    /// The data is being written, by so many writes.
+    /// Writing the data to its new location. The number counts the writes still in flight.
     Writing(Move, usize),
-    /// It waits for a batch that has room for it; so many have gone without it.
+    /// Waiting for a batch with capacity for the move records. The number counts the batches missed so far.
     Waiting(Move, u32),
-    /// Its batch is in flight.
+    /// The batch with the move records is in flight.
     Committing,
 }
 
-/// Blocks that stand at their new places too.
+/// Blocks that are being copied to new device locations, while the index still points to the old ones.
 #[derive(Debug)]
 struct Move {
-    /// All of them are of it.
+    /// Group, view and block range that contain all of `blocks`.
     at: Target,
     blocks: Vec<MovedBlock>,
 }
@@ -104,7 +105,7 @@ struct Move {
 #[derive(Clone, Copy, Debug)]
 struct MovedBlock {
     block: u32,
-    /// What the index said when the block was read.
+    /// Index entry of the block at the time it was read.
     was: Entry,
     to: u64,
 }
@@ -134,7 +135,7 @@ impl Job {
         cx.io.reply(self.ticket, reply);
     }
 
-    /// Writes blocks to their new places.
+    /// Issues the writes that copy the blocks to their new locations.
     fn write(&mut self, cx: &mut Context, moved: Move, writes: WriteList) {
         let writes = writes.into_writes();
         cx.space.note_writes(&writes);
@@ -146,7 +147,7 @@ impl Job {
 }
 
 impl Move {
-    /// The records: one for each run of blocks.
+    /// Builds one move record for each run of consecutive blocks.
     fn records(&self) -> Vec<Record> {
         let follows = |a: &MovedBlock, b: &MovedBlock| a.block + 1 == b.block;
         let runs = self.blocks.chunk_by(follows).map(|run| {
@@ -165,8 +166,9 @@ impl Move {
         runs.collect()
     }
 
-    /// Blocks that are not any more what was read stay where they are. It is not enough that a block is at its place:
-    /// it may have been written twice meanwhile, the second time to the place that the first had given back.
+    /// Excludes blocks whose index entry has changed since they were read, and frees their destinations. Comparing only
+    /// the location is not enough: a block may have been overwritten twice, the second time into the location that the
+    /// first overwrite freed.
     fn drop_changed(&mut self, cx: &mut Context) {
         let key = self.at.key();
         let unchecked = cx.limits.planted.is(Planted::MoveUnchecked);
@@ -201,12 +203,12 @@ impl Compaction {
         self.advance(cx, checkpoints, Job::new(ticket, from, false));
     }
 
-    /// Whether a request that begins there begins a walk that compacts.
+    /// Whether a `Compact` request starting at `from` begins a new defragmentation scan of the index.
     pub(crate) fn begins_round(&self, from: ScrubCursor) -> bool {
         from == ScrubCursor::START && matches!(self.phase, Phase::Compact)
     }
 
-    /// Takes out the jobs that are at such a stage.
+    /// Removes and returns the jobs whose stage satisfies `which`.
     fn take(&mut self, which: impl Fn(&Stage) -> bool) -> Vec<Job> {
         if self.walking.is_none() && self.from_reads.is_empty() {
             return Vec::new();
@@ -224,7 +226,8 @@ impl Compaction {
         }
     }
 
-    /// Looks at the next windows until something of one is to be moved. A job that does not walk is done.
+    /// Scans the following index pages until one has data to move. A `CompactRead` job does not scan, and gets its
+    /// response immediately.
     fn advance(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, mut job: Job) {
         if job.is_from_read {
             return job.answer(cx, None);
@@ -239,7 +242,7 @@ impl Compaction {
                 Found::Over(Walked::All) => return self.phase_over(cx, checkpoints, job),
                 Found::Over(Walked::Enough) => break,
                 Found::Loading => job.stage = Stage::Leaf,
-                // The scrub reports them.
+                // Reporting lost parts of the index is left to the scrub.
                 Found::LostLeaf(..) | Found::LostPage(_) => {}
                 Found::Window(window) if window.has_index() => self.consider(cx, checkpoints, &mut job, window),
                 Found::Window(window) => job.stage = Stage::Reading(window, VecDeque::new()),
@@ -253,7 +256,7 @@ impl Compaction {
         job.answer(cx, Some(next));
     }
 
-    /// The walking job continues, if it has waited for this.
+    /// Resumes the scanning job if its stage satisfies `waited`.
     fn resume(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, waited: impl Fn(&Stage) -> bool) {
         if let Some(mut job) = self.walking.take_if(|job| waited(&job.stage)) {
             job.stage = Stage::Idle;
@@ -261,17 +264,17 @@ impl Compaction {
         }
     }
 
-    /// A part of the index was loaded, perhaps the leaf that it waits for.
+    /// Resumes the scanning job if it was waiting for a leaf. Called whenever a part of the index has been loaded.
     pub(crate) fn index_loaded(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints) {
         self.resume(cx, checkpoints, |stage| matches!(stage, Stage::Leaf));
     }
 
-    /// A checkpoint is durable, perhaps one that it waits for.
+    /// Resumes the scanning job if it was waiting for a checkpoint. Called whenever a checkpoint becomes durable.
     pub(crate) fn checkpoint_durable(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints) {
         self.resume(cx, checkpoints, |stage| matches!(stage, Stage::Checkpoint));
     }
 
-    /// A read of it has come.
+    /// Handles the completion of a disk read issued by the scanning job.
     pub(crate) fn read_done(
         &mut self,
         cx: &mut Context,
@@ -287,7 +290,7 @@ impl Compaction {
             Step::Working => job.stage = Stage::Reading(window, places),
             Step::Indexed => self.consider(cx, checkpoints, &mut job, window),
             Step::Done => return self.write_moved(cx, checkpoints, job, (*window, places)),
-            // The scrub reports it.
+            // Reporting a damaged index page is left to the scrub.
             Step::IndexDamaged(..) => window.close(cx),
         }
         match job.stage {
@@ -296,7 +299,8 @@ impl Compaction {
         }
     }
 
-    /// The index page is known: begins to read what is to be moved, if anything is.
+    /// Decides which blocks of `window` to move, now that its index page is loaded, and starts reading them. Closes the
+    /// window if there are none.
     fn consider(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: &mut Job, mut window: Box<Window>) {
         let clears = matches!(self.phase, Phase::ClearRegions(_));
         let stays = cx.io.failed().is_some() || is_widely_shared(&cx.index, window.key.in_layer(window.view));
@@ -315,7 +319,8 @@ impl Compaction {
         job.stage = Stage::Reading(window, places);
     }
 
-    /// Takes a few long runs for all of a window, if that is clearly better than what there is.
+    /// Allocates a few long runs for all data of `window`, if that clearly reduces its fragmentation. Otherwise returns
+    /// no runs.
     fn take_for_window(
         &mut self,
         cx: &mut Context,
@@ -337,8 +342,8 @@ impl Compaction {
         runs
     }
 
-    /// Takes a few long runs for so many blocks in so many extents, if that is clearly better than what there is and
-    /// leaves enough space.
+    /// Allocates a few long runs for `blocks` blocks that currently occupy `before` extents. Returns no runs unless
+    /// this at least halves the number of extents and leaves enough free space.
     fn take_long_runs(
         &mut self,
         cx: &mut Context,
@@ -354,7 +359,7 @@ impl Compaction {
         take_runs(&mut cx.space, blocks, MOVE_RUNS_MAX.min(before / 2))
     }
 
-    /// All of the data was read: writes what is intact to its new places.
+    /// Writes the undamaged blocks of the window to their new locations, once all of its data has been read.
     fn write_moved(
         &mut self,
         cx: &mut Context,
@@ -402,7 +407,7 @@ impl Compaction {
         }
     }
 
-    /// Adds the records of moves that wait to the batch, if they fit beside what it has.
+    /// Adds the records of waiting moves to the batch being built, if they fit.
     pub(crate) fn add_to_batch(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut Building) {
         for job in self.take(|stage| matches!(stage, Stage::Waiting(..))) {
             self.add_job(cx, checkpoints, building, job);
@@ -424,7 +429,7 @@ impl Compaction {
         self.keep(job);
     }
 
-    /// The batch with the records is durable.
+    /// Completes the moves whose records were in the batch that has just become durable.
     pub(crate) fn batch_durable(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints) {
         for mut job in self.take(|stage| matches!(stage, Stage::Committing)) {
             job.stage = Stage::Idle;
@@ -436,7 +441,8 @@ impl Compaction {
         }
     }
 
-    /// Nothing of this window is moved: its new places are free again, and the request continues behind it.
+    /// Abandons the move of the current window, frees its destination blocks, and continues the request with the next
+    /// window.
     fn give_up(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, mut job: Job, moved: Move) {
         if let Some(error) = cx.io.failed() {
             return cx.io.fail(job.ticket, StoreError::Poisoned(error));
@@ -449,14 +455,15 @@ impl Compaction {
         self.advance(cx, checkpoints, job);
     }
 
-    /// The store has stopped writing. What is being read ends by itself.
+    /// Fails the jobs in progress after a device write error has stopped the store. A job that is reading is left to
+    /// finish by itself.
     pub(crate) fn stop(&mut self, cx: &mut Context, error: DiskError) {
         for job in self.take(|stage| !matches!(stage, Stage::Reading(..))) {
             cx.io.fail(job.ticket, StoreError::Poisoned(error));
         }
     }
 
-    /// Panics if a place that was taken for a move is free, or holds data already.
+    /// Panics if a destination block allocated for a move is free or already holds data.
     pub(crate) fn check_invariants(&self, space: &SpaceMap) {
         let all = self.walking.iter().chain(&self.from_reads);
         let places = all.flat_map(|job| match &job.stage {
@@ -471,12 +478,12 @@ impl Compaction {
     }
 }
 
-/// Whether a batch takes the records of a move.
+/// Result of trying to add the records of a move to a batch.
 enum Added {
     Yes,
-    /// Another batch may.
+    /// Retry with a later batch.
     Later,
-    /// The blocks stay where they are.
+    /// The move must be abandoned.
     Never,
 }
 
@@ -509,24 +516,25 @@ impl Move {
         building.bytes_max += bytes;
         building.pages += dirty;
         building.drafts.extend(records.into_iter().map(Draft::Ready));
-        // Another move of the same blocks waits: only one of them finds the blocks where they were.
+        // If another move of the same blocks is waiting, it must go into a later batch: only the first finds the blocks
+        // at their old locations.
         building.add_range(&at);
         Added::Yes
     }
 }
 
-/// Whether too many pages may have the blocks of a view's page.
+/// Whether the blocks of index page `at` may be shared with too many pages of other views to be moved.
 fn is_widely_shared(index: &Index, at: PageKey) -> bool {
     index.sharing_pages(at) > MOVE_PAGES_MAX
 }
 
-/// Blocks that compaction leaves free.
+/// Returns the number of blocks that compaction must leave free.
 fn reserve(cx: &Context, checkpoints: &Checkpoints) -> u64 {
     let reserve = checkpoints.reserve(&cx.index, &cx.space);
     reserve + cx.limits.overwrite_reserve_blocks + u64::from(cx.limits.run_blocks)
 }
 
-/// Takes at most so many runs that together have so many blocks; or none.
+/// Allocates exactly `blocks` blocks in at most `runs_max` runs. Returns no runs if that is not possible.
 fn take_runs(space: &mut SpaceMap, blocks: u32, runs_max: u32) -> Vec<Extent> {
     if !space.want_at_hand(blocks.into()) {
         return Vec::new();
@@ -547,12 +555,12 @@ fn take_runs(space: &mut SpaceMap, blocks: u32, runs_max: u32) -> Vec<Extent> {
     runs
 }
 
-/// Whether so many blocks in so many extents are worth to be moved together.
+/// Whether `blocks` blocks spread over `extents` extents are fragmented enough to be worth compacting.
 fn is_fragmented(blocks: u32, extents: u32) -> bool {
     extents >= MOVE_EXTENTS_MIN && extents > blocks.div_ceil(MOVE_EXTENT_BLOCKS)
 }
 
-/// Blocks, and runs of places that follow each other.
+/// Returns the number of device blocks in `places` and the number of contiguous extents that they form.
 fn extents(places: impl Iterator<Item = u64>) -> (u32, u32) {
     let (mut blocks, mut extents, mut last) = (0, 0, None);
     for place in places {

@@ -1,15 +1,18 @@
-//! Makes long runs of scattered free blocks: for long writes, when these have used up half of what is kept for them,
-//! and for compaction, when it has found windows for which there are none.
+//! Defragments free space into long runs. This is done for large writes, once they have used half of the long runs kept
+//! for them, and for compaction, when it has found windows (the blocks of one index page) for which no long run is
+//! free.
 //!
-//! 1. *Choose regions*: those with the most free blocks are closed to the allocator: no more than half of what can be
-//!    used, and no more than what is needed. If free space gets short, all are opened at once.
-//! 2. *Clear regions*: a walk over the whole index moves what stands in them into holes elsewhere, window by window.
-//!    One walk serves all regions: for long writes that is 1/64 of the device or more, and the index is far smaller.
-//! 3. *Await checkpoints*: two of them give back the metadata that stood there. Then the regions are opened.
-//! 4. *Compact*: a walk moves fragmented windows into long runs.
+//! 1. *Choose regions*: the regions with the most free blocks are closed to the allocator, up to half of the usable
+//!    free space and no more than needed. If free space runs low, all are reopened at once.
+//! 2. *Clear regions*: a scan of the entire index moves the data in these regions into holes elsewhere, window by
+//!    window. One scan serves all regions: for large writes they make up at least 1/64 of the device, and the index is
+//!    far smaller.
+//! 3. *Await checkpoints*: two checkpoints release the metadata stored in the regions. Then the regions are reopened.
+//! 4. *Compact*: another scan moves fragmented windows into the long runs.
 //!
-//! This repeats while it pays. The device keeps nothing of it: after a restart it begins anew, with a device that is in
-//! better order than before. A block is moved out of a region like any other (see `mod.rs`), so a crash harms nothing.
+//! The cycle repeats while it is worthwhile. Its state is not persisted: after a restart it starts over, on a device
+//! that is less fragmented than before. A block leaves a region by an ordinary move (see `mod.rs`), so a crash does no
+//! harm.
 
 use crate::store::api::Ticket;
 use crate::store::background::compaction::{Compaction, Job, Outcome, Stage, reserve};
@@ -23,55 +26,60 @@ use crate::store::limits::{CLEAR_FREE_PART, CLEAR_REGIONS_MAX, CLEAR_REST_PART, 
 use crate::store::space::SpaceMap;
 use crate::store::space::allocator::Region;
 
-/// What the walk of compaction is for.
+/// Phase of the compaction cycle.
 #[derive(Debug, Default)]
 pub(super) enum Phase {
-    /// Fragmented windows are moved together.
+    /// Moving the data of fragmented index pages into long runs.
     #[default]
     Compact,
     ChooseRegions(Survey),
-    /// They are emptied: the walk continues here.
+    /// Moving data out of the regions closed to the allocator. The index scan continues at this cursor.
     ClearRegions(ScrubCursor),
-    /// So many checkpoints must have been since the store was opened.
+    /// Waiting until the number of checkpoints since the store was opened reaches this value.
     AwaitCheckpoints(u64),
 }
 
-/// What is known of the need for long runs, and of what clearing regions has brought.
+/// Tracks the demand for long free runs, and whether clearing regions to create them has been worthwhile.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
-    /// Blocks of windows that stay fragmented, of those that this walk has come to.
+    /// Number of *stuck* blocks seen by the current scan: blocks that stay fragmented because no long free run was
+    /// available.
     stuck: u64,
-    /// What was cleared for this walk; `None` if nothing was since it last did not pay.
+    /// Cost of the region clearing that preceded the current scan. `None` if there has been none since clearing was
+    /// last found not worthwhile.
     last: Option<Cleared>,
-    /// Blocks that had been written when it did not pay.
+    /// Value of the `blocks_written` counter when clearing regions was found not worthwhile.
     given_up_at: Option<u64>,
-    /// Blocks that were moved out of regions, while they are cleared for long writes.
+    /// Number of blocks moved out of regions so far. `Some` only while regions are being cleared for large writes.
     for_writes: Option<u64>,
-    /// None are cleared for long writes before so many blocks were written: it did not pay.
+    /// Backoff after an unprofitable round: no regions are cleared for large writes until the `blocks_written` counter
+    /// reaches this value.
     rests_until: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Cleared {
-    /// Blocks that were moved out of regions.
+    /// Number of blocks moved out of the cleared regions.
     moved: u64,
-    /// The stuck blocks before that.
+    /// Value of `Demand::stuck` before the regions were cleared.
     stuck_before: u64,
 }
 
 impl Demand {
-    /// Nothing was found for a fragmented window of so many blocks.
+    /// Records that `blocks` fragmented blocks could not be compacted for lack of long free runs.
     pub(super) fn note_stuck(&mut self, blocks: u32) {
         self.stuck += u64::from(blocks);
     }
 
-    /// Clearing regions has paid if at least one block is in order for every four that it moved.
+    /// Whether the last region clearing was worthwhile: at least one block was defragmented for every four that were
+    /// moved.
     fn has_paid(&self) -> bool {
         self.last
             .is_none_or(|last| last.stuck_before.saturating_sub(self.stuck) * 4 >= last.moved.max(1))
     }
 
-    /// Whether regions are to be cleared: if something needs it, and it has paid, or much was written since it did not.
+    /// Whether to clear regions now. Requires blocks that lack long free runs, and that the last clearing was
+    /// worthwhile or much has been written since. `written` is the `blocks_written` counter.
     fn wants_regions(&mut self, written: u64) -> bool {
         if !self.has_paid() {
             self.given_up_at = Some(written);
@@ -90,26 +98,27 @@ impl Demand {
     }
 }
 
-/// Chooses regions, some at a time: it counts how many there are with how many free blocks, and then closes the freest.
+/// Incremental selection of the regions to clear. A first pass builds a histogram of free blocks per region, and a
+/// second pass closes the emptiest regions to the allocator.
 #[derive(Debug)]
 pub(super) struct Survey {
-    /// Blocks of windows that need long runs.
+    /// Number of blocks needed in long free runs.
     need: u64,
-    /// The region to be looked at next.
+    /// Next region to examine.
     next: Region,
-    /// How many regions have so many free blocks.
+    /// Histogram: element `n` is the number of regions with `n` free blocks.
     by_free: Vec<u32>,
     choice: Option<Choice>,
 }
 
-/// Which regions are closed.
+/// Threshold that selects the regions to close to the allocator.
 #[derive(Clone, Copy, Debug)]
 struct Choice {
-    /// Those with more free blocks than this, …
+    /// Regions with more free blocks than this are selected.
     free: u32,
-    /// … and so many with exactly that.
+    /// Number of regions with exactly `free` free blocks that may still be selected.
     equal: u32,
-    /// So many in all at the most.
+    /// Maximum number of regions that may still be selected in total.
     left: u64,
 }
 
@@ -123,7 +132,7 @@ impl Survey {
         }
     }
 
-    /// The freest regions, so many at the most.
+    /// Computes the threshold that selects the emptiest regions, at most `regions_max` of them.
     fn choose(&self, regions_max: u64) -> Choice {
         let least = (self.by_free.len() as u32 - 1).div_ceil(CLEAR_FREE_PART).max(1);
         let mut choice = Choice {
@@ -157,7 +166,7 @@ impl Choice {
 }
 
 impl Compaction {
-    /// Whether regions are being cleared for long writes, or should be.
+    /// Whether regions are being cleared, or should be, to create long free runs for large writes.
     pub(crate) fn wants_clearing(&self, cx: &Context) -> bool {
         let (long, spared) = (cx.space.allocator.long_blocks(), cx.space.allocator.spared_max());
         let is_low = long < spared / 2 && spared >= u64::from(cx.limits.region_blocks);
@@ -165,7 +174,7 @@ impl Compaction {
         cx.io.failed().is_none() && (self.demand.for_writes.is_some() || (is_low && has_rested))
     }
 
-    /// Goes on with clearing regions, for whomever; or begins with it for long writes.
+    /// Handles a `ClearRegions` request: continues any region clearing in progress, or starts one for large writes.
     pub(crate) fn submit_clearing(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, ticket: Ticket) {
         if matches!(self.phase, Phase::Compact) && self.walking.is_none() {
             cx.space.allocator.refresh();
@@ -179,12 +188,13 @@ impl Compaction {
         self.submit(cx, checkpoints, ticket, ScrubCursor::START);
     }
 
-    /// Opens the regions. Clearing them for long writes has paid if that gives a block of long runs for every two that
-    /// were moved.
+    /// Reopens the cleared regions to the allocator. Clearing for large writes backs off unless it gained more than one
+    /// block of long runs for every two blocks moved.
     fn end_clearing(&mut self, cx: &mut Context) {
         let allocator = &mut cx.space.allocator;
         allocator.refresh();
-        // Cleared regions that are not in memory count as long already. So all long runs there count as gained.
+        // Cleared regions whose map pages are not in memory already count as long runs, so all long runs on such pages
+        // count as gained.
         let before = allocator.long_at_hand();
         allocator.open_all();
         self.phase = Phase::Compact;
@@ -194,7 +204,7 @@ impl Compaction {
         }
     }
 
-    /// Where a request that is to begin at `from` begins in the phase.
+    /// Returns the cursor at which a request actually starts in the current phase, given the caller's cursor `from`.
     pub(super) fn begin_phase(&mut self, from: ScrubCursor) -> ScrubCursor {
         match self.phase {
             Phase::ClearRegions(cursor) => cursor,
@@ -208,8 +218,8 @@ impl Compaction {
         }
     }
 
-    /// A request ends before its phase does; `next` is where the walk continues. Returns what the next one is to begin
-    /// at.
+    /// Saves the scan position `next` when a request ends in the middle of a phase. Returns the cursor that the caller
+    /// passes in its next request.
     pub(super) fn pause_phase(&mut self, next: ScrubCursor) -> ScrubCursor {
         match &mut self.phase {
             Phase::ClearRegions(cursor) => {
@@ -220,11 +230,11 @@ impl Compaction {
         }
     }
 
-    /// A walk has come to its end: begins the next phase, if there is any.
+    /// Handles the end of an index scan: starts the next phase, if any, and responds to `job`.
     pub(super) fn phase_over(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: Job) {
         if matches!(self.phase, Phase::ClearRegions(_)) {
             cx.space.rewrite_map_in_closed_regions();
-            // One that is being written may have begun before the last blocks were moved.
+            // A checkpoint in progress does not count, because it may have started before the last blocks were moved.
             let under_way = u64::from(checkpoints.is_writing());
             self.phase = Phase::AwaitCheckpoints(cx.io.counters.checkpoints + 2 + under_way);
             return job.answer(cx, Some(ScrubCursor::START));
@@ -241,7 +251,7 @@ impl Compaction {
         job.answer(cx, next);
     }
 
-    /// Chooses regions and closes them, a bounded number at a time.
+    /// Selects the regions to clear and closes them to the allocator, examining a bounded number per call.
     pub(super) fn choose_regions(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: Job) {
         let Phase::ChooseRegions(mut survey) = std::mem::take(&mut self.phase) else {
             unreachable!("it was looked at")
@@ -280,7 +290,7 @@ impl Compaction {
         job.answer(cx, Some(ScrubCursor::START));
     }
 
-    /// No room can be made for now.
+    /// Abandons region clearing for now, and responds to `job` that there is too little free space.
     fn give_up_regions(&mut self, cx: &mut Context, mut job: Job) {
         self.open_regions(cx);
         job.result.is_full = true;
@@ -292,8 +302,8 @@ impl Compaction {
         self.demand.give_up(cx.io.counters.blocks_written);
     }
 
-    /// Takes holes for what of a window stands in closed regions. Sets `is_full`, and opens them, when space has become
-    /// short.
+    /// Allocates holes elsewhere for the blocks of `window` that lie in regions being cleared. If free space has run
+    /// low, reopens the regions and sets `is_full` instead.
     pub(super) fn take_holes(
         &mut self,
         cx: &mut Context,
@@ -311,7 +321,7 @@ impl Compaction {
             return Vec::new();
         }
         let mut holes = Vec::new();
-        // What is not moved now only stands in the way of one long run.
+        // Skipping these blocks is harmless: they only prevent one long run from forming.
         if !cx.space.want_at_hand(left.into()) || cx.space.allocator.open_at_hand() < left.into() {
             return holes;
         }
@@ -323,7 +333,7 @@ impl Compaction {
         holes
     }
 
-    /// So many blocks were moved, perhaps out of closed regions.
+    /// Accounts for `blocks` moved blocks as a cost of region clearing, if regions are being cleared.
     pub(super) fn note_cleared(&mut self, cx: &mut Context, blocks: u32) {
         if matches!(self.phase, Phase::ClearRegions(_)) {
             let last = self.demand.last.as_mut().map(|last| &mut last.moved);
@@ -334,7 +344,7 @@ impl Compaction {
         }
     }
 
-    /// Waits for the checkpoints that give back what stood in closed regions and was freed.
+    /// Waits for the checkpoints that release the freed blocks in the cleared regions, then reopens the regions.
     pub(super) fn await_checkpoints(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, mut job: Job) {
         let Phase::AwaitCheckpoints(count) = self.phase else {
             unreachable!("it was looked at")
@@ -349,15 +359,17 @@ impl Compaction {
     }
 }
 
-/// How many regions are cleared together.
+/// Returns the number of regions to clear in one round in order to gain `need` blocks of long runs.
 fn regions_to_clear(cx: &Context, checkpoints: &Checkpoints, need: u64) -> u64 {
     let usable = cx.space.free().saturating_sub(reserve(cx, checkpoints));
     let region = u64::from(cx.limits.region_blocks);
-    // Some blocks of a region stay where they are, and runs too short for a window are left.
+    // Clear more than `need`: some blocks of a region cannot be moved, which leaves runs that are too short for a
+    // window.
     ((usable / 2).min(need + need / 4 + region) / region).min(CLEAR_REGIONS_MAX)
 }
 
-/// Whether a region can be cleared: not where the log goes on, nor where nothing was written yet.
+/// Whether `region` may be cleared. Excludes regions in which the log continues, and regions that have never been
+/// written.
 fn may_close(space: &SpaceMap, region: Region) -> bool {
     let allocator = &space.allocator;
     let has = |run: &Extent| {

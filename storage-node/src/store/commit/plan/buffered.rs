@@ -1,4 +1,4 @@
-//! Plans for writes that are buffered: they need no index page.
+//! Plans small writes whose index entries go into the chunk's change buffer, so that no index page has to be loaded.
 
 use smallvec::smallvec;
 
@@ -8,10 +8,11 @@ use crate::store::format::record::{Record, Target};
 use crate::store::limits::{BUFFERED_BLOCKS_MAX, LEAVES_PER_CHANGE};
 
 impl Planner<'_> {
-    /// The plan of a write that can be buffered.
+    /// Returns the plan for buffering a small write in its chunk's change buffer, or `None` if the write cannot be
+    /// buffered.
     ///
-    /// Nobody knows yet what such a write gives back, so it counts as new data. A device that is nearly full buffers
-    /// nothing: it would have to refuse an overwrite (rule B4).
+    /// The blocks that such a write replaces are not known until the merge, so it counts as new data. A nearly full
+    /// device therefore buffers nothing: it would have to refuse an overwrite (rule B4).
     pub(super) fn plan_buffered(&self, building: &Building, request: &StoreRequest, at: Target) -> Option<Plan> {
         let StoreRequest::Write {
             version,

@@ -1,19 +1,20 @@
-//! The blocks that the requests of a batch change.
+//! The set of block ranges changed by the batch being built, used to detect overlapping requests.
 
 use cairn_proto::ids::{GroupId, VolumeId};
 
 use crate::store::Few;
 use crate::store::format::record::Target;
 
-/// Ranges in order: the first block of each, and the block behind its last.
+/// Sorted set of the block ranges that a batch changes. Each is stored as its first block and its exclusive end within
+/// the chunk.
 #[derive(Default)]
 pub(super) struct Ranges(Few<(BlockKey, u32)>);
 
-/// A block of a view, packed so that it is quick to compare. The blocks of a chunk follow each other.
+/// Sort key of a block in a view, packed for fast comparison. The blocks of one chunk have consecutive keys.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct BlockKey {
     volume: VolumeId,
-    /// From the top: group, layer, chunk and block, 32 bits each.
+    /// Group, layer, chunk and block, 32 bits each, from most to least significant.
     place: u128,
 }
 
@@ -42,7 +43,7 @@ impl Ranges {
         Ranges(Few::with_capacity(ranges))
     }
 
-    /// How many begin before a block.
+    /// Returns the number of ranges that start before `block`.
     fn before(&self, block: BlockKey) -> usize {
         self.0.partition_point(|(start, _)| *start < block)
     }
@@ -55,7 +56,7 @@ impl Ranges {
         })
     }
 
-    /// How many blocks they have in the chunk of this one.
+    /// Returns the total number of blocks that the ranges cover in the chunk of `at`.
     pub(super) fn blocks_in_chunk(&self, at: &Target) -> usize {
         let first = BlockKey::new(at, 0);
         let ranges = self.0[self.before(first)..]

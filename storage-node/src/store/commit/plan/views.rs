@@ -1,4 +1,4 @@
-//! Plans for tables, and for blocks of a volume that has one.
+//! Plans requests that replace a volume's view table, and block changes in volumes that have a view table.
 
 use cairn_proto::ids::{GroupId, GroupIndex, Version, VolumeId};
 use cairn_proto::views::StampedTable;
@@ -13,7 +13,8 @@ use crate::store::index::tables::merged_views;
 use crate::store::limits::LEAVES_PER_CHANGE;
 
 impl Planner<'_> {
-    /// A new table shares no batch with blocks of its volume: it changes which pages they need.
+    /// Plans a `Views` request. A new view table never shares a batch with block changes of its volume, because the
+    /// table determines which index pages they need.
     pub(super) fn plan_views(
         &mut self,
         building: &Building,
@@ -30,7 +31,7 @@ impl Planner<'_> {
         {
             return Verdict::Wait;
         }
-        // Here the sender is behind, not the replica: it keeps its blocks.
+        // The sender is out of date here, not the replica, so refuse the table and keep the replica's blocks.
         if table.table.revision() < index.views(volume).revision()
             && !index.led_astray_by(volume, &table.table).is_empty()
         {
@@ -55,9 +56,9 @@ impl Planner<'_> {
         })
     }
 
-    /// Plans a change of a view, which may also change pages of other layers.
+    /// Plans a block change in a volume that has a view table. The change may also modify index pages of other layers.
     pub(super) fn plan_in_view(&mut self, request: &StoreRequest, at: Target) -> Verdict {
-        // The floor's version would hide what the view inherits (rule V6).
+        // Raising the floor version would hide the blocks that the view inherits (rule V6).
         if matches!(request, StoreRequest::RaiseFloor { .. }) {
             return Verdict::Answer(Ok(()));
         }
@@ -76,7 +77,8 @@ impl Planner<'_> {
         let planned = index.has_all(&needs).and_then(|()| self.plan_content(request, at));
         let mut verdict = planned.unwrap_or_else(|missing| self.wait_for(missing));
         if let Verdict::Take(plan) = &mut verdict {
-            // Pages that move or are removed leave these leaves. The head's own page has one leaf.
+            // Moving or removing pages dirties the leaves that listed them. A change to the head's own page dirties one
+            // leaf.
             plan.pages += needs.leaves.len().max(1) as u32;
             if matches!(plan.change, Change::Runs(_)) {
                 let others = needs.pages.iter().filter(|page| page.chunk.layer != at.layer).count() as u32;

@@ -1,4 +1,5 @@
-//! Where the log goes on after a record, and where a record can stand that was written after a lost one.
+//! Forward pointers of the log: the location of the next record, and the possible locations of the record after it.
+//! Recovery uses the latter to detect a lost record.
 
 use std::ops::Range;
 
@@ -7,39 +8,42 @@ use cairn_proto::codec::DecodeError;
 use crate::store::format::place::check_place;
 use crate::store::limits::{BATCH_BLOCKS_MAX, RECORD_PAGES_MAX};
 
-/// The next record, its data, and the first page of the record after it lie within this many blocks, unless the log
-/// goes on in another run.
+/// Maximum distance in blocks from one log record to the first page of the next, unless the log switches to another
+/// run. It covers the largest record and its data.
 const LOG_WINDOW_BLOCKS: u32 = RECORD_PAGES_MAX as u32 + BATCH_BLOCKS_MAX;
 
-/// What a record (or a checkpoint) promises of the two records after it. All of these blocks are taken for the log.
+/// Forward pointers in a log record or checkpoint that bound the locations of the next two records. All these blocks
+/// are allocated to the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LogAhead {
-    /// Where the next record stands.
+    /// Device location of the next log record.
     pub(crate) next: u64,
-    /// Blocks of the run after `next`. If the record after the next one stands in this run, it is one of these.
+    /// Number of blocks left in the log's current run after `next`. If the second-next record stays in this run, it
+    /// starts in one of them.
     pub(crate) run_left: u32,
-    /// Where the record after the next one stands otherwise.
+    /// Device location of the second-next log record if it does not stay in the current run.
     pub(crate) next_run: u64,
 }
 
 impl LogAhead {
-    /// Whether the record after the next one may stand there.
+    /// Whether the second-next log record may start at device block `place`.
     pub(crate) fn allows(&self, place: u64) -> bool {
         self.window().contains(&place) || place == self.next_run
     }
 
-    /// The places in this run where the record after the next one may stand.
+    /// Returns the device blocks in the current run at which the second-next log record may start.
     pub(crate) fn window(&self) -> Range<u64> {
         let first = self.next + 1;
         first..first + u64::from(self.run_left.min(LOG_WINDOW_BLOCKS))
     }
 
-    /// All places where the record after the next one may stand.
+    /// Returns all device blocks at which the second-next log record may start.
     pub(crate) fn places(&self) -> impl Iterator<Item = u64> {
         self.window().chain([self.next_run])
     }
 
-    /// Whether it lies in the space, which ends before `end`.
+    /// Checks that all locations lie in the allocatable area, which ends before `end`, and that the two runs are
+    /// distinct.
     pub(crate) fn check(&self, end: u64) -> Result<(), DecodeError> {
         check_place(self.next, end)?;
         check_place(self.next_run, end)?;

@@ -1,4 +1,4 @@
-//! Type 4: blocks as another replica has them.
+//! Log record type 4: blocks copied from another replica, each with its own version.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 
@@ -6,7 +6,7 @@ use super::{Record, TARGET_BYTES, Target, check_blocks, get_target, put_target};
 use crate::store::format::entry::Entry;
 use crate::store::limits::ENTRY_BYTES;
 
-/// Target, one index entry per block.
+/// Returns the body size of a copy record in bytes: the target, and one index entry per block.
 pub(crate) fn bytes(blocks: usize) -> usize {
     TARGET_BYTES + blocks * ENTRY_BYTES
 }

@@ -1,4 +1,4 @@
-//! The header of a batch's record, and its pages.
+//! Encodes and decodes a batch in the log: a header followed by the batch's records, in 1 to 16 pages.
 
 use std::fmt;
 
@@ -17,50 +17,50 @@ use crate::store::limits::RECORD_PAGES_MAX;
 const MAGIC: [u8; 8] = *b"CAIRNREC";
 const FORMAT: u16 = 1;
 const CRC_FIELD: usize = 12;
-/// The CRC of the header alone, with both CRC fields taken as zero: the header is in one sector, so it is whole where a
-/// record of several sectors is torn.
+/// Byte offset of the CRC that covers only the batch header, computed with both CRC fields as zero. The header fits
+/// into one sector, so it stays verifiable when a multi-sector record is torn.
 const HEAD_CRC_FIELD: usize = 188;
 
-/// Bytes of the first page before the records.
+/// Size of the batch header, which precedes the records in the first log page.
 pub(crate) const HEADER_BYTES: usize = 192;
 
-/// Bytes of records that fit so many pages.
+/// Returns the number of record bytes that fit into a batch of `pages` log pages.
 pub(crate) const fn body_capacity(pages: usize) -> usize {
     pages * BLOCK_BYTES - HEADER_BYTES
 }
 
-/// What stands before the records of a batch.
+/// On-disk header that precedes the records of a batch in the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct BatchHeader {
-    /// The device that wrote it.
+    /// Device that wrote the batch.
     pub(crate) device: DeviceId,
-    /// The commit.
+    /// Commit sequence number of the batch.
     pub(crate) seq: u64,
-    /// The checkpoint that was durable when it was written.
+    /// Sequence number of the last durable checkpoint at the time the batch was written.
     pub(crate) checkpoint: u64,
-    /// The CRC of the record before it.
+    /// CRC of the previous batch's log record.
     pub(crate) previous_crc: u32,
-    /// Where the log goes on.
+    /// Device locations at which the log continues after this batch.
     pub(crate) ahead: LogAhead,
-    /// Where its pages are; the first is its own place.
+    /// Device locations of the batch's log pages. The first is the page that contains this header.
     pub(crate) places: Vec<u64>,
 }
 
-/// What the first page of a record says about it.
+/// Header fields that can be read from the first page of a batch's log record alone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Peek {
-    /// The commit.
+    /// Commit sequence number of the batch.
     pub(crate) seq: u64,
-    /// Where its pages are.
+    /// Device locations of the batch's log pages.
     pub(crate) places: Vec<u64>,
 }
 
-/// Why a block is not the record that was expected.
+/// Reason why blocks read from the log could not be decoded as a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HeaderError {
-    /// It is something else: the log ends before it.
+    /// The blocks are not a valid log record, so the log ends here.
     NotARecord,
-    /// Its CRC is right, but its content is not understood.
+    /// The CRC is correct, but the content cannot be decoded.
     NotUnderstood(DecodeError),
 }
 
@@ -80,7 +80,7 @@ impl fmt::Display for HeaderError {
 }
 
 impl BatchHeader {
-    /// The record's pages, with the records of the batch, and its CRC.
+    /// Encodes this header and `records` into log pages. Returns the pages and their CRC.
     pub(crate) fn encode(&self, records: &[Record]) -> (Bytes, u32) {
         let pages = self.places.len();
         assert!((1..=RECORD_PAGES_MAX).contains(&pages), "a record of {pages} pages");
@@ -94,7 +94,8 @@ impl BatchHeader {
         (block.freeze(), crc)
     }
 
-    /// `head` is zeroes. The records take `body` bytes.
+    /// Encodes the header into `head`, which must be zeroed. `body` is the size of the records in bytes, and `records`
+    /// is their number.
     fn encode_head(&self, head: &mut [u8], body: usize, records: usize) {
         let mut out = Fill(head);
         out.put_bytes(&MAGIC);
@@ -117,9 +118,9 @@ impl BatchHeader {
         crc::put(head, HEAD_CRC_FIELD);
     }
 
-    /// From the first page alone: the commit and the places of the pages, if it is the first page of a record that this
-    /// device wrote. The first of the places is where it should stand. The rest of the record may be torn: see
-    /// [`BatchHeader::decode`].
+    /// Decodes the commit number and page locations from the first page of a log record, or returns `None` if `page` is
+    /// not such a page written by `device`. The first location is where the page is supposed to be. The rest of the
+    /// record may be torn; see [`BatchHeader::decode`].
     pub(crate) fn peek(page: &[u8], device: DeviceId, end: u64) -> Option<Peek> {
         let head = page.get(..HEADER_BYTES)?;
         if !head.starts_with(&MAGIC) || !head_crc_matches(head) {
@@ -145,7 +146,8 @@ impl BatchHeader {
         valid.then_some(Peek { seq, places })
     }
 
-    /// Reads a whole record. Returns its CRC too. `end` is the first block after the space.
+    /// Decodes all log pages of a batch into its header, CRC and records. `end` is the exclusive upper bound for valid
+    /// device block numbers.
     pub(crate) fn decode(pages: &[u8], end: u64) -> Result<(BatchHeader, u32, Vec<Record>), HeaderError> {
         let valid = pages.len().is_multiple_of(BLOCK_BYTES)
             && (1..=RECORD_PAGES_MAX).contains(&(pages.len() / BLOCK_BYTES))
@@ -212,7 +214,8 @@ fn decode_records(body: &[u8], count: u32, end: u64) -> Result<Vec<Record>, Deco
     Ok(records)
 }
 
-/// The CRC of all pages is put last and covers the header's; so the header's takes it for zero.
+/// Verifies the header's own CRC. It treats the CRC of all pages as zero, because that one is computed afterwards and
+/// covers it.
 fn head_crc_matches(head: &[u8]) -> bool {
     let mut head: [u8; HEADER_BYTES] = head.try_into().expect("a whole header");
     head[CRC_FIELD..CRC_FIELD + 4].fill(0);

@@ -1,4 +1,4 @@
-//! Type 11: a floor under the versions of absent blocks.
+//! Log record type 11: sets the floor (minimum version) of a chunk's absent blocks.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{ChunkIndex, GroupId, Layer, Version};
@@ -6,7 +6,7 @@ use cairn_proto::ids::{ChunkIndex, GroupId, Layer, Version};
 use super::{Record, get_group, put_group};
 use crate::store::format::entry::get_version;
 
-/// Group, layer, chunk, four zero bytes, version.
+/// Body size of a floor record: group, layer, chunk, four zero bytes, version.
 pub(crate) const FLOOR_BYTES: usize = 32;
 
 pub(crate) fn encode_floor(out: &mut impl Put, group: GroupId, layer: Layer, chunk: ChunkIndex, version: Version) {

@@ -1,19 +1,19 @@
-//! Type 10: nothing changes. Its batch confirms the one before.
+//! Log record type 10: a marker that changes nothing. Its batch proves that the previous batch was durable.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 
 use super::Record;
 
-/// Kind, seven zero bytes, commit sequence.
+/// Body size of a marker record: kind, seven zero bytes, commit sequence number.
 pub(crate) const BYTES: usize = 16;
 
-/// Why an empty batch was written.
+/// Reason for writing an empty batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(crate) enum MarkerKind {
     /// The log was idle.
     Idle = 1,
-    /// The device was opened; the sequence is the last commit that was believed.
+    /// The device was just opened. The marker's sequence number is the last commit that recovery accepted.
     Recovered = 2,
 }
 

@@ -1,11 +1,11 @@
-//! Type 20: pages of a chunk get their buffered changes.
+//! Log record type 20: merges a chunk's buffered changes into some of its index pages.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 
 use super::Record;
 use crate::store::index::chunk::{ChunkKey, KEY_BYTES};
 
-/// Key, a bit for each page.
+/// Body size of a merge record: the chunk key and a 64-bit mask of index pages.
 pub(crate) const BYTES: usize = KEY_BYTES + 8;
 
 pub(crate) fn encode(out: &mut impl Put, key: ChunkKey, pages: u64) {

@@ -1,14 +1,16 @@
-//! The records of a batch: what it changes. One file per type; the layouts are in DESIGN.md, "Record".
+//! Log records, each of which describes one change in a batch. There is one file per type; the layouts are in
+//! DESIGN.md, "Record".
 //!
-//! A record is framed by its type (`u8`), a zero byte, and its length in bytes with this head (`u16`).
+//! A record starts with a header: its type (`u8`), a zero byte, and its length in bytes including the header (`u16`).
 //!
-//! A new type needs, besides its file:
-//! - here: a variant of `Record` with the next free number, and its case in `encoded_bytes`, `encode` and `decode`. If
-//!   it says where data stands, also in `data`: an opening believes the last batch only if its data is there. The
-//!   compiler does not remind you of `decode` and `data`
+//! To add a record type, create its file and update:
+//! - this file: a variant of `Record` with the next free number, and its case in `encoded_bytes`, `encode` and
+//!   `decode`. If it refers to data blocks, also `data`: recovery accepts the last batch only if its data is intact.
+//!   The compiler does not flag a missing case in `decode` or `data`
 //! - `tests.rs`: a case in `record`
-//! - `store/index/`: which index pages it changes (`pages` and `needs_of` in `mod.rs`), and how (`apply.rs`)
-//! - what makes it: `store/commit/plan.rs` for a request, `store/background/` for work in the background
+//! - `store/index/`: the index pages that it changes (`pages` and `needs_of` in `mod.rs`), and how it changes them
+//!   (`apply.rs`)
+//! - the code that produces it: `store/commit/plan.rs` for a request, `store/background/` for background work
 //! - DESIGN.md, "Record": its number and layout
 
 mod ahead;
@@ -46,7 +48,7 @@ use crate::store::format::place::check_place;
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::index::chunk::ChunkKey;
 
-/// Where a record applies.
+/// The blocks that a request or log record applies to: a range within one chunk, in one view of one group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Target {
     pub(crate) group: GroupId,
@@ -60,7 +62,7 @@ impl Target {
     }
 }
 
-/// Device blocks that follow each other.
+/// A run of contiguous device blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Extent {
     pub(crate) place: u64,
@@ -68,7 +70,7 @@ pub(crate) struct Extent {
 }
 
 impl Extent {
-    /// The block after its last.
+    /// Returns the device block just past the end of the extent.
     pub(crate) fn end(self) -> u64 {
         self.place + u64::from(self.count)
     }
@@ -78,7 +80,7 @@ impl Extent {
     }
 }
 
-/// The first place of these extents, taken out of them.
+/// Removes and returns the first device block of `extents`.
 pub(crate) fn take_first(extents: &mut VecDeque<Extent>) -> Option<u64> {
     let extent = extents.front_mut()?;
     let place = extent.place;
@@ -90,7 +92,7 @@ pub(crate) fn take_first(extents: &mut VecDeque<Extent>) -> Option<u64> {
     Some(place)
 }
 
-/// A block that was copied to another place on the device.
+/// A block that compaction has copied to a new device location.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Moved {
     pub(crate) from: u64,
@@ -98,71 +100,74 @@ pub(crate) struct Moved {
     pub(crate) checksum: Checksum,
 }
 
-/// One change.
+/// One change in a batch, as written to the log and applied to the index.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Record {
-    /// Blocks of data with one version. Applies whatever is there: only blocks that apply are recorded.
+    /// Writes data blocks with one version. Applied unconditionally, because the planner records only the blocks that
+    /// take effect.
     Data {
         at: Target,
         version: Version,
         checksums: Checksums,
         extents: Few<Extent>,
-        /// They go into the buffer of their chunk, and lie on one page.
+        /// Whether the entries go into the chunk's change buffer instead of an index page. If so, they all belong to
+        /// one page.
         is_buffered: bool,
     },
-    /// Zeroes where what is there is older.
+    /// Sets the blocks that have an older version to zeroes.
     Zero { at: Target, version: Version },
-    /// Absence where what is there is older.
+    /// Marks the blocks that have an older version as absent.
     Discard { at: Target, version: Version },
-    /// A hole where what is there gives way to a resync copy of this generation.
+    /// Writes a hole over the blocks that a resync copy of this generation may replace.
     ResyncHole {
         at: Target,
         hole: Uniform,
         generation: Generation,
     },
-    /// Blocks each with a version of its own. Applies whatever is there.
+    /// Sets the index entries of copied blocks, each with its own version. Applied unconditionally.
     Copy { at: Target, entries: Vec<Entry> },
-    /// The highest generation seen of a volume.
+    /// Sets the highest generation seen for a volume.
     Seal { volume: VolumeId, generation: Generation },
-    /// A group has a replica here, with this role since this epoch.
+    /// Creates or updates this device's replica of a group, which has `role` as of `epoch`.
     Replica {
         group: GroupId,
         role: u8,
         epoch: Epoch,
         config: Note,
     },
-    /// A note of the host. Applies unless its subject has a newer one, or is gone.
+    /// Stores a note (opaque metadata blob), unless its subject has a newer one or no longer exists.
     Note { subject: Subject, note: Note },
-    /// A group has no replica here any more.
+    /// Drops this device's replica of a group.
     DropReplica { group: GroupId },
-    /// Blocks that are elsewhere now, where they are still where they were.
+    /// Points blocks to their new device locations. Each move applies only if the block is still at its old location.
     Move { at: Target, moves: Vec<Moved> },
-    /// A volume's new table, if it has one, and the versions up to which some of its replicas are whole.
+    /// Sets a volume's view table, if `table` is `Some`, and the versions through which the listed replicas are synced.
     Views {
         volume: VolumeId,
         table: Option<StampedTable>,
         whole: Vec<(GroupIndex, Version)>,
     },
-    /// Nothing changes: the batch before is confirmed.
+    /// Changes nothing. Its presence in the log proves that the previous batch was durable.
     Marker { kind: MarkerKind, recovered: u64 },
-    /// Absent blocks of a chunk have at least this version.
+    /// Raises the version of a chunk's absent blocks to at least `version`.
     Floor {
         group: GroupId,
         layer: Layer,
         chunk: ChunkIndex,
         version: Version,
     },
-    /// How far the scrub of the device is.
+    /// Saves the scrub progress of the device.
     Scrub(ScrubState),
-    /// Stacks of a dropped replica give their space back. The key is of layer 0.
+    /// Frees the index pages `pages` of a dropped replica's chunk, and their data, in all layers. `key` has layer 0.
     Reclaim { key: ChunkKey, pages: RangeInclusive<u8> },
-    /// All of a dropped replica has given its space back.
+    /// Marks the space of a dropped replica as fully reclaimed.
     Reclaimed { group: GroupId },
-    /// Stacks lose their dead pages, and those before them have none. The key is of layer 0.
+    /// Removes the index pages of deleted views among `pages` of a chunk, in all layers. Implies that none remain
+    /// before this position. `key` has layer 0.
     Remove { key: ChunkKey, pages: RangeInclusive<u8> },
-    /// A replica has no dead pages any more.
+    /// Marks a replica as having no index pages of deleted views left.
     Removed { group: GroupId },
-    /// Pages of a chunk, a bit for each, get their buffered changes.
+    /// Merges a chunk's buffered changes into the index pages selected by the bitmask `pages`.
     Merge { key: ChunkKey, pages: u64 },
 }
 
@@ -195,7 +200,7 @@ impl Record {
         }
     }
 
-    /// Bytes it takes in a batch.
+    /// Returns the encoded size of the record in bytes, including its header.
     pub(crate) fn encoded_bytes(&self) -> usize {
         HEAD_BYTES
             + match self {
@@ -218,17 +223,16 @@ impl Record {
             }
     }
 
-    /// What a write of so many blocks in so many extents takes.
+    /// Returns the encoded size in bytes of a `Data` record with `blocks` blocks in `extents` extents.
     pub(crate) fn data_bytes(blocks: usize, extents: usize) -> usize {
         HEAD_BYTES + write::data_bytes(blocks, extents)
     }
 
-    /// What a copy of so many blocks takes.
+    /// Returns the encoded size in bytes of a `Copy` record with `blocks` blocks.
     pub(crate) fn copy_bytes(blocks: usize) -> usize {
         HEAD_BYTES + copy::bytes(blocks)
     }
 
-    /// Appends the record.
     pub(crate) fn encode(&self, out: &mut impl Put) {
         let bytes = self.encoded_bytes();
         out.put_u8(self.number());
@@ -276,7 +280,7 @@ impl Record {
         }
     }
 
-    /// Reads a record. `end` is the first block after the space.
+    /// Decodes a log record. `end` is the exclusive upper bound for valid device block numbers.
     pub(crate) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<Record, DecodeError> {
         let number = reader.u8()?;
         reader.zeroes(1)?;
@@ -323,7 +327,8 @@ impl Record {
         Ok(record)
     }
 
-    /// The blocks of data that it says stand on the device: volume, block of the volume, place, checksum.
+    /// Calls `visit` for each data block that the record refers to, with the volume, the block number in the volume,
+    /// the device location and the checksum.
     pub(crate) fn data(&self, mut visit: impl FnMut(VolumeId, u64, u64, Checksum)) {
         match self {
             Record::Data {
@@ -356,7 +361,8 @@ impl Record {
     }
 }
 
-/// Volume `u64`, group `u8`, three zero bytes, layer, chunk, first block, count as `u32`.
+/// Encodes a target: volume (`u64`), group (`u8`), three zero bytes, then layer, chunk, first block and count (`u32`
+/// each).
 fn put_target(out: &mut impl Put, at: &Target) {
     put_group(out, at.group);
     out.put_u32(at.layer.0);
@@ -397,7 +403,7 @@ fn check_extent(extent: Extent, end: u64) -> Result<(), DecodeError> {
     check_place(last.ok_or(DecodeError::Invalid("extent"))?, end)
 }
 
-/// A count of blocks that a request can have.
+/// Returns the block count of `range`, or fails if it exceeds the maximum for one request.
 fn check_blocks(range: &BlockRange) -> Result<usize, DecodeError> {
     if range.count() > crate::store::limits::REQUEST_BLOCKS_MAX {
         return Err(DecodeError::Invalid("range"));

@@ -1,4 +1,4 @@
-//! Type 8: blocks that stand elsewhere now, their versions and checksums unchanged.
+//! Log record type 8: blocks moved to new device locations, with unchanged versions and checksums.
 
 use cairn_proto::checksum::Checksum;
 use cairn_proto::codec::{DecodeError, Put, Reader};
@@ -6,7 +6,8 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use super::{Moved, Record, TARGET_BYTES, Target, check_blocks, get_target, put_target};
 use crate::store::format::place::{PLACE_BYTES, check_place, get_place, put_place};
 
-/// Target, for each block where it was, where it is, its checksum.
+/// Returns the body size of a move record in bytes: the target, then each block's old location, new location and
+/// checksum.
 pub(crate) fn bytes(blocks: usize) -> usize {
     TARGET_BYTES + blocks * (2 * PLACE_BYTES + 4)
 }

@@ -1,4 +1,5 @@
-//! Types 13 and 18: stacks of a chunk whose space is given back. Types 14 and 19, which end that, have only a group.
+//! Log record types 13 and 18: reclaim a range of a chunk's index pages in all layers, for a dropped replica or deleted
+//! views. Types 14 and 19, which mark completion, contain only a group.
 
 use std::ops::RangeInclusive;
 
@@ -9,7 +10,7 @@ use super::{GROUP_BYTES, get_group, put_group};
 use crate::store::index::chunk::ChunkKey;
 use crate::store::limits::PAGES_PER_CHUNK;
 
-/// Group, chunk, first and last page, two zero bytes.
+/// Body size of a reclaim or remove record: group, chunk, first and last page, two zero bytes.
 pub(crate) const BYTES: usize = GROUP_BYTES + 8;
 
 pub(crate) fn encode(out: &mut impl Put, key: ChunkKey, pages: &RangeInclusive<u8>) {

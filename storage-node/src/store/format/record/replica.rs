@@ -1,11 +1,12 @@
-//! Types 6 and 7: a group's replica with its role and epoch, and its end.
+//! Log record types 6 and 7: type 6 creates or updates a group's replica with its role and epoch, and type 7 drops it.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{Epoch, GroupId};
 
 use super::{get_group, put_group};
 
-/// Group, role, three zero bytes, epoch. Role and epoch are zero in type 7. In type 6 a note follows.
+/// Body size of a replica record: group, role, three zero bytes, epoch. In type 6 a note follows. In type 7, role and
+/// epoch are zero.
 pub(crate) const BYTES: usize = 24;
 
 pub(crate) fn encode(out: &mut impl Put, group: GroupId, role: u8, epoch: Epoch) {

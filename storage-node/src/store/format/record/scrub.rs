@@ -1,4 +1,4 @@
-//! Type 12: how far the scrub is. Layout in `scrub_state.rs`.
+//! Log record type 12: the scrub progress. The layout is in `scrub_state.rs`.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 

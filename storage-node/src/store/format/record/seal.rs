@@ -1,11 +1,11 @@
-//! Type 5: the highest generation seen of a volume.
+//! Log record type 5: a seal, which is the highest generation seen for a volume.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{Generation, VolumeId};
 
 use super::Record;
 
-/// Volume, generation, four zero bytes.
+/// Body size of a seal record: volume, generation, four zero bytes.
 pub(crate) const BYTES: usize = 16;
 
 pub(crate) fn encode(out: &mut impl Put, volume: VolumeId, generation: Generation) {

@@ -1,4 +1,4 @@
-//! Type 17: the table of a volume, and how far its replicas are whole.
+//! Log record type 17: a volume's view table, and the versions through which its replicas are synced.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{GroupIndex, Version, VolumeId};
@@ -8,13 +8,14 @@ use super::{Record, body_capacity};
 use crate::store::format::views::{STAMP_BYTES, get_flag, table_bytes};
 use crate::store::limits::{RECORD_PAGES_MAX, WHOLE_MARKS_MAX};
 
-/// Group index and version.
+/// Encoded size of one replica's synced-through mark: group index and version.
 const MARK_BYTES: usize = 9;
 
 const _: () =
     assert!(64 + STAMP_BYTES + WHOLE_MARKS_MAX * MARK_BYTES + ViewTable::BYTES_MAX <= body_capacity(RECORD_PAGES_MAX));
 
-/// Volume, whether a table follows, the table, the number of marks, the marks.
+/// Returns the body size of a views record in bytes: volume, a flag for whether a table follows, the table, the number
+/// of synced-through marks, and the marks.
 pub(crate) fn bytes(table: Option<&StampedTable>, marks: usize) -> usize {
     16 + table.map_or(0, table_bytes) + marks * MARK_BYTES
 }

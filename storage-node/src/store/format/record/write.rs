@@ -1,4 +1,4 @@
-//! Types 1 to 3 and 15: data, zeroes, absence with one version.
+//! Log record types 1 to 3 and 15: data, zeroes, discard and resync hole. Each sets a range of blocks to one version.
 
 use cairn_proto::checksum::Checksum;
 use cairn_proto::codec::{DecodeError, Put, Reader};
@@ -9,13 +9,14 @@ use crate::store::Few;
 use crate::store::format::entry::{Uniform, get_version};
 use crate::store::format::place::{get_place, put_place};
 
-/// Zeroes and absence: target, version.
+/// Body size of a zeroes or discard record: target and version.
 pub(crate) const HOLE_BYTES: usize = TARGET_BYTES + 8;
 
-/// A hole of a resync copy: target, hole (twelve bytes), generation.
+/// Body size of a resync hole record: target, hole (twelve bytes), generation.
 pub(crate) const RESYNC_HOLE_BYTES: usize = TARGET_BYTES + 12 + 4;
 
-/// Target, version, number of extents, whether it is buffered, checksums, extents (place, count).
+/// Returns the body size of a data record in bytes: target, version, number of extents, buffered flag, checksums, and
+/// extents (location, count).
 pub(crate) fn data_bytes(blocks: usize, extents: usize) -> usize {
     TARGET_BYTES + 8 + 8 + blocks * 4 + extents * 8
 }

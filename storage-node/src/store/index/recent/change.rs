@@ -1,4 +1,5 @@
-//! One entry of the list of recent changes. The layout is in DESIGN.md, "Block of recent changes".
+//! An entry in the list of recent changes, and its on-disk encoding. The layout is in DESIGN.md, "Block of recent
+//! changes".
 
 use std::collections::BinaryHeap;
 
@@ -18,41 +19,42 @@ use crate::store::index::chunk::{Home, page_of};
 const MAGIC: [u8; 8] = *b"CAIRNCHG";
 const FORMAT: u16 = 1;
 const HEADER_BYTES: usize = 16;
-/// Bytes of a change, on the device and in memory.
+/// Size of one entry of the list of recent changes in bytes, both on disk and in memory.
 pub(crate) const CHANGE_BYTES: usize = 24;
 pub(super) const CHANGES_PER_BLOCK: usize = (BLOCK_BYTES - HEADER_BYTES) / CHANGE_BYTES;
-/// Bits of a block's number in its chunk.
+/// Number of bits in a block's index within its chunk.
 const BLOCK_BITS: u32 = 14;
 
 const _: () = assert!(size_of::<Change>() == CHANGE_BYTES && BLOCKS_PER_CHUNK == 1 << BLOCK_BITS);
 
-/// Names a replica in the list, from its first write until it is dropped.
+/// Compact id of a replica in the list of recent changes, valid from its first write until it is dropped.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct GroupNumber(pub(super) u32);
 
-/// What a change made of those of its blocks that were older.
+/// State that a recent change gave to the blocks in its range that had an older version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     Data = 0,
     Zero = 1,
     Absent = 2,
-    /// Only the index knows: a copy has a version for each block, and may replace newer ones.
+    /// The state must be looked up in the index: a copy has a separate version for each block, and may replace newer
+    /// versions.
     Look = 3,
 }
 
-/// Blocks of a chunk that a record has changed.
+/// An entry in the list of recent changes: a range of blocks in one chunk that a log record has changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Change {
     pub(crate) version: Version,
     pub(super) group: GroupNumber,
     pub(super) chunk: ChunkIndex,
     pub(crate) layer: Layer,
-    /// From the lowest bit: first block, count less one, kind.
+    /// Packed fields, from the lowest bit: first block (14 bits), block count minus one (14 bits), and `Kind`.
     bits: u32,
 }
 
 impl GroupNumber {
-    /// Half of the numbers are refused, so that a device always has some left.
+    /// Decodes a group number. The upper half of the range is rejected, so that unused numbers always remain.
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<GroupNumber, DecodeError> {
         let number = Some(reader.u32()?).filter(|number| *number <= u32::MAX / 2);
         number.map(GroupNumber).ok_or(DecodeError::Invalid("number of a group"))
@@ -70,7 +72,7 @@ impl Change {
         }
     }
 
-    /// The order in a sorted segment.
+    /// Returns the key by which a segment's changes are sorted.
     pub(super) fn key(&self) -> (GroupNumber, ChunkIndex) {
         (self.group, self.chunk)
     }
@@ -115,7 +117,7 @@ impl Change {
     }
 }
 
-/// A block with these changes, and its CRC.
+/// Encodes `changes` into one device block, and returns the block and its CRC.
 pub(super) fn encode_block(changes: &[Change]) -> (Bytes, u32) {
     let mut block = BlockBuf::zeroed(1);
     let mut out = Fill(&mut block);
@@ -133,7 +135,7 @@ pub(super) fn encode_block(changes: &[Change]) -> (Bytes, u32) {
     (block.freeze(), crc)
 }
 
-/// Reads a block that was at `home`; `None` if it is not what was written there.
+/// Decodes a block of recent changes read from `home`. Returns `None` if it is corrupt.
 pub(super) fn decode_block(block: &[u8], home: Home) -> Option<Vec<Change>> {
     let mut reader = Reader::new(block);
     if crc32fast::hash(block) != home.crc || reader.array::<8>().ok()? != MAGIC || reader.u16().ok()? != FORMAT {
@@ -145,13 +147,14 @@ pub(super) fn decode_block(block: &[u8], home: Home) -> Option<Vec<Change>> {
     reader.zeroes(reader.remaining()).ok().and(changes)
 }
 
-/// The pages that a range lies on, a bit for each.
+/// Returns the bitmask of the index pages that `range` overlaps.
 pub(crate) fn pages_mask(range: BlockRange) -> u64 {
     let (first, last) = (page_of(range.start()), page_of(range.end() - 1));
     (u64::MAX >> (63 - (last - first))) << first
 }
 
-/// What exact changes of one chunk and view have made of their blocks, in order: the highest version counts.
+/// Resolves overlapping `changes` of one chunk and view into ordered, disjoint ranges with their final state. The
+/// highest version wins. No change may be a `Kind::Look`.
 pub(crate) fn newest_of(mut changes: Vec<Change>) -> Vec<(BlockRange, BlockState)> {
     changes.sort_unstable_by_key(|change| change.range().start());
     let (mut found, mut covering) = (Vec::with_capacity(changes.len()), BinaryHeap::new());

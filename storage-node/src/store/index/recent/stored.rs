@@ -1,6 +1,6 @@
-//! The list of recent changes in checkpoints. Its blocks stay where they are until their segment goes, so a checkpoint
-//! writes only what is new. Nothing depends on them but speed: a full device does without, and so does one that can't
-//! read them.
+//! Persists the list of recent changes in checkpoints. A segment's blocks stay in place until the segment is dropped,
+//! so a checkpoint writes only the new changes. The list only affects speed: a device that is full, or cannot read
+//! these blocks, works without them.
 
 use bytes::Bytes;
 use cairn_proto::codec::{DecodeError, Put, Reader};
@@ -14,13 +14,13 @@ use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, Home, KEY_BYTES};
 use crate::store::limits::RECENT_SEGMENT_BLOCKS_MAX;
 
-/// What the root keeps of the list.
+/// An entry in a checkpoint's root that describes the list of recent changes.
 #[derive(Clone, Debug)]
 pub(crate) enum RecentEntry {
     Group(GroupId, GroupNumber, Group),
-    /// Pages of a chunk that may have damaged blocks.
+    /// A chunk, and the bitmask of its index pages that may contain damaged blocks.
     Damaged(ChunkKey, u64),
-    /// The blocks of a segment. The oldest segment comes first.
+    /// On-disk locations of the blocks of one segment. These entries are stored oldest segment first.
     Segment(Vec<Home>),
 }
 
@@ -28,7 +28,7 @@ impl RecentEntry {
     pub(crate) const GROUP: u8 = 9;
     pub(crate) const DAMAGED: u8 = 10;
     pub(crate) const SEGMENT: u8 = 20;
-    /// Bytes of the largest one, without its head.
+    /// Size in bytes of the largest `RecentEntry`, excluding its header.
     pub(crate) const BYTES_MAX: usize = RECENT_SEGMENT_BLOCKS_MAX * (PLACE_BYTES + 4);
 
     pub(crate) fn number(&self) -> u8 {
@@ -58,7 +58,8 @@ impl RecentEntry {
         }
     }
 
-    /// Reads the body of an entry of one of the three types. `end` is the first block after the space.
+    /// Decodes the body of a root entry of type `number`. `end` is the exclusive upper bound for valid device block
+    /// numbers.
     pub(crate) fn decode(number: u8, body: &mut Reader<'_>, end: u64) -> Result<RecentEntry, DecodeError> {
         match number {
             RecentEntry::GROUP => {
@@ -81,7 +82,8 @@ impl RecentEntry {
 }
 
 impl Segment {
-    /// The first of its blocks that the next checkpoint writes, and the changes from there on.
+    /// Returns the position of the segment's first block that the next checkpoint must write, and the changes from that
+    /// block on.
     fn unwritten(&self) -> (usize, &[super::Change]) {
         match self.stored == self.changes.len() {
             true => (self.homes.len(), &[]),
@@ -98,18 +100,18 @@ impl Recent {
         self.sorted.iter_mut().chain([&mut self.open])
     }
 
-    /// The blocks that it has on the device.
+    /// Returns the device blocks that the list of recent changes occupies.
     pub(crate) fn places(&self) -> impl Iterator<Item = u64> {
         let homes = self.segments().flat_map(|segment| &segment.homes);
         homes.map(|home| home.place).chain(self.stale.iter().copied())
     }
 
-    /// How many these are.
+    /// Returns the number of device blocks that the list of recent changes occupies.
     pub(crate) fn blocks(&self) -> u64 {
         (self.segments().map(|segment| segment.homes.len()).sum::<usize>() + self.stale.len()) as u64
     }
 
-    /// The next checkpoint writes the segments anew that have such a block.
+    /// Makes the next checkpoint rewrite each segment that has a device block satisfying `is_in_the_way`.
     pub(crate) fn rewrite(&mut self, is_in_the_way: impl Fn(u64) -> bool) {
         for segment in self.segments_mut() {
             if segment.homes.iter().any(|home| is_in_the_way(home.place)) {
@@ -118,13 +120,14 @@ impl Recent {
         }
     }
 
-    /// Blocks that [`Recent::store`] writes.
+    /// Returns the number of blocks that [`Recent::store`] would write.
     pub(crate) fn blocks_to_write(&self) -> usize {
         let blocks = |segment: &Segment| segment.unwritten().1.len().div_ceil(CHANGES_PER_BLOCK);
         self.segments().map(blocks).sum()
     }
 
-    /// A checkpoint begins. Returns the blocks that it has to write, each with the next of `places`.
+    /// Encodes the unwritten changes for a starting checkpoint. Returns the blocks to write, each with a device
+    /// location taken from `places`.
     pub(crate) fn store(&mut self, mut places: impl Iterator<Item = u64>) -> Vec<(u64, Bytes)> {
         let (mut blocks, mut stale) = (Vec::new(), Vec::new());
         for segment in self.segments_mut() {
@@ -142,20 +145,21 @@ impl Recent {
         blocks
     }
 
-    /// The next checkpoint has nothing of the list.
+    /// Releases all device blocks of the list, so that the next checkpoint does not include it.
     pub(crate) fn give_up_blocks(&mut self) {
         self.stale = self.places().collect();
         self.segments_mut()
             .for_each(|segment| (segment.homes, segment.stored) = (Vec::new(), 0));
     }
 
-    /// A checkpoint begins. Returns the blocks that it does without.
+    /// Returns the list's device blocks that a starting checkpoint no longer uses, and resets `has_new_stable`.
     pub(crate) fn take_stale(&mut self) -> Vec<u64> {
         self.has_new_stable = false;
         std::mem::take(&mut self.stale)
     }
 
-    /// What the root keeps, after [`Recent::store`]. A group whose damage is not all noted is left out.
+    /// Returns the entries for the checkpoint's root; call it after [`Recent::store`]. Groups whose damage is not fully
+    /// tracked are omitted.
     pub(crate) fn entries(&self) -> impl Iterator<Item = RecentEntry> {
         let groups = self
             .numbers
@@ -173,7 +177,7 @@ impl Recent {
             .chain(segments.map(|segment| RecentEntry::Segment(segment.homes.clone())))
     }
 
-    /// Bytes of these entries at the most, if each has a head of so many bytes.
+    /// Returns the maximum total size in bytes of the list's root entries, given a header of `head_bytes` for each.
     pub(crate) fn root_bytes(&self, head_bytes: usize) -> usize {
         let homes = |segment: &Segment| segment.changes.len().div_ceil(CHANGES_PER_BLOCK) * (PLACE_BYTES + 4);
         self.numbers.len() * (head_bytes + GROUP_BYTES + 20)
@@ -181,7 +185,7 @@ impl Recent {
             + self.segments().map(|one| head_bytes + homes(one)).sum::<usize>()
     }
 
-    /// Takes an entry of the root. Returns whether it is allowed there.
+    /// Restores one entry of a checkpoint's root. Returns `false` if it is a duplicate.
     pub(crate) fn restore(&mut self, entry: RecentEntry) -> bool {
         match entry {
             RecentEntry::Group(id, number, group) => {
@@ -199,7 +203,7 @@ impl Recent {
         }
     }
 
-    /// Fills the segments that the root has listed. `None` if a block is not what was written.
+    /// Fills the segments listed in the root from the loaded `blocks`. Returns `None` if a block is missing or corrupt.
     fn read(&mut self, mut blocks: impl Iterator<Item = Option<Bytes>>) -> Option<()> {
         for segment in &mut self.sorted {
             for home in &segment.homes {
@@ -207,7 +211,7 @@ impl Recent {
             }
             segment.stored = segment.changes.len();
             (segment.stored.div_ceil(CHANGES_PER_BLOCK) == segment.homes.len()).then_some(())?;
-            // A dropped replica's number is not given out again while the list has changes of it.
+            // A dropped replica's number must not be reused while the list still has its changes.
             let numbers = segment.changes.iter().map(|change| change.group.0);
             self.next_number = numbers.fold(self.next_number, u32::max);
         }
@@ -218,8 +222,9 @@ impl Recent {
 }
 
 impl Index {
-    /// Takes what was read at the list's [places](Recent::places), after the root and before the log. Of a replica
-    /// that the checkpoint does not tell about, the list knows only what comes later.
+    /// Restores the list of recent changes from the blocks read at its [places](Recent::places). Called after the root
+    /// is loaded and before log replay. For a replica that the stored list does not cover, only later changes will be
+    /// known.
     pub(crate) fn restore_recent(&mut self, blocks: impl Iterator<Item = Option<Bytes>>) {
         let recent = &mut self.recent;
         let is_read = recent.read(blocks).is_some();

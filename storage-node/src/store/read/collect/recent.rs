@@ -1,4 +1,4 @@
-//! Lists that come from the list of recent changes.
+//! Serves `Collect` requests from the list of recent changes, avoiding a scan of the index.
 
 use std::collections::BTreeMap;
 
@@ -13,17 +13,18 @@ use crate::store::index::chunk::ChunkKey;
 use crate::store::index::recent::{Change, ChangedChunk, Kind, newest_of, pages_mask};
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
 
-/// What is new in one view of a chunk.
+/// The recent changes of one chunk in one view.
 #[derive(Default)]
 struct News {
-    /// Pages about which only the index can tell, a bit for each.
+    /// Bitmask of the pages whose state must be looked up in the index.
     looks: u64,
-    /// These tell about all other pages.
+    /// Changes that fully describe what is new in the pages outside `looks`.
     exact: Vec<Change>,
 }
 
 impl Listing<'_> {
-    /// Lists the own blocks of all views. The list of recent changes reaches down to the request's version.
+    /// Lists the changed blocks of all views, each under the view in which it was written. The list of recent changes
+    /// must cover all versions above `request.above`.
     pub(super) fn list_recent(&mut self, index: &Index, request: &CollectRequest) -> Result<(), Stop> {
         let chunks = request.from.chunk..=request.to.chunk;
         for changed in index.recent().changed(request.group, chunks, request.above) {
@@ -71,7 +72,8 @@ impl Listing<'_> {
     }
 }
 
-/// Sorts what is new in a chunk by view. A change of a deleted view is a look in its heir, which may hide its blocks.
+/// Groups a chunk's recent changes by view. A change in a deleted view becomes an index lookup in the view that
+/// absorbed it, which may have overwritten those blocks.
 fn by_view(table: &ViewTable, changed: ChangedChunk) -> BTreeMap<Layer, News> {
     let mut views: BTreeMap<Layer, News> = BTreeMap::new();
     for (view, pages) in changed.damaged {

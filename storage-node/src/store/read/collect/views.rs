@@ -1,4 +1,5 @@
-//! Lists of views: their own blocks, or all that one of them shows.
+//! Serves `Collect` requests that involve views: lists either the blocks written in each view, or all blocks visible in
+//! one view.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -13,11 +14,11 @@ use crate::store::index::chunk::{Chunk, ChunkKey};
 use crate::store::index::stack::Needs;
 use crate::store::limits::PAGE_ENTRIES;
 
-/// A layer of a chunk, after the view whose list it goes into.
+/// One layer of a chunk to list: the view under which its blocks are listed, its key, and its index.
 type Source<'a> = (Layer, &'a ChunkKey, &'a Chunk);
 
 impl Listing<'_> {
-    /// Lists chunk by chunk.
+    /// Lists the requested blocks chunk by chunk, resolving each chunk's layers to views.
     pub(super) fn list_views(&mut self, index: &Index, request: &CollectRequest) -> Result<(), Stop> {
         let mut next = Some(request.from.chunk);
         while let Some(chunk) = next.filter(|chunk| request.start_of(*chunk) < request.to) {
@@ -32,7 +33,7 @@ impl Listing<'_> {
         Ok(())
     }
 
-    /// Lists the own blocks in some pages of the view that the key names.
+    /// Lists the blocks written in the view of `key`, restricted to the bitmask `pages` of that chunk.
     pub(super) fn list_own_pages(
         &mut self,
         index: &Index,
@@ -56,7 +57,8 @@ impl Listing<'_> {
         self.list_view(index, request, &sources, pages)
     }
 
-    /// Stops at a chunk unless its leaves are in memory. They stay there while the listing waits in this chunk.
+    /// Stops the listing at `at` unless the chunk's leaves in `needs` are in memory. They stay pinned while the listing
+    /// waits in this chunk.
     fn enter(&mut self, index: &Index, needs: &Needs, at: Cursor) -> Result<(), Stop> {
         if self.at.is_none() {
             self.pins = needs.pins().collect();
@@ -71,7 +73,7 @@ impl Listing<'_> {
         if self.look() { Ok(()) } else { Err(Stop::Full(at)) }
     }
 
-    /// Lists some pages of a chunk in one view. Of the sources that have a page, the first one counts.
+    /// Lists the bitmask `pages` of a chunk in one view. Each page is taken from the first of `sources` that has it.
     fn list_view(
         &mut self,
         index: &Index,
@@ -83,7 +85,8 @@ impl Listing<'_> {
         for source @ (_, _, chunk) in sources {
             let mut own = chunk.mask() & pages;
             pages &= !own;
-            // A list of changes does not read old pages. A list of own blocks does, for their damage.
+            // A listing of visible changes skips layers without new versions. A `born_only` listing must still visit
+            // them, to report damage.
             while own != 0 && (request.born_only || chunk.newest > request.above) {
                 let first = own.trailing_zeros();
                 let end = first + (own >> first).trailing_ones();
@@ -104,7 +107,7 @@ impl Listing<'_> {
 }
 
 impl CollectRequest {
-    /// The blocks of a view's chunk that the list is about.
+    /// Returns the blocks of chunk `key` that lie between the request's `from` and `to` cursors.
     pub(super) fn blocks_in(&self, key: ChunkKey) -> Range<u32> {
         let bound = |cursor: Cursor| match (cursor.chunk, cursor.layer).cmp(&(key.chunk, key.layer)) {
             Ordering::Less => 0,
@@ -114,14 +117,14 @@ impl CollectRequest {
         bound(self.from)..bound(self.to)
     }
 
-    /// Where the list begins in a chunk.
+    /// Returns the cursor at which the listing starts within `chunk`.
     fn start_of(&self, chunk: ChunkIndex) -> Cursor {
         let layer = if self.born_only { Layer(0) } else { self.from.layer };
         self.from.max(Cursor { chunk, layer, block: 0 })
     }
 }
 
-/// The layers of a chunk that a request reads: by view, and the highest first.
+/// Returns the layers of chunk `key` that `request` reads, sorted by view, and within a view highest layer first.
 fn sources<'a>(index: &'a Index, request: &CollectRequest, key: ChunkKey) -> Vec<Source<'a>> {
     let table = index.views(key.group.volume);
     let view = |layer| match request.born_only {

@@ -1,4 +1,4 @@
-//! Random snapshots, deletions and rollbacks, and requests to all views.
+//! Extends the random workload with snapshots, deletions, rollbacks, and requests to all views.
 
 use cairn_proto::block::Apply;
 use cairn_proto::ids::{Generation, Layer, Seq, Version};
@@ -9,14 +9,14 @@ use crate::store::{Store, StoreRequest};
 use crate::testing::Prng;
 use crate::testing::store::content::{GROUP, range};
 
-/// Write numbers below a cut that only late writes and copies use.
+/// Size of the range of sequence numbers below each snapshot's cut that is reserved for late writes and copies.
 const GAP: u64 = 1 << 16;
-/// With so many views, snapshots are only deleted.
+/// Number of views at which the workload stops creating snapshots and only deletes them.
 const VIEWS_MAX: usize = 6;
 
 impl Workload {
-    /// Like [`Workload::request`], for a volume with snapshots. It goes on from the table that the store has.
-    /// `may_change_table` says that no other table is on its way there.
+    /// Like [`Workload::request`], for a volume with snapshots. Changes are based on the store's current view table.
+    /// `may_change_table` means that no other table change is in flight.
     pub fn request_with_views(
         &mut self,
         prng: &mut Prng,
@@ -30,7 +30,7 @@ impl Workload {
             self.seq = self.seq.max(closed.last_version.seq().get() / 16 + 8);
         }
         if may_change_table && prng.chance(1, 4) {
-            // Now and then the store misses a table.
+            // Sometimes apply two changes at once, as if the store had missed a table.
             let may_close = !store.pages_left(GROUP.volume) && table.can_close_spans();
             let mut table = if may_close {
                 table.close_spans().expect("small numbers")
@@ -69,13 +69,13 @@ impl Workload {
         self.request(prng, alone)
     }
 
-    /// A version for the chosen view, unless it is to be the head's next one.
+    /// Returns a random version just below the cut of the chosen view, or `None` if the request targets the head.
     pub(super) fn old_version(&self, prng: &mut Prng) -> Option<Version> {
         let view = self.view?;
         (view.cut != Version::MAX).then(|| Version::from_bits(view.cut.to_bits() - prng.below(GAP / 2)))
     }
 
-    /// The version of a copied block: also "never written", and that of a clone's origin.
+    /// Chooses the version of a copied block. It may also be "never written", or the version of a clone's origin.
     pub(super) fn copied_version(&mut self, prng: &mut Prng) -> Version {
         match self.view {
             Some(_) if prng.chance(1, 6) => Version::ZERO,

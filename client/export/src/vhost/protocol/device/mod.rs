@@ -1,7 +1,8 @@
-//! The device of one connection. This file has the control messages; `requests` has the guest's requests.
+//! The virtio-blk device state machine of one vhost-user connection. This file handles control messages; `requests`
+//! handles the guest's I/O requests.
 //!
-//! A *run* lasts from the moment when the first ring is ready for requests until the last ring has stopped. A guest
-//! has a new run after each reset, pause and migration.
+//! A *run* lasts from the moment when the first ring (virtqueue) is ready for requests until the last ring has stopped.
+//! A new run starts after each device reset, VM pause and migration.
 
 mod requests;
 
@@ -24,11 +25,13 @@ const READ_ONLY: u64 = 1 << 5;
 const LOG_ALL: u64 = 1 << 26;
 const EVENT_IDX: u64 = 1 << 29;
 const PROTOCOL_FEATURES: u64 = 1 << 30;
-/// `SIZE_MAX`, `SEG_MAX`, `BLK_SIZE`, `TOPOLOGY`, `MQ`, `DISCARD`, `WRITE_ZEROES`, `INDIRECT_DESC` and `VERSION_1`.
-/// `FLUSH` is absent: a write is durable when it is answered, so the guest sees a disk without a cache.
+/// Virtio features offered: `SIZE_MAX`, `SEG_MAX`, `BLK_SIZE`, `TOPOLOGY`, `MQ`, `DISCARD`, `WRITE_ZEROES`,
+/// `INDIRECT_DESC` and `VERSION_1`, plus the named bits. `FLUSH` is not offered: completed writes are already durable,
+/// so the guest sees a disk without a write cache.
 const FEATURES: u64 = bits(&[1, 2, 6, 10, 12, 13, 14, 28, 32]) | LOG_ALL | EVENT_IDX | PROTOCOL_FEATURES;
 const REPLY_ACK: u64 = 1 << 3;
-/// `MQ`, `LOG_SHMFD`, `BACKEND_REQ`, `CONFIG`, `INFLIGHT_SHMFD` and `CONFIGURE_MEM_SLOTS`.
+/// vhost-user protocol features offered: `MQ`, `LOG_SHMFD`, `BACKEND_REQ`, `CONFIG`, `INFLIGHT_SHMFD`,
+/// `CONFIGURE_MEM_SLOTS` and `REPLY_ACK`.
 const PROTOCOL: u64 = bits(&[0, 1, 5, 9, 12, 15]) | REPLY_ACK;
 
 const fn bits(numbers: &[u32]) -> u64 {
@@ -38,28 +41,30 @@ const fn bits(numbers: &[u32]) -> u64 {
     }
 }
 
-/// What the driver is to do, in this order.
+/// An action that the owner of a `Device` must carry out. Actions must be executed in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// Send this on the control socket.
+    /// Send these bytes on the control socket.
     Reply(Vec<u8>),
-    /// The same, with a new file of so many zeroes.
+    /// Send these bytes on the control socket, attaching a new zero-filled file of the given size in bytes.
     ReplyWithFile(Vec<u8>, u64),
-    /// Send this on the back end's own socket, if the hypervisor has given one.
+    /// Send these bytes on the back-end request socket, if the hypervisor has provided one.
     Notify(Vec<u8>),
-    /// The hypervisor waits for [`Device::set_disk`].
+    /// Open the volume and call [`Device::set_disk`]; the hypervisor is waiting for the disk's size.
     NeedDisk,
-    /// A run begins, with the rings there. Get the disk for the guest, then call [`Device::serve`].
+    /// The virtqueues have started at the given position. Claim the volume for the guest, then call [`Device::serve`].
     Started(Option<RingPosition>),
-    /// The run has ended for a live migration. Hand the disk over, then call [`Device::handed_over`].
+    /// The virtqueues have stopped at the given position for a live migration. Hand the volume over, then call
+    /// [`Device::handed_over`].
     HandOver(Option<RingPosition>),
-    /// Signal this ring's eventfd for interrupts.
+    /// Signal the interrupt (call) eventfd of the virtqueue with this index.
     Interrupt(usize),
-    /// The guest has broken this ring, which takes no more requests. Signal its eventfd for errors.
+    /// Signal the error eventfd of this virtqueue. The guest has corrupted the queue, and no more requests are taken
+    /// from it.
     Broken(usize, &'static str),
 }
 
-/// One ring, as the hypervisor sets it up.
+/// Configuration and state of one virtqueue, as set up by the hypervisor.
 #[derive(Default)]
 struct Queue {
     size: u16,
@@ -68,11 +73,11 @@ struct Queue {
     is_enabled: bool,
     ring: Option<Ring>,
     is_broken: bool,
-    /// Its requests that the driver works on.
+    /// Number of in-flight requests from this virtqueue.
     open: usize,
 }
 
-/// A request whose reply has to wait. The hypervisor is not listened to meanwhile.
+/// A control request whose reply is deferred. No further control messages are processed until it is answered.
 #[derive(Clone, Copy)]
 enum Awaited {
     Config { offset: usize, bytes: usize },
@@ -82,35 +87,62 @@ enum Awaited {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Run {
-    /// There was none yet.
+    /// The virtqueues have never been started.
     None,
-    /// The driver gets the disk.
+    /// The virtqueues have started, and the owner is claiming the volume.
     Starting,
     Serving,
-    /// It has ended there.
+    /// All virtqueues have stopped, at the given position.
     Stopped(Option<RingPosition>),
 }
 
-/// A virtio-blk device. `M` is a mapping of shared memory.
+/// The virtio-blk device state machine of one vhost-user connection. `M` is a mapping of shared memory.
+///
+/// The device owns the negotiated features, the guest's memory mappings, the virtqueues (*rings*), the in-flight
+/// tracking memory (*marks*) and the in-flight requests. It accesses shared memory but makes no system calls.
+///
+/// Inputs:
+/// - Control messages from the hypervisor, through `handle`, only while `wants_message` is true.
+/// - Guest notifications, through `kicked`.
+/// - Results of volume operations, through `complete`.
+/// - Responses to its own actions, through `set_disk`, `serve` and `handed_over`.
+///
+/// Outputs:
+/// - Volume operations, from `next_request`.
+/// - Replies, interrupts and requests to open, claim or hand over the volume, from `poll_action`.
+///
+/// In each turn the owner passes in pending messages, submits requests while `has_requests` is true, and calls
+/// `signal`. It drains `poll_action` after each message and at the end of the turn. Before its thread sleeps, it calls
+/// `rest` to re-enable guest notifications.
+///
+/// When the first ring becomes ready, the device emits `Action::Started`, and takes no requests until the owner has
+/// claimed the volume and called `serve`. A write then proceeds as follows:
+/// 1. The guest adds a descriptor chain to a ring and notifies the export. `kicked` starts polling that ring.
+/// 2. `next_request` marks the request as in flight, copies its data, and returns a `Token` and a `VolumeOp`.
+/// 3. The owner executes the operation and passes the result to `complete`, which writes the status byte, adds the
+///    request to the used ring and clears its mark.
+/// 4. `signal` emits `Action::Interrupt` if the guest wants an interrupt.
+///
+/// If the export dies in between, the mark survives in the hypervisor's memory and the next export replays the request.
 pub struct Device<M> {
     is_read_only: bool,
     features: u64,
     protocol: u64,
     disk: Option<Disk>,
-    /// The size that the hypervisor has read, or was told to read.
+    /// Disk size in bytes that the hypervisor last read, or was last notified to reread.
     announced_bytes: Option<u64>,
     memory: GuestMemory<M>,
     marks: Option<AllMarks<M>>,
     queues: Vec<Queue>,
     run: Run,
-    /// Where the rings of this run have stopped, as far as they have.
+    /// For each virtqueue that has stopped since the last start, the available index at which it stopped.
     stopped_at: [u16; RINGS_MAX],
     awaited: Option<(Header, Awaited)>,
-    /// The set of rings that must be looked at, because their guest may not kick.
+    /// Bit set of the virtqueues that must be polled, because the guest may not send notifications for them.
     polled: u64,
-    /// The set of rings with answers that the guest has not been told of.
+    /// Bit set of the virtqueues with completions that have not been signalled to the guest yet.
     answered: u64,
-    /// The ring that is looked at first.
+    /// Index of the virtqueue to check first for the next request (round-robin).
     turn: u32,
     taken: Slab<Taken>,
     held_bytes: u64,
@@ -118,7 +150,7 @@ pub struct Device<M> {
 }
 
 impl<M: Memory> Device<M> {
-    /// The device of a new connection.
+    /// Creates the device for a new vhost-user connection.
     pub fn new(is_read_only: bool) -> Device<M> {
         Device {
             is_read_only,
@@ -141,29 +173,31 @@ impl<M: Memory> Device<M> {
         }
     }
 
-    /// The next thing to do.
+    /// Returns the next action for the caller to execute, or `None` if none is queued.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// Whether the hypervisor has agreed on the protocol, and has not looked at the disk. QEMU leaves at that point if
-    /// it wants more than [`RINGS_MAX`] rings.
+    /// Returns whether the hypervisor has negotiated protocol features but has not yet read the disk's configuration or
+    /// started it. QEMU disconnects at that point if it wants more than [`RINGS_MAX`] virtqueues.
     pub fn is_unused(&self) -> bool {
         self.protocol != 0 && self.announced_bytes.is_none() && self.awaited.is_none() && self.run == Run::None
     }
 
-    /// Whether the next message may be handled.
+    /// Returns whether the next control message may be passed to `handle`. False while a reply is deferred.
     pub fn wants_message(&self) -> bool {
         self.awaited.is_none()
     }
 
-    /// The volume that this guest has used, also with an earlier export. Only a trusted hypervisor tells the truth.
+    /// Returns the id of the volume that this guest uses, or used with a previous export process. In the latter case
+    /// the id comes from shared memory, which an untrusted hypervisor can forge.
     pub fn volume(&self) -> Option<VolumeId> {
         let known = self.disk.map(|disk| disk.volume);
         known.or_else(|| self.marks.as_ref()?.volume())
     }
 
-    /// Where the rings stand, if no request is in progress; and whether the guest has stopped all of them.
+    /// If no request is in flight, returns the position of the virtqueues and whether all of them are stopped. Returns
+    /// `None` if requests are outstanding or serving has not begun.
     pub fn at_rest(&self) -> Option<(Option<RingPosition>, bool)> {
         let mut rings = self.queues.iter().filter_map(|queue| queue.ring.as_ref());
         match self.run {
@@ -183,15 +217,17 @@ impl<M: Memory> Device<M> {
         RingPosition::of(&std::array::from_fn::<_, RINGS_MAX, _>(index))
     }
 
-    /// Lets go of the regions that the hypervisor has removed. Call it when their replacements must have come.
+    /// Unmaps the memory regions that the hypervisor has removed. Call this once their replacements have had time to
+    /// arrive.
     pub fn drop_removed_memory(&mut self) {
         self.memory.removed.clear();
     }
 
-    /// Takes a message, with a mapping for each of its [windows](Message::windows).
+    /// Handles a control message. `mappings` must hold one mapping for each of the message's
+    /// [windows](Message::windows).
     ///
     /// # Errors
-    /// The message does not fit the state. The connection must end.
+    /// The message is invalid in the current state. The caller must close the connection.
     pub fn handle(&mut self, header: Header, message: &Message, mappings: Vec<M>) -> Result<(), Violation> {
         assert!(self.wants_message(), "a reply is awaited");
         let read_only = if self.is_read_only { READ_ONLY } else { 0 };
@@ -247,12 +283,12 @@ impl<M: Memory> Device<M> {
             Message::SetInflightFd { rings, ring_size, .. } => {
                 self.set_marks(AllMarks::new(mapping(), rings, ring_size))?;
             }
-            // A ring that runs keeps its place. QEMU repeats the addresses when it switches the dirty log on.
+            // These messages do not affect a running ring. QEMU resends the addresses when it enables the dirty log.
             Message::SetVringNum(number, size) => self.queues[number].size = size,
             Message::SetVringAddr(number, addresses) => self.queues[number].addresses = addresses,
             Message::SetVringBase(number, base) => self.queues[number].base = base,
             Message::SetVringKick(number) => self.start_ring(number)?,
-            // The last interrupt may have gone to the former eventfd, or have died with the last export.
+            // The last interrupt may have gone to the previous eventfd, or been lost when the previous export died.
             Message::SetVringCall(number) if self.queues[number].ring.is_some() => {
                 self.actions.push_back(Action::Interrupt(number));
             }
@@ -277,7 +313,7 @@ impl<M: Memory> Device<M> {
                     "its guest runs on another volume, which had this name before",
                 ));
             }
-            // The message was checked for the size.
+            // This cannot fail: the size of the memory was checked when the message was decoded.
             let _ = marks.stamp(disk.volume);
         }
         self.marks = Some(marks);
@@ -314,7 +350,7 @@ impl<M: Memory> Device<M> {
         Ok(())
     }
 
-    /// Tells what the disk is, and again whenever it has grown.
+    /// Sets the volume's id and size. Call this after opening the volume, and again whenever it grows.
     pub fn set_disk(&mut self, disk: Disk) {
         if let (None, Some(marks)) = (self.disk, &self.marks) {
             let _ = marks.stamp(disk.volume);
@@ -323,21 +359,23 @@ impl<M: Memory> Device<M> {
         self.advance();
     }
 
-    /// Whether the hypervisor waits for the size of the disk.
+    /// Returns whether the hypervisor is waiting to read the disk's size.
     pub fn awaits_size(&self) -> bool {
         matches!(self.awaited, Some((_, Awaited::Config { .. })))
     }
 
-    /// Lets it go on with a size that may be old. Requests still wait for the disk, which tells the true size.
+    /// Answers the hypervisor's pending configuration read with a possibly outdated size. Guest requests still wait
+    /// until the volume is open, at which point the true size is announced.
     pub fn guess_size(&mut self, bytes: u64) {
-        // The configuration does not name the volume.
+        // The configuration space does not contain the volume id, so any id will do.
         self.reply_config(Disk {
             volume: VolumeId::default(),
             bytes,
         });
     }
 
-    /// The guest has the disk, or never gets it: its requests may begin. Does nothing if the run has ended.
+    /// Starts taking the guest's requests. Call this once the claim on the volume has succeeded or failed for good.
+    /// Does nothing if the virtqueues have stopped in the meantime.
     pub fn serve(&mut self) {
         if self.run == Run::Starting {
             self.run = Run::Serving;
@@ -345,19 +383,20 @@ impl<M: Memory> Device<M> {
         }
     }
 
-    /// Answers [`Action::HandOver`].
+    /// Reports that [`Action::HandOver`] is complete, which releases the deferred reply to the hypervisor.
     pub fn handed_over(&mut self) {
         if let Some((header, Awaited::Handover(number))) = self.awaited {
             self.reply_stopped(header, number);
         }
     }
 
-    /// Gives the replies that can be given, and begins a run.
+    /// Emits `Action::Started` if the first virtqueue has become ready, and sends any deferred reply that is now
+    /// possible.
     fn advance(&mut self) {
         let is_wanted = (0..RINGS_MAX).any(|number| self.may_take(number));
         if is_wanted && matches!(self.run, Run::None | Run::Stopped(_)) {
             (self.run, self.stopped_at) = (Run::Starting, [0; RINGS_MAX]);
-            // QEMU has started all its rings before it enables the first one.
+            // The position is complete, because QEMU starts all its rings before it enables the first one.
             self.actions.push_back(Action::Started(self.position()));
         }
         match (self.awaited, self.disk) {
@@ -365,7 +404,7 @@ impl<M: Memory> Device<M> {
             (Some((header, Awaited::Stop(number))), _) => self.stop_ring(header, number),
             _ => {}
         }
-        // QEMU does not read the size when it connects again, and the volume may have grown meanwhile.
+        // QEMU does not reread the size when it reconnects, and the volume may have grown in the meantime.
         if let (Run::Serving, Some(disk)) = (self.run, self.disk)
             && self.announced_bytes.replace(disk.bytes) != Some(disk.bytes)
         {
@@ -373,10 +412,10 @@ impl<M: Memory> Device<M> {
         }
     }
 
-    /// Stops a ring, once all its requests have ended.
+    /// Stops a virtqueue and replies to the hypervisor, provided that all its requests have completed.
     fn stop_ring(&mut self, header: Header, number: usize) {
         let is_migration = self.features & LOG_ALL != 0;
-        // Only a guest that has the disk can hand it over.
+        // A migration must wait for the claim, because only a guest that holds the volume can hand it over.
         let awaits_disk = is_migration && self.run == Run::Starting;
         if self.queues[number].open > 0 || self.may_take(number) || awaits_disk {
             return;

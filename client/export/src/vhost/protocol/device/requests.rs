@@ -1,4 +1,5 @@
-//! The way of a guest's request: out of its ring, to the driver, and back.
+//! The data path of a vhost-user device: takes the guest's requests from their virtqueues, and completes them with the
+//! results of the volume operations.
 
 use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
 
@@ -8,18 +9,18 @@ use crate::vhost::protocol::limits::{HELD_BYTES_MAX, REQUESTS_MAX};
 use crate::vhost::protocol::memory::Memory;
 use crate::vhost::protocol::ring::{Broken, Chain};
 
-/// Pairs a result with its request.
+/// Token that matches the result of a volume operation to the guest's request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Token(pub usize);
 
-/// A request that the driver works on.
+/// An in-flight guest request.
 pub(super) struct Taken {
     ring: usize,
     chain: Chain,
     bytes: u64,
 }
 
-/// The members of a set of rings, from ring `first` on.
+/// Iterates over the virtqueue indexes in the bit set `set`, starting at `first` and wrapping around.
 fn members(set: u64, first: u32) -> impl Iterator<Item = usize> {
     let mut left = set.rotate_right(first);
     std::iter::from_fn(move || {
@@ -30,7 +31,8 @@ fn members(set: u64, first: u32) -> impl Iterator<Item = usize> {
 }
 
 impl<M: Memory> Device<M> {
-    /// The guest has kicked. The ring is polled from now on, until [`rest`](Self::rest).
+    /// Handles a guest notification (kick) for virtqueue `number`. The queue is polled from now on, until
+    /// [`rest`](Self::rest) is called.
     pub fn kicked(&mut self, number: usize) {
         if let Some(ring) = &self.queues[number].ring {
             ring.want_kicks(&self.memory, false);
@@ -38,13 +40,13 @@ impl<M: Memory> Device<M> {
         }
     }
 
-    /// Whether a request waits in a polled ring, and may begin.
+    /// Returns whether a polled virtqueue has a request that may be started now.
     pub fn has_requests(&self) -> bool {
         self.has_room() && members(self.polled, 0).any(|number| self.has_more(number))
     }
 
-    /// Asks for kicks again. Rings with requests stay polled: look at [`has_requests`](Self::has_requests) after this,
-    /// and after each result.
+    /// Re-enables guest notifications and stops polling empty virtqueues. Non-empty queues stay polled, so check
+    /// [`has_requests`](Self::has_requests) after this call and after each completion.
     pub fn rest(&mut self) {
         for number in members(self.polled, 0) {
             if let Some(ring) = &self.queues[number].ring {
@@ -56,12 +58,12 @@ impl<M: Memory> Device<M> {
         }
     }
 
-    /// Bytes of data of the requests in progress.
+    /// Returns the total data bytes of the in-flight reads and writes.
     pub fn held_bytes(&self) -> u64 {
         self.held_bytes
     }
 
-    /// Whether no request is in progress.
+    /// Returns whether no request is in flight.
     pub fn is_idle(&self) -> bool {
         self.taken.is_empty()
     }
@@ -70,7 +72,8 @@ impl<M: Memory> Device<M> {
         self.run == Run::Serving && self.taken.len() < REQUESTS_MAX && self.held_bytes < HELD_BYTES_MAX
     }
 
-    /// A ring that stops takes only what an earlier export has begun. The hypervisor counts that as taken.
+    /// Returns whether requests may be taken from virtqueue `number`. A stopping queue yields only requests inherited
+    /// from a previous export process, which the hypervisor counts as already taken.
     pub(super) fn may_take(&self, number: usize) -> bool {
         let queue = &self.queues[number];
         let Some(ring) = queue.ring.as_ref().filter(|_| !queue.is_broken) else {
@@ -87,8 +90,8 @@ impl<M: Memory> Device<M> {
         self.may_take(number) && ring.is_some_and(|ring| ring.has_more(&self.memory))
     }
 
-    /// Takes one request; the rings take turns. Returns `None` if none may begin, or if the device has answered it
-    /// itself.
+    /// Takes the next request, visiting the virtqueues round-robin. Returns `None` if no request can be started, or if
+    /// the device has completed the request itself.
     pub fn next_request(&mut self) -> Option<(Token, VolumeOp)> {
         let number = members(self.polled, self.turn).find(|number| self.has_room() && self.has_more(*number))?;
         self.turn = (number as u32 + 1) % u64::BITS;
@@ -132,8 +135,8 @@ impl<M: Memory> Device<M> {
         Token(self.taken.insert(Taken { ring, chain, bytes }))
     }
 
-    /// Answers a request. Call [`signal`](Self::signal) after the last one of a batch. Each error is an I/O error to
-    /// the guest, because virtio knows no other.
+    /// Completes a guest request. Call [`signal`](Self::signal) after the last completion of a batch. Every error is
+    /// reported as an I/O error, because virtio has no more specific code.
     pub fn complete(&mut self, token: Token, result: Result<VolumeReply, VolumeError>) {
         let Taken { ring, chain, bytes } = self.taken.remove(token.0);
         self.queues[ring].open -= 1;
@@ -149,7 +152,8 @@ impl<M: Memory> Device<M> {
         self.check_stop();
     }
 
-    /// `outcome` counts the bytes of data that were put into the buffers.
+    /// Writes a request's status and adds the request to the used ring. On success, `outcome` is the number of data
+    /// bytes written to its buffers.
     fn answer(&mut self, number: usize, chain: &Chain, outcome: Result<u32, Status>) -> Result<(), Broken> {
         let status = outcome.err().unwrap_or(Status::Done);
         self.memory.write(block::status_address(chain)?, &[status as u8])?;
@@ -159,7 +163,7 @@ impl<M: Memory> Device<M> {
         ring.answer(&self.memory, marks, chain.head, outcome.unwrap_or(0) + 1)
     }
 
-    /// Interrupts the guest once for each ring that has new answers, if the guest wants that.
+    /// Emits one interrupt for each virtqueue that has new completions, unless the guest has suppressed interrupts.
     pub fn signal(&mut self) {
         for number in members(std::mem::take(&mut self.answered), 0) {
             let ring = self.queues[number].ring.as_mut();

@@ -31,7 +31,8 @@ fn content(blocks: u32) -> Bytes {
 }
 
 fn write(blocks: u32) -> Envelope {
-    let (volume, generation) = (VolumeId(7), Generation::new(3).unwrap());
+    let volume = VolumeId(7);
+    let generation = Generation::new(3).unwrap();
     let range = BlockRange::new(ChunkIndex(2), 64, blocks).unwrap();
     let bytes = content(blocks);
     let checksums = range_checksums(volume, range, &bytes);

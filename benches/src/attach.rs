@@ -35,7 +35,8 @@ pub fn table(up: &[Up], rounds: u32) -> anyhow::Result<String> {
     let pairs = (0..rounds * ATTACHMENTS).map(|_| Ok((attach_ms(tls)?, attach_ms(plain)?)));
     let pairs = pairs.collect::<anyhow::Result<Vec<_>>>()?;
     let spread = |figure: fn(&(f64, f64)) -> f64| Spread::of(pairs.iter().map(figure));
-    let (tls, plain) = (spread(|pair| pair.0), spread(|pair| pair.1));
+    let tls = spread(|pair| pair.0);
+    let plain = spread(|pair| pair.1);
     let more = tls.median - plain.median;
     let verdict = if more <= AIM_MS { "met" } else { "MISSED" };
     Ok(format!(

@@ -158,7 +158,8 @@ impl Ceph {
     }
 
     fn osd(&mut self, number: u32) -> anyhow::Result<()> {
-        let (name, id) = (format!("osd.{number}"), number.to_string());
+        let name = format!("osd.{number}");
+        let id = number.to_string();
         fs::create_dir_all(self.dir().join(format!("osd{number}")))?;
         let uuid = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
         self.ceph(&["osd", "new", uuid.trim(), &id])?;
@@ -226,7 +227,8 @@ impl Ceph {
     fn daemon(&mut self, name: &str, program: &str, id: &str) -> anyhow::Result<()> {
         let log = fs::File::create(self.dir().join(format!("{name}.out")))?;
         let mut command = self.command(program, &["-f", "-i", id])?;
-        let (out, errors) = (log.try_clone()?, log);
+        let out = log.try_clone()?;
+        let errors = log;
         let child = command.stdin(Stdio::null()).stdout(out).stderr(errors).spawn();
         let child = child.map_err(|error| anyhow!("{program} can't be started: {error}"))?;
         self.daemons.push((name.to_string(), Guarded::new(child)));

@@ -162,7 +162,8 @@ impl Counted {
     /// Where the time of the I/O between the two went, which took `mean_us` for the load. `None` when nothing was counted.
     pub fn until(&self, after: &Counted, mean_us: f64, is_read: bool) -> Option<Stages> {
         let mean = |key: &str| {
-            let ((sum, count), (sum_after, count_after)) = (self.0[key], after.0[key]);
+            let (sum, count) = self.0[key];
+            let (sum_after, count_after) = after.0[key];
             let counted = count_after - count;
             if counted > 0.0 {
                 (sum_after - sum) / counted * 1e6
@@ -171,7 +172,9 @@ impl Counted {
             }
         };
         let operation = mean(if is_read { "operation" } else { "operation-write" });
-        let (round_trip, queue, flush) = (mean("round-trip"), mean("queue"), mean("flush"));
+        let round_trip = mean("round-trip");
+        let queue = mean("queue");
+        let flush = mean("flush");
         let device = mean(if is_read { "read" } else { "write" });
         (operation > 0.0).then_some(Stages {
             front_us: mean_us - operation,
@@ -207,7 +210,8 @@ mod tests {
                 + &stage("write", 60.0)
                 + &stage("flush", 70.0)
         };
-        let (before, after) = (Counted::of(&text(10.0)), Counted::of(&text(30.0)));
+        let before = Counted::of(&text(10.0));
+        let after = Counted::of(&text(30.0));
         let stages = before.until(&after, 250.0, false).unwrap();
         let parts = [
             stages.front_us,

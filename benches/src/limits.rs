@@ -43,7 +43,8 @@ pub fn run(options: &LimitsOptions) -> anyhow::Result<()> {
     ];
     let dev = DevOptions::new(cairn).volumes(&volumes).device_size("256M");
     let dev = Dev::start(dev, DevDir::new(Path::new("/dev/shm"))?)?;
-    let (runtime, burst) = (options.runtime, options.runtime / 3);
+    let runtime = options.runtime;
+    let burst = options.runtime / 3;
     let cases = [
         ("--iops 1000".to_string(), 1, 1000.0),
         ("--mib 20".to_string(), 16, 320.0),
@@ -77,7 +78,8 @@ fn over_nbd(dev: &Dev, volume: &str, blocks: u32, seconds: u64) -> anyhow::Resul
         "--rw=randrw --bs={}k --iodepth={DEPTH} --size=16M --time_based --runtime={seconds}",
         blocks * 4
     );
-    let (target, bound) = (Target::Nbd(dev.uri(volume)), Duration::from_secs(seconds + 60));
+    let target = Target::Nbd(dev.uri(volume));
+    let bound = Duration::from_secs(seconds + 60);
     let report = fio::run(volume, &target, &Vec::from_iter(args.split(' ')), bound)?;
     Ok(report.read.iops + report.write.iops)
 }

@@ -154,7 +154,8 @@ pub fn run(options: &MatrixOptions) -> anyhow::Result<()> {
     let dir = fs::create_dir_all(&dir).and_then(|()| dir.canonicalize());
     let dir = dir.map_err(|error| anyhow!("the directory for the files can't be made: {error}"))?;
 
-    let (mut up, mut samples) = (Vec::new(), Vec::new());
+    let mut up = Vec::new();
+    let mut samples = Vec::new();
     for cluster in 0..options.clusters {
         up.clear();
         for kind in &targets {
@@ -259,8 +260,10 @@ fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime_s: u32) -> 
     if let Some(library) = &up.library {
         library.attach()?;
     }
-    let (counted, system_calls) = (counted(up), up.cluster.as_ref().map(SystemCalls::now));
-    let (wake_ups, cpu) = (WakeUps::now(&up.roles), Cpu::now(&up.roles));
+    let counted = counted(up);
+    let system_calls = up.cluster.as_ref().map(SystemCalls::now);
+    let wake_ups = WakeUps::now(&up.roles);
+    let cpu = Cpu::now(&up.roles);
     let figures = match (&up.library, &up.cluster) {
         (Some(library), _) => library.run(&case.load(size, runtime)?, round.into())?,
         (None, Some(cluster)) if up.kind == Kind::CairnVhost => {

@@ -112,7 +112,8 @@ fn second_export(cluster: &Dev) -> anyhow::Result<(Guarded, PathBuf)> {
 
 fn migrate(guest: &Guest, [here, there]: &[String; 2]) -> anyhow::Result<Felt> {
     let dirs = [tempfile::tempdir()?, tempfile::tempdir()?];
-    let (qmp, incoming) = (dirs[0].path().join("monitor"), dirs[1].path().join("incoming"));
+    let qmp = dirs[0].path().join("monitor");
+    let incoming = dirs[1].path().join("incoming");
     let uri = format!("unix:{}", incoming.display());
     let source = guest.boot_with(here, WORK, &[], dirs[0].path(), &["-qmp", &Monitor::option(&qmp)]);
     let target = guest.boot_with(there, WORK, &[], dirs[1].path(), &["-incoming", &uri]);
@@ -128,7 +129,9 @@ fn migrate(guest: &Guest, [here, there]: &[String; 2]) -> anyhow::Result<Felt> {
     monitor.run("migrate", json!({ "uri": uri }));
     let rate = rate(&source) / before;
     monitor.run("migrate-set-parameters", json!({"max-bandwidth": 1u64 << 30}));
-    let (began, mut seen, mut seen_at) = (Instant::now(), ticks(&source), Instant::now());
+    let began = Instant::now();
+    let mut seen = ticks(&source);
+    let mut seen_at = Instant::now();
     while ticks(&target) == 0 {
         if began.elapsed() > BOUND {
             bail!("the guest does not go on at its target:\n{}", target.console());

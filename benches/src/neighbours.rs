@@ -113,14 +113,16 @@ pub fn run(options: &NeighboursOptions) -> anyhow::Result<()> {
     ];
     println!("| guest | beside | I/O a second | % of alone | p99, µs | others, MiB/s |");
     println!("|---|---|---:|---:|---:|---:|");
-    let (mut is_met, runtime) = (true, Duration::from_secs(options.runtime));
+    let mut is_met = true;
+    let runtime = Duration::from_secs(options.runtime);
     for (name, guest, neighbours) in cases {
         // For each round and neighbour: the guest's rate, its p99, and the others' rate.
         let mut rounds = vec![Vec::new(); options.rounds.into()];
         for round in &mut rounds {
             for (_, others) in neighbours {
                 let [own, rest] = device.measure(&[&[guest], *others].concat(), runtime)?;
-                let ([p99], seconds) = (own.latencies.quantiles_us([0.99]), runtime.as_secs_f64());
+                let [p99] = own.latencies.quantiles_us([0.99]);
+                let seconds = runtime.as_secs_f64();
                 round.push([
                     own.latencies.count() as f64 / seconds,
                     p99,
@@ -146,7 +148,8 @@ pub fn run(options: &NeighboursOptions) -> anyhow::Result<()> {
 
 /// The quiet guest beside the heavy writer, with a floor of 60 % of its rate alone.
 fn with_floor(device: &mut Device, options: &NeighboursOptions) -> anyhow::Result<()> {
-    let (runtime, mut rounds) = (Duration::from_secs(options.runtime), Vec::new());
+    let runtime = Duration::from_secs(options.runtime);
+    let mut rounds = Vec::new();
     let figures = |tally: Tally| {
         (
             tally.latencies.count() as f64 / runtime.as_secs_f64(),
@@ -164,7 +167,8 @@ fn with_floor(device: &mut Device, options: &NeighboursOptions) -> anyhow::Resul
             },
         )?;
         let [own, rest] = device.measure(&[QUIET, HEAVY], runtime)?;
-        let ((rate, p99), mib) = (figures(own), rest.blocks as f64 / 256.0 / runtime.as_secs_f64());
+        let (rate, p99) = figures(own);
+        let mib = rest.blocks as f64 / 256.0 / runtime.as_secs_f64();
         rounds.push([rate, 100.0 * rate / rate_alone, p99, mib, p99 / p99_alone]);
     }
     let [rate, kept, p99, mib, slower] = [0, 1, 2, 3, 4].map(|it| Spread::of(rounds.iter().map(|round| round[it])));
@@ -263,7 +267,8 @@ impl Device {
             ..Grant::of_any_size(volume, generation, Rights::Write, Fingerprint([0; 32]))
         };
         let capability = grant.sign(&KEY.root(), format_params().cluster);
-        let (group, params) = (holder(sender).group(GroupIndex(0)), format_params());
+        let group = holder(sender).group(GroupIndex(0));
+        let params = format_params();
         let config = GroupConfig {
             in_sync: vec![DeviceId {
                 uuid: params.device,
@@ -283,11 +288,14 @@ impl Device {
             (0..load.depth).for_each(|_| self.request(sender, *load));
         }
         let begin = now() + WARM_UP;
-        let (end, mut tallies) = (begin + runtime, <[Tally; 2]>::default());
+        let end = begin + runtime;
+        let mut tallies = <[Tally; 2]>::default();
         while !self.open.is_empty() {
-            let (answers, at) = (self.answers()?, now());
+            let answers = self.answers()?;
+            let at = now();
             for (sender, sent) in answers.into_iter().filter(|_| at < end) {
-                let (load, tally) = (loads[sender], &mut tallies[sender.min(1)]);
+                let load = loads[sender];
+                let tally = &mut tallies[sender.min(1)];
                 if at >= begin {
                     tally.latencies.add(at.saturating_since(sent));
                     tally.blocks += u64::from(load.blocks);
@@ -310,7 +318,10 @@ impl Device {
     }
 
     fn request_at(&mut self, sender: usize, load: Load, block: u64) {
-        let (holder, group, layer, range) = (holder(sender), GroupIndex(0), Layer(0), range(block, load.blocks));
+        let holder = holder(sender);
+        let group = GroupIndex(0);
+        let layer = Layer(0);
+        let range = range(block, load.blocks);
         let message = if load.write {
             let bytes = self.content.next(load.blocks);
             let checksums = range_checksums(holder.volume, range, &bytes);
@@ -339,7 +350,8 @@ impl Device {
 
     fn send(&mut self, sender: usize, class: Class, message: Message) {
         self.sent += 1;
-        let (at, conn) = (now(), ConnId(sender as u64));
+        let at = now();
+        let conn = ConnId(sender as u64);
         let envelope = Envelope {
             class,
             ..Envelope::new(Correlation(self.sent), message)
@@ -350,7 +362,8 @@ impl Device {
 
     /// Waits for at least one answer. Returns the sender of each request, and when it was sent.
     fn answers(&mut self) -> anyhow::Result<Vec<(usize, Time)>> {
-        let (mut answers, deadline) = (Vec::new(), now() + TIMEOUT);
+        let mut answers = Vec::new();
+        let deadline = now() + TIMEOUT;
         while now() < deadline {
             while let Some(action) = self.host.poll_action() {
                 match action {
@@ -384,7 +397,8 @@ impl Device {
 
     /// Tells the host what the disk has done. Returns whether there was anything.
     fn complete(&mut self) -> bool {
-        let (at, mut any) = (now(), false);
+        let at = now();
+        let mut any = false;
         while let Some(done) = self.disk.completion() {
             self.host.handle(at, HostEvent::Disk(done));
             any = true;

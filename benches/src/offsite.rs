@@ -46,15 +46,18 @@ pub struct OffsiteOptions {
 pub fn run(options: &OffsiteOptions) -> anyhow::Result<()> {
     let server = Server::minio(false).context("MinIO is missing")?;
     let dev = bring_up(options, &server)?;
-    let (mut cpu, mut guest) = (Vec::new(), [(1, Vec::new()), (32, Vec::new())]);
+    let mut cpu = Vec::new();
+    let mut guest = [(1, Vec::new()), (32, Vec::new())];
     for round in 1..=options.rounds {
-        let (backup, export) = (cpu_s(&dev, || cairn(&dev, &BACKUP))?, cpu_s(&dev, || export(&dev))?);
+        let backup = cpu_s(&dev, || cairn(&dev, &BACKUP))?;
+        let export = cpu_s(&dev, || export(&dev))?;
         eprintln!("round {round}: CPU time of the backup {backup:.2} s, of the export {export:.2} s");
         cpu.push(backup / export);
     }
     for round in 1..=options.rounds {
         for (depth, ratios) in &mut guest {
-            let (alone, beside) = (iops(&dev, options, *depth, false)?, iops(&dev, options, *depth, true)?);
+            let alone = iops(&dev, options, *depth, false)?;
+            let beside = iops(&dev, options, *depth, true)?;
             eprintln!("round {round}: depth {depth}: {alone:.0} IOPS alone, {beside:.0} during backups");
             ratios.push(beside / alone);
         }
@@ -74,10 +77,8 @@ pub fn run(options: &OffsiteOptions) -> anyhow::Result<()> {
 }
 
 fn bring_up(options: &OffsiteOptions, server: &Server) -> anyhow::Result<Dev> {
-    let (dir, device) = (
-        std::env::temp_dir(),
-        device_size(ByteSize(options.size.0 + 2 * GUEST_BYTES)).0,
-    );
+    let dir = std::env::temp_dir();
+    let device = device_size(ByteSize(options.size.0 + 2 * GUEST_BYTES)).0;
     check_room(
         &dir,
         ByteSize(device * 3 + options.size.0 * 2 * u64::from(options.rounds)),
@@ -141,7 +142,8 @@ fn cpu_s(dev: &Dev, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result
 }
 
 fn iops(dev: &Dev, options: &OffsiteOptions, depth: u32, is_backed_up: bool) -> anyhow::Result<f64> {
-    let (size, runtime) = (options.size.0.min(GUEST_BYTES), options.runtime);
+    let size = options.size.0.min(GUEST_BYTES);
+    let runtime = options.runtime;
     let load = "--rw=randrw --rwmixread=70 --bs=4k --time_based";
     let mut guest = start_fio(
         dev,

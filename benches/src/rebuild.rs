@@ -144,7 +144,8 @@ fn balance(dev: &Dev, target: &Target, options: &RebuildOptions) -> anyhow::Resu
         line("while replicas move", figures);
         rates.push(figures.iops);
     }
-    let (took, after) = (begun.elapsed().as_secs(), write(target, options)?);
+    let took = begun.elapsed().as_secs();
+    let after = write(target, options)?;
     line("after", after);
     let mean = rates.iter().sum::<f64>() / rates.len() as f64;
     println!(
@@ -156,10 +157,8 @@ fn balance(dev: &Dev, target: &Target, options: &RebuildOptions) -> anyhow::Resu
 }
 
 fn write(target: &Target, options: &RebuildOptions) -> anyhow::Result<Figures> {
-    let (runtime, size) = (
-        format!("--runtime={}", options.runtime_s),
-        format!("--size={}", options.size.0),
-    );
+    let runtime = format!("--runtime={}", options.runtime_s);
+    let size = format!("--size={}", options.size.0);
     let load = [
         "--rw=randwrite",
         "--bs=4k",

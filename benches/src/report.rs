@@ -56,8 +56,10 @@ pub fn table(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
         let _ = write!(out, "{:<18}", case.name);
         for target in targets {
             let middle = |value: fn(&Sample) -> f64| Spread::of(of(*target).map(value)).median;
-            let (iops, cpu) = (middle(|s| s.figures.iops), middle(|s| s.cpu.machine_us));
-            let (mean, p99) = (middle(|s| s.figures.mean_us), middle(|s| s.figures.p99_us));
+            let iops = middle(|s| s.figures.iops);
+            let cpu = middle(|s| s.cpu.machine_us);
+            let mean = middle(|s| s.figures.mean_us);
+            let p99 = middle(|s| s.figures.p99_us);
             let _ = write!(out, " {iops:>10.0} {mean:>8.0} {p99:>8.0} {cpu:>8.0}");
         }
         for other in targets.iter().skip(1) {
@@ -88,7 +90,8 @@ pub fn processors(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> Strin
             let of = || samples.iter().filter(|s| s.case == case.name && s.target == *target);
             let Some(first) = of().next() else { continue };
             let middle = |value: &dyn Fn(&Sample) -> f64| Spread::of(of().map(value)).median;
-            let (all, load) = (middle(&|s| s.cpu.machine_us), middle(&|s| s.cpu.load_us));
+            let all = middle(&|s| s.cpu.machine_us);
+            let load = middle(&|s| s.cpu.load_us);
             let mut rest = all - load;
             let _ = write!(
                 out,

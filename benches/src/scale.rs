@@ -108,7 +108,8 @@ pub fn run(options: &ScaleOptions) -> anyhow::Result<()> {
             }
         }
         for grown in &all {
-            let (mine, base) = (&found[grown.name.as_str()], &found[all[0].name.as_str()]);
+            let mine = &found[grown.name.as_str()];
+            let base = &found[all[0].name.as_str()];
             println!("{case:<10} {:<20} {}", grown.name, line(mine, base));
         }
     }
@@ -202,7 +203,8 @@ impl Grown {
         let size = format!("--size={}", self.size.0);
         let failed = |error: fio::FioError| anyhow!("{}: {error}", self.name);
         let roles = roles_of(&self.dev);
-        let (rw, runtime) = (format!("--rw={case}"), format!("--runtime={runtime_s}"));
+        let rw = format!("--rw={case}");
+        let runtime = format!("--runtime={runtime_s}");
         let load = [&rw, "--bs=4k", "--iodepth=64", "--time_based", &runtime, &size];
         let cpu = Cpu::now(&roles);
         let report = fio::run(case, &target, &load, BOUND).map_err(failed)?;
@@ -243,10 +245,8 @@ mod tests {
             iops: 1000.0,
             roles_us: BTreeMap::from([("export", export), ("nodes", nodes)]),
         };
-        let (base, mine) = (
-            [cost(10.0, 30.0), cost(20.0, 60.0)],
-            [cost(10.0, 40.0), cost(20.0, 60.0)],
-        );
+        let base = [cost(10.0, 30.0), cost(20.0, 60.0)];
+        let mine = [cost(10.0, 40.0), cost(20.0, 60.0)];
         let line = line(&mine, &base);
         assert!(line.contains("1.12 (1.00–1.25)"), "{line}");
         assert!(line.ends_with("15.0, 50.0, 0.0"), "{line}");

@@ -92,7 +92,8 @@ impl Bench<'_> {
         let small = self.attach(SMALL)?;
         self.rig.wait_healed()?;
         let alone = self.rate(SMALL, "randwrite", 4)?;
-        let (begun, large) = (Instant::now(), self.attach(LARGE)?);
+        let begun = Instant::now();
+        let large = self.attach(LARGE)?;
         let beside = self.rate(SMALL, "randwrite", 4)?;
         let is_over = self.rig.counts(NODES[0])?.repair_read == self.rig.counts(NODES[0])?.repair_read;
         self.rig.wait_healed()?;
@@ -114,7 +115,8 @@ impl Bench<'_> {
     fn random(&self, pattern: &str) -> Result<()> {
         let mut ratios = Vec::new();
         for round in 1..=self.options.rounds {
-            let (small, before) = (self.rate(SMALL, pattern, 64)?, self.guest_reads()?);
+            let small = self.rate(SMALL, pattern, 64)?;
+            let before = self.guest_reads()?;
             let large = self.rate(LARGE, pattern, 64)?;
             let operations = large * f64::from(self.options.runtime);
             let reads = (self.guest_reads()? - before) as f64 / BLOCK_BYTES as f64 / operations;

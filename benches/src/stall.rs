@@ -245,7 +245,8 @@ fn longest_at(logs: &Path) -> Option<f64> {
 fn longest_write_ms(log: &str) -> Option<f64> {
     let writes = log.lines().filter_map(|line| {
         let mut words = line.split(',').map(str::trim);
-        let (at, took) = (words.next()?.parse::<f64>().ok()?, words.next()?.parse::<u64>().ok()?);
+        let at = words.next()?.parse::<f64>().ok()?;
+        let took = words.next()?.parse::<u64>().ok()?;
         (words.next()? == "1").then_some((took, at))
     });
     writes.max_by_key(|(took, _)| *took).map(|(_, at)| at)
@@ -275,14 +276,16 @@ impl World {
             rebuild_after: Duration::from_secs(600),
             env: Vec::new(),
         })?;
-        let (backing, mount) = (path.join("backing"), path.join("shim"));
+        let backing = path.join("backing");
+        let mount = path.join("shim");
         fs::File::create(&backing).and_then(|file| file.set_len(DEVICE_BYTES))?;
         fs::create_dir_all(&mount)?;
         let shim = Shim::start(&backing, &mount, 1)?;
         let written_back = WrittenBack::start(&backing)?;
         cluster.use_device(DISK, shim.device());
         let parse = |address: String| address.parse::<SocketAddr>().map_err(anyhow::Error::msg);
-        let (before, behind) = (parse(cluster.address_before(HIT))?, parse(cluster.address(HIT))?);
+        let before = parse(cluster.address_before(HIT))?;
+        let behind = parse(cluster.address(HIT))?;
         let proxy = Proxy::start(before, behind, 1)?;
         cluster.advertise(HIT, proxy.address());
         cluster.begin()?;
@@ -308,7 +311,8 @@ impl World {
 
     /// Reads and writes at depth 4, with the fault in the middle.
     fn measure(&mut self, runtime_s: u32, act: Act) -> anyhow::Result<Report> {
-        let (runtime, size) = (format!("--runtime={runtime_s}"), format!("--size={SIZE}"));
+        let runtime = format!("--runtime={runtime_s}");
+        let size = format!("--size={SIZE}");
         // The attachment itself is not what is measured, and groups are attached one by one.
         let mut held = hold(&self.cluster.socket(1))?;
         let bytes = SIZE.parse::<ByteSize>().expect("a size").0;

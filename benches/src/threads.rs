@@ -51,10 +51,8 @@ pub fn run(options: &ThreadsOptions) -> anyhow::Result<()> {
         eprintln!("round {round}: {one:.0} reads a second on one thread, {two:.0} on two");
         ratios.push(two / one);
     }
-    let (ratio, cores) = (
-        Spread::of(ratios),
-        std::thread::available_parallelism().map_or(1, usize::from),
-    );
+    let ratio = Spread::of(ratios);
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let verdict = match (cores >= AIM_CORES, ratio.median >= AIM) {
         (false, _) => format!("not judged, for this machine has {cores} cores"),
         (true, true) => "met".to_string(),
@@ -66,7 +64,8 @@ pub fn run(options: &ThreadsOptions) -> anyhow::Result<()> {
 }
 
 fn bring_up(cairn: &Path, threads: &str) -> anyhow::Result<Dev> {
-    let (dir, device) = (Path::new("/dev/shm"), device_size(SIZE).0);
+    let dir = Path::new("/dev/shm");
+    let device = device_size(SIZE).0;
     check_room(dir, ByteSize(device * 3))?;
     let volumes = VOLUMES.map(|name| format!("{name}:{}", SIZE.0));
     let options = DevOptions::new(cairn)

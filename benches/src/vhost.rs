@@ -35,7 +35,8 @@ pub fn run(socket: &Path, load: &Load, seed: u64) -> anyhow::Result<Figures> {
 impl Target for Driving {
     fn submit(&mut self, id: usize, work: Work) {
         let request = if work.write { Request::Write } else { Request::Read };
-        let (offset, bytes) = (work.block * BLOCK_BYTES as u64, work.blocks as usize * BLOCK_BYTES);
+        let offset = work.block * BLOCK_BYTES as u64;
+        let bytes = work.blocks as usize * BLOCK_BYTES;
         self.0.submit(id, request, offset, bytes);
     }
 

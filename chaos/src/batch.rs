@@ -45,13 +45,16 @@ pub fn run_seeds<T: Tally>(
 ) -> T {
     let began = Instant::now();
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let (next, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let next = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
     let mut tally = T::default();
     let (sender, receiver) = mpsc::channel();
     std::thread::scope(|scope| {
         for _ in 0..seeds.threads.unwrap_or(processors) {
             let sender = sender.clone();
-            let (next, stop, run) = (&next, &stop, &run);
+            let next = &next;
+            let stop = &stop;
+            let run = &run;
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     let index = next.fetch_add(1, Ordering::Relaxed);

@@ -188,7 +188,8 @@ fn night(outcome: &Outcome, seed: u64) -> String {
             format!("night STOPPED: {} ({what})", failure.words)
         }
         (Some((failure, dir)), _) => {
-            let (kind, words) = (failure.kind.name(), &failure.words);
+            let kind = failure.kind.name();
+            let words = &failure.words;
             format!(
                 "night FAILED: {kind}: {words} ({what}); all that is known of it is in {}",
                 dir.display()

@@ -523,7 +523,8 @@ fn prove_store(seeds: Seeds, moment: Option<u64>, json: bool) -> ExitCode {
 
 fn twice(first: u64, seeds: u64) -> ExitCode {
     for seed in first..first.saturating_add(seeds) {
-        let ((one, left), (two, right)) = (run_seed(seed, Keep::All), run_seed(seed, Keep::All));
+        let (one, left) = run_seed(seed, Keep::All);
+        let (two, right) = run_seed(seed, Keep::All);
         if let Some((line, a, b)) = first_difference(&left, &right) {
             println!("seed {seed}: the two runs differ at line {line}:");
             for before in left.lines().take(line).skip(line.saturating_sub(10)) {

@@ -108,7 +108,8 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         good &= kept;
         result.push(found);
     }
-    let (mut walks, mut canaries) = (json!(null), json!(null));
+    let mut walks = json!(null);
+    let mut canaries = json!(null);
     if args.scope.is_none() {
         let (kept, found) = random(args);
         good &= kept;

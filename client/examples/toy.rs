@@ -31,7 +31,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let [credential, socket, volumes @ ..] = &args[..] else {
         return Err("usage: toy CREDENTIAL SOCKET VOLUME...".into());
     };
-    let (volumes, is_read_only) = (volumes.to_vec(), false);
+    let volumes = volumes.to_vec();
+    let is_read_only = false;
     let running = serve(
         &Credential::load(credential)?,
         socket.as_ref(),
@@ -150,7 +151,8 @@ impl Frontend for Connection {
 impl Connection {
     fn drive(&mut self, cx: &mut Context<'_>, has_turn: bool) -> io::Result<Flow> {
         let may_read = |it: &Connection| it.input.len().max(it.output.len()) < BUFFER_BYTES_MAX;
-        let (mut buffer, mut has_more) = ([0; 512], !has_turn);
+        let mut buffer = [0; 512];
+        let mut has_more = !has_turn;
         if has_turn && may_read(self) {
             let count = unless_blocked(self.stream.read(&mut buffer))?;
             self.input.extend(&buffer[..count]);

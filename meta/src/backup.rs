@@ -90,7 +90,8 @@ mod tests {
     #[test]
     fn a_damaged_or_short_backup_is_refused() {
         let state = Fixture::new(1).0;
-        let (backup, mut bytes) = (Backup { time_ms: 7, state }, Vec::new());
+        let backup = Backup { time_ms: 7, state };
+        let mut bytes = Vec::new();
         backup.write(&mut bytes).unwrap();
         for at in 0..bytes.len() {
             bytes[at] ^= 1;

@@ -21,7 +21,9 @@ impl ServiceGenerator for Generator {
             let path = format!("/{}.{}/{}", service.package, service.proto_name, method.proto_name);
             // Both values of the option (`IDEMPOTENT`, `NO_SIDE_EFFECTS`) make a retry safe.
             let may_repeat = method.options.idempotency_level.is_some();
-            let (name, request, response) = (&method.name, &method.input_type, &method.output_type);
+            let name = &method.name;
+            let request = &method.input_type;
+            let response = &method.output_type;
             method.comments.append_with_indent(0, code);
             let _ = write!(
                 code,

@@ -163,7 +163,9 @@ impl Cursor {
 
     /// Decodes a cursor from its wire encoding.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Cursor, DecodeError> {
-        let (chunk, layer, block) = (ChunkIndex(reader.u32()?), Layer(reader.u32()?), reader.u32()?);
+        let chunk = ChunkIndex(reader.u32()?);
+        let layer = Layer(reader.u32()?);
+        let block = reader.u32()?;
         if block >= BLOCKS_PER_CHUNK {
             return Err(DecodeError::Invalid("cursor"));
         }
@@ -195,7 +197,8 @@ impl Run {
 
     /// Decodes a run from its wire encoding.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Run, DecodeError> {
-        let (chunk, layer) = (ChunkIndex(reader.u32()?), Layer(reader.u32()?));
+        let chunk = ChunkIndex(reader.u32()?);
+        let layer = Layer(reader.u32()?);
         let range = BlockRange::new(chunk, reader.u32()?, reader.u32()?).ok_or(DecodeError::Invalid("range"))?;
         Ok(Run {
             layer,
@@ -236,7 +239,8 @@ mod tests {
             content,
             version: Version::new(Generation::new(g).unwrap(), Seq::new(s).unwrap()),
         };
-        let (good, lost) = (Content::Zero, Content::Damaged);
+        let good = Content::Zero;
+        let lost = Content::Damaged;
         for apply in [Apply::IfNewer, Apply::Resync(Generation::new(3).unwrap())] {
             assert!(apply.copies(&state(lost, 2, 5), &state(good, 2, 5)));
             assert!(!apply.copies(&state(good, 2, 5), &state(good, 2, 5)));

@@ -244,7 +244,8 @@ mod tests {
         assert!(blocks <= KEPT_BLOCKS_MAX, "{blocks} blocks");
         assert_eq!((kept(1), kept(64), kept(2000)), (1, 1, 0));
         drop(all(&[16; 200]));
-        let (blocks, of_16) = (KEPT.with(|kept| kept.borrow().blocks), kept(16));
+        let blocks = KEPT.with(|kept| kept.borrow().blocks);
+        let of_16 = kept(16);
         assert!(blocks <= KEPT_BLOCKS_MAX, "{blocks} blocks");
         assert!(of_16 > 50, "those asked for last take over: {of_16}");
     }

@@ -136,7 +136,8 @@ impl Capability {
 
     /// Decodes a capability. Does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Capability, DecodeError> {
-        let (volume, number) = (VolumeId(reader.u64()?), reader.u32()?);
+        let volume = VolumeId(reader.u64()?);
+        let number = reader.u32()?;
         let right = reader.u16()?;
         let (generation, rights) = match right {
             1 => (number, Rights::Read),
@@ -169,7 +170,8 @@ mod tests {
 
     #[test]
     fn the_layout_is_final_and_the_signature_covers_every_byte() {
-        let (root, cluster) = (ClusterKey([1; 32]).root(), ClusterId([2; 16]));
+        let root = ClusterKey([1; 32]).root();
+        let cluster = ClusterId([2; 16]);
         let roots = Roots::from(root.public());
         let grant = Grant {
             volume: VolumeId(3),
@@ -184,7 +186,8 @@ mod tests {
             key: Fingerprint([9; 32]),
             incarnation: ClusterIncarnation(6),
         };
-        let (granted, mut bytes) = (grant.sign(&root, cluster), Vec::new());
+        let granted = grant.sign(&root, cluster);
+        let mut bytes = Vec::new();
         granted.encode(&mut bytes);
         let numbers = [3u32, 0, 7, 0x8_0002, 4, 5].map(u32::to_le_bytes).concat();
         let claims = [&numbers[..], &[9; 32], &6u64.to_le_bytes()].concat();

@@ -109,9 +109,11 @@ mod tests {
 
     #[test]
     fn the_layout_is_final_and_the_signature_covers_every_byte() {
-        let (root, cluster) = (SecretKey::from_seed(&[1; 32]), ClusterId([2; 16]));
+        let root = SecretKey::from_seed(&[1; 32]);
+        let cluster = ClusterId([2; 16]);
         let roots = Roots::from(root.public());
-        let (uuid, incarnation) = (DeviceUuid([3; 16]), Incarnation(4));
+        let uuid = DeviceUuid([3; 16]);
+        let incarnation = Incarnation(4);
         let card = DeviceCard::sign(
             &root,
             cluster,

@@ -229,7 +229,8 @@ mod tests {
     proptest! {
         #[test]
         fn numbered_values_are_a_map(steps in prop::collection::vec((any::<bool>(), 1u64..4), 1..60)) {
-            let (mut numbered, mut model) = (Numbered::default(), BTreeMap::new());
+            let mut numbered = Numbered::default();
+            let mut model = BTreeMap::new();
             let mut last = 0;
             for (add, step) in steps {
                 if add {

@@ -84,7 +84,8 @@ impl Descriptor {
 
     /// Decodes a descriptor. Does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Descriptor, DecodeError> {
-        let (volume, incarnation) = (VolumeId(reader.u64()?), ClusterIncarnation(reader.u64()?));
+        let volume = VolumeId(reader.u64()?);
+        let incarnation = ClusterIncarnation(reader.u64()?);
         let revision = Revision(reader.u32()?);
         let length = reader.count("descriptor", BODY_BYTES_MAX)?;
         Ok(Descriptor {
@@ -117,7 +118,8 @@ mod tests {
 
     #[test]
     fn a_changed_descriptor_is_not_valid() {
-        let (root, cluster) = (SecretKey::from_seed(&[1; 32]), ClusterId([2; 16]));
+        let root = SecretKey::from_seed(&[1; 32]);
+        let cluster = ClusterId([2; 16]);
         let is_valid = |bytes: &[u8]| {
             Descriptor::decode(&mut Reader::new(bytes)).is_ok_and(|read| read.is_valid(&root.public().into(), cluster))
         };

@@ -25,7 +25,8 @@ impl FoundVolume {
     /// Removes every configuration, descriptor and table that is not signed by one of `roots` (rule M6). Returns true
     /// if nothing was removed.
     pub fn retain_signed(&mut self, roots: &Roots, cluster: ClusterId) -> bool {
-        let (volume, groups) = (self.volume, self.groups.len());
+        let volume = self.volume;
+        let groups = self.groups.len();
         self.groups
             .retain(|(index, config)| config.is_valid(roots, cluster, GroupId { volume, index: *index }));
         // Meta stores configurations without their signatures.

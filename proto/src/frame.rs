@@ -214,8 +214,10 @@ impl FrameHeader {
             },
             _ => return Err(DecodeError::Invalid("flags")),
         };
-        let (control_bytes, data_bytes) = (reader.u32()?, reader.u32()?);
-        let (correlation, trace_id) = (Correlation(reader.u64()?), reader.u64()?);
+        let control_bytes = reader.u32()?;
+        let data_bytes = reader.u32()?;
+        let correlation = Correlation(reader.u64()?);
+        let trace_id = reader.u64()?;
         let channel = ChannelId(reader.u32()?);
         reader.zeroes(24)?;
         Ok(FrameHeader {

@@ -147,7 +147,8 @@ impl GuestName {
 
     /// Derives the name of a guest from its process. `start_ticks` is field 22 of `/proc/PID/stat`.
     pub fn of_process(boot_id: &str, process: u32, start_ticks: u64) -> GuestName {
-        let (process, start) = (process.to_le_bytes(), start_ticks.to_le_bytes());
+        let process = process.to_le_bytes();
+        let start = start_ticks.to_le_bytes();
         GuestName(hash(&[b"process", boot_id.as_bytes(), &process, &start]))
     }
 }

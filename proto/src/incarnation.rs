@@ -136,7 +136,8 @@ mod tests {
     fn a_later_second_wins_and_the_signature_covers_every_byte() {
         let incarnation = ClusterIncarnation::at(1 << 32, u32::MAX);
         assert!(incarnation < ClusterIncarnation::at((1 << 32) + 1, 0) && incarnation.0 < 1 << 53);
-        let (root, cluster) = (SecretKey::from_seed(&[1; 32]), ClusterId([2; 16]));
+        let root = SecretKey::from_seed(&[1; 32]);
+        let cluster = ClusterId([2; 16]);
         let is_valid = |card: IncarnationCard| card.is_valid(&root.public().into(), cluster);
         let bytes = IncarnationCard::sign(&root, cluster, incarnation, &["a:1".into()]).to_bytes();
         assert!(IncarnationCard::from_bytes(&bytes).is_some_and(is_valid));

@@ -211,7 +211,8 @@ mod tests {
 
     #[test]
     fn a_signature_holds_for_one_key_and_one_message() {
-        let (key, other) = (SecretKey::from_seed(&[1; 32]), SecretKey::from_seed(&[2; 32]));
+        let key = SecretKey::from_seed(&[1; 32]);
+        let other = SecretKey::from_seed(&[2; 32]);
         let signature = key.sign(b"this");
         assert!(key.public().has_signed(b"this", &signature));
         assert!(!key.public().has_signed(b"that", &signature));

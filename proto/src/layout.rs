@@ -108,10 +108,8 @@ impl Layout {
 
     /// Returns the number of bytes that belong to `group` in a volume of `size_bytes`.
     pub fn bytes_of(self, group: GroupIndex, size_bytes: u64) -> u64 {
-        let (all, bytes) = (
-            chunks_of(size_bytes),
-            self.chunks(group, size_bytes).len() as u64 * CHUNK_BYTES,
-        );
+        let all = chunks_of(size_bytes);
+        let bytes = self.chunks(group, size_bytes).len() as u64 * CHUNK_BYTES;
         match self.group_of(ChunkIndex(all - 1)) == group {
             true => bytes - (u64::from(all) * CHUNK_BYTES).saturating_sub(size_bytes),
             false => bytes,
@@ -196,13 +194,15 @@ mod tests {
     proptest! {
         #[test]
         fn the_groups_share_the_volume_and_none_has_much_of_it(a in any_bytes(), b in any_bytes(), wanted in any_bytes()) {
-            let (layout, size) = (Layout::choose(a.min(b), wanted), a.max(b));
+            let layout = Layout::choose(a.min(b), wanted);
+            let size = a.max(b);
             prop_assert_eq!(Layout::new(layout.stripes().into(), layout.group_bytes()), Some(layout));
             prop_assert_eq!(layout.group_count(a.min(b)), layout.stripes());
             prop_assert!(layout.group_of(ChunkIndex(u32::MAX)).0 < GROUPS_PER_VOLUME_MAX);
             let mut sum = 0;
             for group in (0..=u8::MAX).map(GroupIndex) {
-                let (bytes, chunks) = (layout.bytes_of(group, size), || layout.chunks(group, size));
+                let bytes = layout.bytes_of(group, size);
+                let chunks = || layout.chunks(group, size);
                 prop_assert_eq!(bytes > 0, group.0 < layout.group_count(size));
                 prop_assert!(bytes <= layout.group_bytes().max(size / 12));
                 for chunk in chunks().take(2).chain(chunks().nth(chunks().len().saturating_sub(1))) {

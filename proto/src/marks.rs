@@ -59,7 +59,8 @@ impl ListDigest {
     /// Adds the next run, unless its version is outside the digest's range. Holes copied from a clone's origin are
     /// skipped, because they read like never-written blocks.
     pub fn add(&mut self, mut run: Run) {
-        let (version, is_hole) = (run.state.version, run.state.content.is_hole());
+        let version = run.state.version;
+        let is_hole = run.state.content.is_hole();
         if version <= self.walk.above || version > self.walk.cut || (is_hole && version == Version::OF_ORIGIN) {
             return;
         }

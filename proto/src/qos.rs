@@ -94,7 +94,8 @@ impl Qos {
                 return Err("let a burst last for 1s to 1d".to_string());
             }
         }
-        let (limit, floor) = (self.rates.iops.per_second, self.share.floor_iops);
+        let limit = self.rates.iops.per_second;
+        let floor = self.share.floor_iops;
         if (1..floor).contains(&limit) {
             return Err(format!(
                 "a floor of {floor} IOPS is above the limit of {limit}: change one of them"

@@ -63,7 +63,8 @@ mod tests {
                     allow_single_replica,
                 };
                 for in_sync in quorums.in_sync_min()..=7 {
-                    let (seal, write) = (quorums.seal(in_sync), quorums.write(in_sync));
+                    let seal = quorums.seal(in_sync);
+                    let write = quorums.write(in_sync);
                     assert!(write <= in_sync && seal + write > in_sync, "{quorums:?}, {in_sync}");
                     assert!(seal + quorums.confirm(in_sync) > in_sync, "{quorums:?}, {in_sync}");
                 }

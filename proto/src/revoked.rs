@@ -63,8 +63,10 @@ mod tests {
 
     #[test]
     fn a_changed_or_cut_page_revokes_nobody() {
-        let (root, cluster) = (SecretKey::from_seed(&[1; 32]), ClusterId([2; 16]));
-        let (keys, roots) = ([3, 4].map(|byte| Fingerprint([byte; 32])), Roots::from(root.public()));
+        let root = SecretKey::from_seed(&[1; 32]);
+        let cluster = ClusterId([2; 16]);
+        let keys = [3, 4].map(|byte| Fingerprint([byte; 32]));
+        let roots = Roots::from(root.public());
         let page = sign(&keys, &root, cluster);
         assert_eq!(keys_on(&page, &roots, cluster), keys);
         assert_eq!(keys_on(&page, &roots, ClusterId([3; 16])), []);

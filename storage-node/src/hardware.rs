@@ -118,7 +118,8 @@ fn examine(path: &Path, iops: u32) -> Disk {
     let mut disk = Disk::default();
     match fs::metadata(path) {
         Ok(found) if found.file_type().is_block_device() => {
-            let (major, minor) = (rustix::fs::major(found.rdev()), rustix::fs::minor(found.rdev()));
+            let major = rustix::fs::major(found.rdev());
+            let minor = rustix::fs::minor(found.rdev());
             disk = from_sys(Path::new(&format!("/sys/dev/block/{major}:{minor}")));
             let is_same = |link: &PathBuf| fs::metadata(link).is_ok_and(|other| other.rdev() == found.rdev());
             let link = entries(Path::new("/dev/disk/by-id")).filter(is_same).min();
@@ -202,10 +203,8 @@ mod tests {
     #[test]
     fn disks_are_described_and_their_slots_lit() {
         let sys = tempfile::tempdir().unwrap();
-        let (ses, npem) = (
-            "sdb/device/enclosure_device:Slot 03/locate",
-            "nvme0n1/device/device/leds/0000:02:00.0:enclosure:locate/brightness",
-        );
+        let ses = "sdb/device/enclosure_device:Slot 03/locate";
+        let npem = "nvme0n1/device/device/leds/0000:02:00.0:enclosure:locate/brightness";
         for (name, content) in [
             ("sdb/sdb1/partition", "1\n"),
             ("sdb/sdb1/size", "8\n"),
@@ -226,7 +225,8 @@ mod tests {
             ("sdb/sdb1", ses, "ST8000 ZA1B hdd 4096"),
             ("nvme0n1", npem, "PM9A3 S64F nvme 1024"),
         ] {
-            let (mut disks, id) = (Disks::default(), DeviceId::default());
+            let mut disks = Disks::default();
+            let id = DeviceId::default();
             disks
                 .disks
                 .insert(id, Arc::new(from_sys(&sys.path().join(block)).into()));

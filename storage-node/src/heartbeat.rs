@@ -292,7 +292,8 @@ impl Reporter {
         for device in devices.iter().filter(|device| recovery::follows(device, incarnation)) {
             if let Phase::Running(thread) = &device.phase {
                 thread.raise_level(cairn_proto::level::Level(answer.feature_level));
-                let (path, version) = (device.path.display(), cairn_api::version());
+                let path = device.path.display();
+                let version = cairn_api::version();
                 thread.note_server(format!("{} as {path}, with version {version}", self.name));
             }
             let Some(id) = id_of(device).map(internal::DeviceId::from) else {
@@ -422,7 +423,8 @@ async fn ask(devices: &mut [Device]) {
 /// Collects the devices' responses to the metadata leader's queries about frozen views and replica digests.
 async fn marks(devices: &[Device], asked: &[internal::Mark]) -> Vec<internal::Mark> {
     let asked = Vec::from_iter(asked.iter().filter_map(internal::Mark::read));
-    let (end, mut answers) = (Instant::now() + INTERVAL, Vec::new());
+    let end = Instant::now() + INTERVAL;
+    let mut answers = Vec::new();
     for device in devices.iter().filter(|device| device.silent_since.is_none()) {
         let (Phase::Running(thread), Some(id)) = (&device.phase, id_of(device)) else {
             continue;

@@ -91,7 +91,8 @@ impl Node {
         if config.advertise.is_empty() {
             config.advertise = port.address().to_string();
         }
-        let (address, advertised) = (port.address(), &config.advertise);
+        let address = port.address();
+        let advertised = &config.advertise;
         tracing::info!(node = config.name, devices = devices.len(), %address, advertised, "storage node starts");
         Ok(Node {
             config,

@@ -76,7 +76,8 @@ pub(super) fn run(options: &MetaOptions) -> anyhow::Result<()> {
             });
         work.inspect_err(|_| eprint!("{}", rig.servers.logs()))
     };
-    let (small, large) = (run_with(few)?, run_with(options.volumes)?);
+    let small = run_with(few)?;
+    let large = run_with(options.volumes)?;
     println!("\nThe leader has stayed the leader.\n");
     println!(
         "| CPU time of its Raft thread | {few} volumes | {} | ratio |\n|---|---:|---:|---:|",
@@ -104,7 +105,8 @@ fn populate(
     options: &MetaOptions,
     volumes: u32,
 ) -> anyhow::Result<BTreeMap<String, MetaClient>> {
-    let (mut clients, mut rng) = (BTreeMap::new(), Rng::new(1));
+    let mut clients = BTreeMap::new();
+    let mut rng = Rng::new(1);
     let rack = |node: u32| format!("rack-{}", node / NODES_PER_RACK);
     for node in 0..options.nodes {
         if node % NODES_PER_RACK == 0 {
@@ -175,13 +177,16 @@ impl Rig {
     }
 
     fn measure(&mut self, creations: u32) -> anyhow::Result<Work> {
-        let (cpu, began) = (self.servers.cpu(self.leader)?, Instant::now());
+        let cpu = self.servers.cpu(self.leader)?;
+        let began = Instant::now();
         std::thread::sleep(PERIOD);
         let quiet = (self.servers.cpu(self.leader)? - cpu).div_f64(began.elapsed().as_secs_f64());
         self.end_phase("quiet")?;
-        let (mut times, mut took) = (Vec::new(), Duration::ZERO);
+        let mut times = Vec::new();
+        let mut took = Duration::ZERO;
         for number in 0..creations {
-            let (cpu, began) = (self.servers.cpu(self.leader)?, Instant::now());
+            let cpu = self.servers.cpu(self.leader)?;
+            let began = Instant::now();
             let request = CreateVolumeRequest {
                 name: format!("new-{number}"),
                 size_bytes: VOLUME_BYTES,

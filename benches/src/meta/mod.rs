@@ -275,10 +275,13 @@ impl Cluster {
     /// Lets the leader hear everybody and decide. Returns the time of each decision, and the last commands. None is
     /// applied, so each round chooses as many spares as it may.
     fn heal(&mut self, rounds: usize, step: Duration) -> (Vec<Duration>, Vec<Command>) {
-        let (mut times, mut last) = (Vec::new(), Vec::new());
+        let mut times = Vec::new();
+        let mut last = Vec::new();
         for _ in 0..rounds {
             self.now += step;
-            let (state, view, now) = (&self.state, &mut self.view, self.now);
+            let state = &self.state;
+            let view = &mut self.view;
+            let now = self.now;
             for (id, device) in state
                 .devices()
                 .iter()

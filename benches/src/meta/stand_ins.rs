@@ -79,7 +79,8 @@ impl StandIns {
                 },
             )
         });
-        let (mut nodes, mut hosts) = (BTreeMap::from_iter(nodes), BTreeMap::new());
+        let mut nodes = BTreeMap::from_iter(nodes);
+        let mut hosts = BTreeMap::new();
         for (&id, volume) in state.volumes() {
             let Some(holder) = &volume.holder else { continue };
             let mut changes = Vec::new();
@@ -125,7 +126,9 @@ impl StandIns {
 
     /// They run as long as the runtime, evenly spread over their intervals.
     pub(super) fn start(self, runtime: &Runtime) -> Arc<Shared> {
-        let (shared, nodes, hosts) = (Arc::<Shared>::default(), self.nodes.len(), self.hosts.len());
+        let shared = Arc::<Shared>::default();
+        let nodes = self.nodes.len();
+        let hosts = self.hosts.len();
         shared.unsettled.store(nodes + hosts, Relaxed);
         for (node, place) in self.nodes.into_values().zip(0..) {
             runtime.spawn(node.run(3 * HEARTBEAT_INTERVAL * place / nodes as u32, shared.clone()));
@@ -172,8 +175,10 @@ fn ticks(delay: Duration, interval: Duration) -> Interval {
 impl Node {
     async fn run(mut self, delay: Duration, shared: Arc<Shared>) {
         self.held.dedup();
-        let (mut ticks, mut awaited) = (ticks(delay, HEARTBEAT_INTERVAL), Some(held::digest(&self.held)));
-        let (mut heartbeats, node_id) = (Heartbeats::default(), self.request.node_id);
+        let mut ticks = ticks(delay, HEARTBEAT_INTERVAL);
+        let mut awaited = Some(held::digest(&self.held));
+        let mut heartbeats = Heartbeats::default();
+        let node_id = self.request.node_id;
         heartbeats.held.set(self.held);
         while !(self.is_doomed && shared.is_rack_lost.load(Relaxed)) {
             ticks.tick().await;
@@ -211,7 +216,8 @@ impl Node {
 
 impl Host {
     async fn run(mut self, delay: Duration, shared: Arc<Shared>) {
-        let (mut ticks, mut is_settled) = (ticks(delay, REPORT_INTERVAL), false);
+        let mut ticks = ticks(delay, REPORT_INTERVAL);
+        let mut is_settled = false;
         loop {
             ticks.tick().await;
             while let Some((id, ejection)) = self.ejections.last().filter(|_| shared.is_rack_lost.load(Relaxed))

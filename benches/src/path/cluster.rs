@@ -186,7 +186,8 @@ impl Cluster {
         for conn in to {
             self.frames += 1;
             let envelope = wire::decode(&frame).expect("what was encoded is decoded");
-            let (place, conn) = (self.conns[conn], host::ConnId(conn.0));
+            let place = self.conns[conn];
+            let conn = host::ConnId(conn.0);
             self.nodes[place]
                 .host
                 .handle(now(), HostEvent::Frame { conn, envelope });
@@ -304,7 +305,8 @@ impl Target for Cluster {
                 length: work.blocks * BLOCK_BYTES as u32,
             },
         };
-        let (volume, op) = (HANDLE, OpId(id as u64));
+        let volume = HANDLE;
+        let op = OpId(id as u64);
         self.core.handle(now(), Event::Submit { volume, op, request });
     }
 

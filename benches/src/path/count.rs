@@ -49,7 +49,8 @@ pub fn run() -> anyhow::Result<Value> {
             span: SPAN,
         };
         let count = COUNT / u64::from(blocks).min(20);
-        let (few, many) = (taken(&options(count))?, taken(&options(3 * count))?);
+        let few = taken(&options(count))?;
+        let many = taken(&options(3 * count))?;
         let per_op = |of: fn(&Taken) -> f64| (of(&many) - of(&few)) / (2 * count) as f64;
         let [instructions, allocations, bytes] = [
             per_op(|taken| taken.instructions),

@@ -42,7 +42,8 @@ const COMPACTING_PASSES: u32 = 4;
 const HOSTS: u64 = 10;
 
 fn take(rig: &Rig<'_>) -> anyhow::Result<()> {
-    let (size, count) = (rig.options.size, TAKEN_MAX.min(rig.options.rounds * TAKEN_PER_ROUND));
+    let size = rig.options.size;
+    let count = TAKEN_MAX.min(rig.options.rounds * TAKEN_PER_ROUND);
     let small = ByteSize((size.0 / MIB / 100).max(1) * MIB);
     let names = ["large", "b", "c", "d", "e", "f", "g", "h"];
     let large = rig.filled("large", size.0)?;
@@ -83,8 +84,10 @@ fn take(rig: &Rig<'_>) -> anyhow::Result<()> {
 }
 
 fn overwrite(rig: &Rig<'_>) -> anyhow::Result<()> {
-    let (size, load) = (rig.options.size.0, rig.random(true));
-    let (taken, plain) = (rig.filled("taken", size)?, rig.filled("plain", size)?);
+    let size = rig.options.size.0;
+    let load = rig.random(true);
+    let taken = rig.filled("taken", size)?;
+    let plain = rig.filled("plain", size)?;
     let after = |round| {
         rig.snapshot(&["taken"], format!("s{round}"))
             .and_then(|_| iops(&taken, &load, round))
@@ -99,8 +102,11 @@ fn overwrite(rig: &Rig<'_>) -> anyhow::Result<()> {
 }
 
 fn many(rig: &Rig<'_>) -> anyhow::Result<()> {
-    let (size, count, rounds) = (rig.options.size.0, rig.options.snapshots, rig.options.rounds);
-    let (many, plain) = (rig.filled("many", size)?, rig.filled("plain", size)?);
+    let size = rig.options.size.0;
+    let count = rig.options.snapshots;
+    let rounds = rig.options.rounds;
+    let many = rig.filled("many", size)?;
+    let plain = rig.filled("plain", size)?;
     let writes = rig.random(true);
     let between = Load {
         stop: Stop::Operations(writes.span / count),
@@ -142,7 +148,8 @@ fn many(rig: &Rig<'_>) -> anyhow::Result<()> {
 
 /// Reads both volumes in order for the first time, a part in each round. Then compaction has its turn.
 fn first_passes(rig: &Rig<'_>, many: &Library, plain: &Library) -> anyhow::Result<()> {
-    let (size, count) = (rig.options.size.0, rig.options.snapshots);
+    let size = rig.options.size.0;
+    let count = rig.options.snapshots;
     let parts = u64::from(rig.options.rounds).min(size / MIB);
     let part = size / MIB / parts * MIB;
     let read = |volume: &Library, round| Ok(volume.run_from(round * part, &in_order(false, part), 0)?.iops);
@@ -167,13 +174,11 @@ fn first_passes(rig: &Rig<'_>, many: &Library, plain: &Library) -> anyhow::Resul
 }
 
 fn delete(rig: &Rig<'_>) -> anyhow::Result<()> {
-    let (size, load) = (
-        rig.options.size,
-        Load {
-            depth: 4,
-            ..rig.random(true)
-        },
-    );
+    let size = rig.options.size;
+    let load = Load {
+        depth: 4,
+        ..rig.random(true)
+    };
     let volume = rig.filled("vm", size.0)?;
     let mut p99 = Vec::new();
     for round in 0..rig.options.rounds {
@@ -192,7 +197,8 @@ fn delete(rig: &Rig<'_>) -> anyhow::Result<()> {
 }
 
 fn clone(rig: &Rig<'_>) -> anyhow::Result<()> {
-    let (size, rounds) = (rig.options.size.0, rig.options.rounds);
+    let size = rig.options.size.0;
+    let rounds = rig.options.rounds;
     let image = rig.filled("image", size)?;
     rig.snapshot(&["image"], "v1")?;
     let new_clone = |name: String| rig.clone_of("image", "v1", &name).and_then(|_| rig.open(&name));
@@ -216,7 +222,8 @@ fn clone(rig: &Rig<'_>) -> anyhow::Result<()> {
 /// One client reads the image and all clones, as an export that has run for long. Its cache needs no new memory.
 /// Each clone has a snapshot of its own, so no read finds its blocks in the cache.
 fn full_cache(rig: &Rig<'_>) -> anyhow::Result<()> {
-    let (size, rounds) = (rig.options.size.0, rig.options.rounds);
+    let size = rig.options.size.0;
+    let rounds = rig.options.rounds;
     let image = rig.filled("image", size)?;
     let new_clone = |name: String| {
         rig.snapshot(&["image"], &name)?;
@@ -246,7 +253,8 @@ fn full_cache(rig: &Rig<'_>) -> anyhow::Result<()> {
 }
 
 fn boot(rig: &Rig<'_>) -> anyhow::Result<()> {
-    let (count, boot) = (rig.options.clones, rig.options.boot);
+    let count = rig.options.clones;
+    let boot = rig.options.boot;
     let _held = rig.filled("image", boot.0)?;
     rig.snapshot(&["image"], "v1")?;
     let times = (0..count)

@@ -62,7 +62,8 @@ enum Aim {
 /// # Errors
 /// The sizes do not fit, or an operation failed. A missed aim is no error.
 pub fn run(options: &SnapshotsOptions) -> anyhow::Result<()> {
-    let (size, boot) = (options.size.0, options.boot.0);
+    let size = options.size.0;
+    let boot = options.boot.0;
     if !size.is_multiple_of(MIB) || !boot.is_multiple_of(MIB) || !(MIB..=size).contains(&boot) {
         bail!("give --size and --boot in whole MiB, with --boot no larger than --size");
     }

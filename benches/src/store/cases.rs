@@ -356,7 +356,8 @@ impl Round<'_> {
     /// Moves everything that is fragmented, as fast as it goes.
     fn move_all(&mut self, full: &str) -> anyhow::Result<()> {
         let begun = Instant::now();
-        let (mut blocks, mut is_full) = (0, false);
+        let mut blocks = 0;
+        let mut is_full = false;
         let moved_for_room = self.store().store.counters().blocks_moved_for_room;
         let mut from = ScrubCursor::START;
         loop {

@@ -194,7 +194,8 @@ impl<D: Disk> Driven<D> {
 
     fn request(&mut self, work: Work) -> StoreRequest {
         let range = range(work.block, work.blocks);
-        let (group, layer) = (GROUP, Layer(0));
+        let group = GROUP;
+        let layer = Layer(0);
         if !work.write {
             return StoreRequest::Read {
                 group,

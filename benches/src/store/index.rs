@@ -68,7 +68,8 @@ pub fn run(options: &IndexOptions) -> anyhow::Result<()> {
     }
     let limits = |memory: u64| scaled_limits(options.scale as usize, memory as usize);
     let blocks = |bytes: u64| (bytes / options.scale / BLOCK_BYTES as u64).next_multiple_of(256);
-    let (writes, counted) = (options.writes / options.scale, COUNTED_WRITES / options.scale);
+    let writes = options.writes / options.scale;
+    let counted = COUNTED_WRITES / options.scale;
     let mut figures = Figures::default();
 
     let mut small = Dense::filled(blocks(SMALL_BYTES), limits(options.memory.0));
@@ -79,7 +80,8 @@ pub fn run(options: &IndexOptions) -> anyhow::Result<()> {
     let mut dense = Dense::filled(blocks(options.size.0), limits(u64::MAX));
     let index_max = (options.size.0 / options.scale) as f64 * INDEX_PART_MAX / MIB;
     let counters = dense.store.counters();
-    let (on_device, in_memory) = (index_mib(&dense), counters.index_bytes_resident as f64 / MIB);
+    let on_device = index_mib(&dense);
+    let in_memory = counters.index_bytes_resident as f64 / MIB;
     figures.judge("filled: MiB of index on the device", on_device, index_max);
     figures.judge("filled: MiB of index in memory", in_memory, index_max);
     Figures::note("filled: MiB that the process holds beside the device", held_mib(&dense));
@@ -108,9 +110,11 @@ pub fn run(options: &IndexOptions) -> anyhow::Result<()> {
 
 /// Returns the longest time of 64 writes, and the most memory that the index took.
 fn overwrite(dense: &mut Dense, writes: u64) -> (Duration, u64) {
-    let (mut longest, mut memory) = (Duration::ZERO, 0);
+    let mut longest = Duration::ZERO;
+    let mut memory = 0;
     for _ in 0..writes / 64 {
-        let (begun, held) = (Instant::now(), dense.device.memory());
+        let begun = Instant::now();
+        let held = dense.device.memory();
         dense.overwrite(64);
         // The device takes long when it forgets what was freed.
         if dense.device.memory() + (1 << 20) >= held {

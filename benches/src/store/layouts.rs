@@ -116,7 +116,8 @@ struct Bench {
 impl Bench {
     fn new(device: BareDevice) -> anyhow::Result<Bench> {
         let clone = || device.descriptor().map_err(anyhow::Error::from);
-        let (descriptor, theirs) = (clone()?, clone()?);
+        let descriptor = clone()?;
+        let theirs = clone()?;
         let (ask, asked) = sync_channel(1);
         let (done, answer) = sync_channel(1);
         std::thread::spawn(move || {
@@ -168,7 +169,8 @@ impl Bench {
                 self.write(place, blocks + 1, sync);
             }
             Layout::Parallel => {
-                let (record, data) = (at(&mut self.prng, 1), at(&mut self.prng, blocks));
+                let record = at(&mut self.prng, 1);
+                let data = at(&mut self.prng, blocks);
                 self.write(record, 1, sync);
                 self.write(data, blocks, sync);
             }
@@ -197,7 +199,8 @@ impl Bench {
     }
 
     fn write(&mut self, place: u64, blocks: u32, durable: bool) {
-        let (token, at) = (DiskToken(0), DeviceBlock(place));
+        let token = DiskToken(0);
+        let at = DeviceBlock(place);
         let buffers = vec![self.content.next(blocks)];
         self.device.submit(DiskOp::Write {
             token,

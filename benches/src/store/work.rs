@@ -212,7 +212,8 @@ fn permuted(index: u64, count: u64) -> u64 {
     let mask = (1 << half) - 1;
     let mut at = index;
     loop {
-        let (mut left, mut right) = (at >> half, at & mask);
+        let mut left = at >> half;
+        let mut right = at & mask;
         for round in 0..4 {
             let mixed = Prng::new(right ^ (round << 40)).next_u64() & mask;
             (left, right) = (right, left ^ mixed);

@@ -77,7 +77,8 @@ impl Op {
     /// The part of a block that it covers, and where in the operation that part begins.
     fn part(&self, block: u64) -> (Sectors, impl Iterator<Item = (usize, usize)> + use<>) {
         let start = block * SECTORS_PER_BLOCK as u64;
-        let (from, to) = (self.sector, self.sector + self.sectors);
+        let from = self.sector;
+        let to = self.sector + self.sectors;
         let covered = (0..SECTORS_PER_BLOCK).filter_map(move |s| {
             let sector = start + s as u64;
             (from..to).contains(&sector).then(|| (s, (sector - from) as usize))
@@ -722,7 +723,8 @@ mod tests {
     #[test]
     fn what_was_held_when_a_history_was_settled_is_expected_from_then_on() {
         let mut history = History::default();
-        let (first, second) = (write(&mut history, 1, (0, 4)), write(&mut history, 1, (4, 4)));
+        let first = write(&mut history, 1, (0, 4));
+        let second = write(&mut history, 1, (4, 4));
         history.done(Time::ZERO, first, g(1), &[]).unwrap();
         history.done(Time::ZERO, second, g(1), &[]).unwrap();
         assert!(check(&history).is_ok());

@@ -426,7 +426,8 @@ mod tests {
             ..op
         };
         let open = of(1, write(1, 0, None));
-        let (before, after) = (of(2, read(0, 1, 2)), of(2, read(1, 3, 4)));
+        let before = of(2, read(0, 1, 2));
+        let after = of(2, read(1, 3, 4));
         assert_eq!(violated(&[open, before, after]), Some(1003));
         assert_eq!(violated(&[open, after]), None);
         let old = of(1, write(1, 0, 9));

@@ -94,7 +94,8 @@ pub fn content_of(block: &[u8; BLOCK_BYTES]) -> Option<Content> {
             continue;
         }
         let word = |i: usize| u64::from_le_bytes(sector[i * 8..i * 8 + 8].try_into().expect("eight bytes"));
-        let (volume, number) = (VolumeId(word(0)), word(1));
+        let volume = VolumeId(word(0));
+        let number = word(1);
         let first = number.checked_sub(i as u64)?;
         let writer = writer_of(volume, number, sector).ok()?;
         let known = content.get_or_insert(Content {

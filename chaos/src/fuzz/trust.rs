@@ -99,7 +99,8 @@ impl End {
         let Wire::Tls(tls) = &mut self.wire else {
             unreachable!("both ends speak TLS")
         };
-        let (mut records, mut buffer) = (Records::new(piece_bytes), [0; 1000]);
+        let mut records = Records::new(piece_bytes);
+        let mut buffer = [0; 1000];
         for piece in bytes.chunks(piece_bytes) {
             records.room()[..piece.len()].copy_from_slice(piece);
             records.received(piece.len());

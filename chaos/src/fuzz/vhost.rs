@@ -57,7 +57,8 @@ fn conversation() -> Vec<u8> {
 
 /// A guest's memory with a request of this kind in each ring: one direct, and one in an indirect table.
 fn memory(kind: u64) -> Vec<u8> {
-    let (ram, header) = (Ram::new(600), 560);
+    let ram = Ram::new(600);
+    let header = 560;
     let (bytes, flags) = match kind {
         READ | 8 => (512, 3),
         1 => (512, 1),
@@ -83,7 +84,8 @@ fn memory(kind: u64) -> Vec<u8> {
 
 /// Returns the operations that the device has given.
 fn converse(mut messages: &[u8], memory: &[u8]) -> Vec<VolumeOp> {
-    let (mut device, mut ops) = (Device::new(false), Vec::new());
+    let mut device = Device::new(false);
+    let mut ops = Vec::new();
     let map = |message: &Message, _| {
         let ram = Ram::new(MEMORY_BYTES);
         if matches!(message, Message::AddMemReg(_) | Message::SetMemTable(_)) {

@@ -502,7 +502,8 @@ mod tests {
         let mut kinds = BTreeMap::new();
         for _ in 0..20_000 {
             let plan = Plan::draw(&mut rng, &disk);
-            let (first, end) = (plan.place.0, plan.place.0 + plan.place.1);
+            let first = plan.place.0;
+            let end = plan.place.0 + plan.place.1;
             assert!(first < end);
             let inside = disk
                 .regions

@@ -147,7 +147,8 @@ impl Ledger {
             && inner.broken.is_none()
         {
             let op = inner.history.op(number);
-            let (volume, block) = (op.volume, blocks((op.sector, op.sectors)).start);
+            let volume = op.volume;
+            let block = blocks((op.sector, op.sectors)).start;
             let story = inner.history.story(volume, block);
             inner.broken = Some(Broken { story, ..broken });
         }
@@ -231,7 +232,9 @@ impl Inner {
     /// An operation is no longer under way; its session.
     fn end(&mut self, number: OpNumber) -> u32 {
         let op = self.history.op(number);
-        let (session, volume, kind) = (op.session, op.volume, op.kind);
+        let session = op.session;
+        let volume = op.volume;
+        let kind = op.kind;
         let range = blocks((op.sector, op.sectors));
         if kind != OpKind::Other {
             for block in range {

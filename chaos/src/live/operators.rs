@@ -306,7 +306,8 @@ impl World {
     /// Whether a majority of the metadata servers runs when this one does not.
     fn decides_without(&self, meta: Part) -> bool {
         let runs = |other: &Part| *other != meta && !self.away.contains(other);
-        let (all, left) = (self.cluster.metas().count(), self.cluster.metas().filter(runs).count());
+        let all = self.cluster.metas().count();
+        let left = self.cluster.metas().filter(runs).count();
         left > all / 2
     }
 
@@ -474,7 +475,8 @@ impl World {
     }
 
     fn create(&mut self, volume: u64, bytes: u64) -> Result<(), Failure> {
-        let (name, size) = (name(volume), bytes.to_string());
+        let name = name(volume);
+        let size = bytes.to_string();
         let exists = self.volumes.contains_key(&volume);
         // A node that was started a moment ago may not be known to be back.
         let retried: &[i32] = if exists || self.node_is_away() { &[] } else { &[REFUSED] };
@@ -507,7 +509,8 @@ impl World {
             .volumes
             .get(&volume)
             .map_or(SIZE_STEP, |known| known.bytes + SIZE_STEP);
-        let (name, size) = (name(volume), bytes.to_string());
+        let name = name(volume);
+        let size = bytes.to_string();
         let said = self.ask(&["volume", "resize", &name, &size], &[])?;
         match (said.code, self.volumes.get_mut(&volume)) {
             (Some(0), Some(known)) => known.bytes = bytes,

@@ -134,7 +134,8 @@ fn new_dir(run: &mut Run, id: u8, round: usize) -> String {
 }
 
 fn begin(run: &mut Run, round: usize, source: &[&str]) -> Result<(), Failure> {
-    let (dir, address) = (new_dir(run, 1, round), run.cluster.reached_at(FIRST));
+    let dir = new_dir(run, 1, round);
+    let address = run.cluster.reached_at(FIRST);
     let recover = ["meta", "recover", "--dir", &dir, "--id", "1", "--advertise", &address];
     command(run, &[&recover, source].concat())?;
     run.start(FIRST)

@@ -40,7 +40,8 @@ pub(super) fn play(run: &mut Run, is_over: impl Fn() -> bool) -> Result<(), Fail
         })?;
         // The node misses writes, and gets them as ciphertext.
         run.step("kill-export-and-node", None, |run| {
-            let (export, node) = (Part::Export(2), Part::Node(1 + (round % 3) as u8));
+            let export = Part::Export(2);
+            let node = Part::Node(1 + (round % 3) as u8);
             run.kill(&[export, node]);
             run.start(export)?;
             run.wait_answers()?;
@@ -51,7 +52,8 @@ pub(super) fn play(run: &mut Run, is_over: impl Fn() -> bool) -> Result<(), Fail
 }
 
 fn rotate(run: &mut Run, round: u32) -> Result<(), Failure> {
-    let (dir, new) = (run.cluster.dir().to_path_buf(), name(round));
+    let dir = run.cluster.dir().to_path_buf();
+    let new = name(round);
     add_kek(&dir, round)?;
     let config = config(&dir).display().to_string();
     for volume in run.disk_names() {

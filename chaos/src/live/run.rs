@@ -225,7 +225,8 @@ impl Run {
     fn put_shim(&mut self, node: Part) -> Result<(), Failure> {
         let Part::Node(k) = node else { return Ok(()) };
         let dir = self.cluster.dir();
-        let (backing, mount) = (dir.join(format!("node-{k}.img")), dir.join(format!("mount-{k}")));
+        let backing = dir.join(format!("node-{k}.img"));
+        let mount = dir.join(format!("mount-{k}"));
         let failed = |error: std::io::Error| {
             let words = format!("the device of {node} can't be put behind a shim: {error}");
             Failure::new(FailureKind::Setup, words)
@@ -268,7 +269,8 @@ impl Run {
     }
 
     fn put_proxy(&mut self, part: Part) -> Result<(), Failure> {
-        let (listen, target) = (self.cluster.address_before(part), self.cluster.address(part));
+        let listen = self.cluster.address_before(part);
+        let target = self.cluster.address(part);
         let failed = |words: String| Failure::new(FailureKind::Setup, format!("no proxy before {part}: {words}"));
         let parse = |address: &str| address.parse::<SocketAddr>().map_err(|error| failed(error.to_string()));
         let proxy = Proxy::start(parse(&listen)?, parse(&target)?, self.rng.word());
@@ -344,7 +346,8 @@ impl Run {
 
     /// Creates a volume, without guests.
     pub fn create(&mut self, volume: &VolumeOptions) -> Result<Disk, Failure> {
-        let (size, kek) = (volume.bytes.to_string(), volume.kek.as_deref());
+        let size = volume.bytes.to_string();
+        let kek = volume.kek.as_deref();
         let shown = self.cluster.create_volume_under(&volume.name, &size, kek)?;
         let id = VolumeId(self.disks.len() as u64 + 1);
         let layout = layout_of(&shown)
@@ -368,7 +371,8 @@ impl Run {
                     vm::attach(&self.cluster, *export, &disk.name)?;
                 }
                 let rng = Rng::stream(self.seed, &format!("guest {} {k}", disk.name));
-                let (ledger, place) = (Arc::clone(&self.ledger), Arc::clone(&self.places[export]));
+                let ledger = Arc::clone(&self.ledger);
+                let place = Arc::clone(&self.places[export]);
                 self.guests
                     .push(Guest::start_at(frontend, disk.clone(), ledger, place, rng));
             }
@@ -382,7 +386,8 @@ impl Run {
         let (known, export) = known.expect("the run has created the volume");
         known.regions.retain(|region| !disk.regions.contains(region));
         known.regions.extend(&disk.regions);
-        let (ledger, place) = (Arc::clone(&self.ledger), Arc::clone(&self.places[export]));
+        let ledger = Arc::clone(&self.ledger);
+        let place = Arc::clone(&self.places[export]);
         self.guests
             .push(Guest::start(disk, ledger, place, Rng::new(self.rng.word())));
     }
@@ -450,7 +455,8 @@ impl Run {
             let over_nbd = run.guests.iter().filter(|guest| guest.frontend() == Frontend::Nbd);
             over_nbd.map(Guest::connections).sum()
         };
-        let (before, part) = (connections(self), Part::Export(export));
+        let before = connections(self);
+        let part = Part::Export(export);
         self.cluster.take_over(part).map_err(|error| Failure {
             story: self.log_end(part),
             ..Failure::new(FailureKind::Operation, error.0)

@@ -54,7 +54,8 @@ pub(super) fn take_over(run: &mut Run) -> Result<(), Failure> {
 
 fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
     let disk = disk(run)?;
-    let (old, new) = (Part::Export(OLD), Part::Export(NEW));
+    let old = Part::Export(OLD);
+    let new = Part::Export(NEW);
     // The export of an earlier round goes: its successor is the next one's predecessor.
     run.kill(&[old, new]);
     run.cluster.start(old)?;

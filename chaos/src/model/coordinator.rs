@@ -41,7 +41,8 @@ impl Holder {
 
     /// Rule 22 for one block: equal to the base, or of this generation and not older than what was acknowledged.
     fn holds_or_supersedes(&self, rules: Rules, g: u8, device: u8, block: usize) -> bool {
-        let (known, newest) = (self.known[device as usize][block], self.newest[block].version());
+        let known = self.known[device as usize][block];
+        let newest = self.newest[block].version();
         if !known.is_known() {
             return false;
         }
@@ -298,7 +299,9 @@ impl State {
         if !holder.complete || !matches!(holder.phase, Phase::Attaching | Phase::Serving) {
             return;
         }
-        let (joining, adopted, newest) = (holder.config.joining, holder.adopted, holder.newest);
+        let joining = holder.config.joining;
+        let adopted = holder.adopted;
+        let newest = holder.newest;
         let epoch = holder.config.epoch;
         let settled = holder.is_settled() || !rules.has(Rule::SettledBase);
         for device in joining.iter() {
@@ -311,7 +314,8 @@ impl State {
                 continue;
             }
             for (block, cell) in newest.into_iter().enumerate() {
-                let (holder, block) = (g, block as u8);
+                let holder = g;
+                let block = block as u8;
                 let known = self.holder(g).known[device as usize][block as usize];
                 if settled && !self.holder(g).holds_or_supersedes(rules, g, device, block.into()) {
                     self.net.send(Message::Resync {
@@ -336,7 +340,8 @@ impl State {
     /// Proposes a change. Members that it ejects are ignored from now on (rule 10).
     pub fn propose(&mut self, g: u8, insync: Set, joining: Set) {
         let holder = self.holder_mut(g);
-        let (number, epoch) = (holder.proposals, holder.config.epoch);
+        let number = holder.proposals;
+        let epoch = holder.config.epoch;
         holder.proposals += 1;
         holder.ignored = holder.ignored.or(holder.config.insync.minus(insync));
         holder.proposed = Some(Proposal { insync, joining });

@@ -155,10 +155,8 @@ impl State {
 
     /// An operation of a holder on a block has completed, with this version.
     fn completed(&mut self, g: u8, block: u8, version: Version) {
-        let (seen, top) = (
-            &mut self.watch.seen[block as usize],
-            &mut self.watch.top[block as usize],
-        );
+        let seen = &mut self.watch.seen[block as usize];
+        let top = &mut self.watch.top[block as usize];
         *seen = (*seen).max(version);
         *top = (*top).max(g);
     }

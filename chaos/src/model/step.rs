@@ -495,7 +495,8 @@ impl Model {
             }
             Action::Commit { proposal, heard } => return self.commit(state, proposal, heard),
             Action::Learn(g) => {
-                let (committed, holder) = (state.meta.config, state.holder(g));
+                let committed = state.meta.config;
+                let holder = state.holder(g);
                 let proposed = holder.proposed?;
                 let same = (committed.insync, committed.joining) == (proposed.insync, proposed.joining);
                 let ours = same && (state.meta.proposer == g || !rules.has(Rule::OwnOutcome));
@@ -618,7 +619,8 @@ impl Model {
         if is_agreed || found.version().generation() == g || !self.rules.has(Rule::WriteBack) {
             return self.hold_read(state, g, block, found, from);
         }
-        let (seen, top) = (state.watch.seen[block as usize], state.watch.top[block as usize]);
+        let seen = state.watch.seen[block as usize];
+        let top = state.watch.top[block as usize];
         let broken = state.judge_read(block, found, seen, top);
         self.write(state, g, block, found.is_absent());
         Some(broken)
@@ -637,7 +639,8 @@ impl Model {
     /// A read has its answer, and waits until enough members vouch for it.
     fn hold_read(&self, state: &mut State, g: u8, block: u8, found: Cell, vouched: Set) -> Option<Option<Broken>> {
         let rules = self.rules;
-        let (seen, top) = (state.watch.seen[block as usize], state.watch.top[block as usize]);
+        let seen = state.watch.seen[block as usize];
+        let top = state.watch.top[block as usize];
         let holder = state.holder_mut(g);
         if self.scope.reads == Reads::Granted {
             if !holder.is_vouched(rules, holder.granted_by) {
@@ -760,7 +763,8 @@ impl Model {
         let configs = state.devices.map(|device| device.epoch);
         let acts = state.holders.map(|holder| holder.acts());
         let meta = state.meta;
-        let (epochs, last) = (self.rules.has(Rule::EpochMatches), self.rules.has(Rule::LastGeneration));
+        let epochs = self.rules.has(Rule::EpochMatches);
+        let last = self.rules.has(Rule::LastGeneration);
         state.net.retain(|message| match message.end() {
             End::To(device) => {
                 let outdated = match message {

@@ -91,7 +91,9 @@ impl World {
             }
             (5.., Role::Out) => self.role = Role::Joining(0),
             (5.., Role::Joining(BLOCKS)) if self.device != self.others => {
-                let (story, device, others) = (self.story.join("; "), self.device, self.others);
+                let story = self.story.join("; ");
+                let device = self.device;
+                let others = self.others;
                 return Err(format!(
                     "{story}; d is admitted with {device:?}, and the others have {others:?}"
                 ));

@@ -48,7 +48,8 @@ pub(super) fn check(args: &ModelArgs) -> (bool, Value) {
     let walks = args.walks.saturating_mul(WALKS_FACTOR);
     let broken = walk::search(args.seed..args.seed.saturating_add(walks), None);
     if !args.json {
-        let (all, seed) = (Rule::ALL.len(), args.seed);
+        let all = Rule::ALL.len();
+        let seed = args.seed;
         println!(
             "{SCOPE}: {} of {all} rules are shown to be needed; {walks} walks from seed {seed}",
             all - unproven.len()

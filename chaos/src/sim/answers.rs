@@ -73,7 +73,8 @@ impl World {
             return Ok(());
         }
         session.phase = SessionPhase::Closing;
-        let (client, handle) = (session.client, session.handle);
+        let client = session.client;
+        let handle = session.handle;
         self.trace.event(
             now,
             &[31, client.into(), handle.0.into()],
@@ -145,7 +146,9 @@ impl World {
         let place = (plan.sector, plan.sectors);
         let number = self.history.call(now, session.guest.session, id, plan.kind, place);
         let op = session.guest.begin(number, plan);
-        let (client, handle, volume) = (session.client, session.handle, session.volume);
+        let client = session.client;
+        let handle = session.handle;
+        let volume = session.volume;
         self.device_asks(index, number, plan);
         let numbers = [
             32,
@@ -187,7 +190,8 @@ impl World {
             let words = format!("{process} answered {op:?} of {volume:?}, which nobody waits for");
             return Err(self.broken("every operation is answered once", words));
         };
-        let (index, of_volume) = (session.guest.session, session.volume);
+        let index = session.guest.session;
+        let of_volume = session.volume;
         session.done += u64::from(result.is_ok());
         let aimed = session.guest.aim.is_some();
         let think = self.options.volumes[of_volume].think;

@@ -101,7 +101,8 @@ pub(super) fn judge_move(state: &State, sizes: &Sizes, command: &MoveMember) -> 
         ..
     } = *command;
     let id = GroupId { volume, index };
-    let (group, target) = (&state.groups()[&id], &state.devices()[&to]);
+    let group = &state.groups()[&id];
+    let target = &state.devices()[&to];
     let fault = if group.in_sync.len() < state.volumes()[&volume].replicas.into() {
         "its group lacks a replica"
     } else if is_less_safe(state, group, &from, &to) {
@@ -140,8 +141,10 @@ impl World {
         } else {
             QUIET
         };
-        let (end, mut changed) = (self.now() + BALANCE_BOUND, self.now());
-        let (mut begun, mut last) = (BTreeMap::new(), BTreeSet::new());
+        let end = self.now() + BALANCE_BOUND;
+        let mut changed = self.now();
+        let mut begun = BTreeMap::new();
+        let mut last = BTreeSet::new();
         loop {
             self.pass(Duration::from_secs(1))?;
             let Some(state) = self.newest_state().cloned() else {
@@ -212,7 +215,8 @@ impl World {
             .filter(|to| is_usable(to) && !group.in_sync.contains(to));
         let mut pairs = targets.flat_map(|to| group.in_sync.iter().map(move |from| (from, to)));
         let (from, to) = pairs.find(|(from, to)| {
-            let (high, low) = (sizes.on(state, from), sizes.on(state, to));
+            let high = sizes.on(state, from);
+            let low = sizes.on(state, to);
             level(from, high) > level(to, low) + 10.1
                 && level(from, high - bytes) >= level(to, low + bytes)
                 && !is_less_safe(state, group, from, to)

@@ -164,7 +164,8 @@ impl World {
 
     /// While the faults last, most new guests are block devices.
     pub(super) fn plug(&mut self, session: usize) -> Result<(), Broken> {
-        let (devices, named) = (&mut self.devices, &mut self.names.guests[session]);
+        let devices = &mut self.devices;
+        let named = &mut self.names.guests[session];
         if self.options.devices && self.busy && named.first_session == session {
             named.comes_back = devices.rng.permille(350);
             if !devices.all.contains_key(&session) && !devices.rng.permille(devices.forced_permille) {
@@ -173,7 +174,8 @@ impl World {
                 devices.add(session, is_forced, family, None);
             }
         }
-        let (client, handle) = (self.sessions[session].client, self.sessions[session].handle);
+        let client = self.sessions[session].client;
+        let handle = self.sessions[session].handle;
         let Some(device) = self.device_of(session) else {
             return Ok(());
         };
@@ -273,11 +275,9 @@ impl World {
             .chain(target)
             .filter(|guest| self.devices.all.contains_key(guest));
         for guest in Vec::from_iter(known) {
-            let (named, client, volume) = (
-                self.names.guests[guest],
-                self.sessions[guest].client,
-                self.sessions[guest].volume,
-            );
+            let named = self.names.guests[guest];
+            let client = self.sessions[guest].client;
+            let volume = self.sessions[guest].volume;
             match self.devices.rng.below(400) {
                 0 => {
                     let turn = self.devices.seen[&named.volume].record.turn;
@@ -397,7 +397,8 @@ impl World {
 
     /// An operation was done under an attachment.
     pub(super) fn device_lives(&mut self, session: usize, number: OpNumber) {
-        let (now, op) = (self.now(), self.history.op(number));
+        let now = self.now();
+        let op = self.history.op(number);
         let Some(seen) = self.devices.seen.get_mut(&op.volume) else {
             return;
         };

@@ -159,7 +159,8 @@ impl Disk {
         if written.is_empty() {
             return None;
         }
-        let (at, count) = (at.0, blocks.len() as u64);
+        let at = at.0;
+        let count = blocks.len() as u64;
         let (fault, lost) = match lie {
             Lie::Lost => (Fault::LostWrite, Vec::new()),
             Lie::Misdirected(by) => {

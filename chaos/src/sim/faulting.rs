@@ -448,7 +448,8 @@ impl World {
     fn pair(&mut self) -> Option<(Process, Process)> {
         let processes = self.processes();
         for _ in 0..8 {
-            let (a, b) = (*self.faulting.rng.pick(&processes), *self.faulting.rng.pick(&processes));
+            let a = *self.faulting.rng.pick(&processes);
+            let b = *self.faulting.rng.pick(&processes);
             let speak = match (a, b) {
                 (Process::Meta(a), Process::Meta(b)) => a != b,
                 (Process::Node(a), Process::Node(b)) => a != b,
@@ -728,7 +729,8 @@ impl World {
         let session = &mut self.sessions[index];
         if session.phase == SessionPhase::Open {
             session.phase = SessionPhase::Fenced;
-            let (client, volume) = (session.client, session.handle);
+            let client = session.client;
+            let volume = session.handle;
             self.schedule.at(self.schedule.now(), Event::Close { client, volume });
         }
     }

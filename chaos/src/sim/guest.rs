@@ -158,14 +158,16 @@ impl Guest {
             if self.scan.is_empty() {
                 self.scan = first..first + count.min(SCAN_BLOCKS_MAX);
             }
-            let (block, blocks) = (self.scan.start, rng.within(1, 3).min(self.scan.end - self.scan.start));
+            let block = self.scan.start;
+            let blocks = rng.within(1, 3).min(self.scan.end - self.scan.start);
             self.scan.start += blocks;
             return Plan::read(block, blocks);
         }
         let mix = self.aim.map_or(options.mix, |aim| aim.mix);
         let blocks = rng.within(1, options.blocks_max.min(count));
         let block = first + rng.below(count - blocks + 1);
-        let (mut sector, mut sectors) = (block * per_block, blocks * per_block);
+        let mut sector = block * per_block;
+        let mut sectors = blocks * per_block;
         let (kind, how) = match rng.weighted(&mix) {
             0 => (OpKind::Read, How::Read),
             1 => (OpKind::Write, How::Write),

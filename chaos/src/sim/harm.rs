@@ -123,10 +123,8 @@ impl World {
     /// write was never acknowledged, or one replica is enough for the volume. Then the other members mark the block as
     /// lost (rule 37), and a snapshot keeps that mark.
     pub(super) fn has_harmed_only_copy(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
-        let (line, record) = (
-            self.history.line_of(volume),
-            &self.volumes[self.index_of(volume)].created.volume,
-        );
+        let line = self.history.line_of(volume);
+        let record = &self.volumes[self.index_of(volume)].created.volume;
         let may_be_only_copy = |writer: OpNumber| {
             record.allow_single_replica || !matches!(self.history.op(writer).ended, Some((.., End::Done(_))))
         };

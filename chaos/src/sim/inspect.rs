@@ -229,7 +229,8 @@ impl Inspected {
     }
 
     fn add_run(&mut self, group: GroupId, run: &Run, held: &mut Held) -> Result<(), String> {
-        let (chunk, layer) = (run.range.chunk(), run.layer);
+        let chunk = run.range.chunk();
+        let layer = run.layer;
         if run.state.version == Version::OF_ORIGIN && run.state.content == Content::Zero {
             // A flattened clone has very many of these. One entry behind the chunk's blocks counts them.
             held.entry((chunk.0, layer, u32::MAX)).or_insert((run.state, 0)).1 += run.range.count();
@@ -300,7 +301,8 @@ pub fn difference(
     }
     let places: std::collections::BTreeSet<_> = a.keys().chain(b.keys()).collect();
     for place in places {
-        let (left, right) = (a.get(place), b.get(place));
+        let left = a.get(place);
+        let right = b.get(place);
         let excused = match (left, right) {
             (Some((one, _)), Some((other, _))) => {
                 let damaged = |state: &BlockState, rotten: bool| rotten && state.content == Content::Damaged;
@@ -336,15 +338,18 @@ mod tests {
             let version = Version::new(generation, Seq::new(sequence).expect("it fits"));
             Held::from([((0, Layer(0), 7), (BlockState { content, version }, 0))])
         };
-        let (older, newer) = (held(Content::Zero, 1), held(Content::Damaged, 2));
+        let older = held(Content::Zero, 1);
+        let newer = held(Content::Damaged, 2);
         let differ = |a_rotten, open| difference((&newer, a_rotten), (&older, false), |_, _| open).is_some();
         assert!(!differ(true, true));
         assert!(differ(true, false) && differ(false, true));
         // What the other has is newer: nothing excuses that.
-        let (older, newer) = (held(Content::Damaged, 1), held(Content::Zero, 2));
+        let older = held(Content::Damaged, 1);
+        let newer = held(Content::Zero, 2);
         assert!(difference((&older, true), (&newer, false), |_, _| true).is_some());
         // Nor a block that can be read.
-        let (older, newer) = (held(Content::Zero, 1), held(Content::Zero, 2));
+        let older = held(Content::Zero, 1);
+        let newer = held(Content::Zero, 2);
         assert!(difference((&newer, true), (&older, true), |_, _| true).is_some());
     }
 }

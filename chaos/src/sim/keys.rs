@@ -189,7 +189,8 @@ pub fn theft(attempt: u64, capability: Capability, cluster: ClusterId, device: D
         volume: capability.volume,
         generation: capability.generation,
     };
-    let (client, node) = (remote(Process::Client(u8::MAX)), remote(Process::Node(u8::MAX)));
+    let client = remote(Process::Client(u8::MAX));
+    let node = remote(Process::Node(u8::MAX));
     match attempt % 4 {
         0 => (client, vec![hello(None), Message::Seal(Seal::new(capability))]),
         1 => (client, vec![hello(Some(capability))]),

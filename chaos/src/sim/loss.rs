@@ -204,7 +204,8 @@ impl World {
                 return false;
             };
             let volume = &volume.created.volume;
-            let (replicas, quorum) = (usize::from(volume.replicas), usize::from(volume.write_quorum));
+            let replicas = usize::from(volume.replicas);
+            let quorum = usize::from(volume.write_quorum);
             let on: Vec<u8> = group
                 .in_sync
                 .iter()

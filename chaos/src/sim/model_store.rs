@@ -303,7 +303,8 @@ impl Kept {
 
     /// What the view of `from` shows from there on and before `to`, in order.
     fn shown(&self, from: Place, to: Place) -> impl Iterator<Item = (Place, BlockState)> {
-        let (group, view) = (from.0, from.2);
+        let group = from.0;
+        let view = from.2;
         let chunk = move |first: ChunkIndex| {
             let ((_, chunk, ..), _) = self
                 .blocks

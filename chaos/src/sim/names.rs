@@ -71,7 +71,8 @@ impl Names {
     fn outdated_target(&self, served: &[usize]) -> Option<(usize, usize)> {
         let name = |session: usize| self.guests[session].first_session;
         served.windows(2).enumerate().find_map(|(at, pair)| {
-            let (before, target) = (pair[0], pair[1]);
+            let before = pair[0];
+            let target = pair[1];
             let source = self.guests[target].source.filter(|_| name(before) != name(target))?;
             let is_source = |session: &usize| name(*session) == name(source) && *session <= source;
             (!is_source(&before) && served[..at].iter().any(is_source)).then_some((target, before))
@@ -125,7 +126,8 @@ impl World {
         };
         let is_away = of_guest().all(|(session, _)| session.phase == SessionPhase::Over);
         let first = &self.sessions[guest.first_session];
-        let (client, volume) = (first.client, first.volume);
+        let client = first.client;
+        let volume = first.volume;
         let last_served = names
             .served
             .get(&guest.volume)

@@ -538,7 +538,8 @@ impl<M: Clone> Network<M> {
 
     fn arrive(&mut self, now: Time, link: Link, at: Side) -> Option<(Process, Delivery<M>)> {
         let connection = self.links.get(&link)?;
-        let (to, from) = (connection.ends[at as usize], connection.ends[at.other() as usize]);
+        let to = connection.ends[at as usize];
+        let from = connection.ends[at.other() as usize];
         let blocked = self.is_blocked(from, to);
         let listening = self.up.contains(&to);
         let connection = self.links.get_mut(&link).expect("looked up above");

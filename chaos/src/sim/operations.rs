@@ -85,10 +85,8 @@ impl World {
         let members = state.groups().values().flat_map(|group| &group.in_sync);
         let holding: BTreeSet<u8> = members.filter_map(|device| self.setup.node_of(device)).collect();
         let emptied = (0..self.options.nodes).filter(|node| self.is_draining(state, *node) && !holding.contains(node));
-        let (emptied, filled) = (
-            emptied.count() as u64,
-            holding.iter().filter(|node| **node >= first).count() as u64,
-        );
+        let emptied = emptied.count() as u64;
+        let filled = holding.iter().filter(|node| **node >= first).count() as u64;
         for (name, count) in [("emptied", emptied), ("filled", filled)] {
             if count > 0 {
                 *self.faulting.counts.entry(name).or_default() += count;

@@ -25,7 +25,8 @@ impl World {
         }
         session.seal_probed = Some(generation);
         let created = &self.volumes[session.volume].created;
-        let (id, volume) = (created.id, &created.volume);
+        let id = created.id;
+        let volume = &created.volume;
         let quorum = if volume.allow_single_replica {
             1
         } else {
@@ -80,10 +81,8 @@ impl World {
         };
         let at = (block % u64::from(BLOCKS_PER_CHUNK)) as u32;
         let range = BlockRange::new(chunk, at, 1).expect("one block of a chunk");
-        let (quorum, alone) = (
-            usize::from(created.volume.write_quorum),
-            created.volume.allow_single_replica,
-        );
+        let quorum = usize::from(created.volume.write_quorum);
+        let alone = created.volume.allow_single_replica;
         let known = self.in_sync_nodes(group);
         let quorum = match &known {
             Some(in_sync) if alone => quorum.min(in_sync.len()),

@@ -112,7 +112,8 @@ impl World {
     /// Takes the place of the load with faults. The limits come when the volumes are attached already.
     pub(super) fn saturate(&mut self) -> Result<(), Broken> {
         let rng = &mut Rng::stream(self.options.seed, "qos");
-        let (floor, limit) = (rng.within(150, 300), rng.within(15, 30));
+        let floor = rng.within(150, 300);
+        let limit = rng.within(15, 30);
         let weights = [rng.within(5, 30), rng.within(200, 400), rng.within(50, 100)];
         let all = [
             qos(0, floor, weights[0]),
@@ -133,7 +134,8 @@ impl World {
         for guest in 0..4 {
             self.wake_guest(Process::Client(guest), self.sessions[usize::from(guest)].handle);
         }
-        let (first, rates) = (self.rates_during(WARM_UP)?, self.rates_during(MEASURED)?);
+        let first = self.rates_during(WARM_UP)?;
+        let rates = self.rates_during(MEASURED)?;
         let [floor, limit] = [floor, limit].map(|it| it as f64);
         let rest = rates[..3].iter().sum::<f64>() - floor;
         let part = |guest: usize| rest * weights[guest] as f64 / weights.iter().sum::<u64>() as f64;

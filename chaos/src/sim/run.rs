@@ -536,7 +536,8 @@ impl World {
             let status = actor.status()?;
             let open = status.fetching > 0 || status.fetching_bytes > 0;
             open.then(|| {
-                let (fetches, bytes) = (status.fetching, status.fetching_bytes);
+                let fetches = status.fetching;
+                let bytes = status.fetching_bytes;
                 format!("{process} still waits for {fetches} fetches and {bytes} bytes of other nodes")
             })
         })

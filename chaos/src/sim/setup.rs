@@ -84,7 +84,8 @@ impl Setup {
             .map(|i| (Process::Meta(i), MemoryLogStore::new(first.clone())))
             .collect();
         let mut bytes = || std::array::from_fn(|_| rng.word() as u8);
-        let (cluster, key) = (ClusterId(bytes()), bytes());
+        let cluster = ClusterId(bytes());
+        let key = bytes();
         let mut secret = [0; 32];
         secret[..16].copy_from_slice(&key);
         Setup {
@@ -189,7 +190,8 @@ impl Setup {
 
     /// Two nodes, whose processes do not run, have each other's device from now on.
     pub(super) fn swap(&mut self, (a, b): (u8, u8)) {
-        let (a, b) = (usize::from(a), usize::from(b));
+        let a = usize::from(a);
+        let b = usize::from(b);
         self.devices.swap(a, b);
         if !self.models.is_empty() {
             self.models.swap(a, b);

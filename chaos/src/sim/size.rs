@@ -110,7 +110,8 @@ impl World {
         self.write_blocks(session, 0..HELD)?;
         for _ in 0..ROUNDS {
             self.become_equal(session)?;
-            let (fault, node) = (*rng.pick(&FAULTS), rng.below(3) as u8);
+            let fault = *rng.pick(&FAULTS);
+            let node = rng.below(3) as u8;
             let now = self.now();
             self.trace
                 .event(now, &[70], format_args!("fault: {fault:?}, node {node}"));
@@ -178,7 +179,8 @@ impl World {
 
     /// Attaches the volume by reading a block, and counts what that costs.
     fn attach_under(&mut self, fault: Fault, node: u8, block: u64) -> Result<usize, Broken> {
-        let (frames, reads) = (self.net.counts.frames, self.disks.iter().map(|disk| disk.reads));
+        let frames = self.net.counts.frames;
+        let reads = self.disks.iter().map(|disk| disk.reads);
         let reads: Vec<u64> = reads.collect();
         if fault == Fault::AllSlow {
             self.disks.iter_mut().for_each(|disk| disk.slow(true));

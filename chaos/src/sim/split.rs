@@ -339,7 +339,8 @@ impl World {
             Load::Status => [0, 0, 0, 0, 0, 0, 1],
         };
         session.guest.aim = Some(Aim { focus: play.focus, mix });
-        let (client, handle) = (session.client, session.handle);
+        let client = session.client;
+        let handle = session.handle;
         self.wake_guest(Process::Client(client), handle);
     }
 

@@ -92,7 +92,8 @@ pub fn first_difference(a: &Trace, b: &Trace) -> Option<(usize, String, String)>
     let absent = "(the trace ends here)";
     let longest = a.lines.len().max(b.lines.len());
     for i in 0..longest {
-        let (left, right) = (a.lines.get(i), b.lines.get(i));
+        let left = a.lines.get(i);
+        let right = b.lines.get(i);
         if left != right {
             let text = |line: Option<&String>| line.map_or(absent.to_string(), String::clone);
             return Some((i, text(left), text(right)));

@@ -170,7 +170,8 @@ impl World {
         };
         levels.installed.insert(process, level);
         levels.may_finish |= levels.plan.is_empty() || levels.rng.permille(50);
-        let (pause, away) = (levels.rng.spread(levels.pause), levels.rng.span(RESTART.0, RESTART.1));
+        let pause = levels.rng.spread(levels.pause);
+        let away = levels.rng.span(RESTART.0, RESTART.1);
         self.later(pause, Strike::Upgrade);
         self.note(format_args!("{process} gets the program of level {level}"));
         if may_restart(&self.options, process)

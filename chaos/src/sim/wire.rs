@@ -38,7 +38,8 @@ pub fn decode(frame: &EncodedFrame) -> Result<Envelope, FrameError> {
 pub fn flip_bit(frame: &EncodedFrame, draw: u64) -> EncodedFrame {
     let mut frame = frame.clone();
     let bit = draw % (frame.len() as u64 * 8);
-    let (byte, mask) = ((bit / 8) as usize, 1u8 << (bit % 8));
+    let byte = (bit / 8) as usize;
+    let mask = 1u8 << (bit % 8);
     if byte < frame.head.len() {
         let mut head = frame.head.to_vec();
         head[byte] ^= mask;

@@ -89,9 +89,11 @@ mod tests {
 
     #[test]
     fn a_range_has_one_owner_at_a_time() {
-        let (one, other) = (DevPorts::lease(), DevPorts::lease());
+        let one = DevPorts::lease();
+        let other = DevPorts::lease();
         assert!(one.first.abs_diff(other.first) >= PORTS_EACH);
-        let (one, other) = (Loopback::lease(), Loopback::lease());
+        let one = Loopback::lease();
+        let other = Loopback::lease();
         assert_ne!(one.host(1), other.host(1));
         assert_ne!(unused(), unused());
     }

@@ -85,7 +85,8 @@ impl Golden {
 
     /// For a list that may grow without a new level, and must never lose a line.
     pub fn growing(&self, list: &str, lines: impl IntoIterator<Item = String>) {
-        let (path, now) = (self.dir.join(format!("{list}.txt")), facts(lines));
+        let path = self.dir.join(format!("{list}.txt"));
+        let now = facts(lines);
         let kept = if path.exists() { load(&path) } else { Samples::new() };
         let gone = Vec::from_iter(kept.keys().filter(|line| !now.contains_key(*line)));
         assert!(

@@ -28,11 +28,9 @@ impl MetaDisk {
     /// # Errors
     /// In words: something of what it needs is missing or fails.
     pub fn new(dir: &Path, name: &str, seed: u64) -> Result<MetaDisk, String> {
-        let (backing, shims, mount) = (
-            dir.join(format!("{name}.img")),
-            dir.join(format!("{name}-shim")),
-            dir.join(format!("{name}-disk")),
-        );
+        let backing = dir.join(format!("{name}.img"));
+        let shims = dir.join(format!("{name}-shim"));
+        let mount = dir.join(format!("{name}-disk"));
         let failed = |error: std::io::Error| format!("a disk for {name}: {error}");
         fs::create_dir_all(&shims).map_err(failed)?;
         fs::create_dir_all(&mount).map_err(failed)?;

@@ -164,7 +164,9 @@ pub fn listening(pid: i32) -> Vec<SocketAddr> {
         .filter_map(|line| {
             let fields: Vec<&str> = line.split_whitespace().collect();
             // Fields: number, local address, remote address, state (0A is LISTEN), …, inode.
-            let (local, state, inode) = (fields.get(1)?, fields.get(3)?, fields.get(9)?);
+            let local = fields.get(1)?;
+            let state = fields.get(3)?;
+            let inode = fields.get(9)?;
             (*state == "0A" && sockets.contains(*inode)).then_some(())?;
             let (address, port) = local.split_once(':')?;
             let address = u32::from_str_radix(address, 16).ok()?.to_ne_bytes();
@@ -259,7 +261,8 @@ pub fn run(command: &mut Command) -> Ran {
         let bytes = fs::read(files.path().join(name)).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     };
-    let (out, err) = (text("out"), text("err"));
+    let out = text("out");
+    let err = text("err");
     let status = status.unwrap_or_else(|| panic!("{command:?} had not ended after {PROGRAM_BOUND:?}:\n{out}\n{err}"));
     Ran { status, out, err }
 }

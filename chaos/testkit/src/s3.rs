@@ -50,7 +50,8 @@ impl Server {
     /// Garage, which has neither. `None` if the test is skipped.
     pub fn garage() -> Option<Server> {
         let mut server = Server::new(("garage", "garage of conda-forge"), false)?;
-        let (address, host) = (server.address(), server.address().ip());
+        let address = server.address();
+        let host = server.address().ip();
         let config = format!(
             "metadata_dir = 'meta'\ndata_dir = 'data'\ndb_engine = 'sqlite'\nreplication_factor = 1\n\
              rpc_bind_addr = '{host}:3901'\nrpc_public_addr = '{host}:3901'\nrpc_secret = '{SECRET}'\n\
@@ -144,7 +145,8 @@ impl Server {
 
     /// The section `[stores.NAME]` for `s3://{place}`.
     pub fn section(&self, name: &str, place: &str) -> String {
-        let (endpoint, dir) = (self.endpoint(), self.dir().display());
+        let endpoint = self.endpoint();
+        let dir = self.dir().display();
         let ca = self.is_tls.then(|| format!("ca_file = '{dir}/public.crt'\n"));
         format!(
             "\n[stores.{name}]\nurl = 's3://{place}'\nendpoint = '{endpoint}'\nsecret_file = '{dir}/s3.secret'\n{}",
@@ -168,7 +170,8 @@ impl Server {
 
     /// The texts of all elements with this tag, in the answer to a GET.
     pub fn texts(&self, path: &str, tag: &str) -> Vec<String> {
-        let (answer, tag) = (self.request("GET", path, &[]).expect(path), format!("<{tag}>"));
+        let answer = self.request("GET", path, &[]).expect(path);
+        let tag = format!("<{tag}>");
         let texts = answer.split(&tag).skip(1).filter_map(|rest| rest.split('<').next());
         texts.map(String::from).collect()
     }

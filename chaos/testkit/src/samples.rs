@@ -28,7 +28,8 @@ pub const KEY: ClusterKey = ClusterKey([1; 32]);
 
 /// A credential with the cluster key.
 pub static CREDENTIAL: LazyLock<Credential> = LazyLock::new(|| {
-    let (authority, claims) = (Authority::new(CLUSTER, &KEY), Claims::new("host-4", &[Role::Node]));
+    let authority = Authority::new(CLUSTER, &KEY);
+    let claims = Claims::new("host-4", &[Role::Node]);
     let key = SecretKey::from_seed(&[3; 32]);
     Credential {
         certificate: authority.certify(key.public(), &claims, &[]),
@@ -128,7 +129,8 @@ pub fn messages() -> Vec<Message> {
 }
 
 fn of_sessions(holder: Holder, version: Version) -> Vec<Message> {
-    let (group, capability) = (GroupIndex(2), capability());
+    let group = GroupIndex(2);
+    let capability = capability();
     vec![
         Message::Hello(Hello {
             version_min: 1,
@@ -185,7 +187,9 @@ fn blocks<T: From<Vec<u8>>>(count: usize) -> T {
 }
 
 fn of_writes(holder: Holder, range: BlockRange, version: Version) -> Vec<Message> {
-    let (group, layer, capability) = (GroupIndex(2), Layer(4), capability());
+    let group = GroupIndex(2);
+    let layer = Layer(4);
+    let capability = capability();
     let [data, zero] = [Content::Data(Checksum(9)), Content::Zero].map(|content| BlockState { content, version });
     let write = |data| {
         Message::Write(Write {
@@ -248,7 +252,8 @@ fn of_writes(holder: Holder, range: BlockRange, version: Version) -> Vec<Message
 }
 
 fn of_reads(holder: Holder, range: BlockRange, version: Version) -> Vec<Message> {
-    let (group, layer) = (GroupIndex(2), Layer(4));
+    let group = GroupIndex(2);
+    let layer = Layer(4);
     let contents = [
         Content::Data(Checksum(9)),
         Content::Zero,
@@ -297,7 +302,8 @@ fn of_reads(holder: Holder, range: BlockRange, version: Version) -> Vec<Message>
 }
 
 fn of_views(holder: Holder, range: BlockRange) -> [Message; 4] {
-    let (group, cut) = (GroupIndex(1), table().last_cut());
+    let group = GroupIndex(1);
+    let cut = table().last_cut();
     let views = VolumeViews {
         table: table(),
         last_number: Layer(6),

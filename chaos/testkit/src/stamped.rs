@@ -92,9 +92,11 @@ impl Stamped {
 
     /// Reads every block: it must hold what it may hold. What was seen must be seen from then on.
     pub fn check(&mut self, nbd: &mut Connection) {
-        let (count, mut span) = (self.blocks.len() as u64, Vec::new());
+        let count = self.blocks.len() as u64;
+        let mut span = Vec::new();
         for (index, known) in (0..).zip(&mut self.blocks) {
-            let (block, within) = (self.first + index, (index % SPAN_MAX * BLOCK) as usize);
+            let block = self.first + index;
+            let within = (index % SPAN_MAX * BLOCK) as usize;
             if within == 0 {
                 span = nbd.read(block * BLOCK, (SPAN_MAX.min(count - index) * BLOCK) as u32);
             }

@@ -74,7 +74,9 @@ impl Client {
 
     /// Queues a request. It is sent with the next [`wait`](Self::wait) for its queue.
     pub fn submit(&mut self, slot: usize, request: Request, offset: u64, bytes: usize) {
-        let (buffer, flags, count) = (self.address(slot), ReqFlags::empty(), self.queues.len());
+        let buffer = self.address(slot);
+        let flags = ReqFlags::empty();
+        let count = self.queues.len();
         assert!(bytes <= self.slot_bytes || matches!(request, Request::Discard | Request::WriteZeroes));
         self.is_busy[slot] = true;
         let queue = &mut self.queues[slot % count];

@@ -107,7 +107,8 @@ fn random_walks_keep_the_promises_and_go_on_with_one_member_dead() {
 
 #[test]
 fn a_walk_goes_the_same_way_each_time() {
-    let (one, two) = (walk::walk(Rules::ALL, 7), walk::walk(Rules::ALL, 7));
+    let one = walk::walk(Rules::ALL, 7);
+    let two = walk::walk(Rules::ALL, 7);
     assert_eq!(
         (one.steps, one.attachments, one.changes),
         (two.steps, two.attachments, two.changes)
@@ -147,7 +148,8 @@ fn named(device: u8) -> (State, State) {
     let step = |state: &State, action| model.step(state, action).expect("it can happen").state;
     let holder = 1;
     let ejected = step(&scope.start(), Action::Eject { holder, device });
-    let (block, discard) = (0, false);
+    let block = 0;
+    let discard = false;
     let writing = Action::Write { holder, block, discard };
     let written = step(&scope.start(), writing);
     let to_device = |message: &Message| message.end() == End::To(device);

@@ -106,7 +106,8 @@ fn ways_between_namespaces_are_cut_in_silence_and_opened_again() {
         return;
     }
     let mut network = Network::new().unwrap();
-    let (one, other) = (network.join().unwrap(), network.join().unwrap());
+    let one = network.join().unwrap();
+    let other = network.join().unwrap();
     let port = echo(&network);
     // In the other namespace a proxy listens, so that there is a way from the one to the other.
     let address = network.address(other).to_string();

@@ -101,9 +101,11 @@ fn commands_have_the_effects_they_name() {
         return;
     }
     let place = place();
-    let (shim, file) = (&place.shim, open(&place.shim));
+    let shim = &place.shim;
+    let file = open(&place.shim);
     let kind = |result: io::Result<()>| result.unwrap_err().raw_os_error().unwrap();
-    let (eio, enospc) = (5, 28);
+    let eio = 5;
+    let enospc = 28;
     shim.handle_command("on write enospc once").unwrap();
     assert_eq!(kind(file.write_all_at(&[1; 4096], 0)), enospc);
     file.write_all_at(&[1; 4096], 0).unwrap();
@@ -184,8 +186,10 @@ fn two_devices_are_swapped_by_giving_each_the_others_file() {
     if !can_mount() {
         return;
     }
-    let (one, other) = (place(), place());
-    let (file_one, file_other) = (open(&one.shim), open(&other.shim));
+    let one = place();
+    let other = place();
+    let file_one = open(&one.shim);
+    let file_other = open(&other.shim);
     file_one.write_all_at(&[1; 512], 0).unwrap();
     file_other.write_all_at(&[2; 512], 0).unwrap();
     one.shim.settle().unwrap();

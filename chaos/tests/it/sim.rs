@@ -25,7 +25,8 @@ fn assert_kept(report: &Report) {
 #[test]
 fn a_seed_runs_the_same_twice() {
     for seed in [1, 2] {
-        let ((one, left), (two, right)) = (run_seed(seed, Keep::All), run_seed(seed, Keep::All));
+        let (one, left) = run_seed(seed, Keep::All);
+        let (two, right) = run_seed(seed, Keep::All);
         assert_eq!(first_difference(&left, &right), None);
         assert_eq!(one.hash, two.hash);
         assert!(left.events() > 1000, "something happened: {} events", left.events());

@@ -236,7 +236,8 @@ mod tests {
     fn check_hint(hint: &str) -> Result<(), String> {
         let mut root = Cli::command();
         root.build();
-        let (mut command, mut takes_value) = (&root, false);
+        let mut command = &root;
+        let mut takes_value = false;
         for word in hint.split_whitespace().take_while(|word| !["|", ";"].contains(word)) {
             if let Some(option) = word.strip_prefix("--").filter(|_| !word.contains('{')) {
                 let name = option.split('=').next();
@@ -268,7 +269,8 @@ mod tests {
             ]
             .map(|it| root.join(it)),
         );
-        let (mut count, mut wrong) = (0, Vec::new());
+        let mut count = 0;
+        let mut wrong = Vec::new();
         while let Some(path) = paths.pop() {
             paths.extend(path.read_dir().into_iter().flatten().map(|entry| entry.unwrap().path()));
             let text = std::fs::read_to_string(&path).unwrap_or_default().replace("\\\n", "");

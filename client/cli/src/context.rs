@@ -170,7 +170,8 @@ pub(crate) mod tests {
             host(name).save(&dir.path().join(name)).unwrap();
             Some(dir.path().join(name))
         };
-        let (mut global, mut config) = (Global::default(), Config::default());
+        let mut global = Global::default();
+        let mut config = Config::default();
         let found = |global: &Global, config: &Config| {
             let found = credential(global, config).unwrap().credential;
             format!("{} {}", found.name, found.meta[0])

@@ -30,7 +30,8 @@ fn read(path: &Path) -> io::Result<String> {
 
 /// Saves the metadata server addresses known to `client` in the `members` file of `service`, if they have changed.
 pub(crate) fn remember(state_dir: &Path, service: &str, client: &MetaClient) -> io::Result<()> {
-    let (path, mut addresses) = (state_dir.join(service).join("members"), client.endpoints());
+    let path = state_dir.join(service).join("members");
+    let mut addresses = client.endpoints();
     addresses.sort();
     let text = format!("{}\n{}\n", client.identity().cluster(), addresses.join("\n"));
     match read(&path) {

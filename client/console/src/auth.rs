@@ -116,10 +116,12 @@ impl Auth {
         }
         *token = self.sign_in.next_token(self.address);
         tracing::info!(%from, "a browser has signed in");
-        let (session, mut sessions) = (secret::<32>(), lock(&self.sessions));
+        let session = secret::<32>();
+        let mut sessions = lock(&self.sessions);
         sessions.push_front((TokenHash::of(session.as_bytes()), Instant::now()));
         sessions.truncate(SESSIONS_MAX);
-        let (prefix, secure) = (self.cookie_prefix(), if self.is_team() { "; Secure" } else { "" });
+        let prefix = self.cookie_prefix();
+        let secure = if self.is_team() { "; Secure" } else { "" };
         let cookie = format!(
             "{prefix}{session}; Path={}; HttpOnly; SameSite=Strict{secure}",
             self.base

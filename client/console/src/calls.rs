@@ -70,7 +70,8 @@ pub(crate) async fn status(meta: MetaClient) -> Result<ClusterStatus, ClientErro
 
 async fn rows(meta: MetaClient, prefix: String) -> Result<Rows, ClientError> {
     let most = if prefix.is_empty() { VOLUMES_MAX } else { LISTED_MAX };
-    let (mut rows, mut more) = (Vec::<Row>::new(), true);
+    let mut rows = Vec::<Row>::new();
+    let mut more = true;
     while more && rows.len() < most {
         let after = rows.last().map(|it| it.name.clone()).unwrap_or_default();
         let page = meta
@@ -104,7 +105,8 @@ async fn device_loads(meta: MetaClient) -> Result<BTreeMap<String, DeviceLoad>, 
 }
 
 async fn series(meta: MetaClient, volume: Option<VolumeSelector>) -> Result<ListSeriesResponse, ClientError> {
-    let (mut series, mut next) = (Vec::new(), Some(0));
+    let mut series = Vec::new();
+    let mut next = Some(0);
     while let Some(from) = next.filter(|_| series.len() < VOLUMES_MAX) {
         let page = meta
             .list_series(ListSeriesRequest {

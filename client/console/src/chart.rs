@@ -57,10 +57,8 @@ pub(crate) fn charts(history: &Known<LoadHistory>) -> Markup {
 }
 
 fn chart(measure: &Measure, points: &[LoadPoint]) -> Markup {
-    let (first, last) = (
-        points.first().copied().unwrap_or_default(),
-        points.last().copied().unwrap_or_default(),
-    );
+    let first = points.first().copied().unwrap_or_default();
+    let last = points.last().copied().unwrap_or_default();
     let age_minutes = |point: &LoadPoint| last.unix_ms.saturating_sub(point.unix_ms) as f64 / 60_000.0;
     let minutes = SPANS_MINUTES
         .into_iter()
@@ -109,7 +107,8 @@ fn chart(measure: &Measure, points: &[LoadPoint]) -> Markup {
 
 /// Renders the latency breakdown of reads or writes (limit, client, network, queue, device, flush) as one stacked bar.
 pub(crate) fn stages(title: &str, load: Option<IoLoad>, stages: Option<Stages>) -> Markup {
-    let (load, it) = (load.unwrap_or_default(), stages.unwrap_or_default());
+    let load = load.unwrap_or_default();
+    let it = stages.unwrap_or_default();
     let parts = [
         ("limit", it.limit_us),
         ("client", it.client_us),

@@ -55,7 +55,8 @@ fn anchor(line: &str) -> String {
 /// Renders the guide page `name` from `markdown` to HTML. `$SUBJECT` is replaced by `subject` after parsing, so that it
 /// cannot inject markup.
 pub(crate) fn render(name: &str, markdown: &str, subject: &str) -> Markup {
-    let (mut page, mut is_linked) = (String::new(), false);
+    let mut page = String::new();
+    let mut is_linked = false;
     let events = Parser::new_ext(markdown, Options::ENABLE_TABLES).into_offset_iter();
     let events = events.filter_map(|(mut event, range)| {
         match &mut event {

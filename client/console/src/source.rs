@@ -76,7 +76,8 @@ impl Slot {
     }
 
     fn end(&mut self, changes: u64, answer: Result<Value, Failure>) {
-        let (now, mut rest) = (Instant::now(), FRESH);
+        let now = Instant::now();
+        let mut rest = FRESH;
         let took = now - self.asking_since.take().unwrap_or(now);
         self.failure = answer.as_ref().err().cloned();
         match answer {
@@ -174,10 +175,8 @@ impl<'a> Visit<'a> {
     /// Sends the query if the cache entry `slot` is due for a refresh, and waits a limited time for the response. A
     /// response that arrives too late for this page is cached for the next one.
     async fn renew(&self, slot: &watch::Sender<Slot>, doing: String, question: Question) {
-        let (old, changes) = (
-            slot.borrow().clone(),
-            self.console.source.changes.load(Ordering::SeqCst),
-        );
+        let old = slot.borrow().clone();
+        let changes = self.console.source.changes.load(Ordering::SeqCst);
         // After an idle period, the cached response is too old to be shown as current.
         let is_recent = old.value.is_some() && old.rests_until.is_some_and(|due| due.elapsed() < LONG_WAIT);
         let can_do_without = old.changes >= changes && (is_recent || old.failure.is_some());
@@ -188,7 +187,8 @@ impl<'a> Visit<'a> {
             let _ = timeout_at(end, watcher.wait_for(|it| it.asking_since.is_none())).await;
         }
         if slot.send_if_modified(|it| it.begin(changes)) {
-            let (slot, endpoints) = (slot.clone(), self.console.config.meta.endpoints());
+            let slot = slot.clone();
+            let endpoints = self.console.config.meta.endpoints();
             let all_changes = self.console.source.changes.clone();
             tokio::spawn(async move {
                 let answer = question.await.map_err(|error| {

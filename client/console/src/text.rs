@@ -74,7 +74,8 @@ pub(crate) fn limits(limits: Option<Limits>) -> String {
 /// Combines read and write load: sums IOPS and bandwidth, and weights the mean latency by IOPS. Percentiles are left
 /// at 0.
 pub(crate) fn both(read: Option<IoLoad>, write: Option<IoLoad>) -> IoLoad {
-    let (read, write) = (read.unwrap_or_default(), write.unwrap_or_default());
+    let read = read.unwrap_or_default();
+    let write = write.unwrap_or_default();
     let iops = read.iops.saturating_add(write.iops);
     let time = |it: IoLoad| it.iops as f64 * it.mean_us as f64;
     IoLoad {

@@ -145,7 +145,8 @@ pub(crate) fn search(params: &Params, label: &str, kept: &str) -> Markup {
 pub(crate) fn paged<'a, T>(params: &Params, items: &'a [T], size: usize) -> (&'a [T], Markup) {
     let pages = items.len().div_ceil(size).max(1);
     let page = params.get("page").parse::<usize>().unwrap_or(1).clamp(1, pages);
-    let (start, end) = ((page - 1) * size, items.len().min(page * size));
+    let start = (page - 1) * size;
+    let end = items.len().min(page * size);
     let number = |value: usize| text::number(value as u64);
     let links = html! { @if pages > 1 { nav.pager aria-label="Pages" {
         span { (number(start + 1)) " to " (number(end)) " of " (number(items.len())) }

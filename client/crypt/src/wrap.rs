@@ -103,10 +103,8 @@ impl Wrapping {
     /// Decrypts the volume key. Returns `None` if `kek` or `owner` is wrong, or if the wrapped key was tampered with.
     pub fn open(&self, owner: Owner, kek: &Kek) -> Option<VolumeKey> {
         let mut sealed = Zeroizing::new(self.sealed);
-        let (nonce, data) = (
-            Nonce::assume_unique_for_key(self.nonce),
-            owner.additional_data(&self.ticket),
-        );
+        let nonce = Nonce::assume_unique_for_key(self.nonce);
+        let data = owner.additional_data(&self.ticket);
         let bytes = kek.cipher().open_in_place(nonce, data, &mut *sealed).ok()?;
         bytes.first_chunk().map(VolumeKey::new)
     }
@@ -141,7 +139,8 @@ mod tests {
 
     #[test]
     fn a_wrapping_opens_only_unchanged_with_its_kek_and_for_its_volume() {
-        let (key, kek) = (VolumeKey::new(&std::array::from_fn(|at| at as u8)), Kek([1; 32].into()));
+        let key = VolumeKey::new(&std::array::from_fn(|at| at as u8));
+        let kek = Kek([1; 32].into());
         let bytes = Wrapping::new(&key, owner(2, 3), &kek, "ticket".into(), [4; 12]).encode();
         let open = |bytes: &[u8], owner, kek| Wrapping::decode(bytes)?.open(owner, kek);
         assert_eq!(open(&bytes, owner(2, 3), &kek).unwrap().bytes(), key.bytes());

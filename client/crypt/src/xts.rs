@@ -105,8 +105,11 @@ mod tests {
         for vector in vectors {
             let lines: Vec<&str> = vector.lines().collect();
             let key = VolumeKey::new(&hex(&lines[..2].concat()).try_into().unwrap());
-            let (number, plain, encrypted) = (lines[2].parse().unwrap(), hex(lines[3]), hex(lines[4]));
-            let (mut block, mut out) = ([0; BLOCK_BYTES], [0; BLOCK_BYTES]);
+            let number = lines[2].parse().unwrap();
+            let plain = hex(lines[3]);
+            let encrypted = hex(lines[4]);
+            let mut block = [0; BLOCK_BYTES];
+            let mut out = [0; BLOCK_BYTES];
             block[..plain.len()].copy_from_slice(&plain);
             key.encrypt(number, &block, &mut out);
             assert_eq!(out[..plain.len()], encrypted);
@@ -137,7 +140,8 @@ mod tests {
             ),
         ];
         for (number, start, digest) in vectors {
-            let (mut encrypted, mut again) = ([0; BLOCK_BYTES], [0; BLOCK_BYTES]);
+            let mut encrypted = [0; BLOCK_BYTES];
+            let mut again = [0; BLOCK_BYTES];
             key.encrypt(number, &plain, &mut encrypted);
             assert_eq!(encrypted[..WORD_BYTES], hex(start));
             assert_eq!(

@@ -44,8 +44,11 @@ struct Frame {
 
 impl Frame {
     async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
-        let (head, flags, stream) = (from.read_u32().await?, from.read_u8().await?, from.read_u32().await?);
-        let (length, kind) = ((head >> 8) as usize, head as u8);
+        let head = from.read_u32().await?;
+        let flags = from.read_u8().await?;
+        let stream = from.read_u32().await?;
+        let length = (head >> 8) as usize;
+        let kind = head as u8;
         if length > FRAME_BYTES_MAX {
             return Err(malformed());
         }
@@ -91,7 +94,8 @@ async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin
     loop {
         let mut frame = Frame::read(&mut from).await?;
         if frame.kind == HEADERS {
-            let (mut block, mut flags) = (frame.fragment().ok_or_else(malformed)?.to_vec(), frame.flags);
+            let mut block = frame.fragment().ok_or_else(malformed)?.to_vec();
+            let mut flags = frame.flags;
             while flags & END_HEADERS == 0 {
                 let more = Frame::read(&mut from).await?;
                 if (more.kind, more.stream) != (CONTINUATION, frame.stream) || block.len() > FRAME_BYTES_MAX {
@@ -140,7 +144,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("csi.sock");
         tokio::spawn(crate::server::Plugin::default().serve(tokio::net::UnixListener::bind(&path).unwrap()));
-        let (mut client, mut encoder) = (UnixStream::connect(&path).await.unwrap(), loona_hpack::Encoder::new());
+        let mut client = UnixStream::connect(&path).await.unwrap();
+        let mut encoder = loona_hpack::Encoder::new();
         let frame = |kind, flags, stream, payload| {
             Frame {
                 kind,

@@ -66,7 +66,8 @@ impl Turns {
     {
         let key = key.to_string();
         let turn = self.take(call, &key).await?;
-        let (seen, work) = (turn.0.work.subscribe(), work(turn.clone()));
+        let seen = turn.0.work.subscribe();
+        let work = work(turn.clone());
         let task = tokio::spawn(async move {
             let result = work.await;
             match &result {
@@ -105,7 +106,8 @@ impl Turns {
                             waits_for: "its first step".into(),
                         });
                         all.insert(key.into(), seen);
-                        let (turns, key) = (self.clone(), key.into());
+                        let turns = self.clone();
+                        let key = key.into();
                         return Ok(Turn(Arc::new(Held { turns, key, work })));
                     }
                 }
@@ -173,7 +175,8 @@ mod tests {
 
     #[tokio::test]
     async fn work_outlives_its_call_holds_up_only_its_volume_and_says_why() {
-        let (turns, (finish, finished)) = (Turns::default(), oneshot::channel::<()>());
+        let turns = Turns::default();
+        let (finish, finished) = oneshot::channel::<()>();
         let first = turns.run(call("Stage", 20), "a", |turn| {
             turn.waits_for("mkfs");
             async { Ok(finished.await) }

@@ -132,7 +132,8 @@ fn how_to_get(volume: &str) -> String {
 /// Returns whether `pattern` matches all of `name`. A `*` matches any text.
 fn matches(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
-    let (first, last) = (parts.next().unwrap_or_default(), parts.next_back());
+    let first = parts.next().unwrap_or_default();
+    let last = parts.next_back();
     let Some(last) = last else { return pattern == name };
     let middle = name.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
     middle.is_some_and(|middle| {

@@ -147,7 +147,9 @@ pub(crate) async fn serve(
 ) {
     let places = Arc::new(Semaphore::new(CONTROL_CALLS_MAX));
     loop {
-        let (place, sockets, devices) = (places.clone().acquire_owned().await, sockets.clone(), devices.clone());
+        let place = places.clone().acquire_owned().await;
+        let sockets = sockets.clone();
+        let devices = devices.clone();
         export.until_accepting(true).await;
         let place = (place, export.control_calls.clone().read_owned().await);
         let accepted = tokio::select! {

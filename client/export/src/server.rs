@@ -103,7 +103,8 @@ impl ExportServer {
     /// # Errors
     /// A listen address is in use, the number of threads is invalid, or the metadata servers reject the credential.
     pub async fn start(meta: MetaClient, config: ExportConfig) -> Result<ExportServer, ExportError> {
-        let (export, cluster) = (Arc::new(Shared::new(config)), meta.identity().cluster().to_string());
+        let export = Arc::new(Shared::new(config));
+        let cluster = meta.identity().cluster().to_string();
         let mut old = match takeover::socket_of(&export.config.listen).filter(|_| export.config.takes_over) {
             Some(socket) => Predecessor::meet(&export, &socket, cluster.clone())
                 .await
@@ -114,7 +115,8 @@ impl ExportServer {
         let parts = Parts::bind(export.clone(), passed.unwrap_or_default())?;
         let running = Running::start(meta.clone(), &export.config.words, parts.settings, parts.frontends).await?;
         if let Some(id) = running.export_id() {
-            let (ended, tending) = (running.ended(), guests::tend(export.clone(), meta.clone(), id));
+            let ended = running.ended();
+            let tending = guests::tend(export.clone(), meta.clone(), id);
             tokio::spawn(async move {
                 tokio::select! {
                     _ = ended => {}
@@ -143,8 +145,10 @@ impl ExportServer {
         }
         let mut giver = None;
         if let Some(socket) = parts.takeover {
-            let (listener, listeners) = (socket.for_tokio().map_err(StartError::System)?, parts.listeners);
-            let (export, devices) = (export.clone(), devices.clone());
+            let listener = socket.for_tokio().map_err(StartError::System)?;
+            let listeners = parts.listeners;
+            let export = export.clone();
+            let devices = devices.clone();
             giver = Some((
                 Giver {
                     export,
@@ -258,7 +262,8 @@ impl Parts {
         if !(1..=THREADS_MAX).contains(&threads) {
             return Err(ExportError::Threads(threads));
         }
-        let (mut frontends, mut places) = (Vec::<Box<dyn Frontend>>::new(), Vec::new());
+        let mut frontends = Vec::<Box<dyn Frontend>>::new();
+        let mut places = Vec::new();
         let mut listeners = Vec::new();
         let mut bind = |place: &Listen, access| {
             let mut listener =

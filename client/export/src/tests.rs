@@ -58,7 +58,8 @@ impl World {
         let Listen::Tcp(address) = parts.places[1] else {
             unreachable!()
         };
-        let (rig, port) = (Rig::start(identity, &parts.settings, parts.frontends), address.port());
+        let rig = Rig::start(identity, &parts.settings, parts.frontends);
+        let port = address.port();
         World { rig, port, dir }
     }
 
@@ -88,7 +89,8 @@ impl DerefMut for World {
 #[test]
 fn what_one_connection_writes_another_reads_over_either_kind_of_socket() {
     let world = World::start();
-    let (mut unix, mut tcp) = (world.client(), Client::connect_tcp(world.port));
+    let mut unix = world.client();
+    let mut tcp = Client::connect_tcp(world.port);
     let data: Vec<u8> = (0..3 << 20).map(|i| (i % 251) as u8).collect();
     unix.write_at(4096, &data);
     assert!(tcp.read_at(4096, data.len()) == data);
@@ -100,7 +102,8 @@ fn what_one_connection_writes_another_reads_over_either_kind_of_socket() {
 #[test]
 fn a_volume_is_open_from_the_choice_of_the_export_to_the_last_connections_end() {
     let world = World::start();
-    let (mut first, second) = (world.client(), world.client());
+    let mut first = world.client();
+    let second = world.client();
     world.wait_told("open disk");
     drop(second);
     first.write_at(0, &[1; 4096]);
@@ -195,7 +198,8 @@ fn garbage_ends_its_own_connection_only() {
 #[test]
 fn an_end_in_order_lets_requests_end_and_releases_the_volume() {
     let mut world = World::start();
-    let (mut client, mut idle) = (world.client(), world.client());
+    let mut client = world.client();
+    let mut idle = world.client();
     world.change(|shared| shared.hold = true);
     client.send(WRITE, 1, 0, 4096, &[6; 4096]);
     world.wait_told("write 0+4096");

@@ -82,7 +82,8 @@ impl Work {
     async fn attend(&mut self) -> Infallible {
         let mut complaint = None;
         loop {
-            let (request, pause) = (self.request(), sleep(CALL_INTERVAL_MIN));
+            let request = self.request();
+            let pause = sleep(CALL_INTERVAL_MIN);
             match self.mover.meta.attend(request).await {
                 Ok(answer) => {
                     complaint = None;
@@ -131,7 +132,8 @@ impl Work {
         }
         for query in answer.queries {
             if self.queries.len() < QUERIES_MAX && !self.queries.contains_key(&query.id) {
-                let (id, mover) = (query.id, self.mover.clone());
+                let id = query.id;
+                let mover = self.mover.clone();
                 self.queries
                     .extend(spawn(async move || mover.answer(&query).await).map(|thread| (id, thread)));
             }
@@ -139,7 +141,8 @@ impl Work {
     }
 
     fn start(&mut self, order: internal::MoverJob) {
-        let (id, (wanted, unwanted)) = (order.id, oneshot::channel());
+        let id = order.id;
+        let (wanted, unwanted) = oneshot::channel();
         let job = Job::new(self.mover.clone(), self.id, order);
         let progress = job.progress.clone();
         if let Some(thread) = spawn(async move || job.run(unwanted).await) {
@@ -196,10 +199,8 @@ impl Running {
 /// Runs `work` on a dedicated thread. Jobs compress and encrypt, so on the runtime's workers they would delay the
 /// reports that renew their leases.
 fn spawn(work: impl AsyncFnOnce() + Send + 'static) -> Option<JoinHandle<()>> {
-    let (runtime, thread) = (
-        tokio::runtime::Handle::current(),
-        std::thread::Builder::new().name("cairn-job".into()),
-    );
+    let runtime = tokio::runtime::Handle::current();
+    let thread = std::thread::Builder::new().name("cairn-job".into());
     let spawned = thread.spawn(move || runtime.block_on(work()));
     spawned
         .inspect_err(|error| tracing::error!("can't start a thread: {error}"))

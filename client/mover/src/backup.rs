@@ -40,7 +40,8 @@ pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest)
 }
 
 async fn of_volume(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<BackedUp, Fault> {
-    let (meta, order) = (&job.mover.meta, &job.order);
+    let meta = &job.mover.meta;
+    let order = &job.order;
     let volume = meta.get_volume(VolumeSelector::id(order.volume_id).into()).await?;
     let (snapshot, opened) = open_snapshot(job).await?;
     if let Some(why) = &snapshot.freeze_failure {
@@ -91,7 +92,8 @@ async fn of_metadata(job: &Job, store: &Store) -> Result<BackedUp, Fault> {
 }
 
 fn request(job: &Job, snapshot: Uuid, taken_unix_ms: u64, volume: VolumeInfo) -> Result<BackupRequest, Fault> {
-    let (order, owner) = (&job.order, owner_of(job, job.order.volume_id));
+    let order = &job.order;
+    let owner = owner_of(job, job.order.volume_id);
     let schedule = Some(order.schedule.clone()).filter(|name| !name.is_empty());
     Ok(BackupRequest {
         series: match order.series.is_empty() {
@@ -132,13 +134,15 @@ pub(crate) fn owner_of(job: &Job, volume_id: u64) -> Owner {
 
 /// Compares a backup with its volume, over all blocks that have not been written since the backup.
 pub(crate) async fn compare(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<(), Fault> {
-    let (catalog, volume) = (catalog_of(store, series_of(&job.order)?).await?, &job.order.volume);
+    let catalog = catalog_of(store, series_of(&job.order)?).await?;
+    let volume = &job.order.volume;
     let backup = catalog.find(if job.order.backup.is_empty() {
         cairn_api::names::LATEST
     } else {
         &job.order.backup
     })?;
-    let (name, since) = (&backup.label.name, backup.label.snapshot);
+    let name = &backup.label.name;
+    let since = backup.label.snapshot;
     let mut reader = store.reader(catalog.series, backup, false).await?;
     let (_, opened) = open_snapshot(job).await?;
     let disk = Disk::new(&job.mover.meta, &opened);
@@ -160,7 +164,8 @@ pub(crate) async fn compare(job: &Job, store: &Store, report: &mut FinishJobRequ
 }
 
 async fn open_snapshot(job: &Job) -> Result<(admin::Snapshot, Volume), Fault> {
-    let (id, layer) = (job.order.volume_id, job.order.layer);
+    let id = job.order.volume_id;
+    let layer = job.order.layer;
     let found = snapshots_of(&job.mover.meta, id)
         .await?
         .find(|it| it.layer == layer && !it.bookmark);

@@ -48,7 +48,9 @@ pub(crate) async fn list(store: &Store, query: &CatalogQuery) -> Result<AnswerQu
     ids.retain(|id| id.to_string() > query.after);
     ids.sort_by_cached_key(ToString::to_string);
     ids.dedup();
-    let (mut answer, began, last) = (AnswerQueryRequest::default(), Instant::now(), ids.last().copied());
+    let mut answer = AnswerQueryRequest::default();
+    let began = Instant::now();
+    let last = ids.last().copied();
     let series = |id: SeriesId| Series {
         id,
         confirmed: query.last_runs.get(&id.to_string()).and_then(|run| run.parse().ok()),
@@ -90,7 +92,8 @@ async fn targets<'a>(store: &Store, order: &MoverJob, known: &'a [KnownSeries]) 
     let listed = select(store, &order.series).await?.into_iter();
     let mut all = BTreeMap::from_iter(listed.map(|id| (id, (with_last_run(order, id), ""))));
     for it in known {
-        let (id, confirmed) = (parse(&it.id)?, it.last_run.parse().ok());
+        let id = parse(&it.id)?;
+        let confirmed = it.last_run.parse().ok();
         if all.get(&id).is_none_or(|(other, _)| other.confirmed < confirmed) {
             all.insert(id, (Series { id, confirmed }, it.volume.as_str()));
         }
@@ -110,7 +113,8 @@ pub async fn verify(
     progress: &Progress,
     report: &mut FinishJobRequest,
 ) -> Result<()> {
-    let (name, mut verdict) = (Some(order.backup.as_str()).filter(|name| !name.is_empty()), Ok(()));
+    let name = Some(order.backup.as_str()).filter(|name| !name.is_empty());
+    let mut verdict = Ok(());
     for (series, volume) in targets(store, order, known).await? {
         let checked = async {
             let catalog = match catalog_of(store, series).await {

@@ -75,10 +75,8 @@ impl<'a> Disk<'a> {
     }
 
     async fn name_of(&self, snapshot: Uuid) -> Result<Option<String>, Fault> {
-        let (mut all, id) = (
-            snapshots_of(self.meta, self.volume.id().0.0).await?,
-            snapshot.to_string(),
-        );
+        let mut all = snapshots_of(self.meta, self.volume.id().0.0).await?;
+        let id = snapshot.to_string();
         Ok(all.find(|it| it.id == id).map(|it| it.name))
     }
 
@@ -116,7 +114,8 @@ impl Source for Disk<'_> {
     }
 
     async fn extents(&self, since: Option<Uuid>, range: Range<u64>) -> Result<Extents, Error> {
-        let (offset, length) = (range.start, range.end - range.start);
+        let offset = range.start;
+        let length = range.end - range.start;
         let runs = match since {
             None => self.bounded(self.volume.block_status(offset, length)).await?,
             Some(since) => {
@@ -127,7 +126,8 @@ impl Source for Disk<'_> {
                 self.bounded(changes.list(offset, length)).await?
             }
         };
-        let (mut ranges, mut end) = (Vec::new(), offset);
+        let mut ranges = Vec::new();
+        let mut end = offset;
         for run in runs {
             ranges.extend(run.data.then_some(end..end + run.length));
             end += run.length;

@@ -125,7 +125,8 @@ impl Job {
                 }
             }
             JobKind::Sweep => {
-                let (place, known) = (self.mover.stores.get(&order.store)?, self.known_series().await?);
+                let place = self.mover.stores.get(&order.store)?;
+                let known = self.known_series().await?;
                 care::sweep(&store, &place.remote, order, &known, report).await?;
             }
             JobKind::Unspecified => {
@@ -137,7 +138,8 @@ impl Job {
 
     /// Returns all backup series that the cluster expects to be in the store. Empty if the job covers only one series.
     async fn known_series(&self) -> Result<Vec<KnownSeries>, Fault> {
-        let (mut known, mut next) = (Vec::new(), self.order.series.is_empty().then_some(0));
+        let mut known = Vec::new();
+        let mut next = self.order.series.is_empty().then_some(0);
         while let Some(from_volume_id) = next {
             let store = self.order.store.clone();
             let page = self

@@ -20,7 +20,8 @@ use crate::job::Job;
 /// Restores a backup into a new volume. Also sends the job's report, because the volume must still be attached when the
 /// leader receives it.
 pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<(), Fault> {
-    let (meta, options) = (&job.mover.meta, job.order.restore.clone().unwrap_or_default());
+    let meta = &job.mover.meta;
+    let options = job.order.restore.clone().unwrap_or_default();
     let series = series_of(&job.order)?;
     let catalog = catalog_of(store, series).await?;
     let mut reader = store
@@ -77,9 +78,8 @@ async fn create(
     options: &admin::RestoreOptions,
     report: &mut FinishJobRequest,
 ) -> Result<admin::Volume, Fault> {
-    let (meta, setting) = (&job.mover.meta, |key: &str| {
-        old.settings.get(key).map_or("", String::as_str)
-    });
+    let meta = &job.mover.meta;
+    let setting = |key: &str| old.settings.get(key).map_or("", String::as_str);
     let old_kek = (old.encrypted && !options.decrypt).then(|| setting("kek").to_string());
     let mut request = admin::CreateVolumeRequest {
         name: format!("{}{RESTORING}", job.order.volume),
@@ -120,7 +120,8 @@ async fn create(
 /// Deletes the volume `name` if an earlier attempt left it behind. This is safe because the name was unused when the
 /// leader queued the job.
 async fn delete_leftover(meta: &MetaClient, name: &str) -> Result<(), Fault> {
-    let (volume, force) = (VolumeSelector::name(name), true);
+    let volume = VolumeSelector::name(name);
+    let force = true;
     match meta.delete_volume(admin::DeleteVolumeRequest { volume, force }).await {
         Err(error) if error.code != Code::VolumeNotFound => Err(error.into()),
         _ => Ok(()),

@@ -72,7 +72,8 @@ impl Stores {
             "cairn_mover_received_bytes_total",
         ];
         for place in lock(&self.0).values() {
-            let (jobs, lists) = (place.remote.traffic(), place.for_lists.traffic());
+            let jobs = place.remote.traffic();
+            let lists = place.for_lists.traffic();
             let now = [
                 jobs.requests + lists.requests,
                 jobs.sent_bytes,
@@ -134,7 +135,8 @@ impl Place {
         if id.is_empty() || store.id().to_string() == id {
             return Ok(store);
         }
-        let (name, found) = (&self.name, store.id());
+        let name = &self.name;
+        let found = store.id();
         let words = format!(
             "store `{name}` has the id {found}, and the cluster knows {id}: check the URL, and whether it is mounted. \
              If the new store is meant, run `cairn store forget {name}`"

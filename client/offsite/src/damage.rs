@@ -125,7 +125,8 @@ impl Store {
             Some(name) => std::slice::from_ref(catalog.find(name)?),
             None => &catalog.backups[..],
         };
-        let (folder, mut needed) = (self.folder(catalog.series), Needed::default());
+        let folder = self.folder(catalog.series);
+        let mut needed = Needed::default();
         let runs = backups.iter().map(|backup| backup.run).collect();
         needed.add(folder, runs).await?;
         let mut verified = Verified {
@@ -218,7 +219,8 @@ impl Folder<'_> {
         if flaws.is_empty() {
             return Ok(Vec::new());
         }
-        let (mut found, mut sections) = (BTreeMap::new(), BTreeMap::new());
+        let mut found = BTreeMap::new();
+        let mut sections = BTreeMap::new();
         for run in catalog.manifests().into_iter().rev() {
             let backup = catalog.backups.iter().find(|backup| backup.run == run);
             let mut note = |id: ObjectId, flaw: Flaw, ranges: &Ranges| {

@@ -98,11 +98,10 @@ impl Folder<'_> {
     }
 
     pub(crate) async fn catalog(self, run: RunId) -> Result<Checked<Catalog>> {
-        let (object, series) = (
-            self.named(run.catalog_name(self.series), 0..PART_BYTES_MAX as u32)
-                .await?,
-            self.series,
-        );
+        let object = self
+            .named(run.catalog_name(self.series), 0..PART_BYTES_MAX as u32)
+            .await?;
+        let series = self.series;
         Ok(object.and_then(|object| {
             Ok(Catalog {
                 series,

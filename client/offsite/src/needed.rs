@@ -23,7 +23,8 @@ impl Needed {
     /// Adds the manifests of `runs` and every object that they reference. Reads each manifest and each map index once.
     pub(crate) async fn add(&mut self, folder: Folder<'_>, mut runs: Vec<RunId>) -> Result<()> {
         runs.retain(|run| !self.contains(run.object(Item::Manifest)));
-        let (mut manifests, mut indexes) = (Window::new(STORE_REQUESTS_MAX), Window::new(STORE_REQUESTS_MAX));
+        let mut manifests = Window::new(STORE_REQUESTS_MAX);
+        let mut indexes = Window::new(STORE_REQUESTS_MAX);
         let mut maps = Vec::new();
         loop {
             while manifests.has_room()
@@ -47,7 +48,8 @@ impl Needed {
             } else if indexes.has_room()
                 && let Some((number, section)) = maps.pop()
             {
-                let (id, shape) = (section.run.object(Item::Map(number)), section.shape);
+                let id = section.run.object(Item::Map(number));
+                let shape = section.shape;
                 if self.insert(id, shape.length) {
                     // A decoded index is several times larger than its stored form.
                     let bytes = 8 * u64::from(shape.length - shape.index_offset);
@@ -123,14 +125,16 @@ impl Store {
         let Some(catalog) = self.catalog(series).await? else {
             return Ok(0);
         };
-        let (mut needed, mut names) = (Needed::default(), self.key_objects().await?);
+        let mut needed = Needed::default();
+        let mut names = self.key_objects().await?;
         needed.add(self.folder(series.id), catalog.manifests()).await?;
         names.extend([MARKER.to_string(), catalog.run.catalog_name(series.id)]);
         let mut trouble = needed
             .flaws
             .first_key_value()
             .map(|(id, flaw)| format!("{}: {flaw}", id.name(series.id)));
-        let (mut requests, mut locked) = (Window::new(STORE_REQUESTS_MAX), 0);
+        let mut requests = Window::new(STORE_REQUESTS_MAX);
+        let mut locked = 0;
         loop {
             while requests.has_room()
                 && let Some(name) = names.pop().or_else(|| Some(needed.pop()?.0.name(series.id)))

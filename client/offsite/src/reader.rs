@@ -89,7 +89,8 @@ impl Reader {
     /// fails before anything is written.
     pub async fn restore(&mut self, sink: &dyn Sink, progress: &Progress) -> Result<Restored> {
         progress.enter(Phase::Restoring, 0, self.manifest.data_bytes());
-        let (mut sections, mut written_bytes) = (Vec::from_iter(self.manifest.sections.clone()), 0);
+        let mut sections = Vec::from_iter(self.manifest.sections.clone());
+        let mut written_bytes = 0;
         sections.sort_by_key(|(_, section)| section.lost == 0);
         for (number, _) in sections {
             self.load(number).await?;
@@ -106,9 +107,13 @@ impl Reader {
     }
 
     async fn restore_section(&mut self, sink: &dyn Sink, progress: &Progress) -> Result<u64> {
-        let (folder, size) = (self.store.folder(self.gaps.series), self.manifest.volume.size_bytes);
-        let (mut gets, mut writes) = (Window::new(STORE_REQUESTS_MAX), Window::new(VOLUME_REQUESTS_MAX));
-        let (mut packs, mut page, mut written) = (self.map.packs.iter(), (None, Page::zero()), 0);
+        let folder = self.store.folder(self.gaps.series);
+        let size = self.manifest.volume.size_bytes;
+        let mut gets = Window::new(STORE_REQUESTS_MAX);
+        let mut writes = Window::new(VOLUME_REQUESTS_MAX);
+        let mut packs = self.map.packs.iter();
+        let mut page = (None, Page::zero());
+        let mut written = 0;
         loop {
             while gets.has_room()
                 && let Some((&place, &pack)) = packs.next()
@@ -123,7 +128,8 @@ impl Reader {
             let offsets = object
                 .as_ref()
                 .map_or(Vec::new(), |object| frame_offsets(object, pack.shape));
-            let (mut frames, mut found) = (Frames::new(object, offsets), Vec::new());
+            let mut frames = Frames::new(object, offsets);
+            let mut found = Vec::new();
             for frame in frames.by_ref() {
                 if page.0 != Some(frame.chunk) {
                     page = (Some(frame.chunk), self.map.page(frame.chunk).expect(CHECKED));
@@ -149,7 +155,8 @@ impl Reader {
     /// Lists the ranges that hold data or lost blocks, from `offset` to the end of the next chunk that has any, but not
     /// past the current section.
     pub async fn extents(&mut self, offset: u64) -> Result<Extents> {
-        let (size, section) = (self.volume().size_bytes, (offset / SECTION_BYTES) as u32);
+        let size = self.volume().size_bytes;
+        let section = (offset / SECTION_BYTES) as u32;
         self.load(section).await?;
         let Some((&chunk, _)) = self.map.pages.range((offset / CHUNK_BYTES) as u32..).next() else {
             return Ok(Extents {
@@ -190,7 +197,8 @@ impl Reader {
     /// Copies those of `blocks` that lie in `chunk` into `data`, which starts at the first of `blocks`.
     async fn read_chunk(&mut self, chunk: u32, blocks: Range<u64>, data: &mut [u8]) -> Result<()> {
         self.load(chunk / SECTION_CHUNKS).await?;
-        let (folder, size) = (self.store.folder(self.gaps.series), self.manifest.volume.size_bytes);
+        let folder = self.store.folder(self.gaps.series);
+        let size = self.manifest.volume.size_bytes;
         let mut wanted = BTreeMap::<Place, Vec<u64>>::new();
         for (own, place) in self.map.page(chunk).expect(CHECKED).extents {
             let both = volume_block(chunk, own.start).max(blocks.start)..volume_block(chunk, own.end).min(blocks.end);
@@ -219,7 +227,8 @@ impl Reader {
                 return Ok(());
             };
             let offsets = offsets.or_else(|| Some(frame_offsets(object.as_ref().ok()?, pack.shape)));
-            let (mut frames, mut found) = (Frames::new(object, offsets.unwrap_or_default()), Vec::new());
+            let mut frames = Frames::new(object, offsets.unwrap_or_default());
+            let mut found = Vec::new();
             for frame in frames.by_ref() {
                 for (block, bytes) in frame.contents().filter(|(block, _)| own.binary_search(block).is_ok()) {
                     data[(block - blocks.start) as usize * BLOCK_BYTES..][..BLOCK_BYTES].copy_from_slice(bytes);
@@ -236,8 +245,10 @@ impl Reader {
     /// Compares the backup with the snapshot `source`, which must be at least as large. Returns the ranges that differ
     /// or that the cluster cannot read. Blocks that have changed in `source` since the snapshot `since` are skipped.
     pub async fn compare(&mut self, source: &dyn Source, since: Option<Uuid>, progress: &Progress) -> Result<Ranges> {
-        let (size, mut different) = (self.volume().size_bytes, Ranges::default());
-        let (mut allocated, mut changes) = (Scan::new(source, None, 0..size), Scan::new(source, since, 0..size));
+        let size = self.volume().size_bytes;
+        let mut different = Ranges::default();
+        let mut allocated = Scan::new(source, None, 0..size);
+        let mut changes = Scan::new(source, since, 0..size);
         let mut reads = Reads::new(source, progress);
         for chunk in 0..size.div_ceil(CHUNK_BYTES) as u32 {
             progress.enter(
@@ -389,7 +400,8 @@ impl Iterator for Frames {
 fn frames_with(indexes: &Indexes, pack: &Pack, blocks: &[u64]) -> Option<(Range<u32>, Vec<u32>)> {
     let frames = &indexes.of(pack).ok()?.frames;
     let behind = |block: &u64| frames.partition_point(|(first, _)| first <= block);
-    let (start, end) = (behind(blocks.first()?).checked_sub(1)?, behind(blocks.last()?));
+    let start = behind(blocks.first()?).checked_sub(1)?;
+    let end = behind(blocks.last()?);
     let bytes = frames[start].1
         ..frames
             .get(end)
@@ -401,10 +413,8 @@ fn frames_with(indexes: &Indexes, pack: &Pack, blocks: &[u64]) -> Option<(Range<
 /// Returns the blocks of `frame` that `page` still assigns to this pack (`place`), as pairs of volume offset and data.
 /// Adjacent blocks are merged.
 fn live_data(frame: Frame, page: &Page, place: Place, size: u64) -> Vec<(u64, Bytes)> {
-    let (data, mut live) = (
-        Bytes::from(frame.data),
-        Vec::from_iter(frame.blocks.into_iter().enumerate()),
-    );
+    let data = Bytes::from(frame.data);
+    let mut live = Vec::from_iter(frame.blocks.into_iter().enumerate());
     live.retain(|(_, block)| page.place_of(*block) == place && volume_block(frame.chunk, *block) * BLOCK < size);
     let joined = live.chunk_by(|a, b| a.1 + 1 == b.1).map(|row| {
         let (at, first) = row[0];

@@ -44,7 +44,8 @@ pub(crate) type Admit<'a> = &'a (dyn Fn(Option<&Catalog>) -> Result<()> + Sync);
 impl Folder<'_> {
     /// Lists the series' log, starting at the catalog of run `from`, or at the beginning for `None`.
     pub(crate) async fn log(self, from: Option<RunId>) -> Result<Log> {
-        let (prefix, mut log) = (format!("{}/log/", self.series), Log::default());
+        let prefix = format!("{}/log/", self.series);
+        let mut log = Log::default();
         let mut listing = Lister::new(
             &*self.store.objects,
             &prefix,
@@ -55,7 +56,8 @@ impl Folder<'_> {
             let Some((run, kind @ ("begin" | "catalog"))) = name else {
                 continue;
             };
-            let (is_catalog, stamp_unix_ms) = (kind == "catalog", object.modified_unix_ms);
+            let is_catalog = kind == "catalog";
+            let stamp_unix_ms = object.modified_unix_ms;
             if let Ok(run) = run.parse()
                 && self.store.as_of_unix_ms.is_none_or(|time| stamp_unix_ms <= time)
             {

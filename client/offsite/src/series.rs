@@ -54,18 +54,18 @@ impl Store {
 
     /// Reads the latest catalog of a series. Returns `None` if no run has written one yet.
     pub async fn catalog(&self, series: Series) -> Result<Option<Catalog>> {
-        let (folder, confirmed) = (
-            self.folder(series.id),
-            series.confirmed.filter(|_| self.as_of_unix_ms.is_none()),
-        );
+        let folder = self.folder(series.id);
+        let confirmed = series.confirmed.filter(|_| self.as_of_unix_ms.is_none());
         folder.top(&folder.log(confirmed).await?, confirmed).await
     }
 
     /// Reads the latest catalog of every series. Also returns an error for each catalog that is damaged or has a newer
     /// format.
     pub async fn catalogs(&self) -> Result<(Vec<Catalog>, Vec<Error>)> {
-        let (mut all, mut gets) = (self.series().await?.into_iter(), Window::new(STORE_REQUESTS_MAX));
-        let (mut catalogs, mut unreadable) = (Vec::new(), Vec::new());
+        let mut all = self.series().await?.into_iter();
+        let mut gets = Window::new(STORE_REQUESTS_MAX);
+        let mut catalogs = Vec::new();
+        let mut unreadable = Vec::new();
         loop {
             while gets.has_room()
                 && let Some(id) = all.next()
@@ -177,7 +177,8 @@ impl Catalog {
     /// Adds a complete backup, and drops the backups of its schedule that `retention` no longer keeps (BK11). Returns
     /// the names of the dropped backups.
     pub(crate) fn add(&mut self, backup: Backup, retention: Option<Retention>) -> Result<Vec<String>> {
-        let (volume, name) = (&self.owner.name, &backup.label.name);
+        let volume = &self.owner.name;
+        let name = &backup.label.name;
         if name == LATEST || self.find(name).is_ok() {
             return Err(
                 Error::new(ErrorKind::Exists, format!("the name {volume}@{name} is taken"))
@@ -259,7 +260,8 @@ pub fn find_series<'a>(all: &'a [Catalog], name: &str) -> Result<&'a Catalog> {
 /// Returns the id of the newest consistency group of `schedule` for which every volume has a backup without lost or
 /// damaged blocks.
 pub fn last_complete_group(all: &[Catalog], schedule: &str) -> Option<Uuid> {
-    let (mut counts, mut newest) = (BTreeMap::<Uuid, u32>::new(), None);
+    let mut counts = BTreeMap::<Uuid, u32>::new();
+    let mut newest = None;
     for backup in all.iter().flat_map(|catalog| &catalog.backups) {
         if let Some(group) = backup.label.group
             && backup.label.schedule.as_deref() == Some(schedule)

@@ -101,10 +101,12 @@ pub(crate) fn pieces(page: &Page, changed: Option<&[Range<u32>]>, allocated: Opt
         Some(range) => (false, range.start),
         None => (list.is_none(), BLOCKS_PER_CHUNK),
     };
-    let (mut pieces, mut start) = (Vec::with_capacity(page.extents.len()), 0);
+    let mut pieces = Vec::with_capacity(page.extents.len());
+    let mut start = 0;
     for (blocks, place) in &page.extents {
         while start < blocks.end {
-            let ((is_changed, one), (is_allocated, other)) = (look_up(changed, start), look_up(allocated, start));
+            let (is_changed, one) = look_up(changed, start);
+            let (is_allocated, other) = look_up(allocated, start);
             let end = blocks.end.min(one).min(other);
             pieces.push(Piece {
                 blocks: start..end,
@@ -166,7 +168,8 @@ impl<'a> Reads<'a> {
 
 /// Reads the blocks of `range`. An unreadable range is bisected, so that only the damaged blocks come back as `None`.
 async fn read_blocks(source: &dyn Source, range: Range<u64>) -> Result<Vec<Option<Bytes>>> {
-    let (mut blocks, mut open) = (Vec::new(), vec![range]);
+    let mut blocks = Vec::new();
+    let mut open = vec![range];
     while let Some(Range { start, end }) = open.pop() {
         let count = (end - start).div_ceil(BLOCK);
         match source.read(start..end).await? {

@@ -171,7 +171,8 @@ impl Store {
     }
 
     pub(crate) async fn key_objects(&self) -> Result<Vec<String>> {
-        let (mut listing, mut names) = (Lister::new(&*self.objects, KEYS, None), Vec::new());
+        let mut listing = Lister::new(&*self.objects, KEYS, None);
+        let mut names = Vec::new();
         while let Some(object) = listing.next().await? {
             names.extend(kek_of(&object.name).is_some().then_some(object.name));
         }
@@ -219,7 +220,9 @@ impl Store {
     /// Finds the probe object `name` in a listing and returns its timestamp. Deletes it, along with a few abandoned
     /// probes.
     async fn end_probe(&self, name: &str) -> Result<u64> {
-        let (mut listing, mut now, mut others) = (Lister::new(&*self.objects, PROBES, None), None, Vec::new());
+        let mut listing = Lister::new(&*self.objects, PROBES, None);
+        let mut now = None;
+        let mut others = Vec::new();
         while let Some(object) = listing.next().await? {
             if object.name == name {
                 now = Some(object.modified_unix_ms);
@@ -289,7 +292,8 @@ fn is_probe(name: &str) -> bool {
 
 /// Checks that the location is empty, ignoring key and probe objects left by an interrupted `init`.
 async fn check_empty(objects: &dyn ObjectStore) -> Result<()> {
-    let (mut listing, mut found) = (Lister::new(objects, "", None), Vec::new());
+    let mut listing = Lister::new(objects, "", None);
+    let mut found = Vec::new();
     while found.len() <= SHOWN_MAX
         && let Some(object) = listing.next().await?
     {
@@ -326,7 +330,8 @@ async fn read_marker(objects: &dyn ObjectStore, expected: Option<Uuid>) -> Resul
 }
 
 async fn find_key(objects: &dyn ObjectStore, id: Uuid, keys: &dyn Keys) -> Result<StoreKey> {
-    let (mut listing, mut tried) = (Lister::new(objects, KEYS, None), Vec::new());
+    let mut listing = Lister::new(objects, KEYS, None);
+    let mut tried = Vec::new();
     while let Some(object) = listing.next().await? {
         let Some(kek) = kek_of(&object.name) else { continue };
         match open_key(objects, id, keys, &object.name, kek).await? {

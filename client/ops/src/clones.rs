@@ -52,11 +52,10 @@ pub(crate) async fn follow(
     wait: bool,
     session: Option<&Session>,
 ) -> Result<admin::Volume, Failure> {
-    let (mut meter, mut held) = (
-        ops.meter(&clone.name, clone.origin.as_ref().map(|origin| origin.size_bytes)),
-        None,
-    );
-    let (mut reached, mut moved) = (0, Instant::now());
+    let mut meter = ops.meter(&clone.name, clone.origin.as_ref().map(|origin| origin.size_bytes));
+    let mut held = None;
+    let mut reached = 0;
+    let mut moved = Instant::now();
     loop {
         let answer = ops
             .meta

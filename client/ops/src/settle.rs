@@ -36,7 +36,8 @@ impl Obstacle {
 /// Only the cluster can detect the death of a command on another host, and only the cluster rolls back an import. If
 /// `obstacle` includes such a state, waits for at most `DEAD_COMMAND_BOUND`. The volume may still be in use afterwards.
 pub async fn look_up_settled(ops: &Ops, verb: &str, name: &str, obstacle: Obstacle) -> Result<admin::Volume, Failure> {
-    let (began, mut said) = (Instant::now(), String::new());
+    let began = Instant::now();
+    let mut said = String::new();
     loop {
         let volume = look_up(&ops.meta, verb, name).await?;
         if began.elapsed() > DEAD_COMMAND_BOUND {

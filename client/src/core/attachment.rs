@@ -172,7 +172,8 @@ impl ClientCore {
         volume.layer.attached();
         volume.layer.wait_when_full(lineage.waits_when_full);
         volume.layer.limit(now, lineage.rates);
-        let (settings, lineage) = (volume.settings(), volume.feasible(lineage));
+        let settings = volume.settings();
+        let lineage = volume.feasible(lineage);
         let mut coordinator = match Coordinator::new(settings, grant, groups, self.config.limits.replication) {
             Ok(coordinator) => coordinator.with_lineage(lineage),
             Err(why) => {
@@ -389,7 +390,8 @@ impl ClientCore {
                 device.backoff.reset();
                 device.retry_at = device.retry_at.min(now);
                 if device.is_up() {
-                    let (id, event) = (device.id, device.located());
+                    let id = device.id;
+                    let event = device.located();
                     self.tell_volumes(id, &event);
                 }
             }

@@ -361,7 +361,8 @@ mod tests {
     fn guests_are_slowed_down_by_little_and_copies_use_what_is_left() {
         let mut world = World::new(200, 40_000);
         world.intervals(300);
-        let (before, mut slow) = (world.copied, 0);
+        let before = world.copied;
+        let mut slow = 0;
         for _ in 0..600 {
             slow += world.interval();
         }
@@ -394,7 +395,8 @@ mod tests {
         )) {
             let mut governor = Governor::new(LIMITS);
             let mut pace = governor.begin();
-            let (mut copied, mut paused_for) = (0u64, 0u32);
+            let mut copied = 0u64;
+            let mut paused_for = 0u32;
             let intervals = felt.len() as u64;
             for (ops, nanos, in_flight, kind) in felt {
                 match pace {

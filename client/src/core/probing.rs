@@ -171,7 +171,8 @@ impl ClientCore {
         let Some((handle, device)) = self.probes.get(&conn).copied() else {
             return;
         };
-        let (now, ours) = (self.now, self.hello(device));
+        let now = self.now;
+        let ours = self.hello(device);
         let Some(probe) = self.probe(handle) else { return };
         match envelope.message {
             Message::Hello(theirs) => {

@@ -57,7 +57,8 @@ impl ClientCore {
 
     /// Sends the status reports that are due, in batches. Closes volumes whose repair is finished.
     pub(super) fn report_due(&mut self) {
-        let (now, limits) = (self.now, self.config.limits);
+        let now = self.now;
+        let limits = self.config.limits;
         let mut reports = Vec::new();
         let mut repaired = Vec::new();
         let mut digest = 0u64;

@@ -246,7 +246,8 @@ impl Bench {
     fn meta(&mut self, request: &MetaRequest) {
         self.asked.push(request.question.clone());
         if let Some(error) = self.metadata.refusal(&request.question, self.holder) {
-            let (request, result) = (request.request, Err(error));
+            let request = request.request;
+            let result = Err(error);
             return self.core.handle(self.now, Event::Meta(MetaAnswer { request, result }));
         }
         if request.question == MetaCall::AttachFree && std::mem::take(&mut self.rival) {
@@ -385,7 +386,8 @@ impl Bench {
 fn configure(configs: &mut [GroupConfig], change: &ConfigChange) -> ChangeOutcome {
     let now = &mut configs[usize::from(change.group.0)];
     if change.epoch.0 + 500 < now.epoch.0 {
-        let (config, words) = (now.clone(), "it was recovered".to_string());
+        let config = now.clone();
+        let words = "it was recovered".to_string();
         return ChangeOutcome::Refused { config, words };
     }
     assert_eq!(change.epoch, now.epoch);
@@ -432,7 +434,8 @@ impl Node {
             Message::Seal(seal) if seal.capability.generation >= self.seal => {
                 self.seal = seal.capability.generation;
                 self.unsealed = false;
-                let (volume, generation) = (seal.capability.volume, self.seal);
+                let volume = seal.capability.volume;
+                let generation = self.seal;
                 Message::Sealed(Sealed {
                     holder: Holder { volume, generation },
                 })
@@ -752,7 +755,8 @@ fn a_grant_that_comes_after_the_close_is_given_back_at_once() {
         offset: 0,
         data: Bytes::from(vec![1; 4096]),
     };
-    let (volume, op) = (V, OpId(1));
+    let volume = V;
+    let op = OpId(1);
     bench.core.handle(bench.now, Event::Submit { volume, op, request });
     bench.tell(Event::CloseVolume { volume });
     assert!(bench.closed && matches!(bench.replies[&op], Err(VolumeError::Shutdown)));

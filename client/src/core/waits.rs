@@ -57,7 +57,8 @@ impl ClientCore {
             .partition::<Vec<_>, _>(|(_, since, _)| *since + WAIT_REPORTED_AFTER <= now);
         let mut reports: BTreeMap<VolumeId, WaitReport> = BTreeMap::new();
         for &id in &self.waits.reported {
-            let (waited, reason) = (Duration::ZERO, None);
+            let waited = Duration::ZERO;
+            let reason = None;
             reports.insert(id, WaitReport { id, waited, reason });
         }
         for &&(id, since, volume) in &long {

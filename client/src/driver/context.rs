@@ -93,7 +93,8 @@ impl Context<'_> {
     /// # Errors
     /// The kernel rejects the registration.
     pub fn watch(&mut self, number: usize, file: impl AsFd, interest: Interest) -> io::Result<()> {
-        let (fd, registry) = (file.as_fd().as_raw_fd(), self.driver.poll.registry());
+        let fd = file.as_fd().as_raw_fd();
+        let registry = self.driver.poll.registry();
         let token = file_token(self.slot.id.key, number);
         match self.slot.files.contains_key(&number) {
             true => registry.reregister(&mut SourceFd(&fd), token, interest)?,
@@ -301,7 +302,8 @@ impl Context<'_> {
     /// Returns whether the frontend may accept another request from its guest. If not, it gets `Event::Resume` when
     /// that may have changed. `is_idle` means that the frontend has no request in flight.
     pub fn has_room(&mut self, is_idle: bool) -> bool {
-        let (driver, key) = (&mut *self.driver, self.slot.id.key);
+        let driver = &mut *self.driver;
+        let key = self.slot.id.key;
         // Always admit one request: other guests may hold their memory for as long as their volumes are unavailable.
         if driver.guest_bytes > GUEST_BYTES_MAX && !is_idle && self.slot.held >= GUEST_BYTES_KEPT {
             driver.starved.insert(key);

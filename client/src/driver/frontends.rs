@@ -79,7 +79,8 @@ impl Entry {
 
 impl Driver {
     pub(super) fn add(&mut self, frontend: Box<dyn Frontend>) -> io::Result<()> {
-        let (key, serial) = (self.insert(), self.peers.next_serial());
+        let key = self.insert();
+        let serial = self.peers.next_serial();
         let slot = Slot {
             id: FrontendId { key, serial },
             files: BTreeMap::new(),
@@ -161,7 +162,8 @@ impl Driver {
     }
 
     fn call(&mut self, mut entry: Box<Entry>, event: Event) {
-        let (is_last, slot) = (matches!(event, Event::Close(_)), &mut entry.slot);
+        let is_last = matches!(event, Event::Close(_));
+        let slot = &mut entry.slot;
         let flow = entry.frontend.handle(&mut Context { driver: self, slot }, event);
         self.follow(entry, if is_last { Flow::Close } else { flow });
     }
@@ -198,7 +200,8 @@ impl Driver {
     }
 
     pub(super) fn list(&mut self, from: FrontendId) {
-        let (name, lookup) = (String::new(), Lookup::Name);
+        let name = String::new();
+        let lookup = Lookup::Name;
         let ticket = self.tickets.insert(MetaTicket { from, name, lookup });
         if let Err(error) = self.ask(Job::Catalogue { ticket }) {
             let answer = Err(error);
@@ -246,7 +249,8 @@ impl Driver {
     /// Handles the result of a volume lookup, or of the subsequent key unlock, and passes it to the frontend.
     pub(super) fn described(&mut self, ticket: usize, answer: Result<VolumeDescription, OpenError>) {
         let MetaTicket { from, name, lookup } = &self.tickets[ticket];
-        let (from, name) = (*from, name.clone());
+        let from = *from;
+        let name = name.clone();
         let answer = match answer {
             Err(error @ OpenError::Unreachable(_)) if *lookup == Lookup::NameOrOpen => {
                 self.peers.directory.known(&name).ok_or(error)
@@ -304,7 +308,8 @@ impl Driver {
     /// they became ready. So once it reports the eventfd, this thread has seen the close of every older connection, and
     /// a guest's old session ends before its new one begins.
     fn watch_arrival(&self, slot: &mut Slot) -> io::Result<()> {
-        let (registry, key) = (self.poll.registry(), slot.id.key);
+        let registry = self.poll.registry();
+        let key = slot.id.key;
         for (number, (fd, interest)) in &slot.files {
             registry.register(&mut SourceFd(fd), file_token(key, *number), *interest)?;
         }

@@ -79,7 +79,8 @@ pub(super) fn own_process() -> String {
 /// another host or in another container.
 pub fn has_ended(holder_process: &str) -> Option<bool> {
     let (process, start_ticks) = holder_process.strip_prefix(&process_space()?)?.trim().split_once(' ')?;
-    let (process, start_ticks): (u32, u64) = (process.parse().ok()?, start_ticks.parse().ok()?);
+    let process: u32 = process.parse().ok()?;
+    let start_ticks: u64 = start_ticks.parse().ok()?;
     Some(match Stat::of(process) {
         Some(stat) => stat.is_defunct || stat.start_ticks != start_ticks,
         None => is_gone(process),
@@ -204,7 +205,8 @@ impl Host {
     /// Returns the guest name of `process`, and its QEMU domain or program name for display. `None` if the export can't
     /// see the process.
     pub(super) fn name_of(&self, process: u32) -> Option<(GuestName, String)> {
-        let (boot_id, stat) = (self.boot_id.as_ref()?, Stat::of(process)?);
+        let boot_id = self.boot_id.as_ref()?;
+        let stat = Stat::of(process)?;
         let shown = qemu_options(process, "-name", "guest")
             .pop()
             .map_or(stat.program, |domain| {
@@ -326,7 +328,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let start = || Host::new(&dir.path().join("sock")).unwrap();
         let mut child = std::process::Command::new("sleep").arg("600").spawn().unwrap();
-        let (volume, process) = (VolumeId(3), child.id());
+        let volume = VolumeId(3);
+        let process = child.id();
         let name = start().name_of(process).unwrap().0;
         let guest = LocalGuest { volume, name, process };
         start().mark(guest).unwrap();

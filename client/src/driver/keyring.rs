@@ -70,7 +70,8 @@ impl Driver {
     /// Checks for changes of the process's key, the root key and the revocation list, and acts on them.
     pub(super) fn follow_identity(&mut self) {
         let keyring = &mut self.keyring;
-        let (revoked, key) = (keyring.identity.revoked(), keyring.identity.key());
+        let revoked = keyring.identity.revoked();
+        let key = keyring.identity.key();
         if std::mem::replace(&mut keyring.begun, key.step) != key.step {
             keyring.finished = key.step.first();
             keyring.progress.set(keyring.finished);

@@ -116,7 +116,8 @@ fn paths(trips: &Trips) -> Vec<PathSample> {
 /// Sends load samples to the metadata leader. Times out before the next report is due, so that reports don't pile up
 /// while the leader is unreachable.
 pub(super) async fn report(client: MetaClient, samples: &[VolumeSample]) -> Command {
-    let (client, mut command) = (client.with_deadline(LOAD_INTERVAL_MIN), Command::Answered);
+    let client = client.with_deadline(LOAD_INTERVAL_MIN);
+    let mut command = Command::Answered;
     for page in samples.chunks(LOAD_SAMPLES_MAX) {
         match client
             .report_volume_load(ReportVolumeLoadRequest { volumes: page.to_vec() })

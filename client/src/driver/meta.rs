@@ -244,7 +244,9 @@ async fn answer_lane(
         let Ok(permit) = permits.clone().acquire_owned().await else {
             return;
         };
-        let (client, identity, mailbox) = (client.clone(), identity.clone(), mailbox.clone());
+        let client = client.clone();
+        let identity = identity.clone();
+        let mailbox = mailbox.clone();
         tokio::spawn(async move {
             let command = answer(client.clone(), &identity, job).await;
             if let Some(card) = client
@@ -525,7 +527,8 @@ async fn ask(
             told,
             next_write,
         } => {
-            let (generation, replicas_equal) = (generation.get(), *replicas_equal);
+            let generation = generation.get();
+            let replicas_equal = *replicas_equal;
             client
                 .detach(internal::DetachRequest {
                     volume,

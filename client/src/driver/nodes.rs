@@ -142,7 +142,8 @@ impl Driver {
         }
         let key = self.sources.insert(None);
         self.links.insert((target.clone(), key));
-        let (conn, addresses) = (session.conn, target.addresses.clone());
+        let conn = session.conn;
+        let addresses = target.addresses.clone();
         let mut link = Box::new(Link {
             readiness: Readiness::default(),
             first: session,

@@ -20,7 +20,8 @@ impl Peers {
     /// Creates one `Peers` value per mailbox, in the order of `mailboxes`.
     pub(super) fn of(mailboxes: &[Arc<Mailbox>]) -> impl Iterator<Item = Peers> {
         let mailboxes: Arc<[Arc<Mailbox>]> = mailboxes.into();
-        let (directory, last_serial) = (Arc::new(Directory::new(mailboxes.len())), Arc::<AtomicU64>::default());
+        let directory = Arc::new(Directory::new(mailboxes.len()));
+        let last_serial = Arc::<AtomicU64>::default();
         (0..mailboxes.len()).map(move |index| Peers {
             own: ThreadIndex(index),
             directory: directory.clone(),

@@ -138,9 +138,11 @@ pub(crate) fn spawn<C: Core>(
     let mailbox = |poll: &Poll| Ok(Arc::new(Mailbox::new(Waker::new(poll.registry(), WAKER)?)));
     let mailboxes: Vec<Arc<Mailbox>> = polls.iter().map(mailbox).collect::<io::Result<_>>()?;
     let host = Host::of(settings.socket.as_deref())?;
-    let (mut drivers, mut questions) = (Vec::new(), Vec::new());
+    let mut drivers = Vec::new();
+    let mut questions = Vec::new();
     for ((core, poll), peers) in cores.into_iter().zip(polls).zip(Peers::of(&mailboxes)) {
-        let ((asked, jobs), mailbox) = (meta::lanes(), peers.own_mailbox().clone());
+        let (asked, jobs) = meta::lanes();
+        let mailbox = peers.own_mailbox().clone();
         questions.push(Questions { jobs, mailbox });
         let host = host.part(|volume| peers.elsewhere(volume).is_none());
         drivers.push(Driver::new(
@@ -227,7 +229,8 @@ impl Running {
         let started = spawn(cores.collect(), meta.identity().clone(), &settings, frontends);
         let (mut running, questions) = started.map_err(StartError::System)?;
         running.ids.extend(clients.iter().map(|client| client.0));
-        let (is_wrong_cluster, permits) = (Arc::<AtomicBool>::default(), permits());
+        let is_wrong_cluster = Arc::<AtomicBool>::default();
+        let permits = permits();
         for (index, (Questions { jobs, mailbox }, &client)) in questions.into_iter().zip(&clients).enumerate() {
             let identity = Identity {
                 cluster,
@@ -242,7 +245,8 @@ impl Running {
                 is_wrong_cluster: is_wrong_cluster.clone(),
             };
             answer_jobs(&meta, identity, jobs, permits.clone(), &mailbox);
-            let (meta, ended) = (meta.clone(), running.ended());
+            let meta = meta.clone();
+            let ended = running.ended();
             tokio::spawn(async move {
                 tokio::select! {
                     _ = ended => {}

@@ -42,7 +42,8 @@ impl Driver {
         if self.reading.is_under_way {
             return;
         }
-        let (open, reading) = (self.volumes.open_snapshots(), &mut self.reading);
+        let open = self.volumes.open_snapshots();
+        let reading = &mut self.reading;
         if open == reading.reported && reading.closed.is_empty() && (open.is_empty() || self.now < reading.next_at) {
             return;
         }

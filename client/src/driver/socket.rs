@@ -206,9 +206,12 @@ mod tests {
     #[test]
     fn the_thread_is_woken_for_room_only_when_it_waits_for_some() {
         let (mine, mut peer) = UnixStream::pair().unwrap();
-        let (mut stream, mut outbox, mut calls) = (Stream::Unix(mine), Outbox::default(), Calls::default());
-        let (mut poll, mut events, mut readiness) =
-            (Poll::new().unwrap(), Events::with_capacity(8), Readiness::default());
+        let mut stream = Stream::Unix(mine);
+        let mut outbox = Outbox::default();
+        let mut calls = Calls::default();
+        let mut poll = Poll::new().unwrap();
+        let mut events = Events::with_capacity(8);
+        let mut readiness = Readiness::default();
         let both = Interest::READABLE | Interest::WRITABLE;
         poll.registry().register(&mut stream, Token(1), both).unwrap();
         let registry = poll.registry().try_clone().unwrap();
@@ -245,7 +248,9 @@ mod tests {
     #[test]
     fn calls_of_the_kernel_are_counted_however_they_end() {
         let (mine, mut peer) = UnixStream::pair().unwrap();
-        let (mut stream, mut outbox, mut calls) = (Stream::Unix(mine), Outbox::default(), Calls::default());
+        let mut stream = Stream::Unix(mine);
+        let mut outbox = Outbox::default();
+        let mut calls = Calls::default();
         assert!(stream.write_from(&mut outbox, &mut calls).unwrap());
         assert_eq!(calls, Calls::default(), "nothing was to be written");
         outbox.push(vec![1; 8].into());
@@ -256,7 +261,9 @@ mod tests {
         for outcome in [ReadOutcome::BytesThenNothing(8), ReadOutcome::Nothing] {
             assert_eq!(stream.read_into(&mut buf, &mut [], &mut calls).unwrap(), outcome);
         }
-        let (epoll_wait, readv, writev) = (0, 2, 1);
+        let epoll_wait = 0;
+        let readv = 2;
+        let writev = 1;
         let expected = Calls {
             epoll_wait,
             readv,

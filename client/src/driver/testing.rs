@@ -245,7 +245,8 @@ impl Rig {
         let mailbox = questions[cores.len() - 1].mailbox.clone();
         for of_thread in questions {
             for jobs in of_thread.jobs {
-                let (mailbox, meta) = (of_thread.mailbox.clone(), shared.clone());
+                let mailbox = of_thread.mailbox.clone();
+                let meta = shared.clone();
                 std::thread::spawn(move || play_meta(jobs, &mailbox, &meta));
             }
         }

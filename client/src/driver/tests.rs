@@ -43,7 +43,8 @@ fn write(blocks: u32) -> Message {
     use cairn_proto::ids::*;
     use cairn_proto::message::*;
 
-    let (volume, generation) = (VolumeId(7), Generation::new(3).unwrap());
+    let volume = VolumeId(7);
+    let generation = Generation::new(3).unwrap();
     let bytes = BlockBuf::copied_from(&vec![blocks as u8; blocks as usize * BLOCK_BYTES]).freeze();
     let checksums = vec![Checksum(5); blocks as usize].into();
     Message::Write(Write {

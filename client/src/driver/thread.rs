@@ -226,7 +226,8 @@ impl Driver {
             return self.look(events, sleep);
         }
         events.clear();
-        let (began, mut busy_poll) = (self.now, self.busy_poll);
+        let began = self.now;
+        let mut busy_poll = self.busy_poll;
         let window = busy_poll.window(began, self.pending.len());
         busy_poll.look(began, window, || {
             if self.poll_frontends() {
@@ -271,7 +272,8 @@ impl Driver {
             return;
         }
         let token = event.token().0;
-        let (key, file) = (token % (1 << FILE_SHIFT) - 1, (token >> FILE_SHIFT).checked_sub(1));
+        let key = token % (1 << FILE_SHIFT) - 1;
+        let file = (token >> FILE_SHIFT).checked_sub(1);
         let is_due = match self.sources.get_mut(key) {
             Some(Some(Source::Frontend(entry))) => entry.note(file, event),
             Some(Some(Source::Node(link))) => {

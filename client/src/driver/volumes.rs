@@ -175,7 +175,8 @@ impl Volumes {
         let key = match self.by_id.get(&id) {
             Some(key) => *key,
             None => {
-                let (volume, description) = (self.next_handle(), description.clone());
+                let volume = self.next_handle();
+                let description = description.clone();
                 events.push(Event::OpenVolume {
                     volume,
                     description: description.clone(),
@@ -191,7 +192,8 @@ impl Volumes {
         if description.size > entry.description.size || entry.closing {
             entry.description.size = description.size;
             if !entry.closing {
-                let (volume, size) = (entry.handle, description.size);
+                let volume = entry.handle;
+                let size = description.size;
                 events.push(Event::Grown { volume, size });
             }
         }

@@ -90,7 +90,8 @@ impl<T> Gate<T> {
             return None;
         }
         let name = session.arrival.guest.name;
-        let (known, need) = (&self.guests[&name], session.waiting.front().map(|(need, _)| *need));
+        let known = &self.guests[&name];
+        let need = session.waiting.front().map(|(need, _)| *need);
         if let Some(device) = &session.device {
             return device.want(need, session.ask_at.is_none());
         }
@@ -218,7 +219,8 @@ impl<T> Gate<T> {
     }
 
     fn handle_command(&mut self, now: Time, pending: &Pending, ruling: Ruling) {
-        let (claim, name) = (&pending.claim, pending.claim.guest.name);
+        let claim = &pending.claim;
+        let name = pending.claim.guest.name;
         let was_shared = std::mem::replace(&mut self.is_shared, ruling.is_shared);
         let is_fenced = self.link == Link::Attached && ruling.held.is_none();
         if is_fenced && self.device_turn() == Some(ruling.turn) {

@@ -284,7 +284,8 @@ impl<T> Gate<T> {
 
     /// Runs all timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Time) {
-        let (mut readers, mut asks_again) = (Vec::new(), false);
+        let mut readers = Vec::new();
+        let mut asks_again = false;
         for session in self.sessions.values_mut() {
             if session.ask_at.take_if(|at| *at <= now).is_some() {
                 session.patient_until.take_if(|until| *until <= now);
@@ -380,7 +381,8 @@ impl<T> Gate<T> {
         let unstarted = session.waiting.into_iter();
         self.effects
             .extend(unstarted.map(|(_, op)| Effect::Fail(op, VolumeError::Shutdown)));
-        let (name, process) = (session.arrival.guest.name, session.arrival.guest.process);
+        let name = session.arrival.guest.name;
+        let process = session.arrival.guest.process;
         if self.is_present(name) {
             return;
         }

@@ -118,7 +118,8 @@ impl Keks {
     }
 
     async fn find(&self, kek: &str) -> Result<Found, String> {
-        let (lookup, kek) = (self.0.clone(), kek.to_string());
+        let lookup = self.0.clone();
+        let kek = kek.to_string();
         let found = tokio::task::spawn_blocking(move || match lookup(&kek)? {
             None => Err(format!(
                 "add [keys.{kek}] with its `file` or `command` to the configuration"

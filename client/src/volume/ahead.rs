@@ -186,7 +186,8 @@ impl ReadAhead {
             let mut offset = window.span.offset;
             for bytes in content {
                 let end = offset + bytes.len() as u64;
-                let (from, to) = (offset.max(span.offset), end.min(span.end()));
+                let from = offset.max(span.offset);
+                let to = end.min(span.end());
                 if from < to {
                     found.push(bytes.slice((from - offset) as usize..(to - offset) as usize));
                 }

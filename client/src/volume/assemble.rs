@@ -16,7 +16,8 @@ static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 /// Builds the whole blocks to write for `piece`: the previous content of its partial blocks, overlaid with `own`, or
 /// with zeroes if that is `None`.
 pub(super) fn merge(piece: &Piece, own: Option<&Bytes>) -> Bytes {
-    let (span, range) = (piece.span, piece.span.blocks());
+    let span = piece.span;
+    let range = piece.span.blocks();
     let mut merged = BlockBuf::zeroed(range.count() as usize);
     for (block, before) in &piece.before {
         if let Some(before) = before {

@@ -44,7 +44,8 @@ impl VolumeLayer {
     /// Retries some of the writes that wait for free space. Fails those that have waited too long, or for which
     /// `is_abandoned` returns true.
     pub fn retry_parked(&mut self, now: Time, is_abandoned: impl Fn(OpId) -> bool) {
-        let (tries_all, mut bytes) = (std::mem::take(&mut self.parked.has_found_space), 0);
+        let tries_all = std::mem::take(&mut self.parked.has_found_space);
+        let mut bytes = 0;
         for mut op in std::mem::take(&mut self.parked.ops) {
             let deadline = *op.space_deadline.get_or_insert(now + SPACE_WAIT_MAX);
             if deadline <= now || !self.parked.is_allowed || is_abandoned(op.id) {

@@ -699,7 +699,8 @@ impl VolumeLayer {
         }
         let piece = &self.pieces[key.0];
         let op = &self.ops[piece.op.0];
-        let (span, range) = (piece.span, piece.span.blocks());
+        let span = piece.span;
+        let range = piece.span.blocks();
         let is_partial = !piece.before.is_empty();
         let operation = match &op.work {
             Work::Write(data) => {
@@ -750,7 +751,8 @@ impl VolumeLayer {
     fn one_read_less(&mut self, key: PieceKey, error: Option<OpError>) {
         let piece = self.pieces.get_mut(key.0).expect("a piece waits for its reads");
         piece.reading -= 1;
-        let (left, op) = (piece.reading, piece.op);
+        let left = piece.reading;
+        let op = piece.op;
         if let Some(error) = error {
             let op = self.ops.get_mut(op.0).expect("an operation outlives its pieces");
             op.error.get_or_insert(volume_error(error));

@@ -112,7 +112,9 @@ mod tests {
     use super::*;
 
     fn spans(work: &Work, offset: u64, length: u64) -> Vec<Span> {
-        let (mut at, end, mut spans) = (offset, offset + length, Vec::new());
+        let mut at = offset;
+        let end = offset + length;
+        let mut spans = Vec::new();
         while at < end {
             let span = work.next_span(at, end);
             assert_eq!(span.offset, at);
@@ -139,7 +141,8 @@ mod tests {
             sector in 0u64..400_000, sectors in 1u64..20_000, kind in 0..3
         ) {
             let work = [Work::Read, Work::Zero, Work::Status][kind as usize].clone();
-            let (offset, length) = (sector * 512, sectors * 512);
+            let offset = sector * 512;
+            let length = sectors * 512;
             let spans = spans(&work, offset, length);
             prop_assert_eq!(spans.iter().map(|span| span.length).sum::<u64>(), length);
             for span in spans {

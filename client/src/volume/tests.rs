@@ -55,7 +55,8 @@ impl Blocks {
                     content,
                     version: Version::ZERO,
                 };
-                let (mut blocks, mut bytes) = (Vec::new(), Vec::new());
+                let mut blocks = Vec::new();
+                let mut bytes = Vec::new();
                 for number in Blocks::numbers(range) {
                     match self.held.get(&number) {
                         None => blocks.push(state(Content::Absent)),
@@ -336,7 +337,8 @@ proptest! {
         }
         let mut model = vec![0u8; 128 * 512];
         for ((kind, at, length, fill), op) in ops.into_iter().zip(0..) {
-            let (at, length) = (at / unit * unit, length.next_multiple_of(unit));
+            let at = at / unit * unit;
+            let length = length.next_multiple_of(unit);
             let offset = base + at as u64;
             let request = match kind {
                 0 => VolumeOp::Discard { offset, length: length as u64 },

@@ -169,7 +169,8 @@ mod tests {
     #[track_caller]
     fn assert_passes(throttle: &mut Throttle, seconds: std::ops::Range<u64>, bytes: u64, expected: u64) {
         let [start, end] = [seconds.start, seconds.end].map(|it| Time::ZERO + Duration::from_secs(it));
-        let (mut now, mut count) = (start.max(throttle.filled_at), 0u64);
+        let mut now = start.max(throttle.filled_at);
+        let mut count = 0u64;
         while now < end {
             send(throttle, &mut now, bytes);
             count += 1;
@@ -214,12 +215,15 @@ mod tests {
             operations in prop::collection::vec((prop_oneof![9 => Just(0), 1 => 0..5000u64], 0..2u64 << 20), 1..80),
         ) {
             let rates = Rates { iops: rate(iops, iops + more, seconds), mib: rate(mib, 0, 0) };
-            let (mut throttle, mut now, mut passed) = (Throttle::new(Time::ZERO, rates), Time::ZERO, Vec::new());
+            let mut throttle = Throttle::new(Time::ZERO, rates);
+            let mut now = Time::ZERO;
+            let mut passed = Vec::new();
             let [iops, burst, saved, mib] = [iops, iops + more, more * seconds, mib].map(f64::from);
             for (pause_ms, bytes) in operations {
                 now += Duration::from_millis(pause_ms);
                 send(&mut throttle, &mut now, bytes);
-                let (mut ios, mut mibs) = (0.0, 0.0);
+                let mut ios = 0.0;
+                let mut mibs = 0.0;
                 for &(at, bytes) in passed.iter().rev() {
                     ios += u64::div_ceil(bytes, 256 << 10).max(1) as f64;
                     mibs += bytes as f64 / 1_048_576.0;

@@ -65,7 +65,8 @@ impl Directory {
 
     async fn walk(&self, prefix: &str, after: Option<&str>) -> Result<Listing> {
         let mut found = self.files.list(Some(&self.path(prefix)?));
-        let (mut first, mut more) = (BTreeMap::new(), false);
+        let mut first = BTreeMap::new();
+        let mut more = false;
         while let Some(meta) = self.checked(found.try_next().await)? {
             if Some(meta.location.as_ref()) > after {
                 first.insert(meta.location.to_string(), meta);

@@ -80,7 +80,8 @@ impl Link {
         let mut tries = 0;
         loop {
             self.begin(load).await;
-            let (began, limit) = (Instant::now(), self.time_limit(load));
+            let began = Instant::now();
+            let limit = self.time_limit(load);
             let result = timeout(limit, attempt()).await;
             self.learn(load, limit, began.elapsed());
             let error = match result {
@@ -110,7 +111,8 @@ impl Link {
     /// Reserves bandwidth for `bytes` and returns the time at which the transfer may start. Returns `None` if no rate
     /// limit applies.
     fn turn(&self, bytes: u64, now: Instant) -> Option<Instant> {
-        let (rate, mut state) = (self.rate.filter(|_| bytes > 0)?, self.state());
+        let rate = self.rate.filter(|_| bytes > 0)?;
+        let mut state = self.state();
         let turn = state.paid_at.map_or(now, |at| at.max(now));
         state.paid_at = Some(turn + time_for(bytes, rate));
         Some(turn)
@@ -160,7 +162,8 @@ mod tests {
     /// The tries that a pack needs on a line of so many bytes a second.
     fn tries(link: &Link, line: u64) -> Option<u32> {
         (1..=TRIES).find(|_| {
-            let (limit, needed) = (link.time_limit(Load::Up(PACK)), time_for(PACK, line));
+            let limit = link.time_limit(Load::Up(PACK));
+            let needed = time_for(PACK, line);
             link.learn(Load::Up(PACK), limit, needed.min(limit));
             needed < limit
         })
@@ -168,7 +171,9 @@ mod tests {
 
     #[test]
     fn packs_pass_a_line_of_two_megabits_and_only_the_first_one_is_repeated() {
-        let (link, slow, fast) = (Link::new(None), 250_000, 1 << 30);
+        let link = Link::new(None);
+        let slow = 250_000;
+        let fast = 1 << 30;
         assert_eq!(
             [slow, slow, fast, fast].map(|line| tries(&link, line)),
             [3, 1, 1, 1].map(Some)
@@ -179,7 +184,8 @@ mod tests {
 
     #[test]
     fn requests_take_turns_and_idle_time_is_no_credit() {
-        let (link, start) = (Link::new(Some(1 << 20)), Instant::now());
+        let link = Link::new(Some(1 << 20));
+        let start = Instant::now();
         let turn = |now_s| (link.turn(PACK, start + Duration::from_secs(now_s)).unwrap() - start).as_secs();
         assert_eq!([0, 0, 20, 1000, 1000].map(turn), [0, 16, 32, 1000, 1016]);
     }

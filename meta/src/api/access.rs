@@ -102,7 +102,8 @@ fn silent(world: &World<'_>, name: &str, force: bool) -> Result<Vec<cairn_proto:
 
 async fn create_principal(call: Call, request: CreatePrincipalRequest) -> Result<IssuedCredential, Status> {
     let calls = call.calls.clone();
-    let (name, key) = (request.name.clone(), public_key(&request.public_key)?);
+    let name = request.name.clone();
+    let key = public_key(&request.public_key)?;
     let changed = change(call, move |world, _| {
         let roles: Result<Vec<Role>, String> = request.roles.iter().map(|role| role.parse()).collect();
         let volume = |name| Ok(world.state.find(&Selector::Name(name))?.0);
@@ -206,10 +207,8 @@ async fn assign_device(call: Call, request: AssignDeviceRequest) -> Result<Assig
         name: request.name.clone(),
     };
     let make = move |world: &mut World<'_>, _: &Access| {
-        let (device, name) = (
-            convert::parse::<DeviceUuid>(&request.device, "a device's UUID")?,
-            request.name,
-        );
+        let device = convert::parse::<DeviceUuid>(&request.device, "a device's UUID")?;
+        let name = request.name;
         for (id, known) in world
             .state
             .devices_with(device)

@@ -211,7 +211,8 @@ impl Calls {
             Err(_) => visitor.from.ip().to_string(),
         };
         let is_recent = |at: &Instant| at.elapsed() < Duration::from_millis(REFUSAL_LOG_INTERVAL_MS);
-        let (key, mut refusals) = ((who, code), lock(&self.refusals));
+        let key = (who, code);
+        let mut refusals = lock(&self.refusals);
         if let Some((_, count)) = refusals.get_mut(&key).filter(|(at, _)| is_recent(at)) {
             *count += 1;
             return;
@@ -375,7 +376,8 @@ impl Call {
             claims,
             ..
         } = self.calls.peer(&self.visitor)?.clone();
-        let (handle, name) = (&self.calls.handle, claims.name.clone());
+        let handle = &self.calls.handle;
+        let name = claims.name.clone();
         if !handle
             .look(move |world| Ok(world.state.may_readmit(&name, key)))
             .await?

@@ -433,7 +433,8 @@ fn device_state(id: &DeviceId, device: &model::Device, world: &World<'_>) -> adm
 /// Builds the API message for a device, including data from its latest heartbeat. The `groups` count is left at 0.
 pub(crate) fn to_device(id: &DeviceId, world: &World<'_>) -> Option<admin::Device> {
     let device = world.state.devices().get(id)?;
-    let (report, disk) = (world.soft.report(id), &device.life.hardware);
+    let report = world.soft.report(id);
+    let disk = &device.life.hardware;
     let node = world.state.nodes().get(&device.node);
     let reported = report
         .filter(|_| !device.forgot)

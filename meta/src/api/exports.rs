@@ -52,7 +52,8 @@ pub(super) fn guests(world: &World<'_>, access: &Access, volumes: &BTreeSet<Volu
 }
 
 fn to_export(world: &World<'_>, access: &Access, (name, export): (&String, &exports::Export)) -> Export {
-    let (volumes, heard) = (world.state.volumes_of_export(export), world.soft.exports.get(name));
+    let volumes = world.state.volumes_of_export(export);
+    let heard = world.soft.exports.get(name);
     Export {
         name: name.clone(),
         host: export.host.clone(),

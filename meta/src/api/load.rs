@@ -67,7 +67,8 @@ async fn list_volume_loads(call: Call, request: ListVolumeLoadsRequest) -> Resul
         };
         let mut all = Vec::from_iter(world.soft.load.volumes(world.now).filter(matches));
         all.sort_by_cached_key(|it| rank(request.order(), total(it.read, it.write, it.span_ms)));
-        let (mut read, mut write) = (Sums::default(), Sums::default());
+        let mut read = Sums::default();
+        let mut write = Sums::default();
         for sample in &all {
             read.add(sample.read, 1000.0 / sample.span_ms as f32);
             write.add(sample.write, 1000.0 / sample.span_ms as f32);

@@ -61,7 +61,8 @@ impl Service<Request<Body>> for Metered {
         let Some(peer) = visitor.peer.as_ref().ok().filter(|peer| !peer.claims.is_self_made()) else {
             return self.router.call(request);
         };
-        let (share, calls) = (self.memory.share(peer.fingerprint), self.calls.clone());
+        let share = self.memory.share(peer.fingerprint);
+        let calls = self.calls.clone();
         let fail = move |code, message: &str| {
             let status = refuse(Refusal::new(code, message));
             calls.log_refusal(&visitor, code, message);
@@ -74,7 +75,8 @@ impl Service<Request<Body>> for Metered {
         let deadline = Box::pin(tokio::time::sleep(Duration::from_millis(CALL_DEADLINE_MS)));
         let late = move || fail(Code::Timeout, "the request was not complete in time: try again");
         let request = request.map(|body| Body::new(Arriving { body, deadline, late }));
-        let (charge, answer) = (share.charge(REQUEST_BYTES_MAX), self.router.call(request));
+        let charge = share.charge(REQUEST_BYTES_MAX);
+        let answer = self.router.call(request);
         Box::pin(async move { Ok(answer.await?.map(|body| Body::new(Answer { body, share, charge }))) })
     }
 }

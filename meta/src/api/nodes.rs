@@ -71,7 +71,8 @@ fn listed_device(world: &World<'_>, id: &DeviceId) -> Option<Device> {
 async fn list_nodes(call: Call, request: ListNodesRequest) -> Result<ListNodesResponse, Status> {
     let read = call.read(move |world, _| {
         let mut found = world.state.nodes().range((Excluded(NodeId(request.after)), Unbounded));
-        let (mut nodes, mut device_count) = (Vec::new(), 0);
+        let mut nodes = Vec::new();
+        let mut device_count = 0;
         while nodes.len() < page(request.limit)
             && device_count < PAGE_MAX
             && let Some((id, node)) = found.next()
@@ -171,10 +172,8 @@ async fn drain_device(call: Call, request: DrainDeviceRequest) -> Result<DrainDe
 }
 
 async fn update_node(call: Call, request: UpdateNodeRequest) -> Result<UpdateNodeResponse, Status> {
-    let (node, labels) = (
-        NodeId(request.node_id),
-        super::volumes::edits(request.set_labels.into_iter(), request.remove_labels),
-    );
+    let node = NodeId(request.node_id);
+    let labels = super::volumes::edits(request.set_labels.into_iter(), request.remove_labels);
     let answer = call.propose(
         move |_, _| Ok(command::UpdateNode { node, labels }.into()),
         move |_, world| UpdateNodeResponse {
@@ -266,7 +265,9 @@ async fn locate_device(call: Call, request: LocateDeviceRequest) -> Result<Locat
 }
 
 async fn set_maintenance(call: Call, request: SetMaintenanceRequest) -> Result<Maintenance, Status> {
-    let (node, duration_ms, force) = (NodeId(request.node_id), request.duration_ms, request.force);
+    let node = NodeId(request.node_id);
+    let duration_ms = request.duration_ms;
+    let force = request.force;
     let answer = call.propose(
         move |world, _| {
             let mut silent = Vec::new();

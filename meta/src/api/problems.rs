@@ -92,7 +92,8 @@ fn to_mute(key: &Key, mute: &Mute) -> admin::Mute {
 /// Sets the start time and mute of each problem in `status`, and moves muted problems and those of severity `Notice` to
 /// `status.notices`.
 pub(super) fn classify(world: &mut World<'_>, access: &Access, status: &mut ClusterStatus) {
-    let (now_ms, tracker) = (world.clocks().stamp_ms(), &mut world.soft.problems);
+    let now_ms = world.clocks().stamp_ms();
+    let tracker = &mut world.soft.problems;
     for problem in &mut status.problems {
         problem.since_unix_ms = Some(*tracker.since_ms.entry(key_of(problem)).or_insert(now_ms));
     }

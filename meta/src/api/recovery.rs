@@ -92,7 +92,8 @@ fn ask_for_usage(world: &mut World<'_>) {
 /// Whether the recovery should still wait for running clients to report. After `finish`, a client that the state does
 /// not know would need a new credential.
 fn awaits_clients(world: &World<'_>) -> bool {
-    let (state, view) = (world.state, &world.soft.heal);
+    let state = world.state;
+    let view = &world.soft.heal;
     let is_within = |ms| world.now.saturating_since(view.leader_since) < Duration::from_millis(ms);
     let is_awaited =
         |(id, found): (&VolumeId, &Found)| found.holder.is_none() && view.is_held(*id, world.state, world.now);

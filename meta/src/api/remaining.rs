@@ -18,7 +18,8 @@ pub(crate) fn estimate(view: &View, now: Time, condition: &mut VolumeCondition) 
             RepairState::Waiting => repair.rebuild || view.served_for(&repair.device, now).is_none(),
             _ => false,
         };
-        let (volume, index) = (condition.volume, repair.index);
+        let volume = condition.volume;
+        let index = repair.index;
         if let Some(held) = view.usage.of_group(GroupId { volume, index }).filter(|_| is_rebuild) {
             expect(repair, held / BLOCK_BYTES as u64);
         }

@@ -18,9 +18,11 @@ pub(super) async fn refresh_credential(
     call: Call,
     request: RefreshCredentialRequest,
 ) -> Result<RefreshCredentialResponse, Status> {
-    let (key, step) = (call.caller.key, RootStep(request.root_step));
+    let key = call.caller.key;
+    let step = RootStep(request.root_step);
     let public = public_key_of(&call, &request.public_key)?;
-    let (calls, name) = (call.calls.clone(), call.caller.name.clone());
+    let calls = call.calls.clone();
+    let name = call.caller.name.clone();
     let read = call.read(move |world, access| {
         world.check_leads()?;
         let state = world.state;

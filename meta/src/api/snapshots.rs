@@ -179,7 +179,8 @@ async fn create_snapshots(call: Call, request: CreateSnapshotsRequest) -> Result
 /// them (rule T2); until then the response has only `waits_for`.
 fn confirmed(world: &mut World<'_>, names: &[(VolumeId, String)]) -> Result<CreateSnapshotsResponse, Refusal> {
     world.check_leads()?;
-    let (state, mut answer) = (world.state, CreateSnapshotsResponse::default());
+    let state = world.state;
+    let mut answer = CreateSnapshotsResponse::default();
     for (id, name) in names {
         let (_, volume) = state.find(&Selector::Id(*id))?;
         let (layer, snapshot) = volume
@@ -306,7 +307,8 @@ fn deletion(
     request: &DeleteSnapshotsRequest,
 ) -> Result<(command::DeleteSnapshots, Vec<admin::Snapshot>), Refusal> {
     check_count(request.snapshots.len(), DELETIONS_AT_ONCE_MAX)?;
-    let (mut snapshots, mut found) = (Vec::new(), Vec::new());
+    let mut snapshots = Vec::new();
+    let mut found = Vec::new();
     for snapshot in &request.snapshots {
         let (id, volume) = world.volume_of(access, Rpc::DeleteSnapshots, snapshot)?;
         // An old copy of the metadata may not know all clones.
@@ -364,10 +366,8 @@ async fn list_snapshots(mut call: Call, mut request: ListSnapshotsRequest) -> Re
     let read = call.read(move |world, access| {
         world.state.check_not_recovering()?;
         let after = request.after.map(|key| (VolumeId(key.volume_id), Layer(key.layer)));
-        let (listing, from) = (
-            &world.state.lookup().listings.with_snapshots,
-            Included(after.unwrap_or_default().0),
-        );
+        let listing = &world.state.lookup().listings.with_snapshots;
+        let from = Included(after.unwrap_or_default().0);
         let taken_by = request
             .request_id
             .as_deref()
@@ -390,10 +390,8 @@ async fn list_snapshots(mut call: Call, mut request: ListSnapshotsRequest) -> Re
         };
         let volumes = ids.iter().map(|id| (id, &world.state.volumes()[id]));
         let keys = volumes.flat_map(|(id, volume)| {
-            let (is_own, all) = (
-                world.reaches(access, Rpc::ListSnapshots, *id),
-                volume.history.snapshots.iter(),
-            );
+            let is_own = world.reaches(access, Rpc::ListSnapshots, *id);
+            let all = volume.history.snapshots.iter();
             all.filter(move |(_, it)| is_own || it.public)
                 .filter(move |(_, it)| taken_by.is_none() || it.open_request() == taken_by)
                 .map(|(layer, _)| (*id, *layer))

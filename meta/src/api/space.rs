@@ -74,17 +74,15 @@ async fn set_profile(call: Call, request: SetProfileRequest) -> Result<Profile, 
 }
 
 fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command::SetProfile, Refusal> {
-    let (name, default) = (
-        request.name,
-        profiles::Profile {
-            medium: None,
-            labels: Default::default(),
-            replicas: DEFAULT_REPLICAS,
-            write_quorum: DEFAULT_REPLICAS / 2 + 1,
-            spread: Spread::Host,
-            qos: Default::default(),
-        },
-    );
+    let name = request.name;
+    let default = profiles::Profile {
+        medium: None,
+        labels: Default::default(),
+        replicas: DEFAULT_REPLICAS,
+        write_quorum: DEFAULT_REPLICAS / 2 + 1,
+        spread: Spread::Host,
+        qos: Default::default(),
+    };
     let old = if request.create {
         &default
     } else {
@@ -130,7 +128,8 @@ fn node_of(state: &State, device: &DeviceId) -> String {
 
 async fn get_balance(call: Call, _: GetBalanceRequest) -> Result<Balance, Status> {
     let read = call.read(|world, access| {
-        let (state, view) = (world.state, &world.soft.heal);
+        let state = world.state;
+        let view = &world.soft.heal;
         let moves = state
             .resolve(state.groups_under_way())
             .filter_map(|(id, volume, group)| {
@@ -211,9 +210,11 @@ pub(super) fn coverage(state: &State, id: VolumeId) -> Option<Coverage> {
 
 /// Returns the capacity and balancing status of each storage pool, and the pools' problems. Valid only on the leader.
 pub(super) fn survey(world: &World<'_>) -> (Vec<Pool>, Vec<Problem>) {
-    let (state, view) = (world.state, &world.soft.heal);
+    let state = world.state;
+    let view = &world.soft.heal;
     let standings = Standings::new(state, view, world.now, &HealSettings::of(state));
-    let (mut pools, mut problems) = (Vec::new(), Vec::new());
+    let mut pools = Vec::new();
+    let mut problems = Vec::new();
     let leftover = |device: &_| view.usage.leftover_bytes(state, device);
     for pool in state.pools(|device| standings.is_lost(device), leftover) {
         let verdict = view.balancing.pools.get(&pool.medium);
@@ -295,7 +296,8 @@ fn problem(state: &State, pool: &space::Pool, shown: &Pool) -> Option<Problem> {
         }
         _ => "Add devices, or delete what is not needed",
     };
-    let (device, percent) = (state.device_message(&pool.fullest), shown.fullest_percent);
+    let device = state.device_message(&pool.fullest);
+    let percent = shown.fullest_percent;
     let others = match pool.nearly_full.saturating_sub(1) {
         0 => String::new(),
         count => format!(" ({count} more at {NEARLY_FULL_PERCENT} % or above)"),

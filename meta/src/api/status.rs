@@ -193,7 +193,8 @@ fn holders(world: &World<'_>, access: &Access) -> (u64, Vec<ClientAttachments>) 
 /// Advances the incremental health survey by one step. Returns whether there is a backlog, that is, too many unhealthy
 /// volumes to inspect in one pass.
 pub(crate) fn survey_on(world: &mut World<'_>) -> bool {
-    let (soft, now) = (&mut *world.soft, world.now);
+    let soft = &mut *world.soft;
+    let now = world.now;
     soft.heal
         .survey_on(world.state, now, &HealSettings::of(world.state), |view, it| {
             remaining::estimate(view, now, it)
@@ -208,7 +209,8 @@ fn clone_problem(world: &World<'_>, access: &Access, unwell: &[VolumeCondition])
         .filter(|condition| condition.groups.iter().any(|group| group.reachable == 0));
     let mut clones = world.state.clones_of(unreadable.map(|condition| condition.volume));
     clones.retain(|id| world.reaches(access, Rpc::GetVolume, *id));
-    let (count, name) = (clones.len(), &world.state.volumes()[clones.first()?].name);
+    let count = clones.len();
+    let name = &world.state.volumes()[clones.first()?].name;
     let message =
         format!("clones that wait for their origin: {count}, such as `{name}`. Bring back the nodes that are down");
     Some(Problem::new(ProblemCode::OriginUnreachable, message).with_extent(count as u64))
@@ -220,7 +222,8 @@ fn drains(world: &World<'_>) -> Vec<Drain> {
         // During a recovery no group is served, so every node would appear empty.
         return Vec::new();
     }
-    let (state, mut conditions) = (world.state, conditions(world));
+    let state = world.state;
+    let mut conditions = conditions(world);
     let draining = state
         .nodes()
         .iter()
@@ -352,7 +355,8 @@ fn member_problems(world: &World<'_>, say: &mut impl FnMut(Problem)) {
         .iter()
         .filter(|member| member.state() == admin::State::Down)
     {
-        let (id, address) = (member.id, &member.address);
+        let id = member.id;
+        let address = &member.address;
         say(Problem::new(
             ProblemCode::MetaDown,
             format!("metadata server {id} ({address}) is down. Start it, or remove it"),

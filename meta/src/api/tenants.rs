@@ -27,14 +27,16 @@ service! {
 /// Whether all working devices have reported their space usage to this leader. Also true after `USAGE_WAIT_MS`, in case
 /// a device never reports.
 fn is_usage_known(world: &World<'_>) -> bool {
-    let (heal, devices) = (&world.soft.heal, world.state.devices().iter());
+    let heal = &world.soft.heal;
+    let devices = world.state.devices().iter();
     let mut working = devices.filter(|(_, it)| it.state == DeviceState::Active && !it.silent);
     world.now.saturating_since(heal.leader_since) >= Duration::from_millis(USAGE_WAIT_MS)
         || working.all(|(id, _)| heal.usage.knows(id))
 }
 
 fn to_tenant(world: &World<'_>, name: &str, is_usage_known: bool) -> Option<Tenant> {
-    let (tenant, has) = (world.state.tenants().get(name)?, world.state.tally(name));
+    let tenant = world.state.tenants().get(name)?;
+    let has = world.state.tally(name);
     let tenants::Quotas {
         volumes,
         snapshots,
@@ -87,7 +89,9 @@ async fn set_tenant(call: Call, request: SetTenantRequest) -> Result<Tenant, Sta
         };
         *quota = Some(NO_QUOTA);
     }
-    let (name, create, limits) = (request.name.clone(), request.create, request.limits);
+    let name = request.name.clone();
+    let create = request.create;
+    let limits = request.limits;
     let set = move |world: &mut World<'_>, _: &Access| {
         let old = world.state.tenants().get(&name).filter(|_| !create).map(|it| it.qos);
         let qos = limits.map(|limits| limits.applied_to(old.unwrap_or_default()));
@@ -117,7 +121,8 @@ async fn get_tenant(call: Call, GetTenantRequest { name }: GetTenantRequest) -> 
 async fn list_tenants(call: Call, _: ListTenantsRequest) -> Result<ListTenantsResponse, Status> {
     let read = call.read(|world, access| {
         world.state.check_not_recovering()?;
-        let (names, is_known) = (world.state.tenants().keys(), is_usage_known(world));
+        let names = world.state.tenants().keys();
+        let is_known = is_usage_known(world);
         let own = names.filter(|name| access.reaches(Rpc::ListTenants, name, false));
         Ok(ListTenantsResponse {
             tenants: own.filter_map(|name| to_tenant(world, name, is_known)).collect(),

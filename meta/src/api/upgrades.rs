@@ -138,7 +138,8 @@ impl World<'_> {
         let nodes = Vec::from_iter(state.nodes().keys().copied().filter(is_here));
         hosts.extend(nodes.iter().flat_map(|id| hosts_of_node(state, *id)));
         let beside = state.members().iter().filter(|(id, member)| {
-            let (address, told) = (host_of(&member.address), state.upgrade.members.get(id));
+            let address = host_of(&member.address);
+            let told = state.upgrade.members.get(id);
             let is_beside = hosts.contains(address) || told.is_some_and(|it| hosts.contains(it.host.as_str()));
             (is_beside && !LOCAL_HOSTS.contains(&address))
                 || (named.is_none() && told.is_some_and(|it| it.host == name))
@@ -204,7 +205,8 @@ fn server_of(who: Who<'_>) -> Option<Server> {
 }
 
 fn upgrade(world: &World<'_>, after: &str) -> Upgrade {
-    let (state, next) = (world.state, world.next_level());
+    let state = world.state;
+    let next = world.next_level();
     let mut answer = Upgrade {
         feature_level: state.feature_level().0,
         next_level: next.map(|level| level.0),

@@ -145,7 +145,8 @@ pub(super) fn small(number: u32, what: &str) -> Result<u8, Refusal> {
 }
 
 async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume, Status> {
-    let (wanted, mut new) = (request.source.unwrap_or_default(), request.volume.unwrap_or_default());
+    let wanted = request.source.unwrap_or_default();
+    let mut new = request.volume.unwrap_or_default();
     let read = call.read(move |world, access| {
         let (id, source) = world.volume_of(access, Rpc::CloneVolume, &wanted)?;
         let is_named = !request.present_state || wanted.layer.is_some() || !wanted.name.is_empty();
@@ -165,10 +166,8 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
         {
             new.tenant.clone_from(&source.tenant);
         }
-        let (has_spread, spread) = (
-            new.failure_domain != 0 || !new.profile.is_empty(),
-            world.state.spread_of(source),
-        );
+        let has_spread = new.failure_domain != 0 || !new.profile.is_empty();
+        let spread = world.state.spread_of(source);
         if new.on_full == 0 && source.waits_when_full {
             new.set_on_full(OnFull::Wait);
         }
@@ -245,7 +244,8 @@ async fn get_volume(mut call: Call, request: GetVolumeRequest) -> Result<Volume,
 }
 
 async fn resize_volume(mut call: Call, request: ResizeVolumeRequest) -> Result<Volume, Status> {
-    let (volume, size_bytes) = (call.about(request.volume)?, request.size_bytes);
+    let volume = call.about(request.volume)?;
+    let size_bytes = request.size_bytes;
     let grow = move |world: &mut World<'_>, _: &Access| {
         let silent = world.soft.known_silent(world.state, world.now)?;
         Ok(command::GrowVolume {
@@ -274,10 +274,8 @@ async fn set_volume_limits(mut call: Call, request: SetVolumeLimitsRequest) -> R
 }
 
 async fn evict_volume(mut call: Call, request: EvictVolumeRequest) -> Result<Volume, Status> {
-    let (volume, turn) = (
-        call.about(request.volume)?,
-        cairn_proto::ids::GuestTurn(request.guest_turn),
-    );
+    let volume = call.about(request.volume)?;
+    let turn = cairn_proto::ids::GuestTurn(request.guest_turn);
     change_volume(&call, command::EvictVolume { volume, turn }).await
 }
 
@@ -293,7 +291,8 @@ async fn rekey_volume(mut call: Call, request: RekeyVolumeRequest) -> Result<Vol
 async fn list_volumes(call: Call, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
     let read = call.read(move |world, access| {
         world.state.check_not_recovering()?;
-        let (all, limit) = (&world.state.lookup().listings, page(request.limit));
+        let all = &world.state.lookup().listings;
+        let limit = page(request.limit);
         let listing = if request.scheduled { &all.scheduled } else { &all.live };
         let from = match request.after < request.prefix {
             true => Included(request.prefix.clone()),
@@ -327,7 +326,8 @@ async fn list_volumes(call: Call, request: ListVolumesRequest) -> Result<ListVol
 async fn list_trash(call: Call, request: ListTrashRequest) -> Result<ListTrashResponse, Status> {
     let read = call.read(move |world, access| {
         world.state.check_not_recovering()?;
-        let (trash, from) = (&world.state.lookup().listings.trash, Excluded(VolumeId(request.after)));
+        let trash = &world.state.lookup().listings.trash;
+        let from = Excluded(VolumeId(request.after));
         let ids = world.listed(access, Rpc::ListTrash, trash, from, PAGE_MAX + 1);
         let (volumes, more) = page_of(world, ids.into_iter(), PAGE_MAX);
         Ok(ListTrashResponse { volumes, more })
@@ -338,7 +338,8 @@ async fn list_trash(call: Call, request: ListTrashRequest) -> Result<ListTrashRe
 /// Builds one page of volumes from `ids`, limited to `limit` items and about `PAGE_BYTES_MAX` bytes. Also returns
 /// whether more follow.
 fn page_of(world: &World<'_>, ids: impl Iterator<Item = VolumeId>, limit: usize) -> (Vec<Volume>, bool) {
-    let (mut volumes, mut bytes) = (Vec::new(), 0);
+    let mut volumes = Vec::new();
+    let mut bytes = 0;
     for id in ids {
         if volumes.len() >= limit || bytes >= PAGE_BYTES_MAX {
             return (volumes, true);
@@ -374,7 +375,8 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
             client: parse(&step.client_id, "the client's id")?,
             undo: step.undo_layer.map(Layer),
         };
-        let (finish, size_bytes) = (step.finish, step.size_bytes);
+        let finish = step.finish;
+        let size_bytes = step.size_bytes;
         Ok(history::ImportStep {
             import,
             finish,
@@ -407,7 +409,9 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
 /// Changes a volume's `shared` flag. That takes a separate command, so a request with other changes is rejected: a
 /// guest must not see it half applied.
 async fn set_shared(mut call: Call, request: UpdateVolumeRequest, shared: bool) -> Result<Volume, Status> {
-    let (volume, shared, force) = (request.volume.clone(), Some(shared), request.force);
+    let volume = request.volume.clone();
+    let shared = Some(shared);
+    let force = request.force;
     if request
         != (UpdateVolumeRequest {
             volume,
@@ -423,7 +427,9 @@ async fn set_shared(mut call: Call, request: UpdateVolumeRequest, shared: bool) 
 }
 
 async fn trash_volume(mut call: Call, request: TrashVolumeRequest) -> Result<Volume, Status> {
-    let (volume, force, when_unused) = (call.about(request.volume)?, request.force, request.when_unused);
+    let volume = call.about(request.volume)?;
+    let force = request.force;
+    let when_unused = request.when_unused;
     let make = move |world: &mut World<'_>, _: &Access| {
         if !force {
             check_not_open(world, &volume, when_unused)?;
@@ -442,7 +448,8 @@ async fn trash_volume(mut call: Call, request: TrashVolumeRequest) -> Result<Vol
 }
 
 async fn delete_volume(mut call: Call, request: DeleteVolumeRequest) -> Result<Volume, Status> {
-    let (volume, force) = (call.about(request.volume)?, request.force);
+    let volume = call.about(request.volume)?;
+    let force = request.force;
     let make = move |world: &mut World<'_>, _: &Access| {
         if !force {
             check_not_open(world, &volume, false)?;
@@ -469,7 +476,8 @@ fn check_not_open(world: &World<'_>, selector: &Selector, when_unused: bool) -> 
 }
 
 async fn restore_volume(mut call: Call, request: RestoreVolumeRequest) -> Result<Volume, Status> {
-    let (volume, name) = (call.about(request.volume)?, request.name);
+    let volume = call.about(request.volume)?;
+    let name = request.name;
     change_volume(&call, command::RestoreVolume { volume, name }).await
 }
 
@@ -478,10 +486,8 @@ async fn purge_volume(mut call: Call, request: PurgeVolumeRequest) -> Result<Vol
     let answer = call.propose(
         |world, _| {
             check_not_behind(world, world.state.find(&volume)?.0)?;
-            let (stay, cause) = (
-                world.state.find(&volume)?.1.trash,
-                "it was purged from the trash".to_string(),
-            );
+            let stay = world.state.find(&volume)?.1.trash;
+            let cause = "it was purged from the trash".to_string();
             Ok(command::PurgeVolume { volume, stay, cause }.into())
         },
         |outcome, _| volume_of(outcome),
@@ -496,7 +502,8 @@ async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result
         let label = on.label().split_once('=').filter(|(key, _)| !key.is_empty());
         let label = label.or((on.volume() == METADATA).then_some(("", "")));
         let (key, value) = label.ok_or_else(|| refuse(invalid("write the schedule's label as KEY=VALUE")))?;
-        let (key, value) = (key.to_string(), value.to_string());
+        let key = key.to_string();
+        let value = value.to_string();
         let (name, schedule) = schedule(on);
         set.push((name, labels::LabelSchedule { key, value, schedule }));
     }
@@ -554,10 +561,8 @@ fn schedule(
 /// propose.
 pub(crate) fn retention(world: &mut World<'_>) -> Vec<command::Command> {
     // Move both out of `world` temporarily, because the planner borrows the rest of it.
-    let (mut retention, mut snapshot_jobs) = (
-        std::mem::take(&mut world.soft.retention),
-        std::mem::take(&mut world.soft.snapshot_jobs),
-    );
+    let mut retention = std::mem::take(&mut world.soft.retention);
+    let mut snapshot_jobs = std::mem::take(&mut world.soft.snapshot_jobs);
     let queues = crate::retention::Queues::new(world.state, &world.soft.offsite.movers);
     let moment = Moment {
         queues: &queues,

@@ -43,7 +43,8 @@ fn merged<'a, K: Ord + Copy>(mut lists: Vec<Keys<'a, K>>) -> impl Iterator<Item 
         .iter_mut()
         .enumerate()
         .filter_map(|(at, list)| Some(Reverse((list.next()?, at))));
-    let (mut heads, mut last) = (BinaryHeap::from_iter(heads), None);
+    let mut heads = BinaryHeap::from_iter(heads);
+    let mut last = None;
     let all = std::iter::from_fn(move || {
         let Reverse((key, at)) = heads.pop()?;
         heads.extend(lists[at].next().map(|next| Reverse((next, at))));

@@ -169,7 +169,8 @@ impl<'a> Conditions<'a> {
     /// Like `survey`, but calls `complete` to amend each volume's condition before it is counted. With too many
     /// unhealthy volumes for one pass, returns the last result of [`View::survey_on`].
     pub fn survey_with(&mut self, complete: impl Fn(&View, &mut VolumeCondition)) -> Survey {
-        let (state, mut survey) = (self.state, Survey::default());
+        let state = self.state;
+        let mut survey = Survey::default();
         let suspects = Vec::from_iter(
             self.standings
                 .suspects(state, self.view, VolumeId(0))
@@ -335,7 +336,9 @@ impl<'a> Conditions<'a> {
             return true;
         };
         self.spare_searches = left;
-        let (state, view, now) = (self.state, self.view, self.now);
+        let state = self.state;
+        let view = self.view;
+        let now = self.now;
         let spares = self
             .spares
             .get_or_insert_with(|| super::moves::usable(state, view, now));

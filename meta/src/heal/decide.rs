@@ -340,7 +340,9 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
             true => "its replica can't be compared with the others".to_string(),
             false => why_lost(state, view, standings, group, &lost, now),
         };
-        let (volume, index, epoch) = (id.volume, id.index, group.epoch);
+        let volume = id.volume;
+        let index = id.index;
+        let epoch = group.epoch;
         replacements.push(match spare.filter(|_| is_move) {
             Some(to) => Command::from(MoveMember {
                 volume,
@@ -415,7 +417,8 @@ fn is_actionable(volume: &Volume, group: &Group, standings: &Standings) -> bool 
 /// Returns the number of reachable replicas of group `id` (fewer is more urgent), or `None` unless the group is waiting
 /// for a spare or a repair worker.
 pub(super) fn urgency(state: &State, view: &View, standings: &Standings, id: GroupId, now: Time) -> Option<usize> {
-    let (group, volume) = (state.groups().get(&id)?, &state.volumes()[&id.volume]);
+    let group = state.groups().get(&id)?;
+    let volume = &state.volumes()[&id.volume];
     let needs_worker = || {
         let is_paused = view.paused.get(&id.volume).is_some_and(|(until, _)| *until > now);
         is_actionable(volume, group, standings)

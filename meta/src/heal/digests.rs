@@ -157,7 +157,8 @@ impl View {
         let (first, from) = self.unconfirmed_from.take().unwrap_or_default();
         let earliest_death = Duration::from_millis(COMMAND_SILENCE_MS.min(state.settings().dead_after_ms));
         let is_fresh = |at| now.saturating_since(at) < earliest_death;
-        let (mut sums, mut volumes) = (super::cursor::Cursor::new(&self.sums), Vec::new());
+        let mut sums = super::cursor::Cursor::new(&self.sums);
+        let mut volumes = Vec::new();
         for (client, held) in state.watchlist().clients.range(&first..) {
             if sums
                 .seek(client)

@@ -289,7 +289,8 @@ impl Explainer<'_> {
         let medium = state.medium_of(id.volume);
         let other_way = examples.last_key_value().and_then(|(obstacle, id)| {
             let node = state.node(state.devices()[id].node).ok()?;
-            let (name, uuid) = (&node.name, id.uuid);
+            let name = &node.name;
+            let uuid = id.uuid;
             Some(match obstacle {
                 Obstacle::NoWeight => format!("run `cairn device set {uuid} --weight 100`"),
                 Obstacle::Draining if node.draining.is_some() => format!("run `cairn node undrain {name}`"),
@@ -314,7 +315,8 @@ impl Explainer<'_> {
     }
 
     fn of_repair(&self, id: GroupId, repair: &Repair) -> Why {
-        let (state, device) = (self.state, &repair.device);
+        let state = self.state;
+        let device = &repair.device;
         match (repair.state, repair.remaining_ms) {
             (RepairState::AwaitingReturn, None) => {
                 why("maintenance", "its node is in maintenance, so nothing is rebuilt")
@@ -369,7 +371,9 @@ impl Explainer<'_> {
     /// Explains why no client is repairing volume `id`; only a client copies data. Returns `None` if a client or repair
     /// worker is active.
     fn without_client(&self, id: VolumeId) -> Option<Why> {
-        let (view, now, volume) = (self.view, self.now, &self.state.volumes()[&id]);
+        let view = self.view;
+        let now = self.now;
+        let volume = &self.state.volumes()[&id];
         if let Some((until, _)) = view
             .paused
             .get(&id)

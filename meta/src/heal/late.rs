@@ -40,7 +40,8 @@ impl View {
     /// 2. c drops its replica. All metadata is lost, and the recovery finds {a, b, c}.
     /// 3. The next holder reaches b and the empty c: `v` is lost.
     fn members_are_told(&self, state: &State, id: GroupId) -> bool {
-        let (volume, group) = (&state.volumes()[&id.volume], &state.groups()[&id]);
+        let volume = &state.volumes()[&id.volume];
+        let group = &state.groups()[&id];
         let reported = self
             .attachment(id.volume)
             .and_then(|report| report.groups.get(&id.index));

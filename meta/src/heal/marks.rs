@@ -144,13 +144,12 @@ impl View {
     /// Queries the devices about unconfirmed snapshots, a few volumes at a time. Returns a command that records new
     /// confirmations, if there are any.
     pub fn confirm_snapshots(&mut self, state: &State, now: Time) -> Option<ConfirmSnapshots> {
-        let (due, marks) = (&state.watchlist().unconfirmed, &mut self.marks);
+        let due = &state.watchlist().unconfirmed;
+        let marks = &mut self.marks;
         marks.confirming.retain(|id, until| now < *until && due.contains(id));
         let groups_of = |id: &VolumeId| usize::from(state.volumes()[id].group_count());
-        let (from, mut groups) = (
-            marks.confirming_from,
-            marks.confirming.keys().map(groups_of).sum::<usize>(),
-        );
+        let from = marks.confirming_from;
+        let mut groups = marks.confirming.keys().map(groups_of).sum::<usize>();
         for id in due.range(from..).chain(due.range(..from)) {
             if marks.confirming.len() >= SWEEP_MAX || groups >= CONFIRMING_GROUPS_PER_NODE * state.nodes().len() {
                 marks.confirming_from = *id;
@@ -258,7 +257,8 @@ impl View {
         admission: &mut Admission,
         now: Time,
     ) -> Option<bool> {
-        let (group, history) = (&state.groups()[&id], &state.volumes()[&id.volume].history);
+        let group = &state.groups()[&id];
+        let history = &state.volumes()[&id.volume].history;
         let members = Vec::from_iter(
             group
                 .in_sync
@@ -329,13 +329,11 @@ impl View {
                 }
             }
         }
-        let (questions, first) = (
-            &mut self.marks.questions,
-            GroupId {
-                volume: VolumeId(0),
-                index: GroupIndex(0),
-            },
-        );
+        let questions = &mut self.marks.questions;
+        let first = GroupId {
+            volume: VolumeId(0),
+            index: GroupIndex(0),
+        };
         let of_device = |id: DeviceId| {
             questions
                 .range((id, first, None)..)
@@ -348,7 +346,8 @@ impl View {
                 .map(|(key, it)| (it.sent, *key)),
         );
         due.sort_unstable();
-        let (mut asked, mut hurries) = (Vec::new(), false);
+        let mut asked = Vec::new();
+        let mut hurries = false;
         for (_, key @ (device, group, walk)) in due.into_iter().take(MARKS_MAX) {
             let question = questions.get_mut(&key).expect("it was just listed");
             question.sent = now;

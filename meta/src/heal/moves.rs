@@ -40,7 +40,8 @@ fn sites_beside<'a>(state: &'a State, group: &Group, member: &DeviceId) -> Vec<S
 /// initially assumes that all devices are up. Any other move is cancelled in favor of replacing a lost member that
 /// cannot be ejected. While that member stays in sync, too few members respond for any change to the group.
 fn is_wanted(state: &State, view: &View, standings: &Standings, now: Time, id: &GroupId, moving: &Move) -> bool {
-    let (volume, group) = (&state.volumes()[&id.volume], &state.groups()[id]);
+    let volume = &state.volumes()[&id.volume];
+    let group = &state.groups()[id];
     let Move { from, to, purpose } = moving;
     let is_lost = standings.is_lost(from) || standings.refuses(*id, from);
     if is_lost || view.served_for(from, now).is_none() || view.may_mend(*id, to) {
@@ -152,7 +153,9 @@ fn spreads(
         let served = view.served_for(device, now);
         served.is_some_and(|served| served >= Duration::from_millis(SPREAD_STEADY_MS))
     };
-    let (landmarks, mut spares, mut commands) = (landmarks(state), None, Vec::new());
+    let landmarks = landmarks(state);
+    let mut spares = None;
+    let mut commands = Vec::new();
     let searches_max = (SPREAD_LOOKS_MAX / state.devices().len().max(1)).min(SPARE_SEARCHES_MAX);
     let mut ids = state.groups().range(from.unwrap_or_default()..).map(|(id, _)| id);
     let groups = whole_groups(state, standings, ids.by_ref().take(SPREAD_GROUPS_MAX));
@@ -164,7 +167,8 @@ fn spreads(
         }
         let spares = spares.get_or_insert_with(|| usable(state, view, now));
         let chosen = group.in_sync.iter().find_map(|from| {
-            let (close, others) = (nearest(state, group, from, from), sites_beside(state, group, from));
+            let close = nearest(state, group, from, from);
+            let others = sites_beside(state, group, from);
             let able = |device: &DeviceId| {
                 let is_further = Site::of(state, device).is_some_and(|site| site.nearest(&others) < close);
                 is_further && is_steady(device) && has_turn(load, device)

@@ -645,7 +645,8 @@ mod tests {
 
     #[test]
     fn a_device_is_served_without_a_pause_from_when_it_came_back() {
-        let (mut view, device) = (View::default(), DeviceId::default());
+        let mut view = View::default();
+        let device = DeviceId::default();
         view.reset(at(1000));
         assert_eq!(view.served_for(&device, at(1500)), None, "it was not heard of");
         assert!(view.is_served(&device, at(1500)), "but it has time to be");

@@ -67,7 +67,8 @@ impl History {
     /// Distributes read and write samples that cover the last `span_ms` over the buckets that they overlap. Otherwise a
     /// steady load would look like a sawtooth.
     pub(super) fn add(&mut self, now: Time, span_ms: u32, samples: [Option<IoSample>; 2]) {
-        let (from, to) = (millis(now).saturating_sub(span_ms.into()), millis(now));
+        let from = millis(now).saturating_sub(span_ms.into());
+        let to = millis(now);
         if self.is_over(now) {
             *self = History {
                 first: from / LOAD_STEP_MS,

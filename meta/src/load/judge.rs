@@ -46,7 +46,8 @@ pub(super) fn device_of(path: &PathSample) -> Option<DeviceId> {
 /// add up to the mean.
 pub(crate) fn stages(sample: &VolumeSample) -> [Stages; 2] {
     [(sample.read, sample.read_stages), (sample.write, sample.write_stages)].map(|(io, said)| {
-        let (mean_us, said) = (u64::from(io.unwrap_or_default().mean_us), said.unwrap_or_default());
+        let mean_us = u64::from(io.unwrap_or_default().mean_us);
+        let said = said.unwrap_or_default();
         let limit_us = said.limit_us.min(mean_us);
         let trip = [
             network_us(sample, said.network_us),
@@ -56,7 +57,8 @@ pub(crate) fn stages(sample: &VolumeSample) -> [Stages; 2] {
         ]
         .map(u128::from);
         // Scale the stages down if needed: a read-ahead can take longer than the guest waited for it.
-        let (rest, sum) = (u128::from(mean_us - limit_us), trip.iter().sum::<u128>().max(1));
+        let rest = u128::from(mean_us - limit_us);
+        let sum = trip.iter().sum::<u128>().max(1);
         let trip = trip.map(|part| (part * rest.min(sum) / sum) as u64);
         let [network_us, queue_us, device_us, flush_us] = trip;
         Stages {
@@ -166,6 +168,7 @@ fn at_device(sample: &VolumeSample, path: &PathSample, device: &DeviceSample) ->
             percent: device.repair_percent,
         });
     }
-    let (percent, reads) = (device.index_miss_percent, sample.read.unwrap_or_default().operations);
+    let percent = device.index_miss_percent;
+    let reads = sample.read.unwrap_or_default().operations;
     (device.index_full && reads > 0 && matters(percent.into(), 100)).then_some(Cause::Index { percent })
 }

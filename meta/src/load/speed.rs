@@ -124,7 +124,8 @@ impl Speed {
         peers: &Peers,
         slow_after: Duration,
     ) {
-        let (span, services) = (Duration::from_millis(sample.span_ms.into()), Service::of(sample));
+        let span = Duration::from_millis(sample.span_ms.into());
+        let services = Service::of(sample);
         let judged = || (0..2).filter_map(|kind| Some((kind, services[kind]?)));
         if self
             .last

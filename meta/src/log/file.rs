@@ -15,7 +15,8 @@ pub(crate) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: 
     bytes.put_u16(format);
     bytes.put_bytes(body);
     bytes.put_u32(crc32fast::hash(&bytes));
-    let (new, path) = (dir.join(format!("{name}.new")), dir.join(name));
+    let new = dir.join(format!("{name}.new"));
+    let path = dir.join(name);
     let write = || {
         let mut file = cairn_trust::whole_file::no_follow()
             .write(true)

@@ -230,7 +230,8 @@ impl SledLogStore {
         let mut reader = Reader::new(&body);
         let read = |reader: &mut Reader<'_>| -> Result<_, DecodeError> {
             let vote = (reader.u64()?, reader.u64()?);
-            let (id, directory) = (reader.u64()?, reader.u64()?);
+            let id = reader.u64()?;
+            let directory = reader.u64()?;
             Ok((Identity { id, directory }, vote))
         };
         read(&mut reader)
@@ -306,7 +307,8 @@ impl LogStore for SledLogStore {
         let truncated = truncated.map_err(|error| self.damaged("the start of the log", error))?;
         let entries = self.read_entries(truncated.0)?;
         let snapshot = snapshot_file::load_head(&self.dir)?;
-        let (index, term) = (snapshot.get_metadata().index, snapshot.get_metadata().term);
+        let index = snapshot.get_metadata().index;
+        let term = snapshot.get_metadata().term;
         if index < truncated.0 {
             return Err(self.damaged(
                 "the snapshot",
@@ -576,8 +578,10 @@ mod tests {
 
     #[test]
     fn an_own_snapshot_that_ends_late_does_not_replace_the_leaders() {
-        let (dir, leader) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (mut store, state) = (fresh(dir.path()), crate::state::tests::Fixture::new(3).0);
+        let dir = tempfile::tempdir().unwrap();
+        let leader = tempfile::tempdir().unwrap();
+        let mut store = fresh(dir.path());
+        let state = crate::state::tests::Fixture::new(3).0;
         let sent = Snapshot {
             data: Default::default(),
             ..snapshot(50, 4)

@@ -44,7 +44,8 @@ pub(super) struct Writing {
 impl Writing {
     pub(super) fn begin(dir: &Path, snapshot: Snapshot, state: State) -> Result<Writing, LogError> {
         let is_cancelled = Arc::<AtomicBool>::default();
-        let (dir, flag) = (dir.to_path_buf(), is_cancelled.clone());
+        let dir = dir.to_path_buf();
+        let flag = is_cancelled.clone();
         let work = move || write(&dir, &snapshot, Some(&state), Some(&flag)).map(|()| snapshot);
         let thread = thread::Builder::new().name("snapshot".into()).spawn(work);
         let thread = Some(thread.map_err(|error| LogError::io("start a thread", error))?);

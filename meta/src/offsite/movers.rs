@@ -59,7 +59,8 @@ fn lane(order: &Order) -> Option<(&str, Lane<'_>)> {
 
 /// Iterates over the open backup jobs that are not blocked by an earlier job in the same lane.
 pub(crate) fn first_in_lane(state: &State) -> impl Iterator<Item = (&u64, &Job)> {
-    let (mut lanes, open) = (BTreeSet::new(), state.offsite.open.iter());
+    let mut lanes = BTreeSet::new();
+    let open = state.offsite.open.iter();
     open.filter(move |&(_, job)| lane(&job.order).is_none_or(|lane| lanes.insert(lane)))
 }
 

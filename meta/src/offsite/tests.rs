@@ -57,10 +57,8 @@ impl Leader {
         };
         for number in 0..count {
             // With many groups the state stops checking itself after each command.
-            let (name, size) = (
-                format!("v{number}"),
-                if (10..40).contains(&number) { 4 << 30 } else { 4096 },
-            );
+            let name = format!("v{number}");
+            let size = if (10..40).contains(&number) { 4 << 30 } else { 4096 };
             let layout = Some(Layout::choose(size, 64 << 20));
             leader
                 .apply(CreateVolume {
@@ -106,7 +104,9 @@ impl Leader {
     }
 
     fn attend(&mut self, mover: u64, jobs: &[u64]) -> Vec<u64> {
-        let (state, id, heard) = (&self.fixture.0, (String::new(), mover), at(self.unix_ms));
+        let state = &self.fixture.0;
+        let id = (String::new(), mover);
+        let heard = at(self.unix_ms);
         let jobs = jobs.iter().map(|id| (*id, Default::default())).collect();
         self.movers
             .heard(
@@ -124,9 +124,11 @@ impl Leader {
     }
 
     fn tick(&mut self) {
-        let (state, now) = (&self.fixture.0.clone(), at(self.unix_ms));
+        let state = &self.fixture.0.clone();
+        let now = at(self.unix_ms);
         self.movers.expire(state, now);
-        let (queues, usage) = (&Queues::new(state, &self.movers), &Usage::default());
+        let queues = &Queues::new(state, &self.movers);
+        let usage = &Usage::default();
         let moment = Moment {
             state,
             usage,
@@ -380,7 +382,8 @@ fn the_metadata_has_a_schedule_of_its_own() {
 fn many_volumes_that_are_due_at_once_pass_through_a_short_queue() {
     let count = SWEEP_MAX + 100;
     let mut leader = Leader::with_volumes(count).hourly("gold");
-    let (mut saved, mut longest) = (BTreeSet::new(), 0);
+    let mut saved = BTreeSet::new();
+    let mut longest = 0;
     for _ in 0..count / 10 {
         leader.pass(3000);
         longest = longest.max(leader.fixture.0.offsite.open.len());
@@ -398,7 +401,8 @@ fn many_volumes_that_are_due_at_once_pass_through_a_short_queue() {
 
 #[test]
 fn a_question_leaves_a_silent_mover_and_its_answer_serves_once() {
-    let (mut queries, stores) = (Queries::default(), ["s3".to_string()].into());
+    let mut queries = Queries::default();
+    let stores = ["s3".to_string()].into();
     let question = CatalogQuery {
         store: "s3".into(),
         ..Default::default()

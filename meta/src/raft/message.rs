@@ -173,7 +173,8 @@ pub fn encode_message(message: &Message) -> Option<Vec<u8>> {
 /// The message is malformed, has a newer format, or is of a type that members do not exchange.
 pub fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
     if bytes.len() > RAFT_MESSAGE_BYTES_MAX {
-        let (value, limit) = (bytes.len() as u64, RAFT_MESSAGE_BYTES_MAX as u64);
+        let value = bytes.len() as u64;
+        let limit = RAFT_MESSAGE_BYTES_MAX as u64;
         return Err(DecodeError::TooLarge {
             field: "message",
             value,

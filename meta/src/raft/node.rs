@@ -156,7 +156,8 @@ impl<L: LogStore> MetaNode<L> {
     /// Validates a decoded message and passes it to Raft. Consumes `state` if the message carries a snapshot that this
     /// member needs.
     fn step_message(&mut self, message: Message, state: &mut Option<State>) -> Result<(), StepError> {
-        let (from, to) = (message.from, message.to);
+        let from = message.from;
+        let to = message.to;
         if to != self.config.id || from == to || from == 0 {
             return Err(StepError::Misdirected { from, to });
         }
@@ -577,7 +578,8 @@ impl<L: LogStore> MetaNode<L> {
             let logged = Logged::decode(bytes).map_err(|error| NodeError::Command(entry.index, error))?;
             if logged.command.level() > self.config.level {
                 // A simulated older program must fail on a newer command just as the real one would.
-                let (format, tag) = (COMMAND_FORMAT, logged.command.tag().0);
+                let format = COMMAND_FORMAT;
+                let tag = logged.command.tag().0;
                 return Err(NodeError::Command(entry.index, CommandError::Unknown { format, tag }));
             }
             let last_event = self.state.last_event();

@@ -252,7 +252,8 @@ fn a_single_member_leads_and_survives_its_crash() {
 
 #[test]
 fn the_old_program_can_start_on_a_log_until_the_level_rises() {
-    let (mut world, level) = (World::new(1, 1), Level(2));
+    let mut world = World::new(1, 1);
+    let level = Level(2);
     let start_old = |world: &World| {
         let log = MemoryLogStore::new(world.nodes[&1].log().durable().clone());
         MetaNode::new(
@@ -743,7 +744,8 @@ fn no_message_of_a_member_ends_another_one() {
             (message.index, message.commit) = (near(status.applied), near(status.applied));
             message.reject_hint = near(status.applied);
             message.reject = near(2) == 2;
-            let (first, count) = (near(message.index).min(1 << 32), near(2).min(3));
+            let first = near(message.index).min(1 << 32);
+            let count = near(2).min(3);
             for index in first..first + count {
                 let mut entry = Entry::default();
                 (entry.index, entry.term) = (index, near(status.term));

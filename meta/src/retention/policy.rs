@@ -143,9 +143,11 @@ impl Policies {
             };
             visited += usize::from(volume.group_count());
             let devices = state.groups_of(id).flat_map(|(_, group)| group.named());
-            let (is_full, public) = (is_full(volume), Vec::from_iter(volume.public_layers()));
+            let is_full = is_full(volume);
+            let public = Vec::from_iter(volume.public_layers());
             for node in BTreeSet::from_iter(devices.map(|device| state.devices()[device].node)) {
-                let (policy, mut hasher) = (self.next.entry(node).or_default(), DefaultHasher::new());
+                let policy = self.next.entry(node).or_default();
+                let mut hasher = DefaultHasher::new();
                 policy
                     .full
                     .extend((is_full && policy.full.len() < POLICY_FULL_MAX).then_some(id));
@@ -169,7 +171,9 @@ mod tests {
 
     #[test]
     fn a_tenant_is_full_at_once_and_has_room_only_when_all_have_reported() {
-        let (mut fixture, mut meter, mut policies) = (Fixture::new(3), Meter::default(), Policies::default());
+        let mut fixture = Fixture::new(3);
+        let mut meter = Meter::default();
+        let mut policies = Policies::default();
         for tenant in ["a", "a.b", "a0"].map(String::from) {
             let quotas = Quotas {
                 used_bytes: Some(10),
@@ -186,7 +190,8 @@ mod tests {
             let volume = create(&format!("{tenant}/v"), GIB);
             fixture.apply(CreateVolume { tenant, ..volume }).unwrap();
         }
-        let (volume, index) = (VolumeId(1), GroupIndex(0));
+        let volume = VolumeId(1);
+        let index = GroupIndex(0);
         assert!(policies.of(NodeId(1)).is_none());
         for (bytes, is_complete, is_full) in [(9, true, false), (10, false, true), (0, false, true), (9, true, false)] {
             meter.heard(&fixture.0, GroupId { volume, index }, bytes);

@@ -85,15 +85,18 @@ impl Moment<'_> {
             let mut members = self.state.groups_of(volume).flat_map(|(_, group)| &group.in_sync);
             members.any(|member| full.get(member).is_some_and(|other| other.node != first.node))
         };
-        let (mut chosen, mut commands) = (BTreeSet::new(), Vec::new());
-        let (first, mut visited) = (std::mem::take(from), 0);
+        let mut chosen = BTreeSet::new();
+        let mut commands = Vec::new();
+        let first = std::mem::take(from);
+        let mut visited = 0;
         for (id, device) in full.iter().skip_while(|(id, _)| ***id < first) {
             if visited >= ROOM_REPLICAS_MAX {
                 *from = **id;
                 break;
             }
             visited += self.state.groups_on(id).len();
-            let (mut lacking, words) = (lacking(device), self.state.device_message(id));
+            let mut lacking = lacking(device);
+            let words = self.state.device_message(id);
             let cause = format!("{words} had less than {ROOM_FREE_PERCENT} % free, and purge-when-full is on");
             for (victim, bytes) in self
                 .victims_on(id)
@@ -160,7 +163,8 @@ impl Moment<'_> {
     /// Iterates over the snapshots of `schedule` in order of retention priority, newest first. Snapshots identical to a
     /// newer one come last, or a guest that only reads would push out all the distinct ones.
     fn by_worth(&self, id: VolumeId, schedule: &str) -> impl Iterator<Item = (Layer, &Snapshot)> {
-        let (mut different, mut equal) = (Vec::<(Layer, &Snapshot)>::new(), Vec::new());
+        let mut different = Vec::<(Layer, &Snapshot)>::new();
+        let mut equal = Vec::new();
         for (layer, snapshot) in self.deletable(id).rev().filter(|(_, it)| it.schedule == schedule) {
             match different.last().is_some_and(|(_, newer)| newer.equals(snapshot)) {
                 true => equal.push((layer, snapshot)),

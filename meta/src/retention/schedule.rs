@@ -34,7 +34,9 @@ impl Scheduler {
     /// Starts the scheduled snapshots that are due and polls those in progress. Returns a log message for each one that
     /// has failed.
     pub(super) fn step(&mut self, moment: &Moment<'_>, snapshot_jobs: &mut SnapshotJobs) -> Vec<String> {
-        let (now, volumes, mut failures) = (moment.now, moment.state.volumes(), Vec::new());
+        let now = moment.now;
+        let volumes = moment.state.volumes();
+        let mut failures = Vec::new();
         for id in self
             .rechecked
             .next(|from| self.failing.range(from..).map(|(id, _)| *id))

@@ -64,7 +64,8 @@ impl Leader {
     /// Lets time pass, and does all that is due then. Returns the names of the snapshots, without their date.
     fn pass(&mut self, ms: u64) -> String {
         self.unix_ms += ms;
-        let (state, unix_ms) = (&mut self.fixture.0, self.unix_ms);
+        let state = &mut self.fixture.0;
+        let unix_ms = self.unix_ms;
         let now = Time::ZERO + Duration::from_millis(unix_ms);
         let logged = |command| Logged {
             time_ms: unix_ms,
@@ -120,13 +121,11 @@ impl Leader {
 
     /// Reports that each of these views has so many bytes of its own.
     fn report(&mut self, volume: VolumeId, layers: std::ops::Range<u32>, bytes: u64) {
-        let (id, now) = (
-            GroupId {
-                volume,
-                index: GroupIndex(0),
-            },
-            Time::ZERO + Duration::from_millis(self.unix_ms),
-        );
+        let id = GroupId {
+            volume,
+            index: GroupIndex(0),
+        };
+        let now = Time::ZERO + Duration::from_millis(self.unix_ms);
         let views = layers.map(|layer| {
             (
                 Layer(layer),
@@ -293,7 +292,8 @@ fn a_lock_outlasts_the_schedule_short_space_and_the_trash_and_then_ends() {
     assert_eq!(leader.pass(46 * HOUR), "mine 0400Z 0500Z");
     leader.clocks_agree = false;
     leader.pass(HOUR);
-    let (volume, name) = (Selector::Id(V), None);
+    let volume = Selector::Id(V);
+    let name = None;
     leader
         .fixture
         .apply(crate::state::command::RestoreVolume { volume, name })
@@ -324,7 +324,8 @@ fn an_import_is_finished_by_its_client_or_undone_before_a_guest_comes() {
         leader.import("v", Some(undo), false).unwrap();
         assert_eq!(leader.pass(48 * HOUR), "mine 0000Z undo");
         let head = leader.fixture.0.volumes[&V].layer;
-        let (volume, size_bytes) = (Selector::Id(V), 3 * GIB);
+        let volume = Selector::Id(V);
+        let size_bytes = 3 * GIB;
         assert_eq!(
             leader
                 .fixture

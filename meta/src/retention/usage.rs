@@ -213,7 +213,9 @@ mod tests {
 
     #[test]
     fn one_copy_in_sync_counts_and_silence_is_not_zero() {
-        let (mut fixture, mut usage, volume) = (Fixture::new(3), Usage::default(), VolumeId(1));
+        let mut fixture = Fixture::new(3);
+        let mut usage = Usage::default();
+        let volume = VolumeId(1);
         fixture.apply(create("v", GIB)).unwrap();
         let state = &fixture.0;
         usage.heard_end(device(1));

@@ -173,7 +173,8 @@ impl AuditLog {
             self.find_end()?;
         }
         let mut text = String::from(if self.is_torn { "\n" } else { "" });
-        let (mut last, mut head) = (self.written, self.head.clone());
+        let mut last = self.written;
+        let mut head = self.head.clone();
         for applied in std::iter::once(Applied::Snapshot { index: self.missed }).chain(applied) {
             let (index, mut line) = line(applied, last);
             if index > last {
@@ -340,7 +341,9 @@ mod tests {
     #[test]
     fn a_flood_pushes_no_young_file_out_and_the_chain_runs_through_files_and_recoveries() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, shares, now) = (dir.path().join("audit.log"), Arc::<Shares>::default(), Instant::now());
+        let path = dir.path().join("audit.log");
+        let shares = Arc::<Shares>::default();
+        let now = Instant::now();
         let start = |directory| AuditLog {
             file_bytes: 1,
             ..AuditLog::open(&path, directory, shares.clone()).unwrap()

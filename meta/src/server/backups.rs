@@ -145,7 +145,9 @@ mod tests {
     #[test]
     fn old_backups_thin_out_and_a_missing_copy_becomes_a_problem() {
         let dir = tempfile::tempdir().unwrap();
-        let (own, other, now) = (dir.path().join("own"), dir.path().join("other"), 40 * DAY_S);
+        let own = dir.path().join("own");
+        let other = dir.path().join("other");
+        let now = 40 * DAY_S;
         let dirs = vec![own.clone(), other.clone()];
         let backups = Backups {
             dirs,

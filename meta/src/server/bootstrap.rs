@@ -135,7 +135,8 @@ impl Bootstrap {
     /// Merges the root key history from `file`, the credential with the cluster key, which may be newer than the
     /// recovered state.
     fn take_roots(&mut self, file: &Credential) -> Result<(), MetaError> {
-        let (root, new) = (&mut self.state.root, Authority::new(self.cluster, &self.key));
+        let root = &mut self.state.root;
+        let new = Authority::new(self.cluster, &self.key);
         if root.former.contains(&new.root().public()) {
             return Err(MetaError::Config(super::REPLACED_KEY.to_string()));
         }
@@ -379,7 +380,8 @@ mod tests {
             }
         });
         for (commit, expected) in [(2, &["committed"][..]), (3, &["committed", "tail"])] {
-            let (dir, mut stored) = (tempfile::tempdir().unwrap(), bootstrap_with(&state));
+            let dir = tempfile::tempdir().unwrap();
+            let mut stored = bootstrap_with(&state);
             let mut log = SledLogStore::open(dir.path()).unwrap();
             log.initialise(Identity { id: 1, directory: 7 }, &stored).unwrap();
             log.load().unwrap();

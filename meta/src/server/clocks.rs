@@ -69,10 +69,8 @@ impl Clocks {
         };
         let wrong = self.readings.iter().filter(|(_, time)| !agree(**time, agreed));
         let message = |(id, time): (&u64, &u64)| {
-            let (seconds, way) = (
-                time.abs_diff(agreed) / 1000,
-                if *time > agreed { "ahead of" } else { "behind" },
-            );
+            let seconds = time.abs_diff(agreed) / 1000;
+            let way = if *time > agreed { "ahead of" } else { "behind" };
             format!("the clock of metadata server {id} is {seconds} s {way} the others, which count: set it with NTP")
         };
         wrong

@@ -607,7 +607,8 @@ impl Driver {
     }
 
     fn propose(&mut self, by: Caller, make: Make, then: Then) {
-        let (time_ms, mut world) = (self.stamp_ms(), self.world());
+        let time_ms = self.stamp_ms();
+        let mut world = self.world();
         let made = world.check_leads().and_then(|()| make(&mut world));
         match made.and_then(|command| world.state.authorize(&by, time_ms, &command).map(|()| command)) {
             Ok(command) => {
@@ -642,7 +643,8 @@ impl Driver {
 
     fn world(&mut self) -> World<'_> {
         let now = self.now();
-        let (status, leads) = (self.node.status(), self.node.leads());
+        let status = self.node.status();
+        let leads = self.node.leads();
         World {
             state: self.node.state(),
             soft: &mut self.soft,
@@ -668,7 +670,8 @@ impl Driver {
         if !self.node.leads() {
             return false;
         }
-        let (now, before) = (self.now(), self.last_ticket);
+        let now = self.now();
+        let before = self.last_ticket;
         for action in self
             .soft
             .snapshot_jobs
@@ -677,7 +680,8 @@ impl Driver {
             match action {
                 Action::Propose { proposal, by, command } => {
                     metrics::counter!("cairn_meta_proposals_total", "command" => command.tag().1).increment(1);
-                    let (ticket, time_ms) = (self.ticket(), self.stamp_ms());
+                    let ticket = self.ticket();
+                    let time_ms = self.stamp_ms();
                     self.job_outputs.insert(ticket, proposal);
                     self.node.propose_logged(ticket, Logged { time_ms, by, command });
                 }
@@ -828,7 +832,8 @@ impl Driver {
             return;
         }
         if let Some(command) = self.due() {
-            let (ticket, time_ms) = (self.ticket(), self.stamp_ms());
+            let ticket = self.ticket();
+            let time_ms = self.stamp_ms();
             self.housekeeping = Some(ticket);
             self.node.propose(ticket, time_ms, command);
         }
@@ -850,7 +855,8 @@ impl Driver {
             .chain(crate::api::volumes::retention(&mut self.world()))
         {
             metrics::counter!("cairn_meta_proposals_total", "command" => command.tag().1).increment(1);
-            let (ticket, time_ms) = (self.ticket(), self.stamp_ms());
+            let ticket = self.ticket();
+            let time_ms = self.stamp_ms();
             self.healing.insert(ticket);
             self.node.propose(ticket, time_ms, command);
         }
@@ -874,7 +880,8 @@ impl Driver {
         {
             return Some(note);
         }
-        let (clocks, state) = (self.world().clocks(), self.node.state());
+        let clocks = self.world().clocks();
+        let state = self.node.state();
         for id in state.members().keys() {
             let (address, directory) = if *id == self.myself.id {
                 (&self.myself.address, self.myself.directory)

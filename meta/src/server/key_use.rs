@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn an_old_key_is_revoked_an_hour_after_the_host_has_changed_to_the_new_one() {
-        let (mut state, mut keys) = (cluster(), KeyUse::default());
+        let mut state = cluster();
+        let mut keys = KeyUse::default();
         let mut valid_at = |state: &mut State, minute: u64, calling| {
             keys.heard(state, &caller("h", calling));
             while let Some(command) = keys.due(state, Time::ZERO + Duration::from_secs(60 * minute)) {

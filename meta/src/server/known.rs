@@ -14,7 +14,8 @@ impl World<'_> {
     /// Whether this server cannot yet judge the cluster's health. Always true on a follower; on a new leader it lasts
     /// at most 5 s.
     pub(crate) fn is_anything_unknown(&self) -> bool {
-        let (state, watchlist) = (self.state, self.state.watchlist());
+        let state = self.state;
+        let watchlist = self.state.watchlist();
         let is_new = self.now.saturating_since(self.soft.heal.leader_since) < Duration::from_millis(NODE_SILENCE_MS);
         let mut held = watchlist
             .clients

@@ -57,7 +57,8 @@ pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sen
         config.alpn_protocols = vec![ALPN.to_vec()];
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let handshake = acceptor.accept(Socket::of_unauthenticated_peer(tcp, from, number, &places));
-        let (identity, to) = (identity.clone(), to.clone());
+        let identity = identity.clone();
+        let to = to.clone();
         while handshakes.try_join_next().is_some() {}
         handshakes.spawn(async move {
             match handshake.await.and_then(|stream| judge(stream, from, &identity)) {
@@ -144,7 +145,8 @@ impl Socket {
     /// Lifts the limits for unauthenticated peers from this connection. It then stays open as long as the peer's key
     /// and its issuing root are valid.
     fn admit(&mut self, peer: &Peer, identity: &Identity) -> io::Result<()> {
-        let (key, mut places) = (peer.fingerprint, lock(&self.places));
+        let key = peer.fingerprint;
+        let mut places = lock(&self.places);
         let count = places.known.get(&key).copied().unwrap_or(0);
         let is_full = places.known_count >= CONNECTIONS_MAX || count >= CONNECTIONS_PER_KEY_MAX;
         // Always admit Raft peers, and an operator who connects to revoke a flooding key.
@@ -154,7 +156,9 @@ impl Socket {
         places.release(std::mem::replace(&mut self.place, Place::Known(key)));
         places.known.insert(key, count + 1);
         places.known_count += 1;
-        let (mut revoked, mut own, issuer) = (identity.watch_revoked(), identity.watch_key(), peer.issuer);
+        let mut revoked = identity.watch_revoked();
+        let mut own = identity.watch_key();
+        let issuer = peer.issuer;
         self.end = Some(Box::pin(async move {
             tokio::select! {
                 () = async { drop(revoked.wait_for(|revoked| revoked.contains(&key)).await) } => {}
@@ -287,7 +291,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_principal_has_no_bound_on_bytes_and_stays_until_it_is_revoked() {
-        let (peer, server) = (identity(Role::Observer), identity(Role::Meta));
+        let peer = identity(Role::Observer);
+        let server = identity(Role::Meta);
         let (mut stream, mut served) = connect(&peer, &server).await;
         assert!(
             served.stream.get_ref().0.tcp.nodelay().unwrap(),

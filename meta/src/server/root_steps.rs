@@ -26,12 +26,11 @@ pub(crate) struct RootSteps {
 
 impl World<'_> {
     pub(crate) fn heard_client_step(&mut self, client: (ClientId, String), step: RootStep) {
-        let (steps, listeners) = (&mut self.soft.root_steps, &self.soft.listeners);
+        let steps = &mut self.soft.root_steps;
+        let listeners = &self.soft.listeners;
         if steps.clients.len() >= steps.prune_at {
-            let (open, holders) = (
-                std::collections::BTreeSet::from_iter(listeners.clients()),
-                &self.state.watchlist().clients,
-            );
+            let open = std::collections::BTreeSet::from_iter(listeners.clients());
+            let holders = &self.state.watchlist().clients;
             steps
                 .clients
                 .retain(|client, _| open.contains(client) || holders.contains_key(client));
@@ -43,9 +42,11 @@ impl World<'_> {
     /// Returns the current step of the root key rotation, and the processes and credentials that have not reached it.
     /// Ignores the credentials and nodes in `without`. `None` if no rotation is in progress.
     pub(crate) fn root_rotation(&self, without: &[String]) -> Option<RootRotation> {
-        let (state, steps) = (self.state, &self.soft.root_steps);
+        let state = self.state;
+        let steps = &self.soft.root_steps;
         let change = state.root.change.as_ref()?;
-        let (wanted, now_ms) = (change.step(), self.clocks().passed_ms());
+        let wanted = change.step();
+        let now_ms = self.clocks().passed_ms();
         let lags = |step: Option<&RootStep>| step.is_none_or(|step| !step.reaches(wanted));
         let counts = |name: &String| {
             let known = state.principals.get(name).filter(|_| !without.contains(name));

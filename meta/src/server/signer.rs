@@ -52,7 +52,8 @@ pub(crate) fn in_force(file: &Credential, history: &RootHistory) -> Option<Crede
 impl Signer {
     /// Creates a signer from the credential in `files`. Returns `None` if it lacks the cluster key.
     pub(crate) fn new(files: watch::Receiver<Credential>, operator: Identity) -> Option<Signer> {
-        let (file, history) = (files.borrow().clone(), RootHistory::default());
+        let file = files.borrow().clone();
+        let history = RootHistory::default();
         let chosen = in_force(&file, &history)?;
         let authority = Arc::new(chosen.authority()?);
         Some(Signer {
@@ -80,11 +81,9 @@ impl Signer {
     /// Returns a consistent snapshot of the signing root, all trusted roots, and their certificates.
     pub(crate) fn roots(&self) -> (Arc<Authority>, Roots, Vec<Vec<u8>>) {
         let now = lock(&self.now);
-        let (authority, roots, change) = (
-            now.authority.clone(),
-            self.identity().roots(),
-            now.history.change.clone(),
-        );
+        let authority = now.authority.clone();
+        let roots = self.identity().roots();
+        let change = now.history.change.clone();
         drop(now);
         let certificates = change.map_or_else(|| vec![authority.root_certificate().0], |it| it.roots.certificates);
         (authority, roots, certificates)
@@ -93,7 +92,8 @@ impl Signer {
     /// Returns the root key rotation step that this server has reached. That is no step at all until it has the new
     /// cluster key.
     pub(crate) fn step(&self) -> RootStep {
-        let (now, key) = (lock(&self.now), self.identity().key());
+        let now = lock(&self.now);
+        let key = self.identity().key();
         let is_new = now.file.old_cluster_key.is_some() && now.file.roots.newest() == key.roots().newest();
         if is_new || key.issuer == key.roots().newest() {
             key.step
@@ -110,7 +110,8 @@ impl Signer {
             return false;
         }
         now.history = history.clone();
-        let (file, own) = (now.files.borrow_and_update().clone(), self.identity().key());
+        let file = now.files.borrow_and_update().clone();
+        let own = self.identity().key();
         if file.roots.0.iter().any(|root| own.roots().0.contains(root)) && in_force(&file, history).is_some() {
             now.file = file;
         }

@@ -37,7 +37,8 @@ impl SlowChanges {
     }
 
     pub(crate) fn problem(&self, now: Time) -> Option<Problem> {
-        let ((first, last), (count_min, span_ms)) = (self.recent(now)?, SLOW_CHANGES_MIN);
+        let (first, last) = self.recent(now)?;
+        let (count_min, span_ms) = SLOW_CHANGES_MIN;
         let message = format!(
             "the last {} changes of the metadata took {} ms on average. Check the disks, the CPUs and the network of the \
              metadata servers",
@@ -60,7 +61,8 @@ mod tests {
 
     #[test]
     fn one_stall_is_no_problem_and_a_fast_change_or_time_ends_one() {
-        let (mut changes, at) = (SlowChanges::default(), |s| Time::ZERO + Duration::from_secs(s));
+        let mut changes = SlowChanges::default();
+        let at = |s| Time::ZERO + Duration::from_secs(s);
         (0..100).for_each(|_| changes.record(Duration::from_secs(2), at(2)));
         assert!(changes.problem(at(20)).is_none());
         changes.record(Duration::from_secs(2), at(20));

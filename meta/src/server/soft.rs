@@ -441,10 +441,8 @@ impl Soft {
             .nodes()
             .iter()
             .filter(|(_, node)| node.maintenance_until_ms.is_some());
-        let (resting, mut reports) = (
-            BTreeSet::from_iter(resting.map(|(id, _)| id)),
-            Cursor::new(&self.devices),
-        );
+        let resting = BTreeSet::from_iter(resting.map(|(id, _)| id));
+        let mut reports = Cursor::new(&self.devices);
         let silent = self.heal.hearing(state, now).filter(|(id, device, is_heard)| {
             let failed = reports.seek(id).is_some_and(|soft| soft.report.failed);
             device.state == DeviceState::Active
@@ -478,7 +476,8 @@ impl Soft {
     /// its fill level has changed by a percentage point. Smaller changes in usage or commit sequence are committed
     /// periodically.
     pub(crate) fn due_reports(&mut self, state: &State, now: Time) -> Vec<DeviceReport> {
-        let (mut ids, mut due) = (std::mem::take(&mut self.urgent), Vec::new());
+        let mut ids = std::mem::take(&mut self.urgent);
+        let mut due = Vec::new();
         ids.extend(self.reports.next(|from| self.devices.range(from..).map(|(id, _)| *id)));
         for id in &ids {
             // Discard the last reports of a node whose credential was revoked.
@@ -538,7 +537,8 @@ mod tests {
                 },
             )
         };
-        let (state, mut soft) = (State::new([1, 2, 3].map(member).into()), Soft::new("new:1".into()));
+        let state = State::new([1, 2, 3].map(member).into());
+        let mut soft = Soft::new("new:1".into());
         soft.members.insert(
             2,
             SeenMember {
@@ -569,7 +569,8 @@ mod tests {
 
     #[test]
     fn lists_are_asked_for_at_a_bounded_rate() {
-        let (mut listings, mut asked) = (Listings::default(), 0);
+        let mut listings = Listings::default();
+        let mut asked = 0;
         for heartbeat in 0..5000 {
             if listings.has_room(at(heartbeat / 5)) {
                 listings.ask(1000, at(heartbeat / 5));
@@ -582,7 +583,8 @@ mod tests {
     #[test]
     fn a_deletion_in_a_large_cluster_has_only_the_devices_of_the_volume_asked() {
         use crate::state::tests::{Fixture, GIB, by_name, create};
-        let (mut fixture, mut soft) = (Fixture::new(100), Soft::default());
+        let mut fixture = Fixture::new(100);
+        let mut soft = Soft::default();
         let mut asked = |state: &State, now| {
             soft.heal.follow(state, now);
             let asked = state.devices().keys().filter(|id| {
@@ -609,7 +611,8 @@ mod tests {
 
     #[test]
     fn a_device_is_told_to_verify_until_it_does() {
-        let (mut soft, id) = (Soft::default(), DeviceId::default());
+        let mut soft = Soft::default();
+        let id = DeviceId::default();
         soft.heard_device(report(), Looked::default(), at(1));
         let scrub = |pass, under_way| DeviceScrub {
             pass,
@@ -632,7 +635,8 @@ mod tests {
 
     #[test]
     fn an_inventory_is_asked_for_again_when_it_or_what_is_needed_of_it_has_changed() {
-        let (mut soft, id) = (Soft::default(), DeviceId::default());
+        let mut soft = Soft::default();
+        let id = DeviceId::default();
         let looked = |digest, deletions, releases| Looked {
             digest,
             deletions,

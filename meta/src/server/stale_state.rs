@@ -183,7 +183,8 @@ impl World<'_> {
     /// Fails with a retryable error if the next generation of volume `id` may have been granted before, because the
     /// state may be an old copy.
     pub(crate) fn check_grant_is_new(&self, id: VolumeId) -> Result<(), Refusal> {
-        let (evidence, volume) = (&self.soft.evidence, &self.state.volumes()[&id]);
+        let evidence = &self.soft.evidence;
+        let volume = &self.state.volumes()[&id];
         let later = evidence
             .later_changes
             .iter()

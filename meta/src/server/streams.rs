@@ -23,7 +23,8 @@ pub(crate) fn send<T: Send + 'static>(
     write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
     piece: fn(Vec<u8>) -> T,
 ) -> Pieces<T> {
-    let ((written, mut queue), (sender, pieces)) = (mpsc::channel(PIECES_QUEUED_MAX), mpsc::channel(1));
+    let (written, mut queue) = mpsc::channel(PIECES_QUEUED_MAX);
+    let (sender, pieces) = mpsc::channel(1);
     tokio::task::spawn_blocking(move || {
         let mut out = io::BufWriter::with_capacity(PIECE_BYTES_MAX, Sink(written.clone()));
         if let Err(error) = write(&mut out).and_then(|()| out.flush()) {

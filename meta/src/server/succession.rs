@@ -76,7 +76,8 @@ impl Succession {
                 .as_ref()
                 .is_none_or(|own| own.addresses().iter().ne(addresses()))
         {
-            let (authority, addresses) = (self.signer.authority(), Vec::from_iter(addresses().cloned()));
+            let authority = self.signer.authority();
+            let addresses = Vec::from_iter(addresses().cloned());
             cards.own = Some(IncarnationCard::sign(
                 authority.root(),
                 cluster,

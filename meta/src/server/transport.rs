@@ -119,7 +119,8 @@ impl Transport {
     /// to the driver when done.
     pub(crate) fn fetch_snapshot(&self, address: String, offer: Vec<u8>) {
         tracing::info!(%address, "fetching the leader's snapshot");
-        let (handle, myself) = (self.handle.clone(), self.myself.clone());
+        let handle = self.handle.clone();
+        let myself = self.myself.clone();
         self.runtime.spawn(async move {
             let received = tokio::select! {
                 received = fetch(&address, &myself, &handle.succession) => received,

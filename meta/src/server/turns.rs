@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn callers_get_equal_time_whoever_came_first() {
-        let (mut turns, mut order) = (Turns::new(), String::new());
+        let mut turns = Turns::new();
+        let mut order = String::new();
         (0..4).for_each(|_| turns.push('S', 3));
         (0..6).for_each(|_| turns.push('q', 1));
         while let Some((caller, ms)) = turns.pop() {

@@ -66,11 +66,10 @@ pub(super) struct Freeze {
 
 impl Freeze {
     pub(super) fn new(state: &State, now: Time, request: RequestId, names: &[(VolumeId, String)]) -> Freeze {
-        let (mut orders, mut without_order) = (BTreeMap::new(), BTreeMap::new());
-        let (request, nanos) = (
-            u128::from_be_bytes(request.0),
-            now.saturating_since(Time::ZERO).as_nanos(),
-        );
+        let mut orders = BTreeMap::new();
+        let mut without_order = BTreeMap::new();
+        let request = u128::from_be_bytes(request.0);
+        let nanos = now.saturating_since(Time::ZERO).as_nanos();
         for (id, _) in names {
             let volume = &state.volumes()[id];
             let holder = volume.holder.as_ref().filter(|_| volume.is_held_for_guest());

@@ -221,7 +221,8 @@ fn a_second_rotation_keeps_the_key_that_is_in_use() {
         apply(state, None, rotate("a", key)).unwrap();
         assert_eq!(valid(state), [4, key]);
     }
-    let (name, key) = ("a".to_string(), Fingerprint([7; 32]));
+    let name = "a".to_string();
+    let key = Fingerprint([7; 32]);
     apply(
         state,
         None,

@@ -205,7 +205,8 @@ impl Code for DeviceId {
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let (uuid, incarnation) = (Code::decode(reader)?, Code::decode(reader)?);
+        let uuid = Code::decode(reader)?;
+        let incarnation = Code::decode(reader)?;
         Ok(DeviceId { uuid, incarnation })
     }
 }
@@ -217,7 +218,8 @@ impl Code for GroupId {
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let (volume, index) = (Code::decode(reader)?, Code::decode(reader)?);
+        let volume = Code::decode(reader)?;
+        let index = Code::decode(reader)?;
         Ok(GroupId { volume, index })
     }
 }
@@ -295,7 +297,8 @@ impl<K: Code + Ord, V: Code> Code for std::collections::BTreeMap<K, V> {
         let count = reader.count("map", LIST_MAX)?;
         let mut map = std::collections::BTreeMap::new();
         for _ in 0..count {
-            let (key, value) = (K::decode(reader)?, V::decode(reader)?);
+            let key = K::decode(reader)?;
+            let value = V::decode(reader)?;
             if map.last_key_value().is_some_and(|(last, _)| *last >= key) {
                 return Err(DecodeError::Invalid("order of keys"));
             }

@@ -733,7 +733,8 @@ impl Logged {
             return Err(CommandError::TooLarge(bytes.len()));
         }
         let mut reader = Reader::new(bytes);
-        let (format, tag) = (reader.u8()?, reader.u16()?);
+        let format = reader.u8()?;
+        let tag = reader.u16()?;
         if format != COMMAND_FORMAT {
             return Err(CommandError::Unknown { format, tag });
         }

@@ -22,7 +22,8 @@ impl State {
         let known = self.lookup().nodes_by_name.of(&command.name).next();
         let id = match known.map(|id| (id, &self.nodes[id])) {
             Some((_, node)) if node.principal != by && !(self.is_recovering() && node.run == NO_RUN) => {
-                let (name, owner) = (&node.name, &node.principal);
+                let name = &node.name;
+                let owner = &node.principal;
                 let words = format!("node `{name}` belongs to `{owner}`: use that credential, or another --name");
                 return Err(Refusal::new(Code::Denied, words));
             }

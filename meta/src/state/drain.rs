@@ -113,7 +113,9 @@ impl State {
     ) -> Result<(), Refusal> {
         let mut spares = Spares::new(self, |device| silent.contains(device), |_| None);
         let counted = |(_, group, device): &(&GroupId, &Group, DeviceId)| group.has(device);
-        let (mut all, mut stuck, mut first) = (0, 0, None);
+        let mut all = 0;
+        let mut stuck = 0;
+        let mut first = None;
         // The size of a single replica is unknown, but the replicas on a device cannot total more than its used bytes.
         let mut rests: BTreeMap<DeviceId, u64> = BTreeMap::new();
         for (group_id, group, device) in copies.filter(counted) {

@@ -417,7 +417,8 @@ impl State {
 
     /// Cuts each ring to its size. Those who have most events in it lose their oldest.
     fn cut_rings(&mut self) {
-        let (mut counts, mut rings) = (BTreeMap::new(), BTreeMap::<Ring, Vec<_>>::new());
+        let mut counts = BTreeMap::new();
+        let mut rings = BTreeMap::<Ring, Vec<_>>::new();
         for (id, event) in self.events.range(..self.first_recent_event()).rev() {
             // What the leader does for a tenant, as by a schedule, counts for that tenant.
             let owner = event.by.as_ref().map(|by| &by.name).ok_or(&event.tenant);
@@ -514,7 +515,8 @@ mod tests {
 
     #[test]
     fn a_flood_pushes_out_only_its_own_older_events() {
-        let (mut state, count) = (State::default(), EVENTS_STORED_MAX as u64 + 1);
+        let mut state = State::default();
+        let count = EVENTS_STORED_MAX as u64 + 1;
         for id in 1..=count {
             let kind = if id == 1 {
                 EventKind::VolumeDeleted

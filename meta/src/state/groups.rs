@@ -88,7 +88,8 @@ impl State {
     /// Logs one event per device, kind of membership change and cause, regardless of how many groups are affected.
     fn note_moves(&mut self, time_ms: u64, id: VolumeId, name: &str, moves: Moves) {
         for ((kind, device, cause), indexes) in moves {
-            let (words, groups) = (self.device_message(&device), group_message(&indexes));
+            let words = self.device_message(&device);
+            let groups = group_message(&indexes);
             let message = match kind {
                 EventKind::Ejected => format!("{words} does not count any more in {groups} of volume `{name}`"),
                 EventKind::Joining => format!("{words} is being filled for {groups} of volume `{name}`"),
@@ -117,7 +118,8 @@ impl State {
             list.sort_unstable();
             list
         };
-        let (in_sync, joining) = (sorted(&change.in_sync), sorted(&change.joining));
+        let in_sync = sorted(&change.in_sync);
+        let joining = sorted(&change.joining);
         let now = &self.groups[&id];
         if now.epoch != change.epoch {
             // A retry after a lost response is not an error. The generation check shows that no other holder acted in

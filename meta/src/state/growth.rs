@@ -42,7 +42,8 @@ pub(super) fn wanted_group_bytes(capacities: impl Iterator<Item = u64>) -> u64 {
 impl State {
     /// Appends one new group to `volume` for each entry of `placed`.
     pub(super) fn add_groups(&mut self, volume: VolumeId, placed: Vec<Placed>) {
-        let (first, epoch) = (self.groups_of(volume).count() as u8, self.first_epoch(volume));
+        let first = self.groups_of(volume).count() as u8;
+        let epoch = self.first_epoch(volume);
         let origin = self.first_origin(volume);
         for (Placed { in_sync, stale }, index) in placed.into_iter().zip((first..).map(GroupIndex)) {
             let group = Group {
@@ -88,7 +89,8 @@ impl State {
         silent: &[DeviceId],
     ) -> Result<Growth, Refusal> {
         super::volumes::check_size(size_bytes)?;
-        let (volume, medium) = (&self.volumes[&id], self.medium_of(id));
+        let volume = &self.volumes[&id];
+        let medium = self.medium_of(id);
         let provisioned_bytes = size_bytes.saturating_sub(volume.extent_bytes()).into();
         self.check_quotas(
             &volume.tenant,

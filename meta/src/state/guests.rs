@@ -191,7 +191,8 @@ impl Guests {
     }
 
     fn decide(&mut self, time_ms: u64, claim: &Claim, holds: bool, is_dead: bool) -> Verdict {
-        let (name, last) = (claim.guest.name, LastClaim::of(claim));
+        let name = claim.guest.name;
+        let last = LastClaim::of(claim);
         if claim.want.is_goodbye() {
             self.hear_goodbye(claim);
             return Verdict::Nothing;
@@ -234,7 +235,8 @@ impl Guests {
     }
 
     fn grant(&mut self, time_ms: u64, claim: &Claim) -> Verdict {
-        let (guest, last) = (claim.guest.clone(), LastClaim::of(claim));
+        let guest = claim.guest.clone();
+        let last = LastClaim::of(claim);
         self.lost.retain(|loser| loser.name != guest.name);
         match self.name() == Some(guest.name) {
             true => self.next_turn(),
@@ -413,13 +415,12 @@ impl State {
         }
         let holder = volume.holder.as_ref();
         let own = holder.filter(|holder| holder.client == claim.run && holder.principal == by);
-        let (former, names) = (volume.guests.guest.clone(), volume.guests.bare());
+        let former = volume.guests.guest.clone();
+        let names = volume.guests.bare();
         let is_handed_over =
             claim.want == Want::Follow || (claim.rings.is_some() && claim.rings == volume.guests.handover);
-        let (held, is_dead) = (
-            own.map(|holder| holder.generation),
-            command.dead == Some(volume.guests.turn),
-        );
+        let held = own.map(|holder| holder.generation);
+        let is_dead = command.dead == Some(volume.guests.turn);
         let mut ruling = volume.guests.judge(time_ms, claim, held, is_dead);
         if let Verdict::Busy(words) = &mut ruling.verdict {
             let advice = format!(", or take the disk from it with `cairn volume evict {}`", volume.name);
@@ -434,7 +435,9 @@ impl State {
         };
         let is_taken = ruling.verdict == Verdict::Granted && !is_handed_over;
         if let Some(former) = former.filter(|former| is_taken && is_other(former)) {
-            let (name, new, old) = (&volume.name, &claim.guest.words, &former.guest.words);
+            let name = &volume.name;
+            let new = &claim.guest.words;
+            let old = &former.guest.words;
             let message = format!("{new} has taken volume `{name}` over from {old}");
             let event = Event::new(time_ms, EventKind::TakenOver, message).of_volume(id, name);
             self.note(event.because("the former guest had not said goodbye: it has moved, died, or runs twice"));

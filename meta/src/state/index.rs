@@ -258,7 +258,8 @@ impl Index {
     }
 
     fn subtract(&mut self, id: GroupId, group: &Group) {
-        let (shape, named) = (self.shapes[&id.volume], named(group));
+        let shape = self.shapes[&id.volume];
+        let named = named(group);
         self.not_whole.remove(&id);
         self.under_way.remove(&id);
         for device in &named {

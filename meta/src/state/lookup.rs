@@ -180,7 +180,8 @@ impl<K: Ord + Clone> Listing<K> {
                 [Some(Audience::All), it.has_public().then_some(Audience::Public), tenant],
             ))
         };
-        let (old, new) = (old.and_then(place), new.and_then(place));
+        let old = old.and_then(place);
+        let new = new.and_then(place);
         if old == new {
             return;
         }
@@ -255,7 +256,8 @@ impl State {
 
     pub(super) fn follow_changes(&mut self) {
         let promises = self.promises().clone();
-        let (seen, origin) = (&mut self.lookup, |it: &Volume| Some(it.history.origin?.volume));
+        let seen = &mut self.lookup;
+        let origin = |it: &Volume| Some(it.history.origin?.volume);
         let tables = &mut seen.tables;
         follow(&mut seen.volumes, &self.volumes, |change| {
             let count = |volume: Option<&Volume>| volume.map_or(0, |it| it.history.snapshots.len());

@@ -176,9 +176,12 @@ mod tests {
 
     #[test]
     fn a_map_agrees_with_the_standard_one_and_a_copy_shows_exactly_what_changed() {
-        let (mut map, mut model, mut rng) = (Map::default(), BTreeMap::new(), Rng::new(1));
+        let mut map = Map::default();
+        let mut model = BTreeMap::new();
+        let mut rng = Rng::new(1);
         for round in 0..400 {
-            let (old_map, old_model) = (map.clone(), model.clone());
+            let old_map = map.clone();
+            let old_model = model.clone();
             for _ in 0..rng.index(40) {
                 let key = rng.index(1000);
                 match rng.index(400) > round {

@@ -24,10 +24,8 @@ impl State {
                 command.address.escape_debug()
             ));
         }
-        let (id, highest) = (
-            command.id,
-            self.members.keys().chain(&self.former_members).max().unwrap_or(&0),
-        );
+        let id = command.id;
+        let highest = self.members.keys().chain(&self.former_members).max().unwrap_or(&0);
         if let Some(known) = self.members.get(&id) {
             // An identical request is a retry after a lost response.
             if known.address == command.address && known.directory == command.directory {
@@ -58,7 +56,8 @@ impl State {
             address: command.address.clone(),
             directory: command.directory,
         };
-        let (id, address) = (command.id, &command.address);
+        let id = command.id;
+        let address = &command.address;
         if self.members.insert(id, member).is_none() {
             let message = format!("metadata server {id} at {address} was added");
             self.note(Event::new(time_ms, EventKind::MemberAdded, message));

@@ -108,7 +108,8 @@ impl State {
     }
 
     pub(super) fn end_mute(&mut self, time_ms: u64, command: &EndMute) -> Result<Outcome, Refusal> {
-        let (name, mute) = (name(&command.key), self.settings.mutes.get(&command.key));
+        let name = name(&command.key);
+        let mute = self.settings.mutes.get(&command.key);
         if mute.is_none_or(|mute| command.until_ms.is_some_and(|until_ms| until_ms != mute.until_ms)) {
             let message = format!("`{name}` is not muted: `cairn health list` shows the mutes");
             return Err(Refusal::new(Code::InvalidArgument, message));

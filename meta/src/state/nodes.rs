@@ -161,7 +161,8 @@ impl State {
     }
 
     pub(super) fn remove_node(&mut self, time_ms: u64, command: &RemoveNode) -> Result<Outcome, Refusal> {
-        let (id, name) = (command.node, self.node(command.node)?.name.clone());
+        let id = command.node;
+        let name = self.node(command.node)?.name.clone();
         self.check_keeps_nothing(|device| self.devices.get(device).is_some_and(|device| device.node == id))?;
         check_empty(self.replicas_on(id).count(), &format!("node drain {name}"))?;
         for device in Vec::from_iter(self.lookup().devices_by_node.of(id).copied()) {
@@ -245,7 +246,8 @@ impl State {
     }
 
     pub(super) fn set_maintenance(&mut self, time_ms: u64, command: &SetMaintenance) -> Result<Outcome, Refusal> {
-        let (id, name) = (command.node, self.node(command.node)?.name.clone());
+        let id = command.node;
+        let name = self.node(command.node)?.name.clone();
         if command.duration_ms == 0 {
             self.end_maintenance(time_ms, id, "an operator wants it");
             return Ok(Outcome::Done);

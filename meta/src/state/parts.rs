@@ -101,7 +101,8 @@ impl<'a> PartReader<'a> {
     }
 
     pub(crate) fn map<K: Code + Ord + Clone, V: Code + Clone>(&mut self) -> Result<Map<K, V>, StateError> {
-        let (mut map, mut last) = (Map::default(), None);
+        let mut map = Map::default();
+        let mut last = None;
         for _ in 0..self.record::<u64>()? {
             let key: K = self.record()?;
             if last.replace(key.clone()).is_some_and(|last| last >= key) {

@@ -143,7 +143,9 @@ impl<'a> Placer<'a> {
     /// Samples devices until enough are up and cover a failure domain for each replica. If there are too few, it takes
     /// all devices, so sampling never costs a volume a replica.
     fn sample(&mut self) {
-        let (spread, mut up, mut domains) = (self.rule.spread, 0, BTreeSet::new());
+        let spread = self.rule.spread;
+        let mut up = 0;
+        let mut domains = BTreeSet::new();
         let all = devices_from_random(self.state, self.state.last_volume, self.state.last_event);
         for (id, device) in all.filter(|(_, device)| device.is_in_use()) {
             let verdict = self.judge(id, device);
@@ -162,7 +164,8 @@ impl<'a> Placer<'a> {
     }
 
     fn judge(&mut self, id: &DeviceId, device: &'a Device) -> Result<Candidate<'a>, Obstacle> {
-        let (site, duties) = (self.rule.admit(self.state, id, device)?, self.state.duties(id));
+        let site = self.rule.admit(self.state, id, device)?;
+        let duties = self.state.duties(id);
         self.domains.insert(site.domain(self.rule.spread));
         Obstacle::Full.when(device.fullness() >= Fullness::Closed)?;
         let promised_bytes = self.state.promised_bytes(id);
@@ -208,7 +211,9 @@ impl<'a> Placer<'a> {
     /// already chosen, with ties going to the least loaded. Unavailable devices come last.
     fn fresh_set(&self) -> Option<Vec<DeviceId>> {
         let spread = self.rule.spread;
-        let (mut set, mut sites, mut taken) = (Vec::new(), Vec::new(), Vec::new());
+        let mut set = Vec::new();
+        let mut sites = Vec::new();
+        let mut taken = Vec::new();
         for _ in 0..self.replicas {
             let apart = self
                 .candidates
@@ -227,7 +232,8 @@ impl<'a> Placer<'a> {
     /// its devices.
     fn existing_set(&mut self, fresh: &[DeviceId]) -> Option<Vec<DeviceId>> {
         let counts = fresh.iter().map(|device| self.sets_of(device).count());
-        let (fewest, most) = (counts.clone().min()?, counts.max()?);
+        let fewest = counts.clone().min()?;
+        let most = counts.max()?;
         // Devices with few sets are exempt from the limit. Otherwise:
         //
         // 1. All devices have the maximum number of sets.
@@ -257,7 +263,9 @@ impl<'a> Placer<'a> {
 
     /// Returns the cost of using the replica set `set`, or `None` if the volume cannot use it.
     fn burden(&mut self, set: &[DeviceId]) -> Option<Burden> {
-        let (spread, mut burden, mut taken) = (self.rule.spread, Burden::default(), Vec::new());
+        let spread = self.rule.spread;
+        let mut burden = Burden::default();
+        let mut taken = Vec::new();
         for device in set {
             let candidate = self
                 .candidate(device)
@@ -283,7 +291,8 @@ impl<'a> Placer<'a> {
             let counted = self.candidates.values().filter(|it| absent_too || !it.absent);
             counted.map(|it| it.site.domain(spread)).collect::<BTreeSet<_>>().len()
         };
-        let (all, present) = (domains(true), domains(false));
+        let all = domains(true);
+        let present = domains(false);
         let place = spread.as_str();
         if all < replicas.into() && self.domains.len() >= replicas.into() {
             if let Some((_, device)) = &self.short_of_floor {
@@ -323,11 +332,11 @@ impl<'a> Placer<'a> {
 fn devices_from_random(state: &State, seed: u64, round: u64) -> impl Iterator<Item = (&DeviceId, &Device)> {
     const STEPS: usize = 1 << 30;
     let number = |id: Option<&DeviceId>| id.map_or(0, |id| u128::from_be_bytes(id.uuid.0));
-    let (first, last) = (
-        number(state.devices.keys().next()),
-        number(state.devices.keys().next_back()),
-    );
-    let (span, step, steps) = (last - first, draw(seed, round, STEPS) as u128, STEPS as u128);
+    let first = number(state.devices.keys().next());
+    let last = number(state.devices.keys().next_back());
+    let span = last - first;
+    let step = draw(seed, round, STEPS) as u128;
+    let steps = STEPS as u128;
     let start = DeviceId {
         uuid: DeviceUuid((first + span / steps * step + span % steps * step / steps).to_be_bytes()),
         incarnation: Incarnation(0),

@@ -271,7 +271,8 @@ impl State {
     /// are currently down or full count too.
     fn check_fit(&self, name: &str, profile: &Profile, medium: Option<Medium>, replicas: u8) -> Result<(), Refusal> {
         let rule = Rule::of_profile(profile, medium);
-        let (mut obstacles, mut most) = (Obstacles::default(), 0);
+        let mut obstacles = Obstacles::default();
+        let mut most = 0;
         let mut domains: BTreeMap<Option<Medium>, BTreeSet<_>> = BTreeMap::new();
         for (id, device) in self.devices.iter().filter(|(_, device)| device.is_in_use()) {
             if let Some(site) = obstacles.count(rule.admit(self, id, device)) {
@@ -303,9 +304,12 @@ impl State {
         device.life.weight = command.weight.or(device.life.weight);
         device.life.medium = command.medium.unwrap_or(device.life.medium);
         device.life.iops = command.iops.unwrap_or(device.life.iops);
-        let (weight, medium, iops) = (device.weight(), device.medium(), device.iops());
+        let weight = device.weight();
+        let medium = device.medium();
+        let iops = device.iops();
         if (weight, medium, iops) != before {
-            let (device, medium) = (self.device_message(&id), medium.map_or("unknown", Medium::as_str));
+            let device = self.device_message(&id);
+            let medium = medium.map_or("unknown", Medium::as_str);
             let message = format!("{device} has the weight {weight}, the medium {medium} and {iops} IOPS now");
             self.note_device(Event::new(time_ms, EventKind::DeviceSet, message), id);
         }

@@ -263,7 +263,8 @@ fn check_replacement(
         volume: command.volume,
         index: command.index,
     };
-    let (was, is) = (&before.groups()[&id], &after.groups()[&id]);
+    let was = &before.groups()[&id];
+    let is = &after.groups()[&id];
     prop_assert_eq!((&was.in_sync, &was.rescue), (&is.in_sync, &is.rescue));
     prop_assert_eq!(was.epoch.0 + 1, is.epoch.0);
     prop_assert!(!is.joining.contains(&command.lost));
@@ -370,7 +371,8 @@ proptest! {
     fn any_commands_give_one_state(commands in proptest::collection::vec(any_command(), 0..60), cut in 0..60usize) {
         let mut direct = Fixture::new(4);
         let mut restored = Fixture::new(4);
-        let (mut outcomes, mut again) = (vec![], vec![]);
+        let mut outcomes = vec![];
+        let mut again = vec![];
         for (place, command) in commands.into_iter().enumerate() {
             let before = direct.0.clone();
             outcomes.push(direct.apply(command.clone()));

@@ -116,7 +116,8 @@ impl State {
     /// or lower floor is always allowed.
     pub(super) fn check_floor(&self, id: VolumeId, new: VolumeQos) -> Result<(), Refusal> {
         let volume = &self.volumes[&id];
-        let (old, new) = (volume.qos.floor(), new.floor());
+        let old = volume.qos.floor();
+        let new = new.floor();
         if new <= old {
             return Ok(());
         }
@@ -133,7 +134,8 @@ impl State {
     }
 
     pub(super) fn floor_refusal(&self, name: &str, floor: u64, id: &DeviceId, taken: u64) -> Refusal {
-        let (device, max) = (self.device_message(id), self.devices[id].floors_max());
+        let device = self.device_message(id);
+        let max = self.devices[id].floors_max();
         let message = format!(
             "volume `{name}` can't have a floor of {floor} IOPS: {device} does {} IOPS, floors may take {max} of \
              them, and other volumes have {taken}, the trash included. Ask for at most {}, lower other floors, or \
@@ -147,13 +149,11 @@ impl State {
     pub(super) fn set_volume_limits(&mut self, time_ms: u64, command: &SetVolumeLimits) -> Result<Outcome, Refusal> {
         check_qos(command.own)?;
         let (id, volume) = self.find_live(&command.volume)?;
-        let (name, new) = (
-            volume.name.clone(),
-            VolumeQos {
-                own: command.own,
-                ..volume.qos
-            },
-        );
+        let name = volume.name.clone();
+        let new = VolumeQos {
+            own: command.own,
+            ..volume.qos
+        };
         if new != volume.qos {
             self.check_floor(id, new)?;
             self.put_qos(id, new, Volume::revise_at_once);

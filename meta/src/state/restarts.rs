@@ -114,7 +114,8 @@ impl State {
         is_sound: impl Fn(GroupId, &DeviceId) -> bool,
     ) -> Result<(), Refusal> {
         self.check_not_recovering()?;
-        let (mut own, mut rivals) = (Vec::new(), wish.servers.clone());
+        let mut own = Vec::new();
+        let mut rivals = wish.servers.clone();
         for server in &wish.servers {
             match *server {
                 Server::Meta(_) => rivals.extend(self.members.keys().copied().map(Server::Meta)),
@@ -155,7 +156,8 @@ impl State {
             return Ok(Outcome::Done);
         }
         self.check_restart_of(command, |_, device| !command.silent.contains(device))?;
-        let (token, until_ms) = (command.token, time_ms.saturating_add(command.duration_ms));
+        let token = command.token;
+        let until_ms = time_ms.saturating_add(command.duration_ms);
         for &server in &command.servers {
             self.upgrade.reserved.insert(server, Reservation { token, until_ms });
             let message = format!(

@@ -117,7 +117,8 @@ impl State {
     pub(super) fn rotate_root(&mut self, time_ms: u64, command: &RotateRoot) -> Result<Outcome, Refusal> {
         self.check_not_recovering()?;
         let refuse = |words: &str| Err(Refusal::new(Code::InvalidArgument, words));
-        let (RotateRoot { old, new, .. }, former) = (command, &self.root.former);
+        let RotateRoot { old, new, .. } = command;
+        let former = &self.root.former;
         match &self.root.change {
             Some(change) if change.roots.new == *new => return Ok(Outcome::Done),
             Some(change) if change.number() == 2 => {
@@ -193,7 +194,8 @@ mod tests {
 
     #[test]
     fn a_key_that_the_new_root_may_have_certified_stays_revoked() {
-        let (mut state, [early, late]) = (State::default(), [1, 2].map(|byte| Fingerprint([byte; 32])));
+        let mut state = State::default();
+        let [early, late] = [1, 2].map(|byte| Fingerprint([byte; 32]));
         let rotate = |old, new| RotateRoot {
             old: PublicKey([old; 32]),
             new: PublicKey([new; 32]),

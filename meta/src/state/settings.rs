@@ -138,7 +138,8 @@ impl State {
                 continue;
             };
             if !allowed.contains(&after) {
-                let (least, most) = (allowed.start() / 1000, allowed.end() / 86_400_000);
+                let least = allowed.start() / 1000;
+                let most = allowed.end() / 86_400_000;
                 let words = format!("{name} can't be {after} ms: give {least} s to {most} days");
                 return Err(Refusal::new(Code::InvalidArgument, words));
             }
@@ -150,7 +151,8 @@ impl State {
             *setting = after;
         }
         if let Some(percent) = command.overcommit_percent.filter(|it| *it != new.overcommit_percent) {
-            let (factor, allowed) = (|percent: &u32| f64::from(*percent) / 100.0, OVERCOMMIT_PERCENT_RANGE);
+            let factor = |percent: &u32| f64::from(*percent) / 100.0;
+            let allowed = OVERCOMMIT_PERCENT_RANGE;
             if !allowed.contains(&percent) {
                 let words = format!(
                     "give overcommit a factor of {} to {}",

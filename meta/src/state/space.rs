@@ -157,7 +157,8 @@ impl State {
         if !self.settings.refuse_overcommit {
             return Ok(());
         }
-        let (mut after, allowed) = (self.commitment(medium), self.settings.overcommit_percent);
+        let mut after = self.commitment(medium);
+        let allowed = self.settings.overcommit_percent;
         after.promised_bytes = after.promised_bytes.saturating_add(bytes * u64::from(replicas));
         if !after.exceeds(allowed) {
             return Ok(());
@@ -193,7 +194,8 @@ impl State {
     fn pool(&self, devices: &[(&DeviceId, &Device)], leftover: impl Fn(&DeviceId) -> u64) -> Option<Pool> {
         let sum = |of: fn(&Device) -> u64| devices.iter().map(|(_, it)| of(it)).fold(0, u64::saturating_add);
         let (fullest, device) = devices.iter().max_by_key(|(_, device)| device.used_percent())?;
-        let (domains, used_bytes) = (self.domains(devices), sum(|it| it.used_bytes));
+        let domains = self.domains(devices);
+        let used_bytes = sum(|it| it.used_bytes);
         let replicas = (domains.len() as u64).clamp(1, DEFAULT_REPLICAS.into());
         let fitting = |room: fn(&Domain) -> u64| fitting(domains.iter().map(room).collect(), replicas);
         let kept = devices
@@ -289,7 +291,8 @@ impl State {
 /// Each domain holds at most one replica, so the surplus of a large domain is unusable.
 fn fitting(mut rooms: Vec<u64>, replicas: u64) -> u64 {
     rooms.sort_unstable();
-    let (mut rest, mut most) = (rooms.iter().copied().fold(0, u64::saturating_add), u64::MAX);
+    let mut rest = rooms.iter().copied().fold(0, u64::saturating_add);
+    let mut most = u64::MAX;
     for left in (1..=replicas).rev() {
         most = most.min(rest / left);
         rest = rest.saturating_sub(rooms.pop().unwrap_or(0));

@@ -183,7 +183,8 @@ impl State {
         if name.is_empty() {
             return Ok(());
         }
-        let (tenant, has) = (self.tenant(name)?, self.tally(name));
+        let tenant = self.tenant(name)?;
+        let has = self.tally(name);
         let check = |flag: &str, quota: Option<u64>, has: u128, more: u128, say: fn(u128) -> String| {
             let Some(quota) = quota.map(u128::from).filter(|quota| more > 0 && has + more > *quota) else {
                 return Ok(());
@@ -195,7 +196,8 @@ impl State {
             );
             Err(Refusal::new(Code::QuotaExceeded, words))
         };
-        let (quotas, count) = (tenant.quotas, |count: u128| count.to_string());
+        let quotas = tenant.quotas;
+        let count = |count: u128| count.to_string();
         check(
             "volumes",
             quotas.volumes,

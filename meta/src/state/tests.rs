@@ -563,7 +563,8 @@ fn copies_stand_as_far_apart_as_they_can() {
     let mut fixture = Fixture::new(0);
     for number in 1..=6u8 {
         // Two racks of three hosts each, in one room.
-        let (rack, host) = (format!("r{}", number % 2), format!("h{number}"));
+        let rack = format!("r{}", number % 2);
+        let host = format!("h{number}");
         fixture
             .apply(node(&host, ["room", &rack, &host], vec![registration(device(number))]))
             .unwrap();
@@ -594,7 +595,8 @@ fn replica_sets_are_few_and_load_is_even() {
             sets.entry(*device).or_default().insert(group.in_sync.clone());
         }
     }
-    let (least, most) = (load.values().min().unwrap(), load.values().max().unwrap());
+    let least = load.values().min().unwrap();
+    let most = load.values().max().unwrap();
     assert_eq!(load.len(), 30);
     assert!(most - least <= 2, "320 groups on 30 devices: {least} to {most} each");
     assert!(sets.values().all(|sets| sets.len() <= COPYSETS_PER_DEVICE));

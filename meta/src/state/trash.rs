@@ -348,10 +348,8 @@ pub(crate) mod tests {
     fn when_unused_evicts_only_the_guest_that_was_believed_dead() {
         let mut fixture = Fixture::with_volume();
         fixture.apply(attach("v", 1, false)).unwrap();
-        let (turn, believing) = (fixture.0.volumes[&V].guests.turn, |dead| TrashVolume {
-            dead,
-            ..retain("v")
-        });
+        let turn = fixture.0.volumes[&V].guests.turn;
+        let believing = |dead| TrashVolume { dead, ..retain("v") };
         for dead in [None, Some(GuestTurn(turn.0 + 1))] {
             assert_eq!(fixture.refused(believing(dead)), Code::VolumeAttached);
         }

@@ -274,7 +274,8 @@ impl State {
         time_ms: u64,
         command: &RaiseFeatureLevel,
     ) -> Result<Outcome, Refusal> {
-        let (level, next) = (command.level, self.feature_level.next());
+        let level = command.level;
+        let next = self.feature_level.next();
         if level < next {
             return Ok(Outcome::Done);
         }

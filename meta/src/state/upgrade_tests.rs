@@ -118,7 +118,8 @@ fn a_program_that_is_too_old_or_skips_a_level_does_not_get_in() {
 
 #[test]
 fn an_upgrade_finishes_by_itself_after_its_time_unless_a_host_restarts_or_it_is_told_never() {
-    let (mut fixture, day) = (ready(), FINISH_UPGRADE_AFTER_MS.0);
+    let mut fixture = ready();
+    let day = FINISH_UPGRADE_AFTER_MS.0;
     assert_eq!(fixture.0.due_upgrade(true, day), None);
     assert_eq!(fixture.0.due_upgrade(true, day + 5), Some(FINISH.into()));
     assert_eq!(

@@ -60,7 +60,8 @@ impl State {
         }
         let guest = volume.holder.as_ref().filter(|holder| !holder.repair_worker);
         if guest.map(|holder| holder.generation) != Some(command.generation) {
-            let (name, generation) = (&volume.name, command.generation);
+            let name = &volume.name;
+            let generation = command.generation;
             let words = format!("no guest has attached volume `{name}` under generation {generation}: attach it anew");
             return Err(Refusal::new(Code::StaleGeneration, words));
         }

@@ -174,7 +174,8 @@ impl State {
         let placer = Placer::new(self, None, &volume, None, &command.silent);
         let chosen = || Layout::choose(command.size_bytes, wanted_group_bytes(placer.capacities()));
         volume.layout = command.layout.unwrap_or_else(chosen);
-        let (medium, placed) = (placer.rule.medium, placer.place_from(&volume, 0)?);
+        let medium = placer.rule.medium;
+        let placed = placer.place_from(&volume, 0)?;
         if !command.force {
             self.check_overcommit(medium, volume.size_bytes, volume.replicas)?;
         }

@@ -86,7 +86,8 @@ impl Serialize for Field<'_> {
 /// this version.
 fn enum_name(field: &FieldDescriptor, number: i32) -> Option<String> {
     let kind = field.kind();
-    let (unspecified, value) = (kind.as_enum()?.default_value(), kind.as_enum()?.get_value(number)?);
+    let unspecified = kind.as_enum()?.default_value();
+    let value = kind.as_enum()?.get_value(number)?;
     let prefix = unspecified.name().strip_suffix("UNSPECIFIED")?;
     Some(
         value
@@ -119,7 +120,8 @@ mod tests {
 
     #[test]
     fn a_wrapped_key_is_not_printed() {
-        let (kek, wrapped) = ("default".to_string(), vec![7; 40]);
+        let kek = "default".to_string();
+        let wrapped = vec![7; 40];
         let volume = admin::Volume {
             key: Some(admin::VolumeKey { kek, wrapped }),
             labels: [("tier".to_string(), "gold".to_string())].into(),

@@ -62,8 +62,9 @@ struct Shared<P> {
 pub async fn serve_routes<P: Policy>(listener: TcpListener, policy: P, routes: Router) {
     let turns = Semaphore::new(ANSWERS_MAX);
     let shared = Arc::new(Shared { policy, turns, routes });
-    let (mut unauthenticated_peers, mut pending_connections, mut handles) =
-        (JoinSet::new(), PendingConnections::default(), Map::default());
+    let mut unauthenticated_peers = JoinSet::new();
+    let mut pending_connections = PendingConnections::default();
+    let mut handles = Map::default();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
@@ -107,10 +108,12 @@ impl<P: Policy> Shared<P> {
             (Some(config), [TLS_HANDSHAKE]) => (Box::new(TlsAcceptor::from(config).accept(bounded).await?), false),
             (config, _) => (Box::new(bounded), config.is_some()),
         };
-        let (accepted, shared) = (Arc::new(Notify::new()), self.clone());
+        let accepted = Arc::new(Notify::new());
+        let shared = self.clone();
         let notify = accepted.clone();
         let guard = middleware::from_fn(move |request: Request, next: Next| {
-            let (shared, notify) = (shared.clone(), notify.clone());
+            let shared = shared.clone();
+            let notify = notify.clone();
             async move {
                 if lacks_tls {
                     return shared.policy.refuse_plain(from);

@@ -62,7 +62,8 @@ impl Drop for MetricsServer {
 /// # Errors
 /// Listening fails for another reason, or a different metrics recorder is already installed.
 pub async fn serve_metrics(port: HttpPort, identity: &Identity) -> Result<MetricsServer, MetricsError> {
-    let (registry, listen) = (recorder()?, port.address);
+    let registry = recorder()?;
+    let listen = port.address;
     let failed = |error| MetricsError::Listen(listen, error);
     let (listener, local_addr) = match TcpListener::bind(listen).await {
         Ok(listener) => {

@@ -192,7 +192,8 @@ mod tests {
         metrics::with_local_recorder(&registry, || {
             // Two threads, and one of them again.
             let of_thread = || Seconds::new("cairn_node_request_seconds", vec![Label::new("op", "read")]);
-            let (mut one, mut other) = (of_thread(), of_thread());
+            let mut one = of_thread();
+            let mut other = of_thread();
             for micros in [3, 10, 11] {
                 one.record(Duration::from_micros(micros));
             }

@@ -48,7 +48,8 @@ impl Damaged {
             return Err(DecodeError::Invalid("count"));
         }
         if count as usize > DAMAGED_RUNS_MAX {
-            let (value, limit) = (count.into(), DAMAGED_RUNS_MAX as u64);
+            let value = count.into();
+            let limit = DAMAGED_RUNS_MAX as u64;
             let field = "runs";
             return Err(DecodeError::TooLarge { field, value, limit });
         }

@@ -110,7 +110,8 @@ impl Fetch {
         check_blocks_bounded(range)?;
         let why = CopySource::decode(reader)?;
         let table = TableNumber(reader.u32()?);
-        let (recovered, commit) = (CommitSeq(reader.u64()?), CommitSeq(reader.u64()?));
+        let recovered = CommitSeq(reader.u64()?);
+        let commit = CommitSeq(reader.u64()?);
         let capability = Box::new(Capability::decode(reader)?);
         let from = Arc::new(DeviceCard::decode(reader)?);
         let expected = (0..reader.count("blocks", range.count() as usize)?).map(|_| BlockState::decode(reader));

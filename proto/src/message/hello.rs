@@ -127,7 +127,8 @@ impl Hello {
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Hello, DecodeError> {
         no_data(&data)?;
-        let (version_min, version_max) = (reader.u16()?, reader.u16()?);
+        let version_min = reader.u16()?;
+        let version_max = reader.u16()?;
         if version_min > version_max || version_min == 0 {
             return Err(DecodeError::Invalid("version range"));
         }
@@ -146,9 +147,12 @@ impl Hello {
             uuid: DeviceUuid(reader.array()?),
             incarnation: Incarnation(reader.u64()?),
         };
-        let (recovered, commit) = (CommitSeq(reader.u64()?), CommitSeq(reader.u64()?));
+        let recovered = CommitSeq(reader.u64()?);
+        let commit = CommitSeq(reader.u64()?);
         let client = ClientId(reader.array()?);
-        let (requests_in_flight, control_bytes, data_bytes) = (reader.u32()?, reader.u32()?, reader.u32()?);
+        let requests_in_flight = reader.u32()?;
+        let control_bytes = reader.u32()?;
+        let data_bytes = reader.u32()?;
         reader.zeroes(4)?;
         let request_bytes_in_flight = reader.u64()?;
         let limits = PeerLimits {

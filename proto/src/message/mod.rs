@@ -269,7 +269,10 @@ impl Envelope {
             .and_then(|message| reader.finish().map(|()| message))
             .map_err(|error| FrameError::Control { kind, error })?
             .ok_or(FrameError::Kind(kind))?;
-        let (correlation, class, flags, trace_id) = (header.correlation, header.class, header.flags, header.trace_id);
+        let correlation = header.correlation;
+        let class = header.class;
+        let flags = header.flags;
+        let trace_id = header.trace_id;
         Ok(Envelope {
             correlation,
             class,
@@ -349,7 +352,8 @@ fn get_group_index(reader: &mut Reader<'_>) -> Result<GroupIndex, DecodeError> {
 /// Checks that `range` fits in one frame, for messages that carry data or a state for each block.
 fn check_blocks_bounded(range: BlockRange) -> Result<(), DecodeError> {
     if range.count() > FRAME_BLOCKS_MAX {
-        let (value, limit) = (range.count().into(), FRAME_BLOCKS_MAX.into());
+        let value = range.count().into();
+        let limit = FRAME_BLOCKS_MAX.into();
         return Err(DecodeError::TooLarge {
             field: "blocks",
             value,

@@ -74,7 +74,8 @@ impl ReadAnswer {
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<ReadAnswer, DecodeError> {
         let commit = CommitSeq(reader.u64()?);
-        let (queue_us, read_us) = (reader.u32()?, reader.u32()?);
+        let queue_us = reader.u32()?;
+        let read_us = reader.u32()?;
         let count = reader.count("blocks", FRAME_BLOCKS_MAX as usize)?;
         reader.zeroes(4)?;
         let mut blocks = Vec::with_capacity(count);

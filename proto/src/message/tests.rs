@@ -317,7 +317,8 @@ fn membership() -> impl Strategy<Value = Message> {
             3 => Message::Confirm(Confirm { holder }),
             4 => Message::Confirmed(Confirm { holder }),
             5 => {
-                let (root, body) = (ClusterKey([1; 32]).root(), epoch.to_le_bytes());
+                let root = ClusterKey([1; 32]).root();
+                let body = epoch.to_le_bytes();
                 let descriptor = Descriptor::sign(
                     &root,
                     ClusterId::default(),
@@ -330,7 +331,8 @@ fn membership() -> impl Strategy<Value = Message> {
             }
             6 => Message::Described(Empty),
             7 => {
-                let (root, incarnation) = (ClusterKey([1; 32]).root(), ClusterIncarnation(epoch));
+                let root = ClusterKey([1; 32]).root();
+                let incarnation = ClusterIncarnation(epoch);
                 Message::Incarnation(
                     IncarnationCard::sign(&root, ClusterId::default(), incarnation, &["a:1".into()]).into(),
                 )

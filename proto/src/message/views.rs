@@ -54,7 +54,8 @@ impl Views {
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Views, DecodeError> {
         no_data(&data)?;
-        let (holder, number) = (Holder::decode(reader)?, TableNumber(reader.u32()?));
+        let holder = Holder::decode(reader)?;
+        let number = TableNumber(reader.u32()?);
         let wants_checkpoint = reader.bool("checkpoint")?;
         reader.zeroes(3)?;
         let whole = get_group_versions(reader)?;
@@ -109,9 +110,11 @@ impl Viewed {
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Viewed, DecodeError> {
         no_data(&data)?;
-        let (holder, pages_left) = (Holder::decode(reader)?, reader.bool("pages left")?);
+        let holder = Holder::decode(reader)?;
+        let pages_left = reader.bool("pages left")?;
         reader.zeroes(3)?;
-        let (commit, checkpointed) = (CommitSeq(reader.u64()?), CommitSeq(reader.u64()?));
+        let commit = CommitSeq(reader.u64()?);
+        let checkpointed = CommitSeq(reader.u64()?);
         Ok(Viewed {
             holder,
             pages_left,

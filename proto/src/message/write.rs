@@ -81,7 +81,8 @@ impl Write {
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Write, DecodeError> {
         let holder = Holder::decode(reader)?;
         let (group, layer, range) = get_place(reader)?;
-        let (version, stable) = (Version::from_bits(reader.u64()?), Version::from_bits(reader.u64()?));
+        let version = Version::from_bits(reader.u64()?);
+        let stable = Version::from_bits(reader.u64()?);
         if version.generation() != holder.generation {
             return Err(DecodeError::Invalid("version"));
         }
@@ -145,7 +146,9 @@ impl Durable {
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Durable, DecodeError> {
         no_data(&data)?;
         let commit = CommitSeq(reader.u64()?);
-        let (queue_us, write_us, flush_us) = (reader.u32()?, reader.u32()?, reader.u32()?);
+        let queue_us = reader.u32()?;
+        let write_us = reader.u32()?;
+        let flush_us = reader.u32()?;
         reader.zeroes(4)?;
         Ok(Durable {
             commit,

@@ -36,7 +36,8 @@ impl ReadGrants {
     /// Assumes that an unknown holder got a grant for `volume` at `now`. Called at startup, when the device does not
     /// know what it granted earlier.
     pub fn assume(&mut self, now: Time, volume: VolumeId) {
-        let (to, until) = (None, now + self.length);
+        let to = None;
+        let until = now + self.length;
         let released = false;
         self.volumes.insert(volume, Grant { to, until, released });
     }

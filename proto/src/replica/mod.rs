@@ -163,7 +163,8 @@ impl ReplicaRules {
         let Some(rules) = self.volumes.get(&holder.volume) else {
             return Opening::NotDurable;
         };
-        let (seen, (accepted, accepted_under)) = (rules.fence.seen(), rules.accepted);
+        let seen = rules.fence.seen();
+        let (accepted, accepted_under) = rules.accepted;
         if holder.generation < seen {
             return Opening::Fenced(seen);
         }

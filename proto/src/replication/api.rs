@@ -32,14 +32,10 @@ pub struct OpToken(pub u64);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Operation {
     /// Read at most 256 blocks.
-    Read {
-        range: BlockRange,
-    },
+    Read { range: BlockRange },
     /// A speculative read that no guest is waiting for yet. It is skipped where a normal read would wait. Members do
     /// not confirm it, so its data may be returned only after a later [`Confirm`](Self::Confirm) (rule 67).
-    ReadAhead {
-        range: BlockRange,
-    },
+    ReadAhead { range: BlockRange },
     /// Write at most 256 blocks.
     Write {
         range: BlockRange,
@@ -49,21 +45,13 @@ pub enum Operation {
         checksums: Checksums,
     },
     /// Mark the blocks as zero.
-    Zero {
-        range: BlockRange,
-    },
+    Zero { range: BlockRange },
     /// Mark the blocks as absent.
-    Discard {
-        range: BlockRange,
-    },
+    Discard { range: BlockRange },
     /// Check whether the blocks already read as zeroes (rule 54).
-    Blank {
-        range: BlockRange,
-    },
+    Blank { range: BlockRange },
     /// Report which blocks hold data; at most 16,384 blocks.
-    Status {
-        range: BlockRange,
-    },
+    Status { range: BlockRange },
     /// List the blocks of the head whose version is greater than `above`; at most 16,384 blocks. May overlap writes,
     /// and reflects at least those that had completed at submission.
     List {
@@ -73,9 +61,7 @@ pub enum Operation {
     },
     /// A read without data: completes when the members of the range's group confirm that this holder is still current
     /// (rule 17).
-    Confirm {
-        range: BlockRange,
-    },
+    Confirm { range: BlockRange },
 }
 
 /// State of a block in the result of `Operation::List`.
@@ -206,14 +192,10 @@ pub enum Event {
         can_fetch: bool,
     },
     /// The connection to a device has closed. No further responses to requests sent on it will arrive.
-    Disconnected {
-        device: DeviceId,
-    },
+    Disconnected { device: DeviceId },
     /// An attempt to connect to a device failed immediately: nothing listens at its address, or a different device
     /// does.
-    Unreachable {
-        device: DeviceId,
-    },
+    Unreachable { device: DeviceId },
     /// A device reports stored blocks that it can't read. Reports may be repeated, and may list blocks that have since
     /// been repaired.
     Damaged {
@@ -463,26 +445,15 @@ pub enum Notice {
         waits_for: Vec<DeviceId>,
     },
     /// A member has fallen behind, because it is unreachable or too slow.
-    Behind {
-        group: GroupIndex,
-        device: DeviceId,
-    },
+    Behind { group: GroupIndex, device: DeviceId },
     /// A member is delaying the replica comparison at attach, which continues without it (rule 31). It will be ejected
     /// unless it responds in time.
-    Skipped {
-        group: GroupIndex,
-        device: DeviceId,
-    },
+    Skipped { group: GroupIndex, device: DeviceId },
     /// Reads during the replica comparison have started writing blocks back (rule 70). These blocks will appear in
     /// lists of changed blocks.
-    WritesBack {
-        group: GroupIndex,
-    },
+    WritesBack { group: GroupIndex },
     /// A member has caught up and lacks no blocks.
-    CaughtUp {
-        group: GroupIndex,
-        device: DeviceId,
-    },
+    CaughtUp { group: GroupIndex, device: DeviceId },
     /// A device reconnected with fewer commits than it had acknowledged. It is compared with the others before being
     /// used again (rule 27).
     Forgot {
@@ -539,10 +510,7 @@ pub enum Notice {
     /// Flattening of a clone is stalled, because this range of its origin can't be read.
     OriginUnreadable(BlockRange),
     /// A member is out of space.
-    Full {
-        group: GroupIndex,
-        device: DeviceId,
-    },
+    Full { group: GroupIndex, device: DeviceId },
 }
 
 impl fmt::Display for Notice {

@@ -54,7 +54,8 @@ impl Origin {
 
     /// Decodes the output of [`encode`](Self::encode).
     pub fn decode(reader: &mut Reader<'_>) -> Result<Origin, DecodeError> {
-        let (incarnation, found) = (ClusterIncarnation(reader.u64()?), Epoch(reader.u64()?));
+        let incarnation = ClusterIncarnation(reader.u64()?);
+        let found = Epoch(reader.u64()?);
         Ok(Origin {
             incarnation,
             found,
@@ -104,7 +105,8 @@ impl GroupConfig {
 
     /// Decodes a configuration. Checks only the list lengths; [`problem`](Self::problem) validates their content.
     pub fn decode(reader: &mut Reader<'_>) -> Result<GroupConfig, DecodeError> {
-        let (epoch, origin) = (Epoch(reader.u64()?), Origin::decode(reader)?);
+        let epoch = Epoch(reader.u64()?);
+        let origin = Origin::decode(reader)?;
         let mut list = |limit| -> Result<Vec<DeviceId>, DecodeError> {
             let count = reader.count("devices", limit)?;
             let device = |_| {

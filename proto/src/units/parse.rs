@@ -74,7 +74,8 @@ fn fraction(text: &str) -> Option<(u128, u128)> {
         _ => (unit(suffix.trim_start())?, 0),
     };
     let exponent = exponent.checked_sub(decimals.len().try_into().ok()?)?;
-    let (scaled, power) = (digits.checked_mul(unit)?, 10u128.checked_pow(exponent.unsigned_abs())?);
+    let scaled = digits.checked_mul(unit)?;
+    let power = 10u128.checked_pow(exponent.unsigned_abs())?;
     Some(if exponent < 0 {
         (scaled, power)
     } else {

@@ -60,7 +60,8 @@ impl ViewTable {
     /// Decodes and validates the output of [`encode`](Self::encode).
     pub fn decode(reader: &mut Reader<'_>) -> Result<ViewTable, DecodeError> {
         let revision = TableRevision(reader.u32()?);
-        let (views, spans) = (reader.count("views", VIEWS_MAX)?, reader.count("spans", SPANS_MAX)?);
+        let views = reader.count("views", VIEWS_MAX)?;
+        let spans = reader.count("spans", SPANS_MAX)?;
         let views = (0..views).map(|_| get_view(reader)).collect::<Result<_, _>>()?;
         let spans = (0..spans).map(|_| get_span(reader)).collect::<Result<_, _>>()?;
         ViewTable::new(revision, views, spans)

@@ -104,7 +104,8 @@ impl ViewTable {
     /// this one.
     pub fn first() -> &'static ViewTable {
         static FIRST: LazyLock<ViewTable> = LazyLock::new(|| {
-            let (views, spans) = (vec![View::head(Layer(0), None)], vec![Span::of_head(Layer(0))]);
+            let views = vec![View::head(Layer(0), None)];
+            let spans = vec![Span::of_head(Layer(0))];
             ViewTable::new(TableRevision(0), views, spans).expect("the first table is well formed")
         });
         &FIRST

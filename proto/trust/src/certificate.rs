@@ -70,7 +70,8 @@ impl Claims {
     }
 
     fn from_uris<'a>(uris: impl Iterator<Item = &'a str>) -> Option<(ClusterId, Claims)> {
-        let (mut cluster, mut claims) = (None, Claims::default());
+        let mut cluster = None;
+        let mut claims = Claims::default();
         for uri in uris {
             match uri.strip_prefix("cairn:")?.split_once('/')? {
                 ("cluster", id) => cluster = Some(id.parse().ok()?),
@@ -135,10 +136,8 @@ fn is_signed(certificate: &EndEntityCert<'_>, root: &PublicKey) -> bool {
         subject_public_key_info: spki[2..].into(),
         name_constraints: None,
     }];
-    let (time, usage) = (
-        UnixTime::since_unix_epoch(Duration::ZERO),
-        webpki::KeyUsage::client_auth(),
-    );
+    let time = UnixTime::since_unix_epoch(Duration::ZERO);
+    let usage = webpki::KeyUsage::client_auth();
     certificate
         .verify_for_usage(&[webpki::ring::ED25519], &anchors, &[], time, usage, None, None)
         .is_ok()

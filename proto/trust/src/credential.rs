@@ -244,7 +244,8 @@ mod tests {
 
     #[test]
     fn a_file_is_read_as_written_and_refused_with_a_line_of_another_file() {
-        let (text, other) = (credential(1).text(), credential(2).text());
+        let text = credential(1).text();
+        let other = credential(2).text();
         assert_eq!(Credential::parse(text.as_bytes()).unwrap().text(), text);
         let differing: Vec<_> = text.lines().zip(other.lines()).filter(|(a, b)| a != b).collect();
         assert_eq!(differing.len(), 6);

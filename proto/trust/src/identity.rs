@@ -141,7 +141,8 @@ impl Identity {
 
     /// Returns the step of the root key replacement that all registered components of the process have reached.
     pub fn step_reached(&self) -> RootStep {
-        let (own, parts) = (self.key().step, self.parts.borrow());
+        let own = self.key().step;
+        let parts = self.parts.borrow();
         let is_reached = |step: &RootStep| {
             parts
                 .iter()
@@ -178,7 +179,8 @@ impl Identity {
     /// The credential belongs to another cluster, root or principal, or is revoked or expired. The identity is then
     /// unchanged.
     pub fn rotate(&self, credential: &Credential) -> Result<bool, String> {
-        let (old, new) = (self.key(), OwnKey::of(credential));
+        let old = self.key();
+        let new = OwnKey::of(credential);
         let differs = new.fingerprint != old.fingerprint;
         let is_signed = !differs || old.roots().0.contains(&new.issuer);
         if credential.cluster != self.cluster || !is_signed || new.claims.name != old.claims.name {

@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn a_newcomer_has_a_grace_in_a_flood_that_speaks() {
-        let (mut pending, honest) = (PendingConnections::default(), 1000);
+        let mut pending = PendingConnections::default();
+        let honest = 1000;
         let displacer = (0..2000).find(|key| {
             let displaced = pending.enter(*key, address(1));
             if *key != honest {

@@ -80,7 +80,8 @@ mod tests {
         let claims = Claims::new("a", &[Role::Node]);
         let file = old.issue(&claims, &[]);
         let identity = Identity::new(&file);
-        let (peer, thread) = (file.owner().unwrap(), identity.progress());
+        let peer = file.owner().unwrap();
+        let thread = identity.progress();
         let steps = [
             (vec![&old], &old),
             (vec![&old, &new], &old),

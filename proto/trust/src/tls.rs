@@ -216,7 +216,8 @@ mod tests {
 
     #[test]
     fn a_client_accepts_only_the_server_that_it_expects() {
-        let (client, device) = (node(), node());
+        let client = node();
+        let device = node();
         let refusal = |server: &Identity, expect| {
             let error = shake(client_config(&client, &client.key(), expect), server).err()?;
             Some(distrust_in(&error).unwrap().clone())
@@ -240,7 +241,9 @@ mod tests {
 
     #[test]
     fn a_certificate_is_of_no_use_without_its_key() {
-        let (owner, thief, server) = (node(), node(), meta(1, 1));
+        let owner = node();
+        let thief = node();
+        let server = meta(1, 1);
         let key = owner.key();
         let seen = shake(client_config(&owner, &key, Expect::Meta), &server).unwrap();
         assert_eq!(seen.unwrap().fingerprint, key.fingerprint);

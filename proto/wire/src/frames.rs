@@ -187,7 +187,8 @@ mod tests {
     const STAGE_BYTES: usize = FRAME_HEADER_BYTES + FRAME_CONTROL_BYTES_MAX;
 
     fn write(blocks: u32) -> Message {
-        let (volume, generation) = (VolumeId(7), Generation::new(3).unwrap());
+        let volume = VolumeId(7);
+        let generation = Generation::new(3).unwrap();
         let bytes = BlockBuf::copied_from(&vec![blocks as u8; blocks as usize * BLOCK_BYTES]).freeze();
         let checksums = vec![Checksum(5); blocks as usize].into();
         Message::Write(Write {
@@ -204,7 +205,8 @@ mod tests {
 
     /// Frames with and without data, and their bytes.
     fn frames() -> Vec<(Envelope, Vec<u8>)> {
-        let (ping, pong) = (Message::Ping(Empty), Message::Pong(Empty));
+        let ping = Message::Ping(Empty);
+        let pong = Message::Pong(Empty);
         let messages = [ping, write(2), write(1), pong, write(256), write(3)];
         let wire = |(index, message): (usize, Message)| {
             let envelope = Envelope::new(Correlation(index as u64), message);
@@ -264,9 +266,12 @@ mod tests {
     #[test]
     fn long_frames_that_follow_each_other_go_nearly_straight_into_their_own_memory() {
         let frames = frames();
-        let (long, short) = (&frames[4].1, &frames[2].1);
+        let long = &frames[4].1;
+        let short = &frames[2].1;
         let bytes = [&long[..]; 4].concat();
-        let (mut reader, mut rest, mut staged) = (FrameReader::new(STAGE_BYTES), &bytes[..], 0);
+        let mut reader = FrameReader::new(STAGE_BYTES);
+        let mut rest = &bytes[..];
+        let mut staged = 0;
         while !rest.is_empty() {
             let counts = reader.room().map(|room| std::io::Read::read(&mut rest, room).unwrap());
             staged += counts[1];

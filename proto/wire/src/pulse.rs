@@ -72,8 +72,10 @@ mod tests {
 
     #[test]
     fn each_vital_thread_must_turn_and_one_device() {
-        let (first, second) = (Pulse::vital(), Pulse::vital());
-        let (device, _hanging) = (Pulse::of_device(), Pulse::of_device());
+        let first = Pulse::vital();
+        let second = Pulse::vital();
+        let device = Pulse::of_device();
+        let _hanging = Pulse::of_device();
         assert!(take());
         for order in [[&first, &second, &device], [&device, &second, &first]] {
             for pulse in order {

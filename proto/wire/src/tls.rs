@@ -242,7 +242,8 @@ impl Tls {
         {
             let mut pieces = [IoSlice::new(&[]); SEAL_PIECES_MAX];
             let used = plain.slices(&mut pieces);
-            let (mut front, mut left) = ([IoSlice::new(&[]); SEAL_PIECES_MAX], SEAL_BYTES_MAX);
+            let mut front = [IoSlice::new(&[]); SEAL_PIECES_MAX];
+            let mut left = SEAL_BYTES_MAX;
             for (slot, piece) in front.iter_mut().zip(&pieces[..used]) {
                 *slot = IoSlice::new(&piece[..piece.len().min(left)]);
                 left -= slot.len();

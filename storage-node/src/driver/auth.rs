@@ -136,7 +136,8 @@ impl Network {
             Ok(peer) => return self.refuse(conn, format!("`{}` is a guest: connect to an export", peer.claims.name)),
             Err(why) => return self.refuse(conn, why.to_string()),
         };
-        let (key, is_node) = (peer.fingerprint, peer.claims.roles.has(Role::Node));
+        let key = peer.fingerprint;
+        let is_node = peer.claims.roles.has(Role::Node);
         tracing::debug!(device = %self.device, %conn, name = peer.claims.name, %key, "handshake done");
         connection.address = format!("`{}` at {}", peer.claims.name, connection.address);
         connection.inbox.share = Some(self.budget.share(Some(key)));

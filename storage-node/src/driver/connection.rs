@@ -185,7 +185,8 @@ impl Inbox {
         if reader.is_empty() {
             self.since = None;
         }
-        let (trust, share) = (self.trust, self.share.get_or_insert_with(|| budget.share(None)));
+        let trust = self.trust;
+        let share = self.share.get_or_insert_with(|| budget.share(None));
         let next = reader.next_frame(|header| admit(header, trust), |bytes| budget.take(conn, share, bytes));
         let had_begun = std::mem::replace(&mut self.has_begun, reader.has_begun());
         match next {
@@ -534,7 +535,8 @@ mod tests {
     fn what_is_being_sent_when_the_connection_ends_is_forgotten() {
         let mut outgoing = Outgoing::default();
         outgoing.push(Time::ZERO, write(1, 1).encode());
-        let (waiting, pieces) = (outgoing.bytes(), outgoing.next().unwrap());
+        let waiting = outgoing.bytes();
+        let pieces = outgoing.next().unwrap();
         assert_eq!(outgoing.discard(), waiting);
         assert!(!outgoing.is_idle());
         assert_eq!(outgoing.sent(Time::ZERO, pieces.concat().len()), 0);
@@ -557,7 +559,8 @@ mod tests {
 
     #[test]
     fn a_frame_is_stalled_when_it_has_memory_and_little_comes() {
-        let (mut inbox, limits) = (Inbox::new(), DriverLimits::default());
+        let mut inbox = Inbox::new();
+        let limits = DriverLimits::default();
         inbox.trust(Trust::Holder);
         let mut budget = Budget::new(BLOCK_BYTES);
         let held = budget.take(ConnId(2), &budget.share(None), BLOCK_BYTES);

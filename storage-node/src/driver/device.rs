@@ -359,7 +359,8 @@ fn fill_up(file: &File, length: u64, size: Option<ByteSize>) -> Result<u64, Devi
 /// Whether sysfs reports a volatile write cache for the block device `rdev`, or for its parent disk if it is a
 /// partition. Unknown counts as volatile.
 pub(super) fn has_volatile_cache(rdev: u64) -> bool {
-    let (major, minor) = (rustix::fs::major(rdev), rustix::fs::minor(rdev));
+    let major = rustix::fs::major(rdev);
+    let minor = rustix::fs::minor(rdev);
     let device = format!("/sys/dev/block/{major}:{minor}");
     let read = |place: &str| std::fs::read_to_string(format!("{device}/{place}")).ok();
     let cache = read("queue/write_cache").or_else(|| read("../queue/write_cache"));

@@ -34,7 +34,8 @@ impl DeviceFile {
     /// # Errors
     /// A write fails.
     pub fn clear(&self) -> Result<(), DeviceError> {
-        let (file, blocks) = (self.file(), self.geometry().blocks);
+        let file = self.file();
+        let blocks = self.geometry().blocks;
         let edge = EDGE_BLOCKS.min(blocks);
         let zero = |start: u64, count: u64| {
             let zeroes = BlockBuf::zeroed(count as usize);

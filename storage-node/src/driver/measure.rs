@@ -42,7 +42,8 @@ fn write_at_random(engine: &mut Engine, file: &Arc<OwnedFd>, geometry: DiskGeome
             durable: false,
         }
     };
-    let (began, mut written) = (clock::now(), 0);
+    let began = clock::now();
+    let mut written = 0;
     while written == 0 || clock::now() < began + time {
         let flush = geometry.volatile_cache.then_some(DiskOp::Flush { token: DiskToken(0) });
         if !(run(engine, file, (written..written + MEASURE_DEPTH).map(write))? && run(engine, file, flush)?) {
@@ -55,7 +56,8 @@ fn write_at_random(engine: &mut Engine, file: &Arc<OwnedFd>, geometry: DiskGeome
 
 /// Submits `ops` and waits for them to complete. Returns whether all succeeded.
 fn run(engine: &mut Engine, file: &Arc<OwnedFd>, ops: impl IntoIterator<Item = DiskOp>) -> Result<bool, DriverError> {
-    let (mut open, mut is_good) = (0, true);
+    let mut open = 0;
+    let mut is_good = true;
     for op in ops {
         engine.disk(clock::now(), file, op);
         open += 1;
@@ -78,7 +80,8 @@ mod tests {
     for_each_engine!(the_writes_spare_the_marks_and_files_are_left_alone);
 
     fn the_writes_spare_the_marks_and_files_are_left_alone(setting: IoEngineSetting) {
-        let (named, blocks) = (tempfile::NamedTempFile::new().unwrap(), 512);
+        let named = tempfile::NamedTempFile::new().unwrap();
+        let blocks = 512;
         named.as_file().set_len(blocks * BLOCK_BYTES as u64).unwrap();
         let mut engine = Engine::new(setting).unwrap();
         let file = Arc::new(named.reopen().unwrap().into());

@@ -8,7 +8,8 @@ use crate::host::limits::Medium;
 /// flash. `queue/rotational` is not used, because most virtual disks set it regardless of their backing storage.
 pub(super) fn medium_of(file: impl AsFd) -> Medium {
     let page = rustix::fs::fstat(file).ok().and_then(|stat| {
-        let (major, minor) = (rustix::fs::major(stat.st_rdev), rustix::fs::minor(stat.st_rdev));
+        let major = rustix::fs::major(stat.st_rdev);
+        let minor = rustix::fs::minor(stat.st_rdev);
         let read = |disk: &str| std::fs::read(format!("/sys/dev/block/{major}:{minor}/{disk}/device/vpd_pgb1")).ok();
         // For a partition, the disk's sysfs directory is the parent directory.
         read(".").or_else(|| read(".."))

@@ -255,7 +255,8 @@ impl Meters {
         self.index_memory_limit.set(status.memory.limit_bytes as f64);
         self.index_hits.set(status.memory.hits);
         self.index_misses.set(status.memory.misses);
-        let (meters, scrub) = (&mut self.scrub, &status.scrub);
+        let meters = &mut self.scrub;
+        let scrub = &status.scrub;
         meters.overdue.set(f64::from(u8::from(scrub.is_overdue)));
         meters.pass.set(scrub.state.pass as f64);
         // Between scrub passes, report the progress as complete.

@@ -297,7 +297,8 @@ impl Network {
             .iter()
             .filter(|(_, connection)| connection.closing.is_none())
             .filter_map(|(conn, connection)| {
-                let (now, limits) = (self.now, &self.limits);
+                let now = self.now;
+                let limits = &self.limits;
                 // A congested connection's paused requests hold memory, so use the shorter timeout when others need it.
                 let timeout = match others_wait && connection.congested {
                     true => limits.stall_timeout,

@@ -115,7 +115,8 @@ pub(super) fn open(
 /// Logs the damage found while opening the store, including damage that was harmless because a good copy existed.
 fn tell_damage(store: &Store) {
     let counters = store.counters();
-    let (copies, checkpoints) = (counters.superblocks_damaged, counters.checkpoints_damaged);
+    let copies = counters.superblocks_damaged;
+    let checkpoints = counters.checkpoints_damaged;
     let map_pages = counters.map_copies_damaged;
     if let Some(lost) = store.lost_parts().filter(|lost| lost.count > 0) {
         let device = store.identity().map(|identity| identity.device.uuid);

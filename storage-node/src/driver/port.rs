@@ -77,7 +77,8 @@ impl Port {
     /// The address is in use, or the thread cannot be spawned.
     pub fn bind(address: SocketAddr, identity: &Identity, limits: DriverLimits) -> io::Result<Port> {
         let listeners = Listeners::bind(address)?;
-        let (devices, event) = (Arc::<Devices>::default(), Arc::new(eventfd(0, EventfdFlags::CLOEXEC)?));
+        let devices = Arc::<Devices>::default();
+        let event = Arc::new(eventfd(0, EventfdFlags::CLOEXEC)?);
         let acceptor = Acceptor {
             devices: devices.clone(),
             identity: identity.clone(),
@@ -87,7 +88,9 @@ impl Port {
                 .map_or(1, |cores| cores.get() / 2)
                 .clamp(1, RELAYS_MAX),
         };
-        let (address, (start, started), woken) = (listeners.address, mpsc::channel(), event.clone());
+        let address = listeners.address;
+        let (start, started) = mpsc::channel();
+        let woken = event.clone();
         let thread = std::thread::Builder::new()
             .name("cairn-port".to_string())
             .spawn(move || {

@@ -54,7 +54,8 @@ impl Serving {
                     .peer_addr()
                     .map_or_else(|_| "unknown".to_string(), |at| at.to_string());
                 tracing::debug!(device = %self.device, %conn, %address, "connected to another device");
-                let (tls, standing) = (self.network.auth.call(&card), Standing::Called(peer));
+                let tls = self.network.auth.call(&card);
+                let standing = Standing::Called(peer);
                 let mut connection = Connection::remote(self.now, socket.into(), address, tls, standing);
                 connection.peer = Some(peer);
                 // Once authenticated, the other device may send any response, including data.

@@ -97,7 +97,8 @@ impl BlockReader for DeviceReader {
         let (sender, receiver) = mpsc::channel();
         std::thread::scope(|scope| {
             for _ in 0..threads {
-                let (next, sender) = (&next, sender.clone());
+                let next = &next;
+                let sender = sender.clone();
                 scope.spawn(move || {
                     loop {
                         let index = next.fetch_add(1, Ordering::Relaxed);

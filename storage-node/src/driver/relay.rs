@@ -114,7 +114,8 @@ struct Relay {
 
 impl Relay {
     fn run(mut self, mut engine: Engine, event: &Rc<OwnedFd>) -> io::Result<()> {
-        let (mut busy_poll, mut next_sweep) = (BusyPoll::up_to(self.network.limits.busy_poll), Time::ZERO);
+        let mut busy_poll = BusyPoll::up_to(self.network.limits.busy_poll);
+        let mut next_sweep = Time::ZERO;
         let pulse = cairn_wire::pulse::Pulse::vital();
         engine.wait_for(event);
         loop {
@@ -223,7 +224,8 @@ impl Relay {
         if !route.is_sealed && data_of(&mut envelope.message).is_some() {
             return self.refuse(conn, "bad-frame");
         }
-        let (id, device) = (route.id, &route.device);
+        let id = route.id;
+        let device = &route.device;
         if !route.backlog.has_room(cost) {
             tracing::warn!(%conn, address = self.network.address(conn), "closing a channel: too much of this key waits for its device");
             self.network.count_closed("backlog");
@@ -269,7 +271,8 @@ impl Relay {
             self.end_channel(conn, channel);
             return None;
         }
-        let (id, relay) = (new_conn(), self.mail.0.clone());
+        let id = new_conn();
+        let relay = self.mail.0.clone();
         let opened = ToDevice::Opened(
             ReturnPath { id, channel, relay },
             client.remote,

@@ -85,7 +85,8 @@ fn promise_by(wanted: Range<u64>, take: impl Fn(Range<u64>) -> Result<(), Errno>
     }
     // Binary search for the exact block: space preallocated earlier must be found again, and a full device may have
     // none to spare.
-    let (mut end, mut refused) = (wanted.start, wanted.end);
+    let mut end = wanted.start;
+    let mut refused = wanted.end;
     while end + 1 < refused {
         let middle = end + (refused - end) / 2;
         if has_room(end..middle) {

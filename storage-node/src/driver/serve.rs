@@ -373,7 +373,8 @@ impl Serving {
             }
             Message::Sealed(sealed) => {
                 self.network.trust(conn, Trust::Holder);
-                let (volume, generation) = (sealed.holder.volume, sealed.holder.generation);
+                let volume = sealed.holder.volume;
+                let generation = sealed.holder.generation;
                 if self.may_log(conn) {
                     tracing::info!(device = %self.device, %conn, %volume, %generation, "sealed");
                 }
@@ -388,7 +389,8 @@ impl Serving {
             _ => {}
         }
         if envelope.flags.trace && self.may_log(conn) {
-            let (message, trace) = (envelope.message.name(), envelope.trace_id);
+            let message = envelope.message.name();
+            let trace = envelope.trace_id;
             tracing::info!(device = %self.device, %conn, message, trace = format_args!("{trace:016x}"), "answered");
         }
         let congests = self.send_on_channel(conn, &envelope);

@@ -54,7 +54,9 @@ impl Serving {
         let failed = self.host.store().failed();
         let first = (self.now + self.limits.trial_pause).max(self.opened + self.limits.open_min);
         if self.trial.begins(self.now, failed, first) {
-            let (token, at, blocks) = (TRIAL, DeviceBlock(0), 1);
+            let token = TRIAL;
+            let at = DeviceBlock(0);
+            let blocks = 1;
             self.engine
                 .disk(self.now, &self.file, DiskOp::Read { token, at, blocks });
         }

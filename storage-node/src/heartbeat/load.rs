@@ -48,7 +48,8 @@ impl LoadReporter {
 }
 
 async fn report(meta: MetaClient, answers: Vec<oneshot::Receiver<DeviceSample>>) -> Option<Duration> {
-    let (end, mut devices) = (Instant::now() + INTERVAL, Vec::new());
+    let end = Instant::now() + INTERVAL;
+    let mut devices = Vec::new();
     for answer in answers {
         if let Ok(Ok(sample)) = timeout_at(end, answer).await
             && [sample.read, sample.write].iter().flatten().any(|io| io.operations > 0)

@@ -30,7 +30,8 @@ impl Reporter {
             self.meta.hear_of(card.clone());
         }
         let Some(card) = self.meta.incarnation() else { return };
-        let (roots, cluster) = (self.meta.identity().roots(), self.meta.identity().cluster());
+        let roots = self.meta.identity().roots();
+        let cluster = self.meta.identity().cluster();
         for device in devices
             .iter()
             .filter(|device| card.replaces(durable_card(device), &roots, cluster))
@@ -50,7 +51,8 @@ impl Reporter {
         devices: &[Device],
         incarnation: ClusterIncarnation,
     ) -> Result<(), ClientError> {
-        let (wanted, (known, pages)) = (answer.revoked.unwrap_or_default(), &mut self.revoked);
+        let wanted = answer.revoked.unwrap_or_default();
+        let (known, pages) = &mut self.revoked;
         if known.edition != wanted.edition {
             (*known, *pages) = (internal::RevokedList { keys: 0, ..wanted }, Vec::new());
         }
@@ -176,7 +178,9 @@ pub(super) fn follows(device: &Device, incarnation: ClusterIncarnation) -> bool 
 
 /// Splits `found` into pages that fit in one metadata request each. An empty list yields one empty page.
 fn pages(found: &[FoundVolume]) -> Vec<Vec<internal::FoundVolume>> {
-    let (mut pages, mut page, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut pages = Vec::new();
+    let mut page = Vec::new();
+    let mut bytes = 0;
     for volume in found.iter().map(internal::FoundVolume::from) {
         if page.len() == FOUND_PAGE_MAX || bytes + volume.encoded_len() > FOUND_PAGE_BYTES_MAX {
             pages.push(std::mem::take(&mut page));

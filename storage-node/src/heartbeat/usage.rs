@@ -58,7 +58,8 @@ impl Reporter {
             };
             self.meta.report_usage(request).await?;
         }
-        let (at, commit) = (Instant::now(), status.commit);
+        let at = Instant::now();
+        let commit = status.commit;
         self.usage.insert(id, Reported { at, commit, usage });
         Ok(())
     }
@@ -72,7 +73,8 @@ fn pages(usage: &Usage, last: Option<&Usage>) -> Vec<internal::ReportUsageReques
         first: last.is_none(),
         ..Default::default()
     };
-    let (mut pages, mut items) = (Vec::new(), 0);
+    let mut pages = Vec::new();
+    let mut items = 0;
     for (group, views) in usage
         .iter()
         .filter(|(group, views)| last.and_then(|last| last.get(group)) != Some(views))

@@ -91,34 +91,19 @@ pub enum HostEvent {
     Roots(Roots),
     /// A frame was received. The frames of one connection are delivered in the order in which they were sent. Ignored
     /// after [`HostAction::Close`] or [`HostEvent::Disconnected`] for the connection.
-    Frame {
-        conn: ConnId,
-        envelope: Envelope,
-    },
+    Frame { conn: ConnId, envelope: Envelope },
     /// The connection received bytes that are not a valid frame, so its stream can no longer be trusted. The host
     /// responds with [`HostAction::Close`].
-    BadFrame {
-        conn: ConnId,
-        error: FrameError,
-    },
+    BadFrame { conn: ConnId, error: FrameError },
     /// The connection was closed. After [`HostAction::Close`] this event is unnecessary and is ignored.
-    Disconnected {
-        conn: ConnId,
-    },
+    Disconnected { conn: ConnId },
     /// The connection to another device that was requested by [`HostAction::Reach`] is established.
-    PeerConnected {
-        peer: PeerId,
-    },
+    PeerConnected { peer: PeerId },
     /// A frame was received from another device.
-    PeerFrame {
-        peer: PeerId,
-        envelope: Envelope,
-    },
+    PeerFrame { peer: PeerId, envelope: Envelope },
     /// A connection to another device was closed, or could not be established. After [`HostAction::ClosePeer`] this
     /// event is unnecessary and is ignored.
-    PeerEnded {
-        peer: PeerId,
-    },
+    PeerEnded { peer: PeerId },
     /// A disk operation has completed.
     Disk(DiskDone),
     /// The metadata service no longer needs the listed replicas, so their space is freed. A replica is skipped if it
@@ -160,10 +145,7 @@ impl HeldReplica {
 #[derive(Clone, Debug)]
 pub enum HostAction {
     /// Sends a frame to a client.
-    Send {
-        conn: ConnId,
-        envelope: Envelope,
-    },
+    Send { conn: ConnId, envelope: Envelope },
     /// Closes a connection after sending the frames already queued on it. The driver must deliver no further events for
     /// it.
     Close {
@@ -180,15 +162,10 @@ pub enum HostAction {
         card: Arc<DeviceCard>,
     },
     /// Sends a frame to another device.
-    SendPeer {
-        peer: PeerId,
-        envelope: Envelope,
-    },
+    SendPeer { peer: PeerId, envelope: Envelope },
     /// Closes a connection to another device, or cancels the attempt to connect. The driver must deliver no further
     /// events for it.
-    ClosePeer {
-        peer: PeerId,
-    },
+    ClosePeer { peer: PeerId },
     /// Submits an operation to the disk.
     Disk(DiskOp),
 }

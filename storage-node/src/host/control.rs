@@ -110,8 +110,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     pub(super) fn seal(&mut self, request: &Request, seal: &Seal) {
-        let (capability, limits) = (&*seal.capability, self.config.limits);
-        let (volume, generation) = (capability.volume, capability.generation);
+        let capability = &*seal.capability;
+        let limits = self.config.limits;
+        let volume = capability.volume;
+        let generation = capability.generation;
         let access = self.judge(request.conn, capability, Access::Probe);
         let access = access.and_then(|access| self.check_named(request.holder, seal).map(|()| access));
         let access = match access.and_then(|access| self.check_generation(request.conn, capability).map(|()| access)) {
@@ -211,7 +213,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     pub(super) fn join(&mut self, request: &Request, join: &Join) {
-        let (holder, role) = (join.holder, join.role as u8);
+        let holder = join.holder;
+        let role = join.role as u8;
         let group = holder.group(join.group);
         let order = self.check_config(request, group, &join.config);
         let order = match order.and_then(|order| self.check_table(holder, None).map(|()| order)) {
@@ -240,7 +243,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         // Also true if another connection's join is still creating the replica, since that response may never arrive.
         let created = held.is_none() || spoilt.is_some();
-        let (epoch, config) = (join.config.epoch, config_note(&join.config));
+        let epoch = join.config.epoch;
+        let config = config_note(&join.config);
         let create = StoreRequest::CreateReplica {
             group,
             role,

@@ -63,7 +63,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             match open {
                 Some((_, damaged)) => damaged.runs.push((layer, range)),
                 None => {
-                    let (holder, runs) = (*holder, vec![(layer, range)]);
+                    let holder = *holder;
+                    let runs = vec![(layer, range)];
                     let group = group.index;
                     told.push((*conn, Damaged { holder, group, runs }));
                 }

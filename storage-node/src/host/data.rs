@@ -26,7 +26,8 @@ pub(super) fn collect_cost(from: Cursor, to: Cursor) -> u32 {
 
 impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn write(&mut self, request: &Request, write: Write) {
-        let (volume, range) = (write.holder.volume, write.range);
+        let volume = write.holder.volume;
+        let range = write.range;
         let checked = self
             .authorize_change(request, None, write.group, write.layer, range)
             .and_then(|()| self.check_open(volume, write.layer))
@@ -90,14 +91,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 ..Default::default()
             }),
         );
-        let (key, cost) = ((request.holder.volume, request.class), copy.range.count());
-        let (task, work) = (
-            Task::Copy {
-                group: copy.holder.group(copy.group),
-                layer: copy.layer,
-            },
-            copy_request(copy),
-        );
+        let key = (request.holder.volume, request.class);
+        let cost = copy.range.count();
+        let task = Task::Copy {
+            group: copy.holder.group(copy.group),
+            layer: copy.layer,
+        };
+        let work = copy_request(copy);
         let request = None;
         self.queues.push(key, cost, Queued { request, task, work });
     }
@@ -157,7 +157,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if let Err(failed) = checked {
             return self.answer(request, Message::Failed(failed));
         }
-        let (group, layer, range) = (read.holder.group(read.group), read.layer, read.range);
+        let group = read.holder.group(read.group);
+        let layer = read.layer;
+        let range = read.range;
         let work = StoreRequest::Read {
             group,
             layer,

@@ -160,7 +160,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if let Err(failed) = self.authorize_change(request, Some(fetch.table), fetch.group, fetch.layer, fetch.range) {
             return self.answer(request, Message::Failed(failed));
         }
-        let (capability, holder) = (&fetch.capability, fetch.holder);
+        let capability = &fetch.capability;
+        let holder = fetch.holder;
         let is_its_own = (capability.volume, capability.generation) == (holder.volume, holder.generation);
         if !is_its_own {
             let words = "the capability that a fetch is to show is not its client's";
@@ -436,7 +437,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Fails the fetches that have timed out, and closes idle source connections.
     pub(super) fn fetch_timeout(&mut self) {
-        let (now, idle) = (self.now, self.config.limits.fetch_idle);
+        let now = self.now;
+        let idle = self.config.limits.fetch_idle;
         let due: Vec<PeerId> = self
             .fetches
             .peers

@@ -70,7 +70,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Checks that a fetch into a committed snapshot reads from an in-sync member.
     pub(super) fn check_source(&self, fetch: &Fetch) -> Result<(), Failed> {
-        let (group, from) = (fetch.holder.group(fetch.group), fetch.from.device());
+        let group = fetch.holder.group(fetch.group);
+        let from = fetch.from.device();
         if self.committed_cut(group.volume, fetch.layer).is_none()
             || self
                 .stored_config(group)

@@ -52,7 +52,8 @@ impl Load {
             .as_ref()
             .map_or((volume, working.since), |it| (it.holder.volume, it.arrived));
         let us_since = |then: Time| mean(now.as_nanos().saturating_sub(then.as_nanos()), 1000);
-        let (stay_us, cost) = (us_since(arrived), permit.size.cost);
+        let stay_us = us_since(arrived);
+        let cost = permit.size.cost;
         self.classes[class as usize] += cost;
         self.cost_us = self.cost_us.saturating_add(cost * u64::from(stay_us));
         if class == Class::Guest && (self.guests.len() < LOAD_VOLUMES_MAX || self.guests.contains_key(&volume)) {
@@ -73,7 +74,8 @@ impl Load {
 impl<S: ReplicaStore> DeviceHost<S> {
     /// Returns the device's load since the previous call, and resets the counters.
     pub fn take_load(&mut self, now: Time) -> DeviceSample {
-        let (memory, medium) = (self.store.memory(), self.config.limits.medium);
+        let memory = self.store.memory();
+        let medium = self.config.limits.medium;
         let load = std::mem::replace(
             &mut *self.load,
             Load {
@@ -83,7 +85,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         );
         let span_us = micros(now.saturating_since(load.since));
         let [read, write] = load.service.each_ref().map(Latencies::sample);
-        let (operations, cost) = (read.operations + write.operations, load.classes.iter().sum());
+        let operations = read.operations + write.operations;
+        let cost = load.classes.iter().sum();
         let [guest_percent, repair_percent, scrub_percent] = load.classes.map(|part| percent(part, cost));
         let mut guests = Vec::from_iter(load.guests);
         guests.sort_unstable_by_key(|(_, cost)| Reverse(*cost));
@@ -92,7 +95,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             volume: String::new(),
             percent: percent(part, cost),
         };
-        let (hits, misses) = (memory.hits - load.memory.hits, memory.misses - load.memory.misses);
+        let hits = memory.hits - load.memory.hits;
+        let misses = memory.misses - load.memory.misses;
         DeviceSample {
             device: Some(self.config.device.into()),
             span_ms: span_us / 1000,

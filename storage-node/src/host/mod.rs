@@ -473,7 +473,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     fn sweep(&mut self) {
-        let (now, limits) = (self.now, self.config.limits);
+        let now = self.now;
+        let limits = self.config.limits;
         self.next_sweep = now + SWEEP_INTERVAL;
         let holders = self.connections.values().flat_map(Connection::holds);
         self.queues.sweep(holders.map(|holder| holder.volume));
@@ -627,7 +628,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             self.queues.push(key, SCRUB_STEP_BLOCKS, queued);
         }
         loop {
-            let (connections, tables) = (&self.connections, &self.tables);
+            let connections = &self.connections;
+            let tables = &self.tables;
             let must_wait = |request: &Request| {
                 connections.get(&request.conn).is_some_and(|it| it.congested)
                     || tables.holds_readers(request.holder.volume)

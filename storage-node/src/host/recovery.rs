@@ -107,21 +107,18 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// Stores the first page of `list` that differs from the stored one. Every heartbeat delivers the list again, which
     /// stores the remaining pages and retries failures.
     pub(super) fn keep_revoked(&mut self, list: &revoked::RevokedPages) {
-        let (incarnation, revision) = (list.incarnation, list.revision);
+        let incarnation = list.incarnation;
+        let revision = list.revision;
         let due = (0..revoked::PAGES_MAX).find_map(|page| {
             // An empty note deletes a page that a root replacement has made obsolete.
-            let (subject, bytes) = (
-                Subject::Revoked(page),
-                list.pages.get(usize::from(page)).cloned().unwrap_or_default(),
-            );
-            let (note, held) = (
-                Note {
-                    incarnation,
-                    revision,
-                    bytes,
-                },
-                self.store.note(subject).unwrap_or_default(),
-            );
+            let subject = Subject::Revoked(page);
+            let bytes = list.pages.get(usize::from(page)).cloned().unwrap_or_default();
+            let note = Note {
+                incarnation,
+                revision,
+                bytes,
+            };
+            let held = self.store.note(subject).unwrap_or_default();
             (note.bytes != held.bytes && !note.is_older_than(&held)).then_some((subject, note))
         });
         if let Some((subject, note)) = due

@@ -119,7 +119,8 @@ impl Connection {
         volumes_max: usize,
         over: impl Fn(Holder) -> bool,
     ) -> bool {
-        let (volume, generation) = (capability.volume, capability.generation);
+        let volume = capability.volume;
+        let generation = capability.generation;
         let known = self.proofs.get(&volume);
         if known.is_some_and(|proof| proof.generation > generation) {
             return true;

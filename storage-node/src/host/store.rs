@@ -144,13 +144,11 @@ impl DeviceHost {
     /// Stores a description of the serving node on the device, so that an operator can identify the disk later. Writes
     /// only if the text has changed.
     pub fn note_server(&mut self, words: String) {
-        let (subject, note) = (
-            Subject::Server,
-            Note {
-                bytes: words.into(),
-                ..Note::default()
-            },
-        );
+        let subject = Subject::Server;
+        let note = Note {
+            bytes: words.into(),
+            ..Note::default()
+        };
         if self.level() >= subject.level()
             && self.store.note(subject) != Some(&note)
             && !self.working.values().any(|it| matches!(it.task, Task::Server))

@@ -171,7 +171,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     fn is_new_table(&self, request: &Request, views: &Views) -> Result<bool, Failed> {
         self.authorize(request, Access::Write)?;
-        let (volume, stamp) = (views.holder.volume, views.stamp());
+        let volume = views.holder.volume;
+        let stamp = views.stamp();
         let held = self.store.table(volume);
         let newest = held
             .as_ref()

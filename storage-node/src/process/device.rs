@@ -101,7 +101,8 @@ impl Device {
         let in_use = |error: &DeviceError| matches!(error, DeviceError::InUse);
         let file = after_predecessor(timeout, || DeviceFile::open(&place), in_use).map_err(of_device)?;
         let found = file.probe().map_err(of_device)?;
-        let (geometry, write_cache) = (file.geometry(), file.write_cache());
+        let geometry = file.geometry();
+        let write_cache = file.write_cache();
         let has_direct_io = file.has_direct_io();
         let store_error = |error| NodeError::Store {
             path: path.clone(),
@@ -205,7 +206,8 @@ impl Device {
         self.phase = match std::mem::replace(&mut self.phase, Phase::Ended(None)) {
             Phase::Blank(file) => match fresh(config.meta.identity().cluster()) {
                 Ok(params) => {
-                    let (device, incarnation) = (params.device, params.incarnation);
+                    let device = params.device;
+                    let incarnation = params.incarnation;
                     tracing::info!(path = %self.path.display(), %device, %incarnation, cluster = %params.cluster, "formatting");
                     start_thread(config, self.failures, (file, port), Some(params), None)
                 }
@@ -362,7 +364,8 @@ pub(super) fn check_together(devices: &[Device]) -> Result<(), NodeError> {
     let mut seen: Vec<(&Device, &Identity)> = Vec::new();
     for (device, identity) in formatted {
         for (other, other_identity) in &seen {
-            let (one, two) = (other.path.display(), device.path.display());
+            let one = other.path.display();
+            let two = device.path.display();
             if identity.device.uuid == other_identity.device.uuid {
                 return Err(NodeError::Together(format!(
                     "{one} and {two} say to be the same device, {}: one is a copy of the other; take the copy away",

@@ -53,10 +53,12 @@ pub(super) async fn prepare_each(
 ) -> Result<Prepared, NodeError> {
     let mut attempts = Attempts::new();
     for index in 0..config.devices.len() {
-        let (config, prepare) = (config.clone(), prepare.clone());
+        let config = config.clone();
+        let prepare = prepare.clone();
         attempts.spawn_blocking(move || (index, prepare(&config, index, PREDECESSOR_BOUND)));
     }
-    let (mut devices, mut unusable) = (BTreeMap::new(), BTreeMap::new());
+    let mut devices = BTreeMap::new();
+    let mut unusable = BTreeMap::new();
     let timeout = tokio::time::sleep(bound);
     tokio::pin!(timeout);
     loop {

@@ -131,10 +131,8 @@ pub(super) fn share_out(memory: ByteSize, places: usize, devices: &mut [Device])
 /// much more than twice its current use, so a busy device with a small index does not take their memory.
 fn divide(even: u64, loads: &[Load]) -> Vec<u64> {
     let least = even / 4;
-    let (mut left, mut weights): (u64, u64) = (
-        (even - least) * loads.len() as u64,
-        loads.iter().map(Load::weight).sum(),
-    );
+    let mut left: u64 = (even - least) * loads.len() as u64;
+    let mut weights: u64 = loads.iter().map(Load::weight).sum();
     let wanted = |at: usize| 2 * loads[at].last.used_bytes;
     let mut order: Vec<usize> = (0..loads.len()).collect();
     order.sort_by_key(|at| wanted(*at) / loads[*at].weight());

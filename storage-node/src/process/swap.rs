@@ -60,10 +60,8 @@ impl Drop for Watch {
 }
 
 async fn until_replaced(path: PathBuf, file: File) {
-    let (own, file) = (
-        file.metadata().ok().map(|it| Medium::of(&it)),
-        std::sync::Arc::new(file),
-    );
+    let own = file.metadata().ok().map(|it| Medium::of(&it));
+    let file = std::sync::Arc::new(file);
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
         if Medium::at(&path).await.is_none_or(|there| Some(there) == own) {

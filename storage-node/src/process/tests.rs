@@ -267,10 +267,8 @@ impl Client {
 
     fn connect_as(address: SocketAddr, who: &Identity) -> Client {
         let config = client_config(&HOST, &who.key(), Expect::Keys(vec![HOST.key().fingerprint]));
-        let (mut session, mut socket) = (
-            ClientConnection::new(Arc::new(config), server_name()).unwrap(),
-            tcp(address),
-        );
+        let mut session = ClientConnection::new(Arc::new(config), server_name()).unwrap();
+        let mut socket = tcp(address);
         session.complete_io(&mut socket).unwrap();
         Client::over(StreamOwned::new(session, socket))
     }

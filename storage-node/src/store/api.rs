@@ -44,9 +44,7 @@ pub enum StoreRequest {
     },
     /// Removes the seal (highest generation seen), note and view table of a deleted volume, provided that this device
     /// has no replica of it.
-    ForgetSeal {
-        volume: VolumeId,
-    },
+    ForgetSeal { volume: VolumeId },
     /// Creates the replica of a group if it does not exist, and sets its role. Writes never create a replica
     /// implicitly.
     CreateReplica {
@@ -60,10 +58,7 @@ pub enum StoreRequest {
     },
     /// Stores a note (an opaque metadata blob) about the cluster or a sealed volume, unless a newer note is already
     /// stored.
-    KeepNote {
-        subject: Subject,
-        note: Note,
-    },
+    KeepNote { subject: Subject, note: Note },
     /// Drops a group's replica. The replica disappears once the request is durable. Its space is reclaimed in the
     /// background, and a new replica of the group is refused until that has finished. Seals are kept. Has no effect if
     /// a later configuration has meanwhile assigned the replica to this device.

@@ -156,7 +156,8 @@ impl Engine {
     }
 
     pub(crate) fn submit(&mut self, now: Time, ticket: Ticket, request: StoreRequest) {
-        let (cx, checkpoints) = (&mut self.cx, &mut self.checkpoints);
+        let cx = &mut self.cx;
+        let checkpoints = &mut self.checkpoints;
         match request {
             StoreRequest::Read {
                 group,
@@ -221,7 +222,8 @@ impl Engine {
 
     /// Dispatches a completed disk operation to the component that issued it.
     pub(crate) fn handle_disk(&mut self, now: Time, done: DiskDone) {
-        let (cx, checkpoints) = (&mut self.cx, &mut self.checkpoints);
+        let cx = &mut self.cx;
+        let checkpoints = &mut self.checkpoints;
         let purpose = cx.io.ended(&done);
         match purpose {
             Purpose::Read(read, piece) => self.reads.piece_read(cx, read, piece, done.result),
@@ -312,7 +314,8 @@ impl Engine {
 
     /// Evicts index pages and leaves if the index exceeds its memory limit. Examines at most `looks_max` candidates.
     fn evict(&mut self, looks_max: usize) {
-        let (pending, max) = (self.log.in_flight(), self.cx.index_memory_max());
+        let pending = self.log.in_flight();
+        let max = self.cx.index_memory_max();
         let Context { index, io, .. } = &mut self.cx;
         index.make_room(looks_max, max, pending, &mut io.counters);
     }
@@ -321,7 +324,8 @@ impl Engine {
     /// this requests one if they take too much memory.
     fn evict_between_batches(&mut self) {
         self.evict(EVICTION_LOOKS_MAX);
-        let (index, max) = (&self.cx.index, self.cx.index_memory_max());
+        let index = &self.cx.index;
+        let max = self.cx.index_memory_max();
         let is_full = index.excess_memory(max) > 0 && !self.checkpoints.is_writing();
         self.checkpoints
             .set_wanted_for_memory(is_full && index.dirty_memory() > (max - index.table_memory().min(max / 2)) / 2);
@@ -455,7 +459,8 @@ impl Engine {
         if !self.may_write() {
             return;
         }
-        let (compaction, reclaim) = (&mut self.compaction, &mut self.reclaim);
+        let compaction = &mut self.compaction;
+        let reclaim = &mut self.reclaim;
         self.log
             .build_batch(now, &mut self.cx, &mut self.checkpoints, compaction, reclaim);
         // A queued request may have asked for a checkpoint to free space.

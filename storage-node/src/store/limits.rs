@@ -409,7 +409,8 @@ mod tests {
         let of = |byte| limits.clone().staggered(DeviceUuid([byte; 16]));
         let logs: std::collections::BTreeSet<u64> = (0..=255).map(|byte| of(byte).checkpoint_log_pages).collect();
         assert!(logs.len() > 200, "{logs:?}");
-        let (first, last) = (logs.first().expect("some"), logs.last().expect("some"));
+        let first = logs.first().expect("some");
+        let last = logs.last().expect("some");
         assert!(*first >= limits.checkpoint_log_pages * 3 / 4 && *last <= limits.checkpoint_log_pages);
         let dirty: Vec<usize> = (0..=255).map(|byte| of(byte).checkpoint_dirty_pages).collect();
         let least = limits.checkpoint_dirty_pages * 3 / 4;

@@ -386,7 +386,8 @@ impl Recovery {
     }
 
     fn directory(&mut self, mut results: Vec<BlockRead>) -> Result<(), OpenError> {
-        let (header, end) = (self.header(), self.end());
+        let header = self.header();
+        let end = self.end();
         if let Some(result) = results.pop() {
             let index = self.loaded.directory.len() as u32;
             let place = self.reads.first_place();

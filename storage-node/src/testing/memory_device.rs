@@ -184,7 +184,8 @@ impl MemoryDevice {
             }
             (Fault::MisdirectedBy(blocks), DiskOp::Write { at, buffers, .. }) => {
                 let room = self.geometry.blocks - write_blocks(buffers) + 1;
-                let (at, buffers) = (DeviceBlock((at.0 + blocks) % room), buffers.clone());
+                let at = DeviceBlock((at.0 + blocks) % room);
+                let buffers = buffers.clone();
                 self.take(token);
                 self.write(at, &buffers);
                 DiskDone {

@@ -86,7 +86,9 @@ impl History {
 
     /// A snapshot that was asked for exists now.
     pub fn taken(&mut self, now: Time, asked: Asked, volume: VolumeId, size_blocks: u64) -> ImageId {
-        let (answered, written, seen) = ((self.tick(), now), self.written(volume), BTreeMap::new());
+        let answered = (self.tick(), now);
+        let written = self.written(volume);
+        let seen = BTreeMap::new();
         self.images.all.push(Image {
             volume,
             asked,
@@ -232,7 +234,8 @@ impl History {
             let instant = instants.entry(image.asked).or_insert(image.asked.0);
             *instant = earliest.max(*instant);
         }
-        let (mut passed, mut undecided) = (BTreeMap::new(), BTreeSet::<&(VolumeId, u64)>::new());
+        let mut passed = BTreeMap::new();
+        let mut undecided = BTreeSet::<&(VolumeId, u64)>::new();
         loop {
             let before = instants.clone();
             for (place, ops) in blocks {
@@ -307,7 +310,8 @@ impl History {
 
     /// A list has each block that differs, and none that nobody wrote between the two snapshots.
     fn check_list(&self, listed: &Listed) -> Result<(), Broken> {
-        let (from, to) = (&self.images.all[listed.from.0], &self.images.all[listed.to.0]);
+        let from = &self.images.all[listed.from.0];
+        let to = &self.images.all[listed.to.0];
         let wrong = if listed.has_changed {
             let is_between =
                 |op: &&Op| op.called.0 < to.answered.0 && op.done().is_none_or(|(at, _)| at > from.asked.0);
@@ -361,7 +365,9 @@ impl History {
             .enumerate()
             .filter(move |(_, image)| image.volume == volume);
         let images = images.map(move |(id, image)| {
-            let (asked, (answered, time), content) = (image.asked.0, image.answered, image.content(block));
+            let asked = image.asked.0;
+            let (answered, time) = image.answered;
+            let content = image.content(block);
             format!(
                 "{:?} asked #{asked}, taken #{answered} {time:?}, has {content:?}",
                 ImageId(id)

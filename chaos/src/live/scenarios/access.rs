@@ -37,7 +37,8 @@ const SPREAD: Duration = Duration::from_secs(2);
 const REPORTED: Duration = Duration::from_secs(12);
 
 fn operate(run: &mut Run, args: &[&str]) -> Result<(), Failure> {
-    let (said, line) = (run.cluster.ask(args), args.join(" "));
+    let said = run.cluster.ask(args);
+    let line = args.join(" ");
     run.timeline.note(format!("cairn {line}"));
     match said.is_success() {
         true => Ok(()),
@@ -74,7 +75,9 @@ fn rotate(run: &mut Run, meanwhile: fn(&mut Run) -> Result<(), Failure>) -> Resu
 
 /// An export is revoked while its guest writes. The guests of other exports go on.
 fn revoke_holder(run: &mut Run) -> Result<(), Failure> {
-    let (disk, old, new) = (zombie::disk(run)?, Part::Export(zombie::OLD), Part::Export(zombie::NEW));
+    let disk = zombie::disk(run)?;
+    let old = Part::Export(zombie::OLD);
+    let new = Part::Export(zombie::NEW);
     run.kill(&[old, new]);
     run.cluster.start(old)?;
     let socket = run.cluster.socket(zombie::OLD);
@@ -135,7 +138,8 @@ fn revoke_node(run: &mut Run) -> Result<(), Failure> {
 /// A restarted export waits for meta.
 fn restart_without_meta(run: &mut Run) -> Result<(), Failure> {
     run.load(REPORTED)?;
-    let (metas, nodes): (Vec<Part>, Vec<Part>) = (run.cluster.metas().collect(), run.cluster.nodes().collect());
+    let metas: Vec<Part> = run.cluster.metas().collect();
+    let nodes: Vec<Part> = run.cluster.nodes().collect();
     run.kill(&metas);
     run.kill(&nodes);
     nodes.into_iter().try_for_each(|node| run.start(node))?;

@@ -131,7 +131,8 @@ fn rolled_back(run: &mut Run) -> Result<(), Failure> {
     let (k, node) = any_device(run);
     run.kill(&[node]);
     shim(run, k).settle().map_err(setup)?;
-    let (now, then) = (backing(run, k), run.cluster.dir().join(format!("node-{k}.old")));
+    let now = backing(run, k);
+    let then = run.cluster.dir().join(format!("node-{k}.old"));
     let copied = Command::new("cp").arg("--sparse=always").arg(&now).arg(&then).status();
     if !copied.as_ref().is_ok_and(std::process::ExitStatus::success) {
         return Err(setup(format!("{} can't be copied: {copied:?}", now.display())));
@@ -192,7 +193,8 @@ fn swapped(run: &mut Run) -> Result<(), Failure> {
         let j = run.rng.below(i as u64 + 1) as usize;
         nodes.swap(i, j);
     }
-    let (one, two) = (nodes[0], nodes[1]);
+    let one = nodes[0];
+    let two = nodes[1];
     let mut parts = [Part::Node(one), Part::Node(two)];
     for back in [false, true] {
         run.kill(&parts);
@@ -200,7 +202,8 @@ fn swapped(run: &mut Run) -> Result<(), Failure> {
             shim(run, k).settle().map_err(setup)?;
         }
         let (first, second) = if back { (one, two) } else { (two, one) };
-        let (first, second) = (backing(run, first), backing(run, second));
+        let first = backing(run, first);
+        let second = backing(run, second);
         shim(run, one).swap(&first).map_err(setup)?;
         shim(run, two).swap(&second).map_err(setup)?;
         run.timeline.note(format!(
@@ -233,7 +236,9 @@ fn replaced(run: &mut Run) -> Result<(), Failure> {
 fn mend(run: &mut Run, k: u8) -> Result<(), Failure> {
     let node = Part::Node(k);
     let begun = Instant::now();
-    let (mut restarts, mut is_verified, mut started) = (0, false, begun);
+    let mut restarts = 0;
+    let mut is_verified = false;
+    let mut started = begun;
     loop {
         run.load(Duration::from_millis(500))?;
         if !run.cluster.is_running(node) {

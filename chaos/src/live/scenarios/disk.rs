@@ -93,7 +93,8 @@ pub(super) fn cut(run: &mut Run, parts: &[Part], by: Option<CutBy>) -> Result<()
     } else {
         run.kill(parts);
     }
-    let (mut kept, mut lost) = (0, 0);
+    let mut kept = 0;
+    let mut lost = 0;
     for part in parts {
         let seed = run.rng.word();
         let by = by.unwrap_or(CutBy::Seed(seed));

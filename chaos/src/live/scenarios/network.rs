@@ -194,7 +194,8 @@ fn reorder(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     for part in run.cluster.servers() {
         let most = if run.rng.permille(500) { 500 } else { 5 };
-        let (fixed, jitter) = (Duration::ZERO, Duration::from_millis(run.rng.within(1, most)));
+        let fixed = Duration::ZERO;
+        let jitter = Duration::from_millis(run.rng.within(1, most));
         set(run, part, proxy::Fault::Delay { fixed, jitter })?;
     }
     run.load(SPAN)?;
@@ -230,7 +231,8 @@ fn any_export(run: &mut Run) -> Part {
 
 /// A client does not reach a node that everybody else reaches.
 fn cut_client_node(run: &mut Run) -> Result<(), Failure> {
-    let (export, node) = (any_export(run), any_node(run));
+    let export = any_export(run);
+    let node = any_node(run);
     part_ways(run, &[export], &[node])
 }
 

@@ -197,7 +197,8 @@ fn grey_node(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let nodes: Vec<Part> = run.cluster.nodes().collect();
     let node = *run.rng.pick(&nodes);
-    let (fixed, jitter) = (Duration::from_millis(30), Duration::from_millis(120));
+    let fixed = Duration::from_millis(30);
+    let jitter = Duration::from_millis(120);
     run.timeline.note(format!(
         "disk and network of {node} are slow: {fixed:?} and up to {jitter:?} more"
     ));
@@ -403,10 +404,8 @@ fn config_error(run: &mut Run) -> Result<(), Failure> {
         unreachable!("nodes are nodes")
     };
     let device = run.cluster.device(one).display().to_string();
-    let (address, key) = (
-        run.cluster.address(node),
-        run.cluster.credential(node).display().to_string(),
-    );
+    let address = run.cluster.address(node);
+    let key = run.cluster.credential(node).display().to_string();
     let (host, _) = address.split_once(':').unwrap_or_default();
     let elsewhere = format!("{host}:0");
     let node_args = |listen: &str, device: &str, key: &str| -> Vec<String> {

@@ -51,7 +51,8 @@ pub fn many_guests(options: &SizeOptions, figures: &mut Figures) -> Result<(), F
 pub fn busy(options: &SizeOptions, figures: &mut Figures) -> Result<(), Failure> {
     figures.begin("busy");
     let mut run = Run::start(options, 1, ByteSize(1 << 30), "8GiB")?;
-    let (span, is_over) = (options.span.unwrap_or(Duration::from_secs(120)), AtomicBool::new(false));
+    let span = options.span.unwrap_or(Duration::from_secs(120));
+    let is_over = AtomicBool::new(false);
     let writes = under_load(&mut run.guests, UNLIMITED, |load| {
         std::thread::scope(|scope| {
             for _ in 0..options.busy_loops {
@@ -135,7 +136,8 @@ impl Run {
     fn kill_all(mut self, rate: u32, span: Duration, figures: &mut Figures) -> Result<(), Failure> {
         let before = self.ejections(figures)?;
         figures.judge("ejections_at_start", before as f64, 0.0);
-        let (dev, end) = (self.dev, Instant::now() + span);
+        let dev = self.dev;
+        let end = Instant::now() + span;
         let (dev, killed) = under_load(&mut self.guests, rate, |load| {
             load.wait(|| Instant::now() >= end || load.writes() >= WRITES_MAX)?;
             figures.report("writes", load.writes() as f64);

@@ -61,7 +61,8 @@ pub fn names() -> [&'static str; FAULTS.len()] {
 /// A guest reads a wrong block, gets an error or no answer; a process ends; the cluster does not heal.
 pub fn play(options: &SizeOptions, figures: &mut Figures) -> Result<(), Failure> {
     let is_chosen = |name: &str| options.only.is_empty() || options.only.iter().any(|only| only == name);
-    let (size, begun) = (options.size.unwrap_or(SIZE), Instant::now());
+    let size = options.size.unwrap_or(SIZE);
+    let begun = Instant::now();
     figures.begin("fill");
     let rig = Rig::new(&RigOptions {
         program: options.program.clone(),
@@ -114,7 +115,8 @@ struct Run<'a> {
 impl Run<'_> {
     /// No device knows a watermark, and nobody disturbs the comparison.
     fn walk(&mut self) -> Result<(), Failure> {
-        let (before, begun) = (self.rig.all_counts()?, Instant::now());
+        let before = self.rig.all_counts()?;
+        let begun = Instant::now();
         self.attach(1, &[])?;
         self.rig.wait_healed()?;
         self.figures.report("walk_s", begun.elapsed().as_secs_f64());
@@ -151,7 +153,8 @@ impl Run<'_> {
     }
 
     fn node_away(&mut self) -> Result<(), Failure> {
-        let (node, away) = (NODES[0], self.away);
+        let node = NODES[0];
+        let away = self.away;
         self.note_stopped(&[node]);
         let writes = self.write(|rig, load| {
             let before = leave(rig, load, node, away)?;
@@ -164,7 +167,8 @@ impl Run<'_> {
 
     /// A node is away, and then the export is killed. The node returns with the export, or only after the attach.
     fn node_and_export(&mut self, returns_with_export: bool) -> Result<(), Failure> {
-        let (node, away) = (NODES[1], self.away / 5);
+        let node = NODES[1];
+        let away = self.away / 5;
         self.note_stopped(&[node]);
         let (before, after) = self.write(|rig, load| {
             let before = leave(rig, load, node, away)?;
@@ -182,7 +186,8 @@ impl Run<'_> {
     }
 
     fn rebuild(&mut self) -> Result<(), Failure> {
-        let (lost, span) = (NODES[2], self.away / 6);
+        let lost = NODES[2];
+        let span = self.away / 6;
         self.note_stopped(&[lost]);
         let ((spare, rate), _) = self.write(|rig, _| {
             rig.cluster.kill(&[lost]);
@@ -245,7 +250,8 @@ impl Run<'_> {
 
     /// Starts parts, attaches at an export, and judges what the first answers have waited for.
     fn attach(&mut self, export: u8, starts: &[Part]) -> Result<(), Failure> {
-        let (before, begun) = (self.rig.all_counts()?, Instant::now());
+        let before = self.rig.all_counts()?;
+        let begun = Instant::now();
         self.rig.start(starts)?;
         self.guest.attach(&self.rig.cluster.socket(export))?;
         self.figures.report("first_answer_s", begun.elapsed().as_secs_f64());
@@ -260,7 +266,8 @@ impl Run<'_> {
 
     /// The rebuild goes on under the new holder, while the guest writes.
     fn expect_copies(&mut self, spare: Part) -> Result<(), Failure> {
-        let (before, begun) = (self.rig.counts(spare)?.copied, Instant::now());
+        let before = self.rig.counts(spare)?.copied;
+        let begun = Instant::now();
         if before >= self.size.0 {
             return Err(setup("the rebuild was over too soon: choose a larger --size"));
         }
@@ -287,8 +294,10 @@ impl Run<'_> {
 
     /// A node is back and in sync. It has missed those of the `writes` since its end that it did not get itself.
     fn judge_return(&mut self, node: Part, writes: u64) -> Result<(), Failure> {
-        let (counts, block) = (self.rig.counts(node)?, BLOCK_BYTES as u64);
-        let (missed, copied) = (writes.saturating_sub(counts.written / block), counts.copied / block);
+        let counts = self.rig.counts(node)?;
+        let block = BLOCK_BYTES as u64;
+        let missed = writes.saturating_sub(counts.written / block);
+        let copied = counts.copied / block;
         self.figures.report("missed_blocks", missed as f64);
         self.figures
             .judge("copied_blocks", copied as f64, missed as f64 * COPIES_PER_MISSED_MAX);
@@ -334,7 +343,8 @@ impl Run<'_> {
 
 /// Kills a node, and lets it miss enough. Returns how many writes were acknowledged before.
 fn leave(rig: &mut Rig, load: &Load, node: Part, away: Duration) -> Result<u64, Failure> {
-    let (before, end) = (load.writes(), Instant::now() + away);
+    let before = load.writes();
+    let end = Instant::now() + away;
     rig.cluster.kill(&[node]);
     load.wait(|| Instant::now() >= end && load.writes() >= before + MISSED_MIN)?;
     Ok(before)

@@ -45,7 +45,8 @@ pub struct Figures {
 impl Figures {
     /// None yet.
     pub fn new(timeline: Timeline) -> Figures {
-        let (step, all) = ("", Vec::new());
+        let step = "";
+        let all = Vec::new();
         Figures { timeline, step, all }
     }
 

@@ -238,7 +238,8 @@ impl Guest {
         if self.under_way.is_empty() {
             self.waits_since = Instant::now();
         }
-        let (offset, length) = (block * BLOCK_BYTES as u64, BLOCK_BYTES as u32);
+        let offset = block * BLOCK_BYTES as u64;
+        let length = BLOCK_BYTES as u32;
         let writer = is_write.then(|| {
             self.written.push(block);
             self.written.len() as Writer

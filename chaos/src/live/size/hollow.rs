@@ -219,7 +219,8 @@ impl Filler {
             self.written.extend(blocks);
             return self.file.write_all_at(&buffers.concat(), start * BLOCK);
         }
-        let (mut at, commit) = (start, CommitSeq(self.store.commit_seq().0 + 1));
+        let mut at = start;
+        let commit = CommitSeq(self.store.commit_seq().0 + 1);
         for buffer in buffers {
             if !is_data(buffer) {
                 let pages = buffer.chunks(BLOCK_BYTES).map(|page| (commit, buffer.slice_ref(page)));
@@ -236,10 +237,8 @@ impl Filler {
             return Ok(());
         }
         written.iter().for_each(|block| _ = self.written.remove(block));
-        let (flags, count) = (
-            FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
-            blocks.end - blocks.start,
-        );
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let count = blocks.end - blocks.start;
         Ok(fallocate(&self.file, flags, blocks.start * BLOCK, count * BLOCK)?)
     }
 
@@ -256,7 +255,8 @@ impl Filler {
 /// The blocks of a sparse file that are no holes.
 fn allocated_blocks(file: &File) -> io::Result<BTreeSet<u64>> {
     use rustix::fs::{SeekFrom, seek};
-    let (mut blocks, mut at) = (BTreeSet::new(), 0);
+    let mut blocks = BTreeSet::new();
+    let mut at = 0;
     loop {
         let start = match seek(file, SeekFrom::Data(at)) {
             Err(rustix::io::Errno::NXIO) => return Ok(blocks),
@@ -287,7 +287,8 @@ impl LoopDevice {
         let path = losetup(&["--direct-io=on", "--find", "--show", &file.display().to_string()])?;
         let open = File::open(&path);
         losetup(&["--detach", &path])?;
-        let (path, _open) = (path.into(), open?);
+        let path = path.into();
+        let _open = open?;
         Ok(LoopDevice { path, _open })
     }
 }
@@ -348,7 +349,8 @@ mod tests {
     fn a_hollow_device_takes_little_room_and_reads_back_with_right_checksums() {
         const CHUNKS: u32 = 512;
         let dir = tempfile::tempdir().unwrap();
-        let (path, layout) = (dir.path().join("device"), Layout::fixed(1));
+        let path = dir.path().join("device");
+        let layout = Layout::fixed(1);
         let group = GroupId {
             volume: VOLUME,
             index: layout.group_of(ChunkIndex(0)),

@@ -224,7 +224,8 @@ impl Rig {
     pub fn counts(&self, node: Part) -> Result<Counts, Failure> {
         // A node publishes this counter after the others, and it rises each time.
         let turns = |text: &str| scrape::sum(text, "cairn_node_system_calls_total", "io_uring_enter");
-        let (before, end) = (turns(&self.cluster.metrics(node)), Instant::now() + IO_BOUND);
+        let before = turns(&self.cluster.metrics(node));
+        let end = Instant::now() + IO_BOUND;
         while turns(&self.cluster.metrics(node)) <= before {
             stop::check()?;
             if Instant::now() > end {
@@ -272,9 +273,11 @@ impl Rig {
     /// # Errors
     /// See [`Rig::counts`].
     pub fn rate(&self, node: Part, span: Duration, bytes: impl Fn(&Counts) -> u64) -> Result<u64, Failure> {
-        let (before, begun) = (bytes(&self.counts(node)?), Instant::now());
+        let before = bytes(&self.counts(node)?);
+        let begun = Instant::now();
         loop {
-            let (risen, took) = (bytes(&self.counts(node)?) - before, begun.elapsed());
+            let risen = bytes(&self.counts(node)?) - before;
+            let took = begun.elapsed();
             if took >= span || risen >= RATE_SAMPLE_BYTES {
                 return Ok((risen as f64 / took.as_secs_f64()) as u64);
             }
@@ -296,7 +299,8 @@ impl Rig {
     /// # Errors
     /// That takes too long, or a process ends.
     pub fn wait_healed(&mut self) -> Result<(), Failure> {
-        let (end, mut before) = (Instant::now() + HEAL_BOUND, Vec::new());
+        let end = Instant::now() + HEAL_BOUND;
+        let mut before = Vec::new();
         loop {
             self.expect_alive()?;
             let counts = self.all_counts()?.into_values();

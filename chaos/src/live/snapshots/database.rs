@@ -106,10 +106,8 @@ impl Database {
 
     /// The same for a volume, in a machine of its own.
     pub(super) fn check_by_boot(&self, run: &mut Run, volume: &str) -> Result<u64, Failure> {
-        let (dir, drive) = (
-            empty_dir(self.dir.join("boot"))?,
-            drive(&run.cluster.socket(READER), volume),
-        );
+        let dir = empty_dir(self.dir.join("boot"))?;
+        let drive = drive(&run.cluster.socket(READER), volume);
         let mut machine = self.guest.boot(&drive, CHECK, &[("/query", QUERY)], &dir);
         let console = watch(run, &mut machine, |console| {
             console.contains("GUEST-END status=0").then(|| console.to_string())
@@ -123,7 +121,8 @@ impl Database {
 fn watch<T>(run: &mut Run, machine: &mut Machine, find: impl Fn(&str) -> Option<T>) -> Result<T, Failure> {
     let end = Instant::now() + BOUND;
     loop {
-        let (has_ended, console) = (machine.has_ended(), machine.console());
+        let has_ended = machine.has_ended();
+        let console = machine.console();
         complaints(&console)?;
         match find(&console) {
             Some(found) => return Ok(found),
@@ -146,10 +145,8 @@ fn tool(dir: &Path, name: &str, args: &[&str]) -> Result<Vec<String>, String> {
     let program = tools::find(name).unwrap_or_else(|| name.into());
     let output = Command::new(program).args(args).current_dir(dir).output();
     let output = output.map_err(|error| format!("{name} can't be run: {error}"))?;
-    let (out, err) = (
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr),
-    );
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() {
         return Err(format!("`{name} {}`, {}: {out}{err}", args.join(" "), output.status));
     }

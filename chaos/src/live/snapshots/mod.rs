@@ -84,7 +84,8 @@ pub(super) fn play(run: &mut Run, is_over: impl Fn() -> bool) -> Result<(), Fail
 impl Story {
     /// Takes a snapshot while the victim dies, and another one while it returns.
     fn round(&mut self, run: &mut Run, round: usize, victim: Part) -> Result<(), Failure> {
-        let (dying, returning) = (format!("{VOLUME}@dying-{round}"), format!("{VOLUME}@returning-{round}"));
+        let dying = format!("{VOLUME}@dying-{round}");
+        let returning = format!("{VOLUME}@returning-{round}");
         let beside = format!("{LEDGER_VOLUME}@round-{round}");
         command(run, &["snapshot", "create", &beside])?;
         let committed = self.database.wait_for_commit(run)?;
@@ -165,7 +166,8 @@ impl Taken {
 
 /// Whether the snapshot was taken. The command may give up while the holder or the leader is missing.
 fn create_while_killing(run: &mut Run, name: &str, victim: Part) -> Result<bool, Failure> {
-    let (pid, delay) = (run.cluster.pid(victim), run.rng.span(Duration::ZERO, KILL_DELAY_MAX));
+    let pid = run.cluster.pid(victim);
+    let delay = run.rng.span(Duration::ZERO, KILL_DELAY_MAX);
     let timeout = if victim == Part::Export(WRITER) { "2s" } else { "25s" };
     let said = std::thread::scope(|scope| {
         scope.spawn(move || {

@@ -15,11 +15,13 @@ const CLONE: &str = "clone-";
 
 /// Takes a snapshot, and clones it. The clone gets a block of its own, so that its devices know it.
 pub(in crate::live) fn add(run: &Run, round: usize) -> Result<(), Failure> {
-    let (snapshot, clone) = (format!("{SOURCE}@round-{round}"), format!("{CLONE}{round}"));
+    let snapshot = format!("{SOURCE}@round-{round}");
+    let clone = format!("{CLONE}{round}");
     command(run, &["snapshot", "create", &snapshot])?;
     command(run, &["volume", "clone", &snapshot, &clone])?;
     let written = Connection::open(&run.cluster.socket(READER), &clone).and_then(|mut connection| {
-        let (offset, block) = (u64::from(READ_BYTES / 2), [0xc1; BLOCK_BYTES]);
+        let offset = u64::from(READ_BYTES / 2);
+        let block = [0xc1; BLOCK_BYTES];
         connection.ask(
             Command::Write { fua: false },
             offset,
@@ -39,7 +41,8 @@ pub(in crate::live) fn contents(run: &Run) -> Result<Vec<String>, Failure> {
     let mut contents = Vec::new();
     for (round, snapshot) in listed["snapshots"].as_array().into_iter().flatten().enumerate() {
         let own = checksum(&format!("{SOURCE}@{}", snapshot["name"].as_str().unwrap_or_default()))?;
-        let (clones, of_clone) = (&snapshot["clones"], checksum(&format!("{CLONE}{round}"))?);
+        let clones = &snapshot["clones"];
+        let of_clone = checksum(&format!("{CLONE}{round}"))?;
         contents.push(format!("snapshot {own:08x} with {clones} clone {of_clone:08x}"));
     }
     if contents.is_empty() {

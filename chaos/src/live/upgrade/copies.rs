@@ -29,7 +29,8 @@ pub(super) struct Copies {
 impl Copies {
     /// Makes a store and the volume, and starts a mover.
     pub(super) fn begin(run: &mut Run) -> Result<Copies, Failure> {
-        let (store, kek) = (run.cluster.dir().join("store"), rekey::name(0));
+        let store = run.cluster.dir().join("store");
+        let kek = rekey::name(0);
         std::fs::create_dir(&store).map_err(|error| Failure::new(FailureKind::Setup, format!("no store: {error}")))?;
         let config = run.cluster.configure_movers(&format!(
             "[keys.{kek}]\nfile = '{kek}'\n[stores.nas]\nurl = 'file://{}'\nkek = '{kek}'",

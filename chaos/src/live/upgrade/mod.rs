@@ -48,7 +48,8 @@ pub(super) fn prepare(options: &mut RunOptions, programs: &Programs) {
 pub fn summary(table: &Table) -> Option<String> {
     let orderly = table.rows().iter().filter(|row| row.fault.starts_with(ORDERLY));
     let each = Vec::from_iter(orderly.map(|row| {
-        let (io, stall) = (row.tally.longest_io.as_millis(), row.tally.longest_stall.as_millis());
+        let io = row.tally.longest_io.as_millis();
+        let stall = row.tally.longest_stall.as_millis();
         format!(
             "  {:<16}{io:>6} ms; with the time to reconnect {} ms",
             row.fault,
@@ -59,7 +60,8 @@ pub fn summary(table: &Table) -> Option<String> {
 }
 
 pub(super) fn play(run: &mut Run, Programs { old, new }: &Programs) -> Result<(), Failure> {
-    let (first_level, mut copies) = (level(run)?, Copies::begin(run)?);
+    let first_level = level(run)?;
+    let mut copies = Copies::begin(run)?;
     run.step("copies", None, |run| copies.add_and_check(run))?;
     run.step("upgrade-nothing", Some(PAUSE_MAX), |run| run.load(BASELINE))?;
     for (pass, program) in [new, old, new].into_iter().enumerate() {

@@ -132,8 +132,10 @@ impl World {
     }
 
     pub(super) fn judge_device(&mut self, mut claim: Claim, held: Option<Generation>) -> Ruling {
-        let (name, vm) = (claim.guest.name, vm_of(claim.guest.name));
-        let (owner, followers) = (self.record.name(), self.followers());
+        let name = claim.guest.name;
+        let vm = vm_of(claim.guest.name);
+        let owner = self.record.name();
+        let followers = self.followers();
         let is_dead = self.dead == Some(self.record.turn);
         let may_take = is_dead
             || claim.want == Want::Take

@@ -55,7 +55,9 @@ impl World {
     }
 
     pub(super) fn connect(&mut self, vm: usize) -> usize {
-        let (export, name, connection) = (self.vms[vm].export, name_of(vm), self.connections.len());
+        let export = self.vms[vm].export;
+        let name = name_of(vm);
+        let connection = self.connections.len();
         let holds = self.holder == Some(self.exports[export].run) && self.record.name() == Some(name);
         let inherits = self.is_tcp && holds && self.lacks(Rule::OwnGrant);
         let replaced: Vec<usize> = self
@@ -147,7 +149,8 @@ impl World {
         } else {
             Need::Read
         };
-        let (state, session) = (&mut self.exports[export], SessionId(at as u64));
+        let state = &mut self.exports[export];
+        let session = SessionId(at as u64);
         if let Some(request) = state.gate.submit(self.now, session, need, request) {
             self.start(export, session, need, request);
         }
@@ -239,7 +242,8 @@ impl World {
     }
 
     fn judge(&mut self, mut claim: Claim) -> Ruling {
-        let (vm, want) = (vm_of(claim.guest.name), claim.want);
+        let vm = vm_of(claim.guest.name);
+        let want = claim.want;
         self.falsify(&mut claim);
         let is_neighbour = self
             .record

@@ -15,7 +15,9 @@ impl World {
     /// The source stops its rings. The target gets its memory, and starts when it takes its first step.
     pub(super) fn move_carelessly(&mut self, source: usize, export: usize, pick: usize) {
         self.finish(source);
-        let (target, is_saved, is_prompt) = (self.vms.len(), pick.is_multiple_of(4), pick.is_multiple_of(3));
+        let target = self.vms.len();
+        let is_saved = pick.is_multiple_of(4);
+        let is_prompt = pick.is_multiple_of(3);
         let (Some(memory), None, true) = (self.vms[source].memory, self.vms[source].open, target < VMS_MAX) else {
             return;
         };

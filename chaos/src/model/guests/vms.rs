@@ -112,7 +112,8 @@ impl World {
         };
         (guest.open, guest.connection) = (Some(request), Some(connection));
         self.connections[connection].inbox.push_back(request);
-        let (kind, number) = (if request.write.is_some() { "write" } else { "read" }, request.number);
+        let kind = if request.write.is_some() { "write" } else { "read" };
+        let number = request.number;
         self.say(format_args!("G{vm} sends {kind} {number} over connection {connection}"));
     }
 
@@ -219,7 +220,8 @@ impl World {
     /// A request has reached the disk, or has failed.
     pub(super) fn answer(&mut self, request: Request, is_done: bool) {
         self.connections[request.connection].in_flight -= 1;
-        let (vm, number) = (self.connections[request.connection].vm, request.number);
+        let vm = self.connections[request.connection].vm;
+        let number = request.number;
         self.say(format_args!(
             "request {number} of G{vm} {}",
             if is_done { "is done" } else { "fails" }

@@ -75,7 +75,8 @@ impl World {
 
     /// A node sends a heartbeat, and registers if meta does not know its id.
     fn beat(&mut self, device: usize, cluster: usize) -> Option<()> {
-        let (admits, id) = (self.obeys(Rule::Credentials), self.devices[device].memory.node_id);
+        let admits = self.obeys(Rule::Credentials);
+        let id = self.devices[device].memory.node_id;
         let state = self.call(cluster, self.incarnation_of(device))?;
         if state.is_recovering && admits {
             state.principals.add(device);

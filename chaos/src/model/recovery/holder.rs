@@ -74,7 +74,8 @@ impl Holder<'_> {
 
     /// What every request begins with: both sides learn the higher incarnation, and the device checks the generation.
     fn seal(&mut self, device: usize) -> Option<()> {
-        let (world, attachment) = (&mut *self.world, &self.attachment);
+        let world = &mut *self.world;
+        let attachment = &self.attachment;
         if self.has_ended || world.devices[device].is_off || world.clients[self.client].cut_off_from.has(device) {
             return None;
         }
@@ -149,7 +150,8 @@ impl Holder<'_> {
     fn store(&mut self, device: usize) -> Option<()> {
         self.prepare(device)?;
         self.describe(device)?;
-        let (group, generation) = (*self.group(), self.attachment.generation);
+        let group = *self.group();
+        let generation = self.attachment.generation;
         let block = self.block(device)?;
         let is_resync = group.config.joining.has(device) && block.version.0 < generation;
         if block.version < group.newest.version || is_resync {
@@ -268,7 +270,8 @@ impl Holder<'_> {
     }
 
     fn propose(&mut self, ejected: Devices, admitted: Devices) -> Option<()> {
-        let (config, volume) = (self.group().config, self.attachment.descriptor);
+        let config = self.group().config;
+        let volume = self.attachment.descriptor;
         let in_sync = (config.in_sync - ejected) | admitted;
         let least = if volume.single { 1 } else { WRITE_QUORUM };
         (in_sync != config.in_sync && (least..=volume.copies).contains(&in_sync.len())).then_some(())?;
@@ -335,7 +338,8 @@ impl Holder<'_> {
 
     fn refresh(&mut self) -> Option<()> {
         let volume = self.call()?.clone();
-        let (world, attachment) = (&*self.world, &mut self.attachment);
+        let world = &*self.world;
+        let attachment = &mut self.attachment;
         attachment.incarnation = world.clusters[self.cluster].incarnation;
         if volume.descriptor? != attachment.descriptor && world.obeys(Rule::DescribeChanges) {
             attachment.described = Devices::NONE;

@@ -47,7 +47,8 @@ impl World {
     }
 
     pub(super) fn create(&mut self, cluster: usize, places: [Devices; 2], single: bool) -> Option<()> {
-        let (incarnation, number) = (self.clusters[cluster].incarnation, self.onlooker.volumes.len());
+        let incarnation = self.clusters[cluster].incarnation;
+        let number = self.onlooker.volumes.len();
         let copies = places[0].len();
         (number < VOLUMES_MAX && (2..=3).contains(&copies)).then_some(())?;
         let state = self.call(cluster, 0).filter(|state| !state.is_recovering)?;
@@ -111,7 +112,8 @@ impl World {
     pub(super) fn grant(&mut self, cluster: usize, client: usize, volume: usize) -> Option<()> {
         self.client_calls(cluster, client)?;
         self.attachments += 1;
-        let (number, incarnation) = (self.attachments, self.clusters[cluster].incarnation);
+        let number = self.attachments;
+        let incarnation = self.clusters[cluster].incarnation;
         let (id, volume) = self.clusters[cluster].state.find(volume)?;
         let generation = volume.next_generation;
         (volume.generation, volume.next_generation) = (generation, generation + 1);
@@ -200,7 +202,8 @@ impl World {
             .call(cluster, 0)?
             .find(number)
             .filter(|(_, volume)| volume.is_settled)?;
-        let (descriptor, groups) = (volume.descriptor?, volume.groups.clone());
+        let descriptor = volume.descriptor?;
+        let groups = volume.groups.clone();
         (cluster + 1 == self.clusters.len()).then_some(())?;
         for (index, group) in groups {
             for device in (from & group.config.in_sync).iter() {

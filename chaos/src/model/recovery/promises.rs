@@ -59,7 +59,8 @@ impl Onlooker {
 
     pub(super) fn read(&mut self, descriptor: &Descriptor, group: usize, config: Config, write: usize) {
         let written = write.checked_sub(1).map_or(*descriptor, |index| self.writes[index]);
-        let (truth, name) = (&mut self.volumes[descriptor.volume], descriptor.volume + 1);
+        let truth = &mut self.volumes[descriptor.volume];
+        let name = descriptor.volume + 1;
         let promised = &mut truth.groups[group];
         if written.volume != descriptor.volume {
             return self.fail(format!("V{name} has the data of V{}", written.volume + 1));
@@ -70,10 +71,8 @@ impl Onlooker {
         promised
             .given_up
             .take_if(|given_up| *given_up <= write && written.incarnation < promised.since);
-        let (last, fits) = (
-            promised.write,
-            written.key == descriptor.key && written.size <= descriptor.size,
-        );
+        let last = promised.write;
+        let fits = written.key == descriptor.key && written.size <= descriptor.size;
         if write < last {
             self.fail(format!("V{name} has write {write} after write {last} was acknowledged"));
         } else if fits {
@@ -96,7 +95,8 @@ impl World {
         found: &Group,
         consent: Consent,
     ) {
-        let (heard, since) = (self.clusters[cluster].state.heard, self.clusters[cluster].incarnation);
+        let heard = self.clusters[cluster].state.heard;
+        let since = self.clusters[cluster].incarnation;
         let copies = |devices: Devices| {
             devices
                 .iter()

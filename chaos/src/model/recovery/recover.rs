@@ -275,7 +275,8 @@ impl World {
         (id, mut volume): (VolumeId, Volume),
         consent: Consent,
     ) -> Option<Volume> {
-        let (mut descriptor, incarnation) = (volume.descriptor?, self.clusters[cluster].incarnation);
+        let mut descriptor = volume.descriptor?;
+        let incarnation = self.clusters[cluster].incarnation;
         let groups = (0..descriptor.groups).map(|index| volume.groups.get(&index).copied().unwrap_or_default());
         let groups: Vec<(Group, bool)> = groups
             .map(|group| (group, self.is_whole(&volume, &group, state.heard)))

@@ -29,7 +29,8 @@ fn draw(rng: &mut Rng, stories: &[Vec<Step>]) -> Vec<Step> {
         story.extend(&other[rng.index(other.len())..]);
     }
     for _ in 0..rng.within(1, CHANGES_MAX) {
-        let (at, other) = (rng.index(story.len()), rng.pick(stories));
+        let at = rng.index(story.len());
+        let other = rng.pick(stories);
         match rng.below(8) {
             0 if at > 0 => _ = story.remove(at),
             1 if at > 1 => story.swap(at - 1, at),

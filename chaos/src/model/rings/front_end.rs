@@ -114,7 +114,8 @@ pub fn start(memory_bytes: usize, feature_bits: u64, bases: [u16; RINGS]) -> Vec
         frame(6, &[8, 0]),
     ];
     for (ring, base) in bases.into_iter().enumerate() {
-        let (at, number) = (places(ring), ring as u64);
+        let at = places(ring);
+        let number = ring as u64;
         let [descriptors, used, available] = [at.descriptors, at.used, at.available].map(|at| HOST_ADDRESS + at);
         messages.extend([
             frame(8, &[u64::from(RING_SIZE) << 32 | number]),

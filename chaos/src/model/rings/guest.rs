@@ -97,14 +97,17 @@ impl Guest {
             return;
         }
         self.last_sector += 1 + rng.below(2);
-        let (sector, page, at) = (self.last_sector, page_of(ring, slot), places(ring));
+        let sector = self.last_sector;
+        let page = page_of(ring, slot);
+        let at = places(ring);
         let writes = sector % 2;
         let data = if writes == 1 { content(sector) } else { content(0) };
         self.put(
             page,
             &[&writes.to_le_bytes()[..], &sector.to_le_bytes(), &data, &[0xff]].concat(),
         );
-        let (head, sent) = (slot as u16 * 2, HEADER_BYTES + writes * SECTOR_BYTES);
+        let head = slot as u16 * 2;
+        let sent = HEADER_BYTES + writes * SECTOR_BYTES;
         let first = descriptor(page, sent, 1, head + 1);
         let second = descriptor(page + sent, HEADER_BYTES + SECTOR_BYTES + 1 - sent, 2, 0);
         self.put(at.descriptors + 16 * u64::from(head), &[first, second].concat());
@@ -150,7 +153,8 @@ impl Guest {
 
     /// The hypervisor clears a page's bit in the dirty log, and copies the page.
     fn copy_page(&mut self, page: usize) {
-        let (mut log, bit) = (self.log.0.borrow_mut(), 1 << (page % 8));
+        let mut log = self.log.0.borrow_mut();
+        let bit = 1 << (page % 8);
         if let Some(target) = self.target.as_mut().filter(|_| log[page / 8] & bit != 0) {
             log[page / 8] &= !bit;
             let bytes = page * PAGE_BYTES..(page + 1) * PAGE_BYTES;

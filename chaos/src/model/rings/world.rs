@@ -44,7 +44,8 @@ struct View {
 impl View {
     /// Lets the others take a step. Returns whether the export still lives.
     fn step(&self) -> bool {
-        let (machine, rng) = (&self.machine, &mut *self.machine.rng.borrow_mut());
+        let machine = &self.machine;
+        let rng = &mut *self.machine.rng.borrow_mut();
         if rng.permille(200) {
             machine.guest.borrow_mut().step(rng);
         }
@@ -185,7 +186,8 @@ impl World {
                 Message::SetLogBase(_) => (&guest.log, Part::Log),
                 _ => (&guest.memory, Part::Memory),
             };
-            let (ram, machine) = (ram.clone(), self.machine.clone());
+            let ram = ram.clone();
+            let machine = self.machine.clone();
             View { ram, part, machine }
         };
         let told = front_end::tell(&mut self.device, bytes, view);

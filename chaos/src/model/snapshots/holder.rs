@@ -92,7 +92,8 @@ pub(super) struct Holder {
 
 impl Holder {
     fn send(&mut self, device: usize, view: Layer, blocks: Vec<usize>, body: Body) {
-        let (member, stamp) = (&mut self.members[device], self.stamp);
+        let member = &mut self.members[device];
+        let stamp = self.stamp;
         match member.is_connected {
             true => member.sent.push_back(Message {
                 stamp,
@@ -136,7 +137,8 @@ impl Holder {
 impl World {
     /// Whether the holder may read a block of a view from this member (V12).
     pub(super) fn holds(&self, device: usize, view: Layer, block: usize) -> bool {
-        let (member, table) = (&self.holder.members[device], &self.holder.table);
+        let member = &self.holder.members[device];
+        let table = &self.holder.table;
         let depth = if self.has(Rule::Path) { usize::MAX } else { 1 };
         let is_on_path = |layer| table.path(view).take(depth).any(|on| Some(on) == table.owner(layer));
         self.roles[device] == Role::InSync
@@ -192,7 +194,8 @@ impl World {
     }
 
     pub(super) fn ready(&mut self) {
-        let (waits, holder) = (self.has(Rule::WritesEnd), &mut self.holder);
+        let waits = self.has(Rule::WritesEnd);
+        let holder = &mut self.holder;
         if let Some(attempt) = &mut holder.attempt
             && !attempt.is_ready
             && !(waits && holder.writes.values().any(|(version, _)| *version <= attempt.cut))
@@ -275,7 +278,8 @@ impl World {
     pub(super) fn cut(&mut self, device: usize) {
         let member = &mut self.holder.members[device];
         member.is_connected = false;
-        let (sent, fetched) = (std::mem::take(&mut member.sent), std::mem::take(&mut member.fetched));
+        let sent = std::mem::take(&mut member.sent);
+        let fetched = std::mem::take(&mut member.fetched);
         sent.iter()
             .chain(&fetched)
             .for_each(|message| self.holder.note_lack(device, message));
@@ -326,7 +330,8 @@ impl World {
             && self.next_to_list(device) == Some(view)
             && let Some(source) = self.source(view)
         {
-            let (has, wanted) = (self.devices[device].born(view), self.devices[source].born(view));
+            let has = self.devices[device].born(view);
+            let wanted = self.devices[source].born(view);
             let member = &mut self.holder.members[device];
             member.lacks.extend(
                 (0..BLOCKS)
@@ -418,7 +423,8 @@ impl World {
 
     /// A device handles a message. Returns false if it refuses the message.
     pub(super) fn apply(&mut self, device: usize, message: &Message) -> bool {
-        let (without, device) = (self.without, &mut self.devices[device]);
+        let without = self.without;
+        let device = &mut self.devices[device];
         let lacks = |rule| without == Some(rule);
         let Message { stamp, view, .. } = *message;
         match &message.body {

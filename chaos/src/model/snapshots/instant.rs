@@ -41,7 +41,8 @@ struct State {
 
 /// Returns the shortest story that tears the snapshots.
 pub(super) fn search(without: Option<Rule>) -> Option<Found> {
-    let (mut seen, mut queue) = (BTreeSet::new(), VecDeque::from([(State::default(), String::new())]));
+    let mut seen = BTreeSet::new();
+    let mut queue = VecDeque::from([(State::default(), String::new())]);
     while let Some((state, story)) = queue.pop_front() {
         if state.is_torn(without) {
             let harm = "the snapshots have a write without the one before it".to_string();

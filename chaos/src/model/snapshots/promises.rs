@@ -52,7 +52,8 @@ impl World {
     }
 
     fn read_head(&mut self, device: usize) -> Result<(), String> {
-        let (holder, head) = (&self.holder, self.holder.table.head());
+        let holder = &self.holder;
+        let head = self.holder.table.head();
         for block in (0..BLOCKS).filter(|block| !holder.writes.contains_key(block)) {
             if self.has_viewed(device) && self.holds(device, head, block) {
                 let version = self.devices[device].shown(head)[block];
@@ -68,7 +69,8 @@ impl World {
 
     /// A reader may have an old configuration, so devices that are no members answer too. It then knows the origin.
     fn read_snapshots(&mut self, at: usize) -> Result<(), String> {
-        let (device, has_origin) = (&self.devices[at], self.has_origin || self.roles[at] != Role::InSync);
+        let device = &self.devices[at];
+        let has_origin = self.has_origin || self.roles[at] != Role::InSync;
         let cuts = if self.has(Rule::ReadCut) {
             &self.table
         } else {

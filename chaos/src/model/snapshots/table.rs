@@ -81,7 +81,8 @@ impl Table {
         for layer in self.path(layer).collect::<Vec<_>>() {
             let gone = self.views[&layer];
             let mut children = self.views.iter_mut().filter(|(_, view)| view.parent == Some(layer));
-            let (heir, second) = (children.next(), children.next());
+            let heir = children.next();
+            let second = children.next();
             if gone.is_kept || second.is_some() {
                 return;
             }

@@ -353,7 +353,8 @@ impl World {
     }
 
     fn release(&mut self) {
-        let (holder, in_sync) = (&self.holder, self.in_sync());
+        let holder = &self.holder;
+        let in_sync = self.in_sync();
         self.is_settled = holder.writes.is_empty() && in_sync.iter().all(|at| holder.members[*at].is_complete());
         let is_current = holder.table == self.table || !self.has(Rule::Told);
         let is_told = |device: &usize| self.has_nothing_left(*device) && self.is_whole(*device, &holder.table);
@@ -384,7 +385,8 @@ impl World {
     }
 
     fn commit(&mut self) -> Option<()> {
-        let (attempt, head) = (self.proposals.pop_front()?, self.table.head());
+        let attempt = self.proposals.pop_front()?;
+        let head = self.table.head();
         let is_holder = attempt.generation == self.generation || !self.has(Rule::Generation);
         if is_holder && attempt.number == self.last_number {
             self.revise().open(attempt.cut, head, attempt.number);
@@ -397,7 +399,8 @@ impl World {
     fn open_head(&mut self, parent: Layer) {
         if self.is_settled || !self.has(Rule::Settled) {
             self.last_number += 1;
-            let (cut, number) = ((self.generation + 1) * GENERATION - 1, self.last_number);
+            let cut = (self.generation + 1) * GENERATION - 1;
+            let number = self.last_number;
             self.watch.snapshots.insert(self.table.head(), self.watch.head.clone());
             self.watch.head = self.watch.snapshots[&parent].clone();
             self.revise().open(cut, parent, number);
@@ -422,7 +425,8 @@ impl World {
 
     fn list_holes(&mut self) {
         for at in self.members() {
-            let (member, device) = (&self.holder.members[at], &self.devices[at]);
+            let member = &self.holder.members[at];
+            let device = &self.devices[at];
             self.holder.members[at].is_flat = self.has_viewed(at)
                 && (member.is_complete() || self.roles[at] == Role::InSync || !self.has(Rule::OriginComplete))
                 && (device.fresh.is_empty() || !self.has(Rule::OriginCheckpoint))

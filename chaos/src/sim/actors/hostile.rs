@@ -86,13 +86,15 @@ impl Hostile {
     }
 
     fn attack(&mut self, write: &Write, frozen: Version) -> Option<Attack> {
-        let (loot, rng) = (self.loot.get(&write.holder)?, &mut self.rng);
+        let loot = self.loot.get(&write.holder)?;
+        let rng = &mut self.rng;
         let (message, must_fail) = match rng.below(4) {
             0 => (against_group(rng, loot.join.clone()?, write)?, true),
             1 => against_table(rng, loot.views.clone()?, write.group, frozen)?,
             _ => against_snapshot(rng, loot.views.as_ref()?, write, frozen)?,
         };
-        let (node, is_node) = (keys::remote(Process::Node(u8::MAX)), rng.permille(200));
+        let node = keys::remote(Process::Node(u8::MAX));
+        let is_node = rng.permille(200);
         let key = if is_node { node.key } else { loot.capability.key };
         Some(Attack {
             remote: Remote { key, is_node, ..node },
@@ -138,7 +140,8 @@ fn against_group(rng: &mut Rng, mut join: Join, write: &Write) -> Option<Message
         0 => join.config.epoch.0 += 1_000_000,
         1 => join.group = GroupIndex(GROUPS_PER_VOLUME_MAX - 1),
         _ => {
-            let (layout, chunk) = (join.config.proof?.layout, ChunkIndex(rng.below(8) as u32));
+            let layout = join.config.proof?.layout;
+            let chunk = ChunkIndex(rng.below(8) as u32);
             let range = BlockRange::new(chunk, 0, 1).filter(|_| layout.group_of(chunk) != write.group)?;
             return Some(Message::Write(Write {
                 range,
@@ -152,7 +155,8 @@ fn against_group(rng: &mut Rng, mut join: Join, write: &Write) -> Option<Message
 
 /// Rule T2, and the marks of rule T3.
 fn against_table(rng: &mut Rng, mut views: Views, group: GroupIndex, frozen: Version) -> Option<(Message, bool)> {
-    let (committed, end) = (views.table.give_up(), Version::end_of(views.holder.generation));
+    let committed = views.table.give_up();
+    let end = Version::end_of(views.holder.generation);
     views.table = match rng.below(3) {
         0 => committed
             .delete(rng.pick(committed.views()).layer)
@@ -174,7 +178,9 @@ fn against_table(rng: &mut Rng, mut views: Views, group: GroupIndex, frozen: Ver
 fn against_snapshot(rng: &mut Rng, views: &Views, write: &Write, frozen: Version) -> Option<(Message, bool)> {
     let layer = rng.pick(views.table.views()).layer;
     let version = views.table.committed_cut(layer)?;
-    let (holder, group, table) = (write.holder, write.group, views.number);
+    let holder = write.holder;
+    let group = write.group;
+    let table = views.number;
     let source = *rng.pick(&[CopySource::Repair, CopySource::Resync]);
     let range = BlockRange::new(write.range.chunk(), write.range.start(), 1)?;
     let hole = |layer, state| {

@@ -200,7 +200,8 @@ impl MetaActor {
 
     /// Does what the leader should do about devices that are lost.
     fn heal(&mut self, ctx: &mut Ctx<'_>) {
-        let (state, is_due) = (self.node.state(), self.healing.due() <= ctx.now);
+        let state = self.node.state();
+        let is_due = self.healing.due() <= ctx.now;
         let mut commands = self.healing.decide(state, ctx.now);
         if let Some(lies) = self.lies.as_ref().filter(|_| is_due)
             && let Some(confirm) = self.healing.view.confirm_snapshots(state, ctx.now)

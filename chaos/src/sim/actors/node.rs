@@ -355,7 +355,8 @@ impl NodeActor {
             },
             Delivery::Message { .. } => return,
         };
-        let (mut tried, mut attack) = (None, None);
+        let mut tried = None;
+        let mut attack = None;
         if let HostEvent::Frame { conn, envelope } = &event {
             self.tables.asked(*conn, envelope);
             attack = self
@@ -383,7 +384,8 @@ impl NodeActor {
         let (Stage::Serving(host), Some(hostile)) = (&mut self.stage, &mut self.hostile) else {
             return;
         };
-        let (conn, remote) = (ConnId(u64::MAX - self.thefts), Some(attack.remote));
+        let conn = ConnId(u64::MAX - self.thefts);
+        let remote = Some(attack.remote);
         self.thefts += 1;
         let mut greeting = keys::hello(self.setup.cluster, self.setup.device, Some(attack.capability));
         if let Message::Hello(hello) = &mut greeting {
@@ -444,7 +446,8 @@ impl NodeActor {
             host.handle(ctx.now, HostEvent::Frame { conn, envelope });
         }
         host.handle(ctx.now, HostEvent::Disconnected { conn });
-        let (mut last, mut effects) = (None, Vec::new());
+        let mut last = None;
+        let mut effects = Vec::new();
         while let Some(action) = host.poll_action() {
             match action {
                 HostAction::Send { conn: to, envelope } if to == conn => last = Some(envelope.message),

@@ -248,7 +248,8 @@ impl World {
     /// A write of one block was just acknowledged: a quorum has the configuration under which it ended, and a size that
     /// covers it. A node that can't be asked counts as one that has them.
     pub(in crate::sim) fn check_findable(&self, of_session: usize, number: OpNumber) -> Result<(), Broken> {
-        let (session, op) = (&self.sessions[of_session], self.history.op(number));
+        let session = &self.sessions[of_session];
+        let op = self.history.op(number);
         if op.kind != OpKind::Write || op.blocks().count() != 1 {
             return Ok(());
         }

@@ -247,7 +247,8 @@ impl World {
     }
 
     fn lose_metadata(&mut self) -> Result<(), Broken> {
-        let (source, metas) = (self.choose_source(), 0..self.options.metas);
+        let source = self.choose_source();
+        let metas = 0..self.options.metas;
         metas.clone().for_each(|index| self.kill(Process::Meta(index), true));
         self.users.lose_metadata();
         let time_ms = unix_ms(self.now());
@@ -438,13 +439,11 @@ impl World {
     /// Gives a command to all metadata servers. It passes no network, so it can't arrive in a later recovery.
     fn command(&mut self, command: Command) -> Result<(), Broken> {
         self.note(format_args!("the operator says {command:?}"));
-        let (from, message) = (
-            Process::Operator,
-            Msg::Call {
-                id: 0,
-                request: Request::Command(command),
-            },
-        );
+        let from = Process::Operator;
+        let message = Msg::Call {
+            id: 0,
+            request: Request::Command(command),
+        };
         let input = Input::Net(Delivery::Message { from, message });
         (0..self.options.metas).try_for_each(|index| self.deliver(Process::Meta(index), input.clone()))
     }
@@ -487,7 +486,8 @@ impl World {
     fn work(&mut self, span: Duration) -> Result<(), Broken> {
         self.options.ops_max = self.history.ops().len() as u32 + OPS_PER_LOOK;
         for index in self.open_sessions() {
-            let (client, volume) = (self.sessions[index].client, self.sessions[index].handle);
+            let client = self.sessions[index].client;
+            let volume = self.sessions[index].handle;
             let at = self.now() + self.recoveries.rng.span(Duration::ZERO, span);
             self.schedule.at(
                 at,

@@ -50,7 +50,8 @@ impl World {
             self.users.hurried = HURRIED_OPS;
             self.options.ops_max += HURRIED_OPS;
             for index in self.open_sessions() {
-                let (client, handle) = (self.sessions[index].client, self.sessions[index].handle);
+                let client = self.sessions[index].client;
+                let handle = self.sessions[index].handle;
                 match self.users.rng.permille(500) {
                     true => self.guest_turn(client, handle, index as u32)?,
                     false => self.wake_guest(Process::Client(client), handle),

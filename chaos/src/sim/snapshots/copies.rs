@@ -105,10 +105,8 @@ impl World {
             .filter(|id| !self.needs_operator(**id))
             .count();
         self.users.counts.insert("flattened", flattened as u64);
-        let (volumes, share) = (
-            self.watched_state().map(|it| it.volumes().clone()),
-            *self.users.rng.pick(&[0, 500, 1000]),
-        );
+        let volumes = self.watched_state().map(|it| it.volumes().clone());
+        let share = *self.users.rng.pick(&[0, 500, 1000]);
         let mut snapshots = Vec::new();
         for (id, volume) in volumes.iter().flatten() {
             let kept = volume
@@ -186,10 +184,8 @@ impl World {
             } = self.users.taken[snapshot];
             for run in self.runs_of(snapshot) {
                 let group = self.group_at(self.index_of(volume), run.start);
-                let (chunk, start) = (
-                    run.start / u64::from(BLOCKS_PER_CHUNK),
-                    run.start % u64::from(BLOCKS_PER_CHUNK),
-                );
+                let chunk = run.start / u64::from(BLOCKS_PER_CHUNK);
+                let start = run.start % u64::from(BLOCKS_PER_CHUNK);
                 let range = BlockRange::new(ChunkIndex(chunk as u32), start as u32, (run.end - run.start) as u32);
                 if opened.whole(group) < cut {
                     continue;
@@ -255,7 +251,8 @@ impl World {
             .filter(|_| self.options.snapshots && !self.needs_operator(group.volume))?
             .history
             .table;
-        let (own, whole) = (opened.table(group.volume), opened.whole(group));
+        let own = opened.table(group.volume);
+        let whole = opened.whole(group);
         if own != *table || whole < table.last_cut() {
             return Some(format!(
                 "it is whole up to {whole} with {own:?}, and meta has {table:?}"

@@ -226,7 +226,8 @@ impl World {
     }
 
     fn order(&mut self, order: Order, sources: Vec<usize>) -> Result<(), Broken> {
-        let (number, asked) = (self.users.requests.len(), self.history.ask());
+        let number = self.users.requests.len();
+        let asked = self.history.ask();
         self.trace.event(
             self.now(),
             &[60, number as u64],
@@ -284,7 +285,8 @@ impl World {
 
     /// A rollback may undo a size that guests know, and a recovery the wish to flatten.
     fn ask_again(&mut self, volume: usize) -> Result<(), Broken> {
-        let (id, bytes) = (self.volumes[volume].created.id, self.options.volumes[volume].bytes);
+        let id = self.volumes[volume].created.id;
+        let bytes = self.options.volumes[volume].bytes;
         let Some(record) = self.watched_state().and_then(|state| state.volumes().get(&id)) else {
             return Ok(());
         };
@@ -317,7 +319,8 @@ impl World {
         let (Process::Meta(_), Some(Actor::Meta(meta))) = (process, &self.slots[&process].actor) else {
             return Ok(());
         };
-        let (state, applied) = (meta.state(), meta.applied());
+        let state = meta.state();
+        let applied = meta.applied();
         if (state.incarnation(), applied) <= self.users.watched {
             return Ok(());
         }
@@ -344,7 +347,8 @@ impl World {
     }
 
     fn note_snapshot(&mut self, volume: VolumeId, layer: Layer, snapshot: &Snapshot) {
-        let (now, users) = (self.now(), &mut self.users);
+        let now = self.now();
+        let users = &mut self.users;
         let Snapshot {
             request,
             cut,
@@ -394,7 +398,8 @@ impl World {
     }
 
     fn note_rollback(&mut self, id: VolumeId, volume: &Volume) -> Option<()> {
-        let (last, users) = (volume.history.rollback.as_ref()?, &mut self.users);
+        let last = volume.history.rollback.as_ref()?;
+        let users = &mut self.users;
         let sources = users.request_of(last.request)?.sources.clone();
         let source = sources.into_iter().find(|source| users.taken[*source].volume == id)?;
         let request = users.request_of(last.request)?;

@@ -95,7 +95,8 @@ impl World {
             .map(OpId)
             .zip(reads.filter(|(run, _)| !run.is_empty()).chain(list))
             .collect();
-        let (handle, last_op) = (VolumeHandle(FIRST_HANDLE + self.users.readers_made), open.len() as u64);
+        let handle = VolumeHandle(FIRST_HANDLE + self.users.readers_made);
+        let last_op = open.len() as u64;
         if open.is_empty() {
             return Ok(());
         }
@@ -123,7 +124,8 @@ impl World {
     fn ask_snapshot(&mut self, handle: VolumeHandle, op: OpId) -> Result<(), Broken> {
         let reader = &self.users.readers[&handle];
         let (blocks, older) = &reader.open[&op];
-        let (offset, length) = (blocks.start * BYTES, (blocks.end - blocks.start) * BYTES);
+        let offset = blocks.start * BYTES;
+        let length = (blocks.end - blocks.start) * BYTES;
         let request = match older {
             Some(older) => VolumeOp::Changes {
                 offset,
@@ -157,11 +159,9 @@ impl World {
         let Some((mut blocks, older)) = reader.open.remove(&op) else {
             return Err(self.broken("every operation is answered once", format!("{op:?} of {handle:?}")));
         };
-        let (taken, client, is_last) = (
-            &self.users.taken[reader.snapshot],
-            reader.client,
-            reader.open.is_empty(),
-        );
+        let taken = &self.users.taken[reader.snapshot];
+        let client = reader.client;
+        let is_last = reader.open.is_empty();
         match (result, older) {
             (Ok(VolumeReply::Read(pieces)), None)
                 if pieces.iter().map(|it| it.len() as u64).sum::<u64>() == (blocks.end - blocks.start) * BYTES =>

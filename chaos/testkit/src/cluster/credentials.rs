@@ -39,7 +39,8 @@ impl Cluster {
         if self.credential(part).exists() {
             return Ok(());
         }
-        let (name, path) = (part.to_string(), self.credential(part).display().to_string());
+        let name = part.to_string();
+        let path = self.credential(part).display().to_string();
         let role = role(part);
         self.ask_leader(&["access", "create", &name, "--role", role, "--replace", "--out", &path])
     }

@@ -216,7 +216,8 @@ impl Cluster {
                 .copied()
                 .ok_or_else(|| failed(format!("{part} is in none")))
         };
-        let (from, to) = (at(from)?, at(to)?);
+        let from = at(from)?;
+        let to = at(to)?;
         ways.network.cut(from, to).map_err(|error| failed(error.to_string()))
     }
 

@@ -17,7 +17,8 @@ impl Cluster {
     pub fn start_empty(&mut self, meta: Part) -> Result<(), Box<dyn Error>> {
         assert!(!self.is_running(meta), "{meta} runs already");
         let home = tempfile::Builder::new().prefix("empty-").tempdir_in(self.dir())?.keep();
-        let (dir, credential) = (home.join("meta"), home.join("meta.cairn"));
+        let dir = home.join("meta");
+        let credential = home.join("meta.cairn");
         self.init(meta, &dir, &credential)?;
         let log = fs::File::create(self.dir().join("log/empty-meta.log"))?;
         let mut command = self.program_of(meta);

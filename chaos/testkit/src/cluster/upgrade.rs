@@ -18,7 +18,8 @@ impl Cluster {
     /// The old process fails or stays. If it stays, it still counts as the export.
     pub fn take_over(&mut self, export: Part) -> Result<(), ClusterError> {
         let failed = |words: String| ClusterError(format!("{export} was not taken over: {words}"));
-        let (mut old, mut command) = (self.running.remove(&export).expect("it runs"), self.command(export));
+        let mut old = self.running.remove(&export).expect("it runs");
+        let mut command = self.command(export);
         command.arg("--take-over");
         let log = File::options().append(true).open(self.log(export));
         log.and_then(|log| self.spawn_as(export, command, log))

@@ -60,11 +60,9 @@ impl Control {
                     controllers.fetch_sub(1, Ordering::AcqRel);
                     continue;
                 }
-                let (handle_command, count, busy) = (
-                    Arc::clone(&handle_command),
-                    Arc::clone(&controllers),
-                    Arc::clone(&counting),
-                );
+                let handle_command = Arc::clone(&handle_command);
+                let count = Arc::clone(&controllers);
+                let busy = Arc::clone(&counting);
                 let served = std::thread::Builder::new().name("controller".into()).spawn(move || {
                     // A controller that goes away in the middle of a command is nobody's trouble.
                     let _ = converse(stream, &*handle_command, &busy);

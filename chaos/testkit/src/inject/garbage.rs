@@ -497,7 +497,8 @@ impl Run<'_> {
 
     fn linger(&mut self) {
         let now = Instant::now();
-        let (rng, sent) = (&mut self.rng, &mut self.outcome.bytes_sent);
+        let rng = &mut self.rng;
+        let sent = &mut self.outcome.bytes_sent;
         self.lingering.retain_mut(|one| {
             if now >= one.until {
                 return false;

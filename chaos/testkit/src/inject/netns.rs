@@ -159,7 +159,8 @@ impl Network {
         }
         self.joined += 1;
         let namespace = Namespace(self.joined);
-        let (name, outer) = (self.name(namespace), self.outer(namespace));
+        let name = self.name(namespace);
+        let outer = self.outer(namespace);
         let address = format!("{}/24", self.address(namespace));
         ip(["netns", "add", &name])?;
         ip([
@@ -225,7 +226,8 @@ impl Network {
     }
 
     fn rule(&self, verb: &str, from: Namespace, to: Namespace) -> io::Result<()> {
-        let (name, address) = (self.name(to), self.address(from).to_string());
+        let name = self.name(to);
+        let address = self.address(from).to_string();
         let rule = ["pref", DROP_PREFERENCE, "from", &address, "iif", INTERFACE, "blackhole"];
         let [a, b, c, d, e, f, g] = rule;
         ip(["-n", &name, "rule", verb, a, b, c, d, e, f, g]).map(drop)

@@ -68,7 +68,8 @@ impl Linux {
 
     fn start(parent: &Path) -> io::Result<Linux> {
         let dir = tempfile::Builder::new().prefix("linux").tempdir_in(parent)?;
-        let (at, files) = (dir.path().display(), files().display().to_string());
+        let at = dir.path().display();
+        let files = files().display().to_string();
         fs::write(format!("{at}/init"), include_str!("init"))?;
         fs::set_permissions(format!("{at}/init"), fs::Permissions::from_mode(0o755))?;
         let console = fs::File::create(format!("{at}/console"))?;
@@ -146,12 +147,15 @@ impl Linux {
     pub fn forward(&self, socket: &str) -> PathBuf {
         let path = self.dir.path().join(socket.replace('/', "_"));
         let listener = UnixListener::bind(&path).expect("each socket is forwarded once");
-        let (jobs, qemu) = (self.jobs.clone(), self.qemu.pid());
+        let jobs = self.jobs.clone();
+        let qemu = self.qemu.pid();
         let job = format!("exec socat FD:3 UNIX-CONNECT:{socket} 2>/dev/null");
         thread::spawn(move || -> io::Result<()> {
             loop {
-                let (here, there) = (Arc::new(listener.accept()?.0), Arc::new(begin(&jobs, qemu, &job)?));
-                let (from, to) = (here.clone(), there.clone());
+                let here = Arc::new(listener.accept()?.0);
+                let there = Arc::new(begin(&jobs, qemu, &job)?);
+                let from = here.clone();
+                let to = there.clone();
                 thread::spawn(move || (io::copy(&mut &*from, &mut &*to), to.shutdown(Shutdown::Both)));
                 thread::spawn(move || (io::copy(&mut &*there, &mut &*here), here.shutdown(Shutdown::Both)));
             }

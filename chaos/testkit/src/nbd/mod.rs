@@ -198,7 +198,8 @@ impl Connection {
         }
         let word = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
         let handle = u64::from_be_bytes(bytes[8..16].try_into().expect("eight bytes"));
-        let (magic, error) = (word(0), word(4));
+        let magic = word(0);
+        let error = word(4);
         let Some(to_come) = self.under_way.get(&handle).copied().filter(|_| magic == REPLY_MAGIC) else {
             let words = format!("a reply of magic {magic:#x} to request {handle}, which nobody waits for");
             return Err(io::Error::other(words));

@@ -235,7 +235,8 @@ impl Asker {
         if args.roles == [Role::Guest] && !args.volumes.is_empty() && args.to.pem.is_none() {
             output::say("cairn: QEMU and libnbd can't read a credential file: --pem DIR writes their files");
         }
-        let (key, group) = (draw_key(), self.prepare(&args.name, &args.to)?);
+        let key = draw_key();
+        let group = self.prepare(&args.name, &args.to)?;
         let request = admin::CreatePrincipalRequest {
             name: args.name.clone(),
             public_key: key.public().0.to_vec(),
@@ -253,7 +254,8 @@ impl Asker {
     }
 
     async fn rotate(&self, args: &RotateAccess) -> Result<(), Failure> {
-        let (key, group) = (draw_key(), self.prepare(&args.name, &args.to)?);
+        let key = draw_key();
+        let group = self.prepare(&args.name, &args.to)?;
         let request = admin::RotatePrincipalRequest {
             name: args.name.clone(),
             public_key: key.public().0.to_vec(),

@@ -90,7 +90,8 @@ pub(crate) fn attach(global: &Global, args: &Attach) -> Result<(), Failure> {
     if let Some(driver) = args.device.block {
         return block::attach(global, name, driver, args);
     }
-    let (dir, socket) = (export_dir(global, &args.attachment)?, args.attachment.socket(name));
+    let dir = export_dir(global, &args.attachment)?;
+    let socket = args.attachment.socket(name);
     check_exists(global, name)?;
     let path = block_on(cairn_export::attach(&dir, &socket))
         .map_err(|error| failure(&format!("attach `{socket}`"), &dir, error))?;
@@ -123,7 +124,8 @@ pub(crate) fn detach(global: &Global, args: &Detach) -> Result<(), Failure> {
     if attachment.guest.is_none() && block::detach(global, args)? {
         return Ok(());
     }
-    let (dir, socket) = (export_dir(global, attachment)?, attachment.socket(name));
+    let dir = export_dir(global, attachment)?;
+    let socket = attachment.socket(name);
     let path = block_on(cairn_export::detach(&dir, &socket))
         .map_err(|error| failure(&format!("detach `{socket}`"), &dir, error))?;
     let record = json!({ "name": name, "guest": attachment.guest, "path": path });
@@ -190,7 +192,8 @@ pub(super) fn failure(doing: &str, dir: &Path, error: AttachError) -> Failure {
 
 fn disk_xml(path: &Path, target: &str) -> String {
     let escaped = |text: &str| text.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;");
-    let (path, target) = (escaped(&path.display().to_string()), escaped(target));
+    let path = escaped(&path.display().to_string());
+    let target = escaped(target);
     format!(
         "<disk type='vhostuser' device='disk'>
   <driver name='qemu' type='raw' queues='4'/>

@@ -64,7 +64,8 @@ pub(super) fn list(global: &Global, attachment: &Attachment) -> Result<(), Failu
     output::show(global.json, &json!({ "devices": devices }), || {
         let mut table = Table::new(&["DEVICE", "VOLUME", "SIZE", "MODE", "STATE", "REASON"]).right(&[2]);
         for device in devices {
-            let (path, size) = (device.path.display().to_string(), ByteSize(device.size).to_string());
+            let path = device.path.display().to_string();
+            let size = ByteSize(device.size).to_string();
             let mode = if device.read_only { "ro" } else { "rw" }.to_string();
             table.row([path, device.name, size, mode, device.state.to_string(), device.reason]);
         }
@@ -75,7 +76,8 @@ pub(super) fn list(global: &Global, attachment: &Attachment) -> Result<(), Failu
 /// Detaches the block device given by path or volume name. Returns `false` if the volume has no block device, so the
 /// caller can try a vhost-user socket instead.
 pub(super) fn detach(global: &Global, args: &Detach) -> Result<bool, Failure> {
-    let (dir, name) = (locate(global, &args.attachment)?, &args.name);
+    let dir = locate(global, &args.attachment)?;
+    let name = &args.name;
     let fail = |error| failure(&format!("detach `{name}`"), &dir, error);
     let path = if name.starts_with('/') {
         std::fs::canonicalize(name).unwrap_or_else(|_| name.into())

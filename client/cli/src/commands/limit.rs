@@ -98,7 +98,9 @@ pub(super) fn of_volume(volume: &Volume) -> String {
 }
 
 pub(super) async fn run(global: &Global, meta: &MetaClient, args: &LimitVolume) -> Result<(), Failure> {
-    let (volume, limits, clear) = (VolumeSelector::name(&args.name), args.limits.changes(), args.none);
+    let volume = VolumeSelector::name(&args.name);
+    let limits = args.limits.changes();
+    let clear = args.none;
     let (verb, answer) = match limits.is_some() || clear {
         true => (
             "limit",

@@ -157,11 +157,9 @@ fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
     let mut bootstrap = Bootstrap::new(*id, address).map_err(failure)?;
     let credential = bootstrap.principal(&name, &roles, &args.hosts).map_err(failure)?;
     server.store(bootstrap, &credential, &path)?;
-    let (cluster, path, dir) = (
-        credential.cluster.to_string(),
-        path.display().to_string(),
-        dir.display(),
-    );
+    let cluster = credential.cluster.to_string();
+    let path = path.display().to_string();
+    let dir = dir.display();
     let created = serde_json::json!({ "cluster_id": cluster, "id": id, "name": name, "credential_file": path });
     output::show(global.json, &created, || {
         format!(
@@ -276,7 +274,8 @@ mod tests {
         );
         assert!(asked(3).contains("which is down"), "{}", asked(3));
         assert_eq!(find(&status, 9).unwrap_err().kind, Kind::NotFound);
-        let (id, members) = (status.members.remove(1).id, status.members);
+        let id = status.members.remove(1).id;
+        let members = status.members;
         insta::assert_snapshot!(words(&admin::RemoveMemberResponse { id, members }), @"
         metadata server 2 is removed, and its process ends: 2 metadata servers left, of which 0 may be down
         credential files should list: 127.0.0.1:7401,127.0.0.1:7403

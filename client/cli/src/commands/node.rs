@@ -185,7 +185,8 @@ fn scrub(global: &Global, node: &Node, wanted: &[String]) -> Result<(), Failure>
         meta.scrub_devices(request).await
     })?;
     output::show(global.json, &Json(&asked), || {
-        let (devices, name) = (count(asked.devices.len() as u64, "device"), &node.name);
+        let devices = count(asked.devices.len() as u64, "device");
+        let name = &node.name;
         format!("{devices} of node {name} will be scrubbed: `cairn node show {name}` tells how far that is\n")
     })
 }
@@ -193,7 +194,8 @@ fn scrub(global: &Global, node: &Node, wanted: &[String]) -> Result<(), Failure>
 /// Returns the UUIDs of the in-use devices of `node` that match the UUID prefixes in `wanted`, or of all in-use devices
 /// if `wanted` is empty. Each prefix must match exactly one device.
 fn to_scrub(node: &Node, wanted: &[String]) -> Result<Vec<String>, Failure> {
-    let (name, uuids) = (&node.name, || in_use(node).map(|device| device.uuid.clone()));
+    let name = &node.name;
+    let uuids = || in_use(node).map(|device| device.uuid.clone());
     for wanted in wanted {
         let words = match uuids().filter(|uuid| uuid.starts_with(wanted)).count() {
             0 => "no device",
@@ -217,7 +219,8 @@ fn to_scrub(node: &Node, wanted: &[String]) -> Result<Vec<String>, Failure> {
 }
 
 fn drain(global: &Global, node: &Node, drain: bool, yes: bool) -> Result<(), Failure> {
-    let (name, node_id) = (&node.name, node.id);
+    let name = &node.name;
+    let node_id = node.id;
     if drain && !node.draining {
         explain::preview(global, explain::of_nodes(vec![node_id]))?;
     }
@@ -268,10 +271,8 @@ pub(super) fn maintenance_line(
 
 fn remove(global: &Global, Node { id, name, .. }: &Node, yes: bool) -> Result<(), Failure> {
     explain::preview(global, explain::of_nodes(vec![*id]))?;
-    let (doing, question) = (
-        format!("remove node `{name}`"),
-        format!("Remove node {name} and its devices for good?"),
-    );
+    let doing = format!("remove node `{name}`");
+    let question = format!("Remove node {name} and its devices for good?");
     let removed = call_confirmed(global, &doing, (&question, yes), async |meta| {
         meta.remove_node(RemoveNodeRequest { node_id: *id }).await
     })?;

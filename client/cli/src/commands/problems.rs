@@ -66,14 +66,16 @@ pub(crate) fn run(global: &Global, command: &HealthCommand) -> Result<(), Failur
             let mute = call(global, "mute the problem", async |meta| {
                 meta.mute_problem(request).await
             })?;
-            let (name, until) = (name(&mute.code, &mute.subject), utc(mute.until_unix_ms));
+            let name = name(&mute.code, &mute.subject);
+            let until = utc(mute.until_unix_ms);
             output::show(global.json, &Json(&mute), || {
                 format!("{name} is muted until {until}, or until it gets worse\n")
             })
         }
         HealthCommand::Unmute { problem } => {
             let (code, subject) = problem.clone();
-            let (name, request) = (name(&code, &subject), UnmuteProblemRequest { code, subject });
+            let name = name(&code, &subject);
+            let request = UnmuteProblemRequest { code, subject };
             let answer = call(global, "end the mute", async |meta| meta.unmute_problem(request).await)?;
             output::show(global.json, &Json(&answer), || format!("{name} is no longer muted\n"))
         }

@@ -59,7 +59,8 @@ fn line(bar: &ProgressBar) -> String {
     let share = bar
         .length()
         .map(|total| format!(" of {}   {}", ByteSize(total), percent(bar.position(), total)));
-    let (done, rate) = (ByteSize(bar.position()), ByteSize(bar.per_sec() as u64));
+    let done = ByteSize(bar.position());
+    let rate = ByteSize(bar.per_sec() as u64);
     format!("{}   {done}{}   {rate}/s", bar.prefix(), share.unwrap_or_default())
 }
 

@@ -132,7 +132,8 @@ impl Asker {
     }
 
     async fn finish_root(&self, without: &[String]) -> Result<(), Failure> {
-        let (mut said, failed) = (String::new(), || self.failed("finish replacing the root".to_string()));
+        let mut said = String::new();
+        let failed = || self.failed("finish replacing the root".to_string());
         if self
             .meta
             .all_principals()
@@ -172,7 +173,8 @@ impl Asker {
     }
 
     pub(super) async fn refresh(&self) -> Result<(), Failure> {
-        let (path, changed) = (self.path.display().to_string(), self.refresh_file().await?);
+        let path = self.path.display().to_string();
+        let changed = self.refresh_file().await?;
         output::show(self.json, &json!({ "file": path, "changed": changed }), || {
             format!(
                 "{path} {}\n",
@@ -188,11 +190,11 @@ impl Asker {
     /// Updates the caller's credential file to the current step of the root key rotation, and reports this to the
     /// metadata servers. Returns whether the file changed.
     async fn refresh_file(&self) -> Result<bool, Failure> {
-        let (identity, failed) = (self.meta.identity(), || {
-            self.failed("refresh the credential".to_string())
-        });
+        let identity = self.meta.identity();
+        let failed = || self.failed("refresh the credential".to_string());
         self.meta.follow_root(&[]).await.map_err(failed())?;
-        let (file, key) = (Credential::load(&self.path)?, identity.key());
+        let file = Credential::load(&self.path)?;
+        let key = identity.key();
         if file
             .authority()
             .is_some_and(|own| own.root().public() != key.roots().newest())

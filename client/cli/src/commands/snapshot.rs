@@ -271,7 +271,8 @@ fn table(snapshots: &[admin::Snapshot]) -> String {
 
 async fn roll_back(global: &Global, ops: &Ops, args: &RollBack) -> Result<(), Failure> {
     let meta = &ops.meta;
-    let (mut snapshots, mut targets) = (Vec::new(), Vec::new());
+    let mut snapshots = Vec::new();
+    let mut targets = Vec::new();
     for name in &args.snapshots {
         let snapshot = find(meta, name).await?;
         let volume = look_up_settled(ops, "roll back", &name.volume, Obstacle::Both.unless(args.force)).await?;
@@ -282,14 +283,10 @@ async fn roll_back(global: &Global, ops: &Ops, args: &RollBack) -> Result<(), Fa
         });
         snapshots.push(snapshot);
     }
-    let (to, fate) = (
-        names(&snapshots),
-        if args.no_undo { "is lost" } else { "is kept for a day" },
-    );
-    let (doing, question) = (
-        format!("roll back to {to}"),
-        format!("Roll back to {to}? The present state {fate}."),
-    );
+    let to = names(&snapshots);
+    let fate = if args.no_undo { "is lost" } else { "is kept for a day" };
+    let doing = format!("roll back to {to}");
+    let question = format!("Roll back to {to}? The present state {fate}.");
     let answer = confirmed(meta, &doing, (&question, args.yes), async |meta| {
         let id = snapshots::request_id();
         let request = admin::RollBackRequest {
@@ -328,10 +325,8 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> R
         when_unused: args.when_unused,
         force: args.force,
     };
-    let (doing, question) = (
-        format!("delete {}", names(&snapshots)),
-        format!("Delete {} for good?", names(&snapshots)),
-    );
+    let doing = format!("delete {}", names(&snapshots));
+    let question = format!("Delete {} for good?", names(&snapshots));
     confirmed(meta, &doing, (&question, args.yes), async |meta| {
         meta.delete_snapshots(request.clone()).await
     })

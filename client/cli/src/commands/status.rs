@@ -93,13 +93,15 @@ fn summary(status: &ClusterStatus) -> Table {
         (None, _) => "nobody leads".to_string(),
     };
     table.row(["metadata", &format!("{up} of {} up, {leader}", status.members.len())]);
-    let (nodes, all) = (count(status.nodes, "node"), count(status.devices, "device"));
+    let nodes = count(status.nodes, "node");
+    let all = count(status.devices, "device");
     let devices = match (status.devices_up, status.devices_unknown) {
         (None, _) => format!("{all} (state unknown: no leader answers)"),
         (Some(up), 0) => format!("{up} of {all} up"),
         (Some(up), unknown) => format!("{all} ({up} up, {unknown} unknown)"),
     };
-    let (used, capacity) = (ByteSize(status.used_bytes), ByteSize(status.capacity_bytes));
+    let used = ByteSize(status.used_bytes);
+    let capacity = ByteSize(status.capacity_bytes);
     table.row([
         "storage",
         &format!(

@@ -61,7 +61,8 @@ pub(crate) fn run(global: &Global, command: &StoreCommand) -> Result<(), Failure
 fn init(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {
     let config = command_config(global)?;
     let remote = Remote::new(config.store(name)?);
-    let (url, kek) = (&remote.settings().url, &remote.settings().kek);
+    let url = &remote.settings().url;
+    let kek = &remote.settings().kek;
     confirm_copy(kek, yes)?;
     let id = block_on(remote.init(&config.keks()))?.id().to_string();
     output::show(

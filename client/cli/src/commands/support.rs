@@ -101,7 +101,8 @@ impl Bundle<'_> {
         self.add_json("status", &Json(status))?;
         let mut asked = Vec::new();
         for member in &status.members {
-            let (process, address) = (format!("meta/{}", member.id), member.address.clone());
+            let process = format!("meta/{}", member.id);
+            let address = member.address.clone();
             match meta.status_of(&address).await {
                 Ok(own) => {
                     self.add_json(&format!("{process}/status"), &Json(&own))?;
@@ -181,7 +182,8 @@ impl Bundle<'_> {
     }
 
     async fn add_processes(&mut self, asked: Vec<(String, MetaClient)>) -> io::Result<()> {
-        let (mut asked, mut open) = (asked.into_iter(), JoinSet::new());
+        let mut asked = asked.into_iter();
+        let mut open = JoinSet::new();
         loop {
             for (process, meta) in asked.by_ref().take(COLLECTED_AT_ONCE_MAX - open.len()) {
                 let request = CollectDiagnosticsRequest {
@@ -220,7 +222,8 @@ impl Bundle<'_> {
     /// Adds a file to the archive. Remote hosts control parts of `path` and `text`, so both are sanitised against path
     /// traversal and terminal escape sequences.
     fn add(&mut self, path: &str, text: &str) -> io::Result<()> {
-        let (text, mut header) = (FreeText(text).escaped(), tar::Header::new_gnu());
+        let text = FreeText(text).escaped();
+        let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o600);
         header.set_uid(0);

@@ -122,7 +122,8 @@ fn print(global: &Global, view: &View) -> Result<(), Failure> {
 /// servers is in flight.
 async fn live(terminal: &mut DefaultTerminal, meta: &MetaClient, top: &Top, mut view: View) -> io::Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
-    let (mut sort, mut error) = (top.sort, None);
+    let mut sort = top.sort;
+    let mut error = None;
     let ask = |sort, pause| {
         Box::pin(async move {
             sleep(pause).await;
@@ -224,7 +225,8 @@ impl View {
 const IO_HEADINGS: [&str; 6] = ["READS/S", "WRITES/S", "BYTES/S", "READ", "WRITE", "P99"];
 
 fn io_cells(read: Option<IoLoad>, write: Option<IoLoad>) -> [String; 6] {
-    let (read, write) = (read.unwrap_or_default(), write.unwrap_or_default());
+    let read = read.unwrap_or_default();
+    let write = write.unwrap_or_default();
     let mean = |io: IoLoad| {
         if io.iops == 0 {
             "-".to_string()

@@ -241,7 +241,8 @@ pub(super) fn print_exported(
     done: &export::Exported,
     more: serde_json::Value,
 ) -> Result<(), Failure> {
-    let (data, size) = (ByteSize(done.data_bytes), ByteSize(done.size_bytes));
+    let data = ByteSize(done.data_bytes);
+    let size = ByteSize(done.size_bytes);
     let text = format!(
         "exported {} to {} ({}, {data} of {size})",
         args.source, done.file, done.format

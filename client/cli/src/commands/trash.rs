@@ -109,10 +109,8 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
     let meta = &ops.meta;
     // Look the volume up first, so that the user is not asked to confirm a nonexistent volume and the prompt can show
     // its size.
-    let (name, volume) = (
-        &args.name,
-        look_up_settled(ops, "delete", &args.name, Obstacle::Holder.unless(args.force)).await?,
-    );
+    let name = &args.name;
+    let volume = look_up_settled(ops, "delete", &args.name, Obstacle::Holder.unless(args.force)).await?;
     let size = ByteSize(volume.size_bytes);
     let question = match args.now {
         true => format!("Delete volume {name} ({size}) with all its data and snapshots, for good?"),
@@ -120,7 +118,8 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
         false => format!("Put volume {name} ({size}) into the trash?"),
     };
     // Select by id, so that another volume that has taken the name since the prompt is not deleted.
-    let (selector, force) = (|| VolumeSelector::id(volume.id), args.force);
+    let selector = || VolumeSelector::id(volume.id);
+    let force = args.force;
     let doing = format!("delete volume `{name}`");
     let answer = confirmed(meta, &doing, (&question, args.yes), async |meta| match args.now {
         true => {

@@ -112,7 +112,8 @@ async fn wait(meta: &MetaClient, args: &Wait, is_quiet: bool) -> Result<Restart,
     };
     // Leader errors are retried too, because the previously restarted host may have run the metadata leader.
     let may_pass = |code| matches!(code, WouldStop | Busy | NotLeader | NotReady | Timeout | Unreachable);
-    let (began, mut said) = (Instant::now(), String::new());
+    let began = Instant::now();
+    let mut said = String::new();
     loop {
         match meta.reserve_restart(request.clone()).await {
             Err(error) if may_pass(error.code) && began.elapsed() < args.timeout.0 => {

@@ -428,7 +428,8 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
                 .key
                 .as_ref()
                 .map_or(String::new(), |_| format!(", {}", encryption(&volume)));
-            let (done, size) = (if is_new { "created" } else { "found" }, ByteSize(volume.size_bytes));
+            let done = if is_new { "created" } else { "found" };
+            let size = ByteSize(volume.size_bytes);
             let replicas = count(volume.replicas.into(), "replica");
             format!(
                 "{done} volume {} ({size}, {replicas}{encryption})\n{missing}",
@@ -447,7 +448,8 @@ async fn listed(meta: &MetaClient, args: &ListVolumes) -> Result<ListVolumesResp
         limit: args.limit.filter(|_| args.sort == Order::Name).unwrap_or(0),
         scheduled: false,
     };
-    let (mut volumes, mut seen) = (Vec::new(), 0);
+    let mut volumes = Vec::new();
+    let mut seen = 0;
     loop {
         let page = meta.list_volumes(request.clone()).await?;
         let next = page.volumes.last().filter(|_| page.more).map(|last| last.name.clone());
@@ -524,7 +526,8 @@ fn guest_words(guest: &Guest) -> String {
 }
 
 async fn show(global: &Global, meta: &MetaClient, args: &ShowVolume) -> Result<(), Failure> {
-    let (volume, details) = (VolumeSelector::name(&args.name), true);
+    let volume = VolumeSelector::name(&args.name);
+    let details = true;
     let answer = meta.get_volume(GetVolumeRequest { volume, details }).await;
     let volume = answer.map_err(|error| failed(meta, format!("show volume `{}`", args.name), &error))?;
     output::show(global.json, &Json(&volume), || describe(&volume))

@@ -34,7 +34,8 @@ impl Config {
     /// Its key-encryption keys. The file that it was loaded from is read anew for each of them, so a running export
     /// finds a new key. While the file has an error, what it said last counts.
     pub fn keks(&self) -> Keks {
-        let (path, last) = (self.path.clone(), Mutex::new(self.clone()));
+        let path = self.path.clone();
+        let last = Mutex::new(self.clone());
         Keks::new(move |name| {
             let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
             match path.as_deref().map(Config::load) {

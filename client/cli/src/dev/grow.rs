@@ -34,7 +34,8 @@ struct Request {
 /// error `occupied` if there are no nodes to add.
 pub(super) fn request(layout: &Layout, args: &Dev, occupied: Failure) -> Result<(), Failure> {
     let memory = Memory::load(&layout.state())?;
-    let (before, nodes) = (memory.counts().1, counts(&memory, args)?.1);
+    let before = memory.counts().1;
+    let nodes = counts(&memory, args)?.1;
     if !memory.was_ready() || nodes == before || args.recover {
         return Err(occupied);
     }
@@ -43,7 +44,8 @@ pub(super) fn request(layout: &Layout, args: &Dev, occupied: Failure) -> Result<
         device_bytes: args.device_size.unwrap_or(DEVICE_SIZE).0,
         node_memory_bytes: node_memory(args.memory, of_host(), nodes)?.0,
     };
-    let (path, text) = (layout.growth(), toml::to_string(&request).expect("numbers are TOML"));
+    let path = layout.growth();
+    let text = toml::to_string(&request).expect("numbers are TOML");
     let draft = path.with_extension("new");
     let written = fs::write(&draft, text).and_then(|()| fs::rename(&draft, &path));
     written.map_err(|error| Failure::unwritable(&path, &error))?;

@@ -160,7 +160,8 @@ impl Memory {
         let added: Vec<Part> = (self.counts().1 + 1..=nodes).map(Part::Node).collect();
         let mut parts = self.parts.clone();
         for part in &added {
-            let (listen, metrics) = (Some(chooser.choose()?), chooser.choose()?);
+            let listen = Some(chooser.choose()?);
+            let metrics = chooser.choose()?;
             parts.insert(part.to_string(), Ports { listen, metrics });
         }
         self.parts = parts;

@@ -302,7 +302,8 @@ impl Cluster<'_> {
         let mut timeout = tokio::time::interval_at(tokio::time::Instant::now() + TIMEOUT_INTERVAL, TIMEOUT_INTERVAL);
         let behind = recover::found_behind(self.meta.clone());
         tokio::pin!(up, bound, behind);
-        let (mut said, mut gave_up) = (String::new(), false);
+        let mut said = String::new();
+        let mut gave_up = false;
         loop {
             tokio::select! {
                 volumes = &mut up => return volumes.map(Some),

@@ -313,8 +313,10 @@ impl Start<'_> {
         let mut probes = JoinSet::new();
         let permits = Arc::new(Semaphore::new(PROBES_MAX));
         for volume in all.iter().cloned() {
-            let (socket, meta) = (self.layout.socket(), self.meta.clone());
-            let (permits, last_error) = (permits.clone(), volumes.last_error.clone());
+            let socket = self.layout.socket();
+            let meta = self.meta.clone();
+            let permits = permits.clone();
+            let last_error = volumes.last_error.clone();
             let mut existing = volumes.existing.subscribe();
             probes.spawn(async move {
                 // An error means that the volume could not be created, which aborts startup anyway.

@@ -32,7 +32,8 @@ fn read(path: impl AsRef<Path>) -> String {
 
 /// The files with this extension below a directory of the repository, without what builds and clusters leave.
 fn files(dir: &str, extension: &str) -> Vec<PathBuf> {
-    let (mut paths, mut found) = (vec![repository().join(dir)], Vec::new());
+    let mut paths = vec![repository().join(dir)];
+    let mut found = Vec::new();
     while let Some(path) = paths.pop() {
         if path.extension().is_some_and(|it| it == extension) {
             found.push(path);
@@ -60,7 +61,8 @@ fn anchors(page: &str) -> BTreeSet<String> {
 
 #[test]
 fn each_link_leads_somewhere() {
-    let (mut count, mut broken) = (0, Vec::new());
+    let mut count = 0;
+    let mut broken = Vec::new();
     for page in files("", "md") {
         let text = prose(&read(&page));
         let links = text

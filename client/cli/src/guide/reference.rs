@@ -48,7 +48,8 @@ fn table<const N: usize>(headings: [&str; N], rows: impl IntoIterator<Item = [St
 /// The members of the item that begins with `head`: the line of each, and its doc comment.
 fn members<'a>(source: &'a str, head: &str) -> Vec<(&'a str, String)> {
     let (_, body) = source.split_once(head).unwrap_or_else(|| panic!("no {head}"));
-    let (mut members, mut comment) = (Vec::new(), String::new());
+    let mut members = Vec::new();
+    let mut comment = String::new();
     for line in body.lines().skip(1).map(str::trim).take_while(|line| *line != "}") {
         match line.strip_prefix("///") {
             Some(words) => comment += &words.replace("[`", "`").replace("`]", "`"),

@@ -65,7 +65,8 @@ pub(crate) fn run_own(global: &Global, args: &Console) -> Result<(), Failure> {
         false => |url| drop(output::print(&format!("Open {url}\n"))),
     };
     crate::commands::block_on(async {
-        let (mut signals, meta) = (StopSignals::listen()?, context::client_of(&found.credential));
+        let mut signals = StopSignals::listen()?;
+        let meta = context::client_of(&found.credential);
         start_on_loopback(args.port.unwrap_or(0), announce, &meta, found.path).await?;
         signals.next().await;
         Ok(())

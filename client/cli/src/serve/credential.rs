@@ -18,7 +18,9 @@ use crate::limits::CREDENTIAL_INTERVAL;
 pub(super) fn client(found: &Found, roles: &[Role], doing: &str) -> Result<MetaClient, Failure> {
     let client = MetaClient::of(&found.credential);
     let own = client.identity().key().claims.roles;
-    let (name, path, role) = (&found.credential.name, found.path.display(), roles[0]);
+    let name = &found.credential.name;
+    let path = found.path.display();
+    let role = roles[0];
     let flaw = if found.credential.cluster_key.is_some() && !crate::dev::owns(&found.path) {
         "has the cluster key".to_string()
     } else if roles.iter().any(|role| own.has(*role)) {

@@ -49,7 +49,8 @@ impl Diagnostics {
     /// one request.
     fn pack(mut self) -> Vec<u8> {
         loop {
-            let (json, mut packed) = (serde_json::to_vec(&self).expect("it has only text"), Vec::new());
+            let json = serde_json::to_vec(&self).expect("it has only text");
+            let mut packed = Vec::new();
             GzEncoder::new(&json[..], Compression::default())
                 .read_to_end(&mut packed)
                 .expect("all is in memory");

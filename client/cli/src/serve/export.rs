@@ -85,7 +85,8 @@ async fn serve(
         ),
         None => None,
     };
-    let (plain_tcp, takes_over) = (config.access.plain_tcp, config.takes_over);
+    let plain_tcp = config.access.plain_tcp;
+    let takes_over = config.takes_over;
     let server = tokio::select! {
         server = ExportServer::start(meta.clone(), config) => server.map_err(start_failure)?,
         () = shutdown_requested(shutdown.clone()) => return Ok(()),
@@ -150,7 +151,8 @@ async fn report(meta: MetaClient, server: &ExportServer) -> Infallible {
     };
     let name = tokio::sync::watch::Sender::default();
     super::diagnostics::answer_as(meta.clone(), name.subscribe());
-    let (meta, mut has_failed) = (meta.with_patience(EXPORT_REPORT_DEADLINE), false);
+    let meta = meta.with_patience(EXPORT_REPORT_DEADLINE);
+    let mut has_failed = false;
     loop {
         let answer = meta.report_export(request.clone()).await;
         match &answer {

@@ -20,10 +20,8 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
     let found = context::credential(global, &config)?;
     let mut meta = meta_config(found.credential.clone(), args, &config, &settings)?;
     use_small_pages();
-    let (own, keeps_addresses) = (
-        found.credential.clone(),
-        found.has_own_addresses || config.cluster.state_dir.is_some(),
-    );
+    let own = found.credential.clone();
+    let keeps_addresses = found.has_own_addresses || config.cluster.state_dir.is_some();
     let client = context::client_of(&own);
     let reloader = Reloader {
         global,

@@ -67,7 +67,8 @@ async fn serve(
     shutdown: Shutdown,
 ) -> Result<(), Failure> {
     config.limits.store.planted = planted::chosen();
-    let (meta, name) = (config.meta.clone(), config.name.clone());
+    let meta = config.meta.clone();
+    let name = config.name.clone();
     super::diagnostics::answer_as(meta.clone(), watch::channel(format!("node/{name}")).1);
     let mut node = Node::start(config).await.map_err(|error| failure(&error))?;
     node.follow(changes);

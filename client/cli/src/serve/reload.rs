@@ -124,7 +124,8 @@ impl Reloader {
 /// Returns the configuration keys that differ between `old` and `new` but take effect only after a restart of the
 /// server that uses `section`.
 fn needing_restart(section: &str, old: &Config, new: &Config) -> BTreeSet<String> {
-    let (old, new) = (values(section, old), values(section, new));
+    let old = values(section, old);
+    let new = values(section, new);
     let waits = |key: &&String| old.get(*key) != new.get(*key) && !LIVE_KEYS.contains(&key.as_str());
     old.keys().chain(new.keys()).filter(waits).cloned().collect()
 }

@@ -67,7 +67,8 @@ pub(super) fn run(old: u32) -> Result<(), Failure> {
         .stdout(Stdio::piped())
         .spawn()
         .map_err(failed)?;
-    let (mut output, (sender, told)) = (shell.stdout.take().expect("it is piped"), mpsc::channel());
+    let mut output = shell.stdout.take().expect("it is piped");
+    let (sender, told) = mpsc::channel();
     shell.wait().map_err(failed)?;
     std::thread::spawn(move || {
         let mut byte = [0];

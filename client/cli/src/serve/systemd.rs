@@ -55,10 +55,8 @@ impl Journal {
     /// Returns a writer with error priority if stderr is connected to the journal. Returns `None` otherwise, including
     /// when `JOURNAL_STREAM` was merely inherited.
     pub(crate) fn connected() -> Option<Journal> {
-        let (named, own) = (
-            std::env::var("JOURNAL_STREAM").ok()?,
-            rustix::fs::fstat(io::stderr()).ok()?,
-        );
+        let named = std::env::var("JOURNAL_STREAM").ok()?;
+        let own = rustix::fs::fstat(io::stderr()).ok()?;
         (named == format!("{}:{}", own.st_dev, own.st_ino)).then_some(Journal(Level::ERROR))
     }
 

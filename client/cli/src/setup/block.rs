@@ -11,10 +11,8 @@ const UDEV_DIRS: [&str; 4] = ["/etc", "/run", "/usr/local/lib", "/usr/lib"];
 
 pub(super) async fn check(dir: &Path, has_systemd: bool, report: &mut Report) {
     // The runtime directory remains after the service has been disabled.
-    let (listed, unit) = (
-        block::list(dir).await,
-        "/etc/systemd/system/multi-user.target.wants/cairn-block.service",
-    );
+    let listed = block::list(dir).await;
+    let unit = "/etc/systemd/system/multi-user.target.wants/cairn-block.service";
     let is_off = dir == Path::new(crate::commands::block::SERVICE_DIR) && !Path::new(unit).exists();
     if is_off && listed.as_ref().is_ok_and(Vec::is_empty) {
         return;

@@ -190,7 +190,8 @@ fn may(service: Service, group: &str, bits: u32, file: &Metadata) -> bool {
 }
 
 fn files(plan: &Plan, service: Service, should_run: bool) -> Finding {
-    let (path, unit) = (plan.host.credential(service), service.unit());
+    let path = plan.host.credential(service);
+    let unit = service.unit();
     let can_be_made = !should_run && (plan.founds || plan.credentials.contains_key(&Service::Meta));
     if !plan.credentials.contains_key(&service) && !can_be_made {
         let cure = format!(
@@ -243,7 +244,8 @@ async fn store(plan: &Plan, name: &str) -> Finding {
             );
         }
     }
-    let (remote, keys) = (cairn_stores::Remote::new(settings), config.keks());
+    let remote = cairn_stores::Remote::new(settings);
+    let keys = config.keks();
     match tokio::time::timeout(STORE_CHECK_BOUND, remote.open(&keys, Default::default())).await {
         Ok(opened) => Ok(format!("`{name}` opens, and has the id {}", opened?.id())),
         Err(_) => wrong(
@@ -254,7 +256,8 @@ async fn store(plan: &Plan, name: &str) -> Finding {
 }
 
 fn device(plan: &Plan, path: &Path) -> Finding {
-    let (name, is_listed) = (path.display(), plan.devices(&plan.before).iter().any(|own| own == path));
+    let name = path.display();
+    let is_listed = plan.devices(&plan.before).iter().any(|own| own == path);
     let is_own = |cluster| plan.credentials.values().any(|own| own.cluster == cluster);
     let erase = format!(
         "Choose another disk, or erase this one: `cairn device format {} --blank`.",
@@ -304,7 +307,8 @@ fn device(plan: &Plan, path: &Path) -> Finding {
 
 fn bytes_of(path: &Path) -> Option<u64> {
     let found = fs::metadata(path).ok()?;
-    let (major, minor) = (rustix::fs::major(found.rdev()), rustix::fs::minor(found.rdev()));
+    let major = rustix::fs::major(found.rdev());
+    let minor = rustix::fs::minor(found.rdev());
     match fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/size")) {
         Ok(sectors) => Some(sectors.trim().parse::<u64>().ok()? * 512),
         Err(_) => Some(found.len()),

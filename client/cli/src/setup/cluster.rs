@@ -44,7 +44,9 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
     // The first request finds the leader, so that the second is fast enough to compare clocks.
     let is_new_member = !should_run && plan.config.meta.is_some() && !plan.has_metadata();
     let seen = ask(&meta, plan, is_new_member).await?;
-    let (before, theirs, after) = (since(0), ask(&meta, plan, false).await?.unix_ms, since(0));
+    let before = since(0);
+    let theirs = ask(&meta, plan, false).await?.unix_ms;
+    let after = since(0);
     report.add("clock", clock(before, theirs, after));
     plan.devices_up = Some(seen.devices_up as usize);
     if !seen.io_engines.is_empty() {
@@ -167,18 +169,14 @@ async fn route(meta: &MetaClient, address: &str) -> Finding {
 }
 
 async fn member(meta: &MetaClient, plan: &Plan) -> Result<Option<Member>, Failure> {
-    let (own, members) = (
-        plan.advertised(Service::Meta),
-        meta.status().await.map_err(failed(meta))?.members,
-    );
+    let own = plan.advertised(Service::Meta);
+    let members = meta.status().await.map_err(failed(meta))?.members;
     Ok(members.into_iter().find(|member| Some(&member.address) == own.as_ref()))
 }
 
 async fn presence(meta: &MetaClient, plan: &Plan) -> Finding {
-    let (up, all) = (
-        ask(meta, plan, false).await?.devices_up as usize,
-        plan.devices(&plan.config).len(),
-    );
+    let up = ask(meta, plan, false).await?.devices_up as usize;
+    let all = plan.devices(&plan.config).len();
     if plan.config.meta.is_some() && member(meta, plan).await?.is_none_or(|own| own.state() != State::Up) {
         return wrong(
             "the cluster does not hear this host's metadata server",

@@ -146,7 +146,8 @@ impl Plan {
                 .hint("On a host of the cluster, `cairn access create NAME --role meta,node,hypervisor` makes one."));
         }
         for mut file in given {
-            let (name, roles) = (file.name.clone(), roles_of(&file));
+            let name = file.name.clone();
+            let roles = roles_of(&file);
             if let Some(own) = self.credentials.values().find(|own| own.cluster != file.cluster) {
                 let what = format!(
                     "`{name}` is for cluster {}, and this host belongs to {}",
@@ -180,11 +181,10 @@ impl Plan {
     pub(super) fn configure(&mut self, options: &Options) -> Result<(), Failure> {
         self.take_name(options.name.as_deref())?;
         let ip = self.address(options.address)?;
-        let (at, join) = (
-            |port| Some(SocketAddr::new(ip, port)),
-            !self.founds && !self.has_metadata(),
-        );
-        let (host, config) = (&self.host, &mut self.config);
+        let at = |port| Some(SocketAddr::new(ip, port));
+        let join = !self.founds && !self.has_metadata();
+        let host = &self.host;
+        let config = &mut self.config;
         for service in self.wanted.iter().filter(|service| !has(&self.before, **service)) {
             config.cluster.state_dir.get_or_insert_with(|| host.state());
             config
@@ -316,11 +316,9 @@ impl Plan {
     }
 
     pub(super) fn ports(&self) -> Vec<Port> {
-        let (meta, node, export) = (
-            self.config.meta.as_ref(),
-            self.config.node.as_ref(),
-            self.config.export.as_ref(),
-        );
+        let meta = self.config.meta.as_ref();
+        let node = self.config.node.as_ref();
+        let export = self.config.export.as_ref();
         let all = [
             (Service::Meta, meta.and_then(|it| it.listen), false),
             (Service::Node, node.and_then(|it| it.listen), false),

@@ -177,10 +177,8 @@ async fn issue(plan: &Plan, service: Service) -> Result<Credential, Failure> {
     }
     let damaged = |_| Failure::failed(format!("{} is damaged: delete it", path.display()));
     let key = SecretKey::from_seed(secret_file::read(&path)?[..].try_into().map_err(damaged)?);
-    let (meta, own) = (
-        plan.client().expect("a check has found the cluster key"),
-        &plan.credentials[&Service::Meta],
-    );
+    let meta = plan.client().expect("a check has found the cluster key");
+    let own = &plan.credentials[&Service::Meta];
     let all = meta.all_principals().await.map_err(failed(&meta))?.principals;
     let model = all
         .into_iter()

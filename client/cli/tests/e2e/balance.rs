@@ -136,10 +136,8 @@ fn assert_no_move_has_cost_a_replica(dev: &Dev, killed: &[&str]) {
 fn new_nodes_fill_up_with_few_moves_and_a_drain_is_the_way_back() {
     let (dev, guest) = grown_cluster();
     wait_balanced(&dev);
-    let (count, least) = (
-        moves(&dev),
-        devices(&dev)[3..].iter().map(|[used, _]| used).sum::<f64>(),
-    );
+    let count = moves(&dev);
+    let least = devices(&dev)[3..].iter().map(|[used, _]| used).sum::<f64>();
     let moved: f64 = (1..=6)
         .map(|node| metric(&dev, &format!("node-{node}"), "cairn_node_copied_bytes_total"))
         .sum();
@@ -195,7 +193,9 @@ fn grown_volumes_fill_unequal_devices_as_far_as_status_says() {
     wait(&dev, || pool(&dev)["medium"] == "file");
     let writable = || json(&dev, &["status"])["pools"][0]["writable_bytes"].as_f64().unwrap();
     let mut guests = ["a", "b"].map(|name| Connection::open(&dev.socket(), name).unwrap());
-    let (data, mut written, mut promises) = (vec![7; MIB as usize], 0, vec![(0, writable())]);
+    let data = vec![7; MIB as usize];
+    let mut written = 0;
+    let mut promises = vec![(0, writable())];
     let error = loop {
         if let Err(error) = guests[written as usize % 2]
             .try_write(written / 2 * MIB, &data)

@@ -135,7 +135,8 @@ async fn the_library_lists_changes_across_a_rollback(dev: &Dev) {
 }
 
 fn a_clone_does_not_open_without_the_key_of_its_origin(dev: &Dev) {
-    let (kek, away) = (dev.path().join("keys/other.kek"), dev.path().join("away"));
+    let kek = dev.path().join("keys/other.kek");
+    let away = dev.path().join("away");
     run(dev.cairn(&["key", "create"]).arg(&kek)).expect_success();
     must(dev, "volume clone secret@a keyless");
     must(dev, "volume rekey secret --kek other");
@@ -147,7 +148,8 @@ fn a_clone_does_not_open_without_the_key_of_its_origin(dev: &Dev) {
 }
 
 fn a_chain_of_clones_outlives_its_origins(dev: &Dev, origin: &str, image: &[u8], name: &str) {
-    let (snapshot, second) = (format!("{name}@s"), format!("{name}2"));
+    let snapshot = format!("{name}@s");
+    let second = format!("{name}2");
     must(dev, &format!("volume clone {origin} {name}"));
     let mut middle = Disk::open(dev, name, image);
     middle.write(9000, 100, 6);

@@ -85,11 +85,14 @@ fn everything_acknowledged_survives_a_kill_of_everything() {
     let mut writers: Vec<Stamped> = (0..4).map(|w| Stamped::new(w * 4096, 256, w + 1)).collect();
     for round in 0..3 {
         let socket = dev.socket();
-        let (killed, steps) = (AtomicBool::new(false), AtomicU64::new(0));
+        let killed = AtomicBool::new(false);
+        let steps = AtomicU64::new(0);
         dev = std::thread::scope(|scope| {
             let mut handles = Vec::new();
             for stamped in &mut writers {
-                let (socket, killed, steps) = (&socket, &killed, &steps);
+                let socket = &socket;
+                let killed = &killed;
+                let steps = &steps;
                 handles.push(scope.spawn(move || {
                     let mut nbd = Connection::open(socket, "demo").unwrap();
                     while stamped.step(&mut nbd).is_ok() {

@@ -151,7 +151,8 @@ fn a_disk_of_an_odd_size_is_mirrored_copied_and_grown(dev: &Dev, name: &str, fla
 
 /// QEMU's storage migration from a file to a volume.
 fn mirror(dev: &Dev, image: &str, volume: &str) {
-    let (monitor, socket) = (dev.path().join(volume), dev.socket());
+    let monitor = dev.path().join(volume);
+    let socket = dev.socket();
     let mut command = Command::new("qemu-storage-daemon");
     command.args([
         format!("--blockdev=file,node-name=old,filename={image}"),
@@ -215,11 +216,14 @@ fn exports_and_their_clients_wait_for_metadata_servers_that_start_last() {
             .args(&["--metas", "1"]),
     );
     let certificate = qemu_credentials(&guest_certificate(&dev, "vm", "far", &[]));
-    let (meta, export) = (dev.kill("meta-1"), dev.kill("export"));
+    let meta = dev.kill("meta-1");
+    let export = dev.kill("export");
     dev.restart("export", &export);
     let remote = Export::with_tls(&dev);
     assert!(wait_until(PROGRAM_BOUND, || UnixStream::connect(dev.socket()).is_ok()));
-    let (near, far, none) = (dev.uri("near"), qemu_disk(remote.port(), "far"), dev.uri("none"));
+    let near = dev.uri("near");
+    let far = qemu_disk(remote.port(), "far");
+    let none = dev.uri("none");
     let io = ["-c", "write -P 7 0 4k", "-c", "read -P 7 0 4k"];
     std::thread::scope(|scope| {
         let served = [

@@ -25,7 +25,8 @@ fn growing_device_files_leave_room_for_the_metadata_servers() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let (image, place) = (dir.path().join("image"), dir.path().join("fs"));
+    let image = dir.path().join("image");
+    let place = dir.path().join("fs");
     File::create(&image).unwrap().set_len(720 << 20).unwrap();
     std::fs::create_dir(&place).unwrap();
     run(Command::new(tools::find("mkfs.ext4").unwrap()).arg("-qm0").arg(&image)).expect_success();

@@ -32,7 +32,8 @@ fn repository() -> &'static Path {
 }
 
 fn files(path: &str, extension: &str) -> Vec<PathBuf> {
-    let (mut paths, mut found) = (vec![repository().join(path)], Vec::new());
+    let mut paths = vec![repository().join(path)];
+    let mut found = Vec::new();
     while let Some(path) = paths.pop() {
         paths.extend(path.read_dir().into_iter().flatten().map(|entry| entry.unwrap().path()));
         found.extend(path.extension().is_some_and(|it| it == extension).then_some(path));
@@ -44,7 +45,9 @@ fn files(path: &str, extension: &str) -> Vec<PathBuf> {
 /// The commands of a page that run here, and the names of the tests that run its others.
 fn parse(page: &Path) -> (String, Vec<String>) {
     let text = fs::read_to_string(page).unwrap();
-    let (mut script, mut tests, mut is_excused) = (String::new(), Vec::new(), false);
+    let mut script = String::new();
+    let mut tests = Vec::new();
+    let mut is_excused = false;
     let mut lines = text.lines().map(str::trim);
     while let Some(line) = lines.next() {
         let comment = line.strip_prefix("<!-- ").and_then(|it| it.strip_suffix(" -->"));
@@ -69,7 +72,8 @@ fn run_page(page: &Path, script: &str, nodes: &str) {
     let tcp = format!("{}:10809", network.host(1));
     let options = DevOptions::new(cairn()).volumes(&["demo:64M"]);
     let dev = start_with(options.args(&["--nodes", nodes, "--nbd-tcp", &tcp]));
-    let (dir, work) = (dev.path().display(), dev.path().join("work"));
+    let dir = dev.path().display();
+    let work = dev.path().join("work");
     fs::create_dir(&work).unwrap();
     // Where the pages' paths and addresses are in this cluster.
     let script = script
@@ -78,7 +82,8 @@ fn run_page(page: &Path, script: &str, nodes: &str) {
         .replace("/etc/cairn/", &format!("{dir}/"))
         .replace("10.0.0.", network.host(0).to_string().trim_end_matches('0'));
     let programs = Path::new(cairn()).parent().unwrap().display();
-    let (scripts, path) = (page.parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let scripts = page.parent().unwrap().display();
+    let path = std::env::var("PATH").unwrap();
     let log = tempfile::NamedTempFile::new().unwrap();
     let output = || log.as_file().try_clone().unwrap();
     let mut bash = Command::new("bash");

@@ -194,7 +194,8 @@ impl Attacker {
     }
 
     fn copy(&self, layer: Layer, version: Version) -> Message {
-        let (range, bytes) = (first_block(), bytes::Bytes::from(vec![0xbb; 4096]));
+        let range = first_block();
+        let bytes = bytes::Bytes::from(vec![0xbb; 4096]);
         let content = Content::Data(range_checksums(self.holder.volume, range, &bytes)[0]);
         Message::Copy(Copy {
             holder: self.holder,
@@ -291,7 +292,9 @@ fn a_hostile_holder_reaches_the_head_and_nothing_more() {
 }
 
 fn it_joins_only_its_own_groups_and_devices(attacker: &mut Attacker) {
-    let (config, outsider, capability) = (attacker.look().0, attacker.outsider(), attacker.capability);
+    let config = attacker.look().0;
+    let outsider = attacker.outsider();
+    let capability = attacker.capability;
     attacker.members_answer(
         attacker.join(GroupIndex(1), ReplicaRole::InSync, config.clone()),
         REFUSED,
@@ -321,7 +324,8 @@ fn it_invents_no_epoch(dev: &Dev, attacker: &mut Attacker) {
 
 fn it_changes_no_snapshot(dev: &Dev, attacker: &mut Attacker) {
     let views = attacker.look().1;
-    let (cut, head) = (views.table.last_cut(), views.table.head());
+    let cut = views.table.last_cut();
+    let head = views.table.head();
     attacker.members_answer(attacker.views(views, Version::ZERO), None);
     attacker.members_answer(attacker.copy(Layer(0), cut), REFUSED);
     attacker.members_answer(attacker.hole(Layer(0), cut), None);
@@ -341,7 +345,8 @@ fn it_takes_no_snapshot_out_of_the_table(dev: &Dev, attacker: &mut Attacker) {
 }
 
 fn it_is_named_in_the_log_and_does_not_fill_it(dev: &Dev, attacker: &mut Attacker) {
-    let (outsider, seal) = (attacker.outsider(), Message::Seal(Seal::new(attacker.capability)));
+    let outsider = attacker.outsider();
+    let seal = Message::Seal(Seal::new(attacker.capability));
     attacker.connect(dev, outsider);
     for _ in 0..1000 {
         assert_eq!(attacker.ask(outsider, seal.clone()), REFUSED);
@@ -424,7 +429,8 @@ fn it_ends_no_origin(dev: &Dev, Attacker { runtime, meta, .. }: &Attacker) {
 
 /// It names a cut below a write, and withholds the table.
 fn its_false_snapshot_is_not_confirmed_and_harms_no_other(dev: &Dev, attacker: &mut Attacker) {
-    let (Holder { volume, generation }, head) = (attacker.holder, attacker.look().1.table.head());
+    let Holder { volume, generation } = attacker.holder;
+    let head = attacker.look().1.table.head();
     let [cut, above] = [1, 2].map(|seq| Version::new(generation, Seq::new(seq).unwrap()));
     attacker.members_answer(attacker.copy(head, above), None);
     let mut command = dev.cairn(&["snapshot", "create", "alpha/demo@b", "--timeout", "5s"]);
@@ -453,7 +459,8 @@ fn its_false_snapshot_is_not_confirmed_and_harms_no_other(dev: &Dev, attacker: &
 }
 
 fn it_has_no_empty_replica_admitted(dev: &Dev, attacker: &mut Attacker) {
-    let ((config, views), spare) = (attacker.look(), attacker.outsider());
+    let (config, views) = attacker.look();
+    let spare = attacker.outsider();
     ends(dev, 0, &format!("device drain {} --yes", config.in_sync[0].uuid));
     assert!(wait_until(WHOLE_BOUND, || attacker.look().0.stale.contains(&spare)));
     attacker.configure(&config.in_sync, &[spare]).unwrap();

@@ -127,7 +127,9 @@ fn each_problem_of_backups_ends_by_its_runbook() {
     let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:8M"]).args(&["--metas", "1"]));
     let set_clock = with_clock(&mut dev, "meta-1");
     wait_healthy(&dev);
-    let (runbook, store, aside) = (Runbook::of(&dev), dev.path().join("backups"), dev.path().join("aside"));
+    let runbook = Runbook::of(&dev);
+    let store = dev.path().join("backups");
+    let aside = dev.path().join("aside");
     write(&dev, "demo", 1, 1);
     says(
         &dev,

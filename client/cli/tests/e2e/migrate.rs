@@ -45,7 +45,8 @@ fn a_guest_moves_to_another_tls_export_while_it_runs() {
         return;
     }
     let dev = start(&["demo:256M"]);
-    let (here, there) = (Export::with_tls(&dev), Export::with_tls(&dev));
+    let here = Export::with_tls(&dev);
+    let there = Export::with_tls(&dev);
     let certificate = guest_certificate(&dev, "demo-guest", "demo", &[]);
     let mut source = over_tls(&guest, &here, &certificate, false);
     source.expect_work();

@@ -40,7 +40,8 @@ impl MemoryVolume {
     fn zero(&mut self, offset: usize, length: usize, may_discard: bool) {
         let end = offset + length;
         for block in offset / BLOCK..end.div_ceil(BLOCK) {
-            let (from, to) = (offset.max(block * BLOCK), end.min((block + 1) * BLOCK));
+            let from = offset.max(block * BLOCK);
+            let to = end.min((block + 1) * BLOCK);
             if to - from == BLOCK && may_discard {
                 self.blocks.remove(&block);
             } else if !may_discard || self.blocks.contains_key(&block) {
@@ -295,8 +296,10 @@ fn images_copied_in_and_out_are_the_same_and_holes_stay_holes() {
         return;
     }
     let server = Server::start();
-    let (source, copy) = (server.path("source.img"), server.path("copy.img"));
-    let (source, copy) = (source.to_str().unwrap(), copy.to_str().unwrap());
+    let source = server.path("source.img");
+    let copy = server.path("copy.img");
+    let source = source.to_str().unwrap();
+    let copy = copy.to_str().unwrap();
     image(Path::new(source));
     let uri = server.uri();
 

@@ -203,7 +203,8 @@ fn a_blank_disk_at_the_path_of_a_pulled_one_is_found_and_the_hints_for_a_lost_on
         let working = devices.as_array().unwrap().iter().find(|it| it["state"] == "up");
         working.map(|it| it["uuid"].clone())
     };
-    let (path, old) = (device_file(&dev, &a), uuid(&dev, &a).unwrap());
+    let path = device_file(&dev, &a);
+    let old = uuid(&dev, &a).unwrap();
     let swap = |path: &std::path::Path| {
         let blank = path.with_extension("blank");
         std::fs::File::create(&blank).unwrap().set_len(1 << 30).unwrap();
@@ -216,7 +217,8 @@ fn a_blank_disk_at_the_path_of_a_pulled_one_is_found_and_the_hints_for_a_lost_on
     wait_healthy(&dev);
 
     // The other disk is lost while its node is down, so it keeps its copy.
-    let (path, line) = (device_file(&dev, &b), dev.kill(&b));
+    let path = device_file(&dev, &b);
+    let line = dev.kill(&b);
     swap(&path);
     dev.restart(&b, &line);
     follow_hint(&dev, "cairn device drain");

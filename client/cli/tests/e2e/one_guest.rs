@@ -242,7 +242,8 @@ fn an_evicted_guest_is_fenced(dev: &Dev) {
 
 fn a_shared_volume_has_several_writers(dev: &Dev) {
     assert_eq!(json(dev, &["volume", "create", "s", "8M", "--shared"])["shared"], true);
-    let (mut a, mut b) = (Io::local(dev, "s"), Io::remote(dev, "s:b"));
+    let mut a = Io::local(dev, "s");
+    let mut b = Io::remote(dev, "s:b");
     a.does("write", 1);
     b.does("read", 1).does("write", 2);
     a.does("read", 2).does("write", 3).quit();

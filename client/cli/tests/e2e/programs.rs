@@ -65,7 +65,8 @@ fn an_image_goes_in_and_out_and_its_holes_stay_holes() {
     .expect_success();
 
     let files = tempfile::tempdir().unwrap();
-    let (image, back) = (files.path().join("in.img"), files.path().join("out.img"));
+    let image = files.path().join("in.img");
+    let back = files.path().join("out.img");
     let content = sparse_image(&image);
     run(Command::new("nbdcopy").arg(&image).arg(&uri)).expect_success();
     let (data, hole) = map_totals(&uri);
@@ -90,10 +91,12 @@ fn qemu_img_converts_both_ways_and_finds_no_difference() {
     let dev = start(&["demo:96M"]);
     let uri = dev.uri("demo");
     let files = tempfile::tempdir().unwrap();
-    let (raw, qcow) = (files.path().join("in.img"), files.path().join("out.qcow2"));
+    let raw = files.path().join("in.img");
+    let qcow = files.path().join("out.qcow2");
     let content = sparse_image(&raw);
     let qemu_img = |args: &[&str]| run(Command::new("qemu-img").args(args));
-    let (raw_name, qcow_name) = (raw.to_str().unwrap(), qcow.to_str().unwrap());
+    let raw_name = raw.to_str().unwrap();
+    let qcow_name = qcow.to_str().unwrap();
     qemu_img(&["convert", "-n", "-f", "raw", "-O", "raw", raw_name, &uri]).expect_success();
     qemu_img(&["compare", "-f", "raw", "-F", "raw", raw_name, &uri]).expect_success();
     qemu_img(&["convert", "-f", "raw", "-O", "qcow2", &uri, qcow_name]).expect_success();

@@ -284,7 +284,8 @@ fn a_node_that_is_added_takes_over_all_of_one_that_is_drained_under_load_and_no_
     const FILLER: std::ops::Range<u64> = 25_000..55_000;
     const SPAN: u64 = 250;
     let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:256M"]));
-    let (gone, wanted) = ("node-2", ["node-1", "node-3", "node-4"].map(str::to_string));
+    let gone = "node-2";
+    let wanted = ["node-1", "node-3", "node-4"].map(str::to_string);
     let mut regions = regions(25);
     let mut nbd = connect(&dev);
     for region in &mut regions {
@@ -494,7 +495,8 @@ fn a_resync_moves_what_differs_and_no_more() {
     };
     volume.fill();
     let line = dev.kill("node-2");
-    let (mut place, mut trims) = (2000, 0);
+    let mut place = 2000;
+    let mut trims = 0;
     let ejected = wait_until(WHOLE_BOUND, || {
         for _ in 0..100 {
             if place < 6000 {

@@ -72,7 +72,8 @@ fn a_recording_of_the_network_has_no_name_key_or_block() {
     })
     .unwrap();
     cluster.use_namespaces().unwrap();
-    let (file, log) = (dir.path().join("recording"), dir.path().join("tcpdump.log"));
+    let file = dir.path().join("recording");
+    let log = dir.path().join("tcpdump.log");
     let mut tcpdump = Command::new(tools::find("tcpdump").unwrap());
     tcpdump.args(["-n", "-U", "-B", "32768", "-w", "-", "-i", &cluster.bridge().unwrap()]);
     tcpdump

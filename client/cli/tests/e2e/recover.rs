@@ -78,7 +78,8 @@ pub(crate) fn recover(dev: &mut Dev, args: &str) {
 
 /// Waits for a backup of the present state. A server makes one by itself soon after its start.
 fn automatic_backup(dev: &mut Dev) -> PathBuf {
-    let (line, dir) = (dev.kill("meta-1"), dev.path().join("meta-1/backups"));
+    let line = dev.kill("meta-1");
+    let dir = dev.path().join("meta-1/backups");
     let files = || {
         let paths = fs::read_dir(&dir)
             .into_iter()
@@ -195,7 +196,8 @@ fn a_grown_volume_uses_all_devices_and_is_recovered_with_its_snapshots_and_its_c
 #[test]
 fn yesterdays_metadata_gives_no_new_volume_the_data_of_another() {
     let mut dev = start_with(options(&["--metas", "1"]));
-    let (live, yesterday) = (dev.path().join("meta-1"), dev.path().join("yesterday"));
+    let live = dev.path().join("meta-1");
+    let yesterday = dev.path().join("yesterday");
     let line = dev.kill("meta-1");
     copy(&live, &yesterday);
     dev.restart("meta-1", &line);
@@ -234,7 +236,8 @@ fn yesterdays_metadata_gives_no_new_volume_the_data_of_another() {
 #[test]
 fn an_old_copy_of_the_metadata_grants_no_generation_again() {
     let dir = start_with(options(&["--metas", "1"])).kill_all();
-    let (live, old) = (dir.path().join("meta-1"), dir.path().join("old"));
+    let live = dir.path().join("meta-1");
+    let old = dir.path().join("old");
     copy(&live, &old);
     let dev = Dev::start(options(&[]), dir).unwrap();
     disk(&dev, "demo").write(0, &[2; 8192]);
@@ -372,17 +375,13 @@ pub(crate) fn wait_revoked_kept(dev: &Dev, keys: u8) {
 /// and has no snapshot. And the export is revoked.
 async fn report_forgeries(dev: &Dev, incarnation: u64) {
     let [liar, export] = ["liar", "export.cairn"].map(|file| Credential::load(dev.path().join(file)).unwrap());
-    let (meta, state) = (
-        MetaClient::of(&liar),
-        Backup::load(&dev.path().join("safe")).unwrap().state,
-    );
-    let (id, device) = (
-        VolumeId(1),
-        DeviceId {
-            uuid: DeviceUuid([9; 16]),
-            incarnation: Incarnation(1),
-        },
-    );
+    let meta = MetaClient::of(&liar);
+    let state = Backup::load(&dev.path().join("safe")).unwrap().state;
+    let id = VolumeId(1);
+    let device = DeviceId {
+        uuid: DeviceUuid([9; 16]),
+        incarnation: Incarnation(1),
+    };
     let registered = meta.register_node(internal::RegisterNodeRequest {
         name: "liar".into(),
         run_id: vec![1; 16],

@@ -260,7 +260,8 @@ fn nonsense_on_every_socket_takes_nothing_down() {
         let _ = stream.read(&mut [0; 4096]);
         assert!(process::is_running(before["export"]), "the export died of {what}");
     }
-    let (me, device) = (operator(&dev), devices(&dev).1.remove(0).1);
+    let me = operator(&dev);
+    let device = devices(&dev).1.remove(0).1;
     for (_, bytes) in nonsense() {
         let mut stream = shake(&me, &device);
         let _ = stream.write_all(&bytes);

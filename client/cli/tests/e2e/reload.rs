@@ -49,7 +49,8 @@ pub(crate) fn hang_up(dev: &Dev, part: &str, words: &str) {
 #[test]
 fn metadata_servers_that_all_get_new_addresses_find_each_other() {
     let mut dev = start(&["demo:64M", "later:64M"]);
-    let (mut region, mut guest) = (Stamped::new(0, 20, 1), Connection::open(&dev.socket(), "demo").unwrap());
+    let mut region = Stamped::new(0, 20, 1);
+    let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     region.write_all(&mut guest).unwrap();
     // The export takes its addresses from the credential, and all others from the configuration.
     let file = edit(&dev, "export", |config| {
@@ -101,7 +102,8 @@ fn sighup_changes_what_can_change_and_ends_nothing() {
     parts
         .iter()
         .for_each(|part| starts_although_its_metrics_port_is_in_use(&mut dev, part));
-    let (mut region, mut guest) = (Stamped::new(0, 20, 1), Connection::open(&dev.socket(), "demo").unwrap());
+    let mut region = Stamped::new(0, 20, 1);
+    let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     region.write_all(&mut guest).unwrap();
     devices_come_and_go(&dev);
     a_scrub_begins_when_it_gets_a_rate(&dev);
@@ -203,8 +205,10 @@ fn opens(address: SocketAddr, token: &str) -> bool {
 }
 
 fn takes_a_log_a_filter_and_a_token(dev: &Dev, part: &str) {
-    let (first, second) = ("the-first-long-token", "the-second-long-token");
-    let (token, log) = (dev.path().join("token"), dev.path().join(format!("log/{part}.log")));
+    let first = "the-first-long-token";
+    let second = "the-second-long-token";
+    let token = dev.path().join("token");
+    let log = dev.path().join(format!("log/{part}.log"));
     whole_file::write(&token, 0o600, first).unwrap();
     let address = edit(dev, part, |config| {
         config.process.http_token_file = Some(token.clone());

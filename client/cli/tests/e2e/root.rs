@@ -84,7 +84,9 @@ fn the_root_is_replaced_under_load_and_waits_for_a_host_that_is_away() {
         ask(&dev, line);
     }
     wait_healthy(&dev);
-    let (mut guest, mut reader, (stop, stopped)) = (disk(&dev, "demo"), disk(&dev, "idle@s"), channel::<()>());
+    let mut guest = disk(&dev, "demo");
+    let mut reader = disk(&dev, "idle@s");
+    let (stop, stopped) = channel::<()>();
     let guest = std::thread::spawn(move || {
         let mut blocks = Stamped::new(0, 64, 1);
         while stopped.try_recv() == Err(TryRecvError::Empty) {
@@ -95,7 +97,9 @@ fn the_root_is_replaced_under_load_and_waits_for_a_host_that_is_away() {
         blocks
     });
 
-    let (away, node, stolen) = (dev.kill("node-3"), separate_node(&dev), load(&dev, "operator.cairn"));
+    let away = dev.kill("node-3");
+    let node = separate_node(&dev);
+    let stolen = load(&dev, "operator.cairn");
     refused(
         &dev,
         "--credential anna access rotate-root --out new",

@@ -48,7 +48,8 @@ fn configure(dev: &Dev, part: &str, old: &str, new: &str) {
 
 /// Restarts a part. Returns what sets its wall clock while it runs, to an offset such as `+2d`.
 pub(crate) fn with_clock(dev: &mut Dev, part: &str) -> impl Fn(&str) + use<> {
-    let (file, mut env) = (dev.path().join("clock"), crate::clocks::wrong_by(""));
+    let file = dev.path().join("clock");
+    let mut env = crate::clocks::wrong_by("");
     env.retain(|(name, _)| *name != "FAKETIME");
     env.push(("FAKETIME_TIMESTAMP_FILE", file.display().to_string()));
     env.push(("FAKETIME_CACHE_DURATION", "1".into()));
@@ -263,11 +264,9 @@ fn swap(dev: &Dev, node: &str) {
 fn disks_are_lost_or_forget() {
     let (mut dev, runbook) = start("1", "3");
     let mut guest = disk(&dev, "demo");
-    let (device, image, line) = (
-        device_file(&dev, "node-3"),
-        dev.path().join("image"),
-        dev.kill("node-3"),
-    );
+    let device = device_file(&dev, "node-3");
+    let image = dev.path().join("image");
+    let line = dev.kill("node-3");
     copy(&device, &image);
     dev.restart("node-3", &line);
     wait_healthy(&dev);
@@ -401,7 +400,8 @@ fn a_tenant_at_its_quotas_is_no_problem_of_the_operator() {
         ],
     );
     let is_only_the_tenants = || {
-        let (operator, tenant) = (ask(&dev, "status --check"), ask(&dev, "--credential shop status"));
+        let operator = ask(&dev, "status --check");
+        let tenant = ask(&dev, "--credential shop status");
         assert!(
             operator["state"] == "healthy" && operator["notices"][0]["subject"] == "shop",
             "{operator}"

@@ -71,7 +71,8 @@ impl Host {
     }
 
     fn setup_command(&self, line: &str) -> Command {
-        let (ip, number) = (self.ip, self.ip.octets()[3]);
+        let ip = self.ip;
+        let number = self.ip.octets()[3];
         self.command(&format!(
             "setup {line} --prefix . --skip space --address {ip} --name host{number}"
         ))
@@ -225,7 +226,8 @@ fn a_setup_that_is_killed_at_any_step_can_be_run_again() {
     leader.setup(new).expect_success();
     leader.start("meta");
     for nth in 1.. {
-        let (mut first, second) = (Host::new(&network, 2), Host::new(&network, 3));
+        let mut first = Host::new(&network, 2);
+        let second = Host::new(&network, 3);
         let mut was_cut = cut_off(&first, new, nth);
         first.setup(new).expect_success();
         // It starts only with the key of its metadata.
@@ -342,10 +344,8 @@ fn three_hosts_are_set_up_and_only_one_may_leave_a_guest() {
     drop(guest);
     ends(third.cairn("serve linger"), 0, "no guest needs");
 
-    let (name, export) = (
-        format!("host2:{}[", second.path("disk").display()),
-        first.read("export.log"),
-    );
+    let name = format!("host2:{}[", second.path("disk").display());
+    let export = first.read("export.log");
     assert!(export.contains(&format!(" {name}")), "{export}");
     for log in [export, second.read("node.log")] {
         // `start` has closed the socket.

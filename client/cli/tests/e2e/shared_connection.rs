@@ -103,7 +103,8 @@ fn serve_beside_a_hanging_disk(io_engine: &str) {
         return;
     }
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let (backing, mount) = (dir.path().join("backing"), dir.path().join("mount"));
+    let backing = dir.path().join("backing");
+    let mount = dir.path().join("mount");
     File::create(&backing).unwrap().set_len(1 << 30).unwrap();
     fs::create_dir(&mount).unwrap();
     let shim = Shim::start(&backing, &mount, 1).unwrap();

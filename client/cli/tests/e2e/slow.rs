@@ -69,8 +69,10 @@ impl Rig {
     }
 
     fn equip(&mut self, node: u8) {
-        let (cluster, part) = (&mut self.cluster, Part::Node(node));
-        let (backing, mount) = (cluster.device(node), cluster.dir().join(part.to_string()));
+        let cluster = &mut self.cluster;
+        let part = Part::Node(node);
+        let backing = cluster.device(node);
+        let mount = cluster.dir().join(part.to_string());
         File::create(&backing).unwrap().set_len(DEVICE_BYTES).unwrap();
         fs::create_dir(&mount).unwrap();
         let disk = Shim::start(&backing, &mount, 1).unwrap();
@@ -128,7 +130,8 @@ impl Rig {
 
     /// Writes so many requests of this size at once, and pauses, again and again.
     fn guest(&self, volume: &str, depth: u64, bytes: usize, pause_ms: u64) -> Repeated {
-        let (mut nbd, mut next) = (self.open(volume), 0);
+        let mut nbd = self.open(volume);
+        let mut next = 0;
         Repeated::start(move || {
             write_each(&mut nbd, next..next + depth, bytes as u64, bytes);
             next = (next + depth) % 256;
@@ -322,7 +325,8 @@ fn an_index_that_does_not_fit_and_a_starved_export_are_named() {
     rig.cluster.configure_nodes("memory = \"16MiB\"").unwrap();
     rig.begin();
     rig.cairn("volume create vm 4T --replicas 1");
-    let (mut nbd, mut rng) = (rig.open("vm"), Rng::new(1));
+    let mut nbd = rig.open("vm");
+    let mut rng = Rng::new(1);
     for first in (0..CHUNKS).step_by(100) {
         write_each(&mut nbd, first..first + 100, 64 << 20, 4096);
     }

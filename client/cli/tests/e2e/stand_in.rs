@@ -17,7 +17,8 @@ const BOUND: Duration = Duration::from_secs(180);
 
 /// qemu-nbd with a fresh sparse file.
 fn qemu_nbd(dir: &Path, mib: u64) -> Guarded {
-    let (image, socket) = (dir.join("image"), dir.join("sock"));
+    let image = dir.join("image");
+    let socket = dir.join("sock");
     fs::File::create(&image).unwrap().set_len(mib << 20).unwrap();
     let mut command = Command::new(tools::find("qemu-nbd").unwrap());
     command

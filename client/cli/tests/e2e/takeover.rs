@@ -42,10 +42,8 @@ fn open(dev: &Dev, export: &str) -> Connection {
 
 /// The client speaks to a relay.
 fn open_tcp(export: &Export, name: &str) -> Connection {
-    let (dir, far) = (
-        tempfile::tempdir().unwrap(),
-        TcpStream::connect(("127.0.0.1", export.port())).unwrap(),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let far = TcpStream::connect(("127.0.0.1", export.port())).unwrap();
     let listener = UnixListener::bind(dir.path().join("s")).unwrap();
     far.set_nodelay(true).unwrap();
     let copy = |from: &mut dyn io::Read, to: &mut dyn io::Write| io::copy(from, to);
@@ -109,7 +107,8 @@ fn connections_go_from_process_to_process() {
     let dev = start(&["unix:8M", "named:8M", "plain:8M", "idle:8M", "unused:8M", "tls:8M"]);
     ends(&dev, 0, "volume create shared 8M --shared --encrypt");
     let mut export = Export::start(&mut command(&dev));
-    let (mut idle, mut unused) = (open(&dev, "idle:a"), open(&dev, "unused"));
+    let mut idle = open(&dev, "idle:a");
+    let mut unused = open(&dev, "unused");
     idle.write(0, b"old");
     ends(&dev, 0, "snapshot create idle@old");
     idle.write(0, b"new");
@@ -225,7 +224,8 @@ fn a_take_over_that_fails_costs_the_guests_of_the_other_process_nothing() {
     }
 
     // A reader keeps `a` in the old process, while `b` moves. The new process dies.
-    let (mut reader, mut moved) = (open(&dev, "a:reader"), open(&dev, "b"));
+    let mut reader = open(&dev, "a:reader");
+    let mut moved = open(&dev, "b");
     reader.read(4096, 1);
     let new = half_replace(&dev, &export, "beside its guest");
     let third = run(&mut command(&dev));

@@ -22,7 +22,8 @@ pub(crate) fn start() -> Dev {
     let options = DevOptions::new(cairn()).volumes(&["demo:96M"]).device_size("64M");
     let dev = start_with(options.args(&["--metas", "1"]));
     for tenant in ["alpha", "beta"] {
-        let (roles, file) = ("provisioner,hypervisor,observer", dev.path().join(tenant));
+        let roles = "provisioner,hypervisor,observer";
+        let file = dev.path().join(tenant);
         ends(&dev, 0, &format!("tenant create {tenant}"));
         ends(
             &dev,

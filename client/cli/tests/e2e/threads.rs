@@ -45,7 +45,8 @@ fn status_and_metrics_say_what_each_thread_does() {
     for thread in 1..=3 {
         assert!(text.contains(&format!("thread {thread} of 3")), "{text}");
         let of_thread = |name: &str| {
-            let (name, label) = (format!("cairn_client_thread_{name}"), format!("thread=\"{thread}\""));
+            let name = format!("cairn_client_thread_{name}");
+            let label = format!("thread=\"{thread}\"");
             scrape::sum(&dev.metrics("export").unwrap(), &name, &label)
         };
         let has_worked = || of_thread("operations_total") > 0.0 && of_thread("busy_seconds_total") > 0.0;

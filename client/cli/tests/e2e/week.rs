@@ -16,7 +16,8 @@ fn an_operator_creates_grows_repairs_renumbers_and_recovers_a_cluster() {
     if !tools::available(&[("qemu-io", "qemu-utils")]) {
         return;
     }
-    let (dir, log) = (cluster_dir(), tempfile::NamedTempFile::new().unwrap());
+    let dir = cluster_dir();
+    let log = tempfile::NamedTempFile::new().unwrap();
     let output = || log.as_file().try_clone().unwrap();
     let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../guide/operate/week.sh"));
     script.arg(dir.path()).env("CAIRN", cairn());

@@ -92,9 +92,11 @@ fn the_store_of_each_level_is_restored_and_continued_in_its_own_format() {
 
 #[test]
 fn no_job_touches_a_series_of_a_later_format() {
-    let (mut later, request) = (written(), volume(1).request(1));
+    let mut later = written();
+    let request = volume(1).request(1);
     *format_of(&mut later) += 1;
-    let ((memory, store), series) = (open(later.clone()), request.series);
+    let (memory, store) = open(later.clone());
+    let series = request.series;
     for result in [
         back_up(&store, 9),
         finish(store.sweep(series, Duration::ZERO)).map(drop),

@@ -76,10 +76,8 @@ fn come_and_go(rig: &mut Rig) {
     };
     create(rig, group);
     for block in (0..6).rev() {
-        let (range, version) = (
-            range(0, block, 1),
-            Version::new(Generation::new(1).unwrap(), Seq::new(1).unwrap()),
-        );
+        let range = range(0, block, 1);
+        let version = Version::new(Generation::new(1).unwrap(), Seq::new(1).unwrap());
         let bytes = contents(range, version);
         let content = WriteContent::Data {
             checksums: range_checksums(group.volume, range, &bytes),
@@ -115,7 +113,8 @@ fn server_note(words: &'static str) -> StoreRequest {
 }
 
 fn story(seed: u64) -> Rig {
-    let (mut workload, mut prng) = (Workload::new(300, 2), Prng::new(seed));
+    let mut workload = Workload::new(300, 2);
+    let mut prng = Prng::new(seed);
     let mut work = |rig: &mut Rig, requests| {
         create(rig, GROUP);
         for _ in 0..requests {
@@ -183,7 +182,8 @@ fn content(rig: &mut Rig) -> Vec<u8> {
 }
 
 fn record() -> Samples {
-    let (known, mut fewest) = (known_types(decode_record), known_types(decode_record));
+    let known = known_types(decode_record);
+    let mut fewest = known_types(decode_record);
     for mut rig in (0..2000).map(story) {
         let commit = rig.store.checkpointed().0;
         let missing = &known
@@ -293,7 +293,8 @@ fn no_power_cut_leaves_a_new_record_under_an_old_superblock() {
             for cut in (0..8).map(Cut::Blocks).chain([Cut::Torn]) {
                 let mut device = moment.device.clone();
                 device.power_cut_as(cut, &mut rig.prng);
-                let (found, after) = (levels(&device), open(device));
+                let found = levels(&device);
+                let after = open(device);
                 assert_eq!(after.store.state(), StoreState::Open);
                 assert!(after.store.note(Subject::Server).is_none() || found == [Level(2); 3]);
                 assert_eq!(levels(&after.device), [found.into_iter().max().unwrap(); 3]);

@@ -7,7 +7,8 @@ use crate::golden;
 
 #[test]
 fn the_api_keeps_its_calls_fields_and_values() {
-    let (pool, mut lines) = (cairn_api::descriptors(), Vec::new());
+    let pool = cairn_api::descriptors();
+    let mut lines = Vec::new();
     for message in pool.all_messages() {
         lines.extend(message.fields().map(|field| {
             let label = if field.is_list() {

@@ -17,8 +17,11 @@ fn keys_are_written_and_read_as_before() {
         cluster: CLUSTER,
         volume: VolumeId(7),
     };
-    let (key, kek) = (VolumeKey::new(&std::array::from_fn(|at| at as u8)), Kek([2; 32].into()));
-    let (plain, mut block, gone) = ([5; BLOCK_BYTES], [0; BLOCK_BYTES], [Fingerprint([6; 32])]);
+    let key = VolumeKey::new(&std::array::from_fn(|at| at as u8));
+    let kek = Kek([2; 32].into());
+    let plain = [5; BLOCK_BYTES];
+    let mut block = [0; BLOCK_BYTES];
+    let gone = [Fingerprint([6; 32])];
     key.encrypt(9, &plain, &mut block);
     let written = [
         ("credential", CREDENTIAL.text().as_bytes().to_vec()),
@@ -40,7 +43,8 @@ fn keys_are_written_and_read_as_before() {
             revoked::keys_on(&kept["revoked keys"], &credential.roots, CLUSTER),
             gone
         );
-        let (wrapping, kek) = (Wrapping::decode(&kept["wrapped key"]), Kek::from_hex(&kept["key file"]));
+        let wrapping = Wrapping::decode(&kept["wrapped key"]);
+        let kek = Kek::from_hex(&kept["key file"]);
         let mut read = [0; BLOCK_BYTES];
         wrapping
             .unwrap()

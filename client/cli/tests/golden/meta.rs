@@ -44,7 +44,8 @@ fn commands_are_written_as_before_and_name_the_level_that_brought_them() {
 
 #[test]
 fn the_state_is_written_as_each_level_wrote_it() {
-    let (mut layouts, mut written) = (Facts::new(), Samples::new());
+    let mut layouts = Facts::new();
+    let mut written = Samples::new();
     for level in (1..=FEATURE_LEVEL.0).map(Level) {
         written.insert(
             format!("state at level {level}"),
@@ -139,7 +140,8 @@ fn collect(root: &Path, name: &str, files: &mut Samples) {
 /// The state after the last entry of the log.
 fn replay(dir: &Path) -> State {
     let mut store = SledLogStore::open(&dir.join("meta-1")).unwrap();
-    let (stored, mut state) = (store.load().unwrap(), store.load_state().unwrap());
+    let stored = store.load().unwrap();
+    let mut state = store.load_state().unwrap();
     let entries = stored
         .entries
         .iter()
@@ -150,7 +152,8 @@ fn replay(dir: &Path) -> State {
 }
 
 fn record() -> Samples {
-    let (dir, mut files) = (tempfile::tempdir().unwrap(), Samples::new());
+    let dir = tempfile::tempdir().unwrap();
+    let mut files = Samples::new();
     fs::create_dir(dir.path().join("unstarted")).unwrap();
     let mut cluster = cluster(dir.path());
     cluster.begin().unwrap();

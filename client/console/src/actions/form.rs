@@ -29,7 +29,8 @@ pub(crate) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
 }
 
 pub(super) async fn render(visit: &Visit<'_>, action: &Action, refusal: Option<Failure>) -> Page {
-    let (sent, on) = (&visit.params, visit.params.get("on"));
+    let sent = &visit.params;
+    let on = visit.params.get("on");
     let title = format!("{} {on}", action.label);
     // The browser script re-fetches the form on every keystroke only to update the displayed command, so skip the
     // preview then.

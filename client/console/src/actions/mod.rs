@@ -100,7 +100,8 @@ impl Runner {
 /// Handles a submitted action form by running its command. Roles are not checked here: the metadata servers reject
 /// unauthorised requests and record them in the audit log.
 pub(crate) async fn submit(visit: &Visit<'_>) -> Response {
-    let (console, sent) = (visit.console, &visit.params);
+    let console = visit.console;
+    let sent = &visit.params;
     let action = match Action::find(sent.get("what")) {
         Ok(action) => action,
         Err(failure) => return layout::render(visit, Page::failed(failure)),

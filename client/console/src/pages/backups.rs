@@ -16,7 +16,10 @@ use crate::widgets::*;
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     let (stores, series, open, recent) =
         tokio::join!(visit.stores(), visit.series(""), visit.jobs(true), visit.jobs(false));
-    let (stores, series, open, recent) = (stores?, series?, open?, recent?);
+    let stores = stores?;
+    let series = series?;
+    let open = open?;
+    let recent = recent?;
     let mut found = Vec::from_iter(
         series
             .series

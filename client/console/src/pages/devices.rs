@@ -67,8 +67,11 @@ fn node_state(node: &Node) -> Markup {
 
 pub(super) async fn grid(visit: &Visit<'_>) -> Result<Page, Failure> {
     let (all, loads) = tokio::join!(visit.nodes(), visit.device_loads());
-    let (all, loads, params) = (all?, loads.unwrap_or_default(), &visit.params);
-    let (by_latency, wanted) = (params.get("colour") == "latency", params.get("q"));
+    let all = all?;
+    let loads = loads.unwrap_or_default();
+    let params = &visit.params;
+    let by_latency = params.get("colour") == "latency";
+    let wanted = params.get("q");
     let mut tiles = Vec::new();
     for node in all
         .nodes
@@ -152,7 +155,9 @@ fn tile(device: &Device, load: Option<&DeviceLoad>, by_latency: bool) -> Markup 
 
 pub(super) async fn node(visit: &Visit<'_>) -> Result<Page, Failure> {
     let (all, loads) = tokio::join!(visit.nodes(), visit.device_loads());
-    let (all, loads, name) = (all?, loads.unwrap_or_default(), visit.params.get("name"));
+    let all = all?;
+    let loads = loads.unwrap_or_default();
+    let name = visit.params.get("name");
     let node = find_node(&all, name)?;
     let tools = html! {
         (button(visit, "scrub", name))

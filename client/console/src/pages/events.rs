@@ -11,7 +11,8 @@ use crate::source::{Known, Visit};
 use crate::widgets::*;
 
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
-    let (volume, wanted) = (visit.params.get("volume"), visit.params.get("q"));
+    let volume = visit.params.get("volume");
+    let wanted = visit.params.get("q");
     let answer = visit.events(volume, LISTED_MAX).await?;
     let matches = |it: &&Event| {
         [it.kind.as_str(), &it.message, it.cause(), it.by()]

@@ -103,7 +103,8 @@ pub(super) async fn all(visit: &Visit<'_>) -> Result<Page, Failure> {
 
 /// Renders the page for one problem, with its runbook section. Works even if no metadata server is reachable.
 pub(super) async fn one(visit: &Visit<'_>) -> Result<Page, Failure> {
-    let (code, subject) = (visit.params.get("code"), visit.params.get("subject"));
+    let code = visit.params.get("code");
+    let subject = visit.params.get("subject");
     let (nodes, heal) = tokio::join!(visit.nodes(), visit.explain_heal(""));
     let mut all = visit.status.iter().flat_map(|it| it.problems.iter().chain(&it.notices));
     let problem = all.find(|it| it.code == code && (subject.is_empty() || it.subject == subject));

@@ -22,7 +22,8 @@ fn of_volume(volume: &VolumeHealth) -> Markup {
         return html! {};
     };
     let sum = |part: fn(&Repair) -> u64| volume.repairs.iter().map(part).fold(0, u64::saturating_add);
-    let (copied, node) = (sum(|it| it.copied_bytes), first.node());
+    let copied = sum(|it| it.copied_bytes);
+    let node = first.node();
     let percent = text::percent(copied, copied.saturating_add(sum(|it| it.remaining_bytes)));
     let (doing, percent) = match first.state() {
         RepairState::AwaitingReturn => (format!("waits for {node}, then needs a spare device"), None),

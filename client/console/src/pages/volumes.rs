@@ -15,8 +15,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
-    let (params, status) = (&visit.params, visit.status.clone()?);
-    let (wanted, sort) = (params.get("q"), params.get("sort"));
+    let params = &visit.params;
+    let status = visit.status.clone()?;
+    let wanted = params.get("q");
+    let sort = params.get("sort");
     let order = if sort == "latency" {
         LoadOrder::Latency
     } else {

@@ -50,7 +50,8 @@ impl Controller {
     }
 
     async fn room(&self, class: &admin::CreateVolumeRequest) -> Result<Room, Status> {
-        let (mut medium, mut replicas) = (None, class.replicas);
+        let mut medium = None;
+        let mut replicas = class.replicas;
         if !class.profile.is_empty() {
             let all = self
                 .admitted()

@@ -38,10 +38,8 @@ impl Controller {
         request: CreateVolumeGroupSnapshotRequest,
     ) -> Result<CreateVolumeGroupSnapshotResponse, Status> {
         names::check(&request.name)?;
-        let (ids, mut labels) = (
-            &request.source_volume_ids,
-            parameters::of_snapshot(&request.parameters)?,
-        );
+        let ids = &request.source_volume_ids;
+        let mut labels = parameters::of_snapshot(&request.parameters)?;
         if ids.is_empty() {
             return Err(missing("source_volume_ids"));
         }
@@ -86,7 +84,8 @@ impl Controller {
         _: Call,
         request: GetVolumeGroupSnapshotRequest,
     ) -> Result<GetVolumeGroupSnapshotResponse, Status> {
-        let (handle, listed) = (GroupHandle::parse(&request.group_snapshot_id)?, &request.snapshot_ids);
+        let handle = GroupHandle::parse(&request.group_snapshot_id)?;
+        let listed = &request.snapshot_ids;
         let members = self.members(handle, listed).await?;
         if members.len() < listed.len() {
             return Err(mismatch(handle));

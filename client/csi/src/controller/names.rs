@@ -35,7 +35,8 @@ pub(super) fn clean(prefix: &str, name: &str) -> String {
         return format!("{prefix}{name}");
     }
     let words = name.split(|it| !is_plain(it)).filter(|word| !word.is_empty());
-    let (words, hash) = (String::from_iter(words.flat_map(|word| [word, "-"])), hash(name) >> 64);
+    let words = String::from_iter(words.flat_map(|word| [word, "-"]));
+    let hash = hash(name) >> 64;
     format!("{prefix}{words:.*}{hash:016x}", room.saturating_sub(16))
 }
 

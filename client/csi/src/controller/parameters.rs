@@ -131,7 +131,8 @@ impl Sizes {
     /// Returns `self` if the size limit allows `bytes`, rounded up to whole blocks. Otherwise returns `OUT_OF_RANGE`,
     /// naming `what` as needing that size.
     pub(super) fn admitting(self, bytes: u64, what: &str) -> Result<Sizes, Status> {
-        let (bytes, limit) = (rounded(bytes), self.limit);
+        let bytes = rounded(bytes);
+        let limit = self.limit;
         if bytes <= limit {
             return Ok(self);
         }

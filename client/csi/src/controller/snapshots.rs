@@ -61,7 +61,8 @@ impl Controller {
                     "there is a snapshot `{name}` of `{of}` already: choose another name"
                 )));
             }
-            let (mut turns, mut snapshots) = (vec![turn.clone()], Vec::new());
+            let mut turns = vec![turn.clone()];
+            let mut snapshots = Vec::new();
             // Lock the volumes in id order, so that two group snapshots cannot deadlock.
             for handle in wanted.volumes {
                 turns.push(this.source_turn(call, &turn, handle).await?);

@@ -21,7 +21,9 @@ use crate::turns::Turn;
 /// Prepares an attached device for mounting and returns its file system type. Formats the volume only if it has no data
 /// or an earlier format was interrupted (rule C2).
 pub(super) fn prepare(volume: &Volume, attached: &Attached, wanted: Option<FileSystem>) -> Result<FileSystem, Status> {
-    let (device, name, turn) = (&attached.device, &attached.device.name, &volume.turn);
+    let device = &attached.device;
+    let name = &attached.device.name;
+    let turn = &volume.turn;
     let file = lock(turn, &device.path)?;
     turn.waits_for(format!("a read of {}", device.path.display()));
     let mut first: Block = format::ZEROS;
@@ -40,7 +42,8 @@ pub(super) fn prepare(volume: &Volume, attached: &Attached, wanted: Option<FileS
         return refuse("has data, but neither ext4 nor XFS, so it is not formatted: use it as a raw block volume");
     };
     if let Some(wanted) = wanted.filter(|it| *it != found) {
-        let (found, wanted) = (found.name(), wanted.name());
+        let found = found.name();
+        let wanted = wanted.name();
         return refuse(&format!(
             "has {found}, so it is not formatted with {wanted}: ask for {found}"
         ));

@@ -36,7 +36,8 @@ type Image = Vec<(u64, Block)>;
 /// Returns the marker block that identifies an unfinished format of volume `id`. The marker includes the id, so a copy
 /// of it on another volume is not recognised.
 pub(super) fn mark(id: VolumeHandle) -> Block {
-    let (mut block, text) = (ZEROS, format!("cairn csi is formatting volume {id}\n"));
+    let mut block = ZEROS;
+    let text = format!("cairn csi is formatting volume {id}\n");
     block[..text.len()].copy_from_slice(text.as_bytes());
     block
 }
@@ -114,7 +115,9 @@ fn make_image(volume: &Volume, size: u64, file_system: FileSystem) -> Result<Ima
 }
 
 fn read_image(file: &File) -> io::Result<Image> {
-    let (mut image, mut offset, mut block) = (Image::new(), 0, ZEROS);
+    let mut image = Image::new();
+    let mut offset = 0;
+    let mut block = ZEROS;
     loop {
         offset = match rustix::fs::seek(file, SeekFrom::Data(offset)) {
             Err(Errno::NXIO) if matches!(image.first(), Some((0, _))) => return Ok(image),

@@ -117,7 +117,8 @@ fn unescape(text: &str) -> PathBuf {
 
 impl Options {
     pub(super) fn parse(given: &[String], is_read_only: bool) -> Options {
-        let (mut flags, mut data) = (MountFlags::empty(), Vec::new());
+        let mut flags = MountFlags::empty();
+        let mut data = Vec::new();
         flags.set(MountFlags::RDONLY, is_read_only);
         for option in given.iter().flat_map(|it| it.split(',')) {
             match option {
@@ -219,7 +220,8 @@ mod tests {
              8 2 43:128 / /kubelet/new rw - ext4 /dev/nbd4 rw,emergency_ro\n",
         );
         let of = |device| Vec::from_iter(table.of(Path::new::<str>(device)));
-        let (staged, raw) = (of("/dev/nbd0"), of("/dev/nbd1")[0]);
+        let staged = of("/dev/nbd0");
+        let raw = of("/dev/nbd1")[0];
         assert_eq!(staged[0].path, Path::new("/kubelet/a b"));
         assert!(table.is_same_place(staged[0], staged[1]) && !table.is_same_place(staged[0], raw));
         assert!(raw.is_read_only && raw.file_system.is_none());

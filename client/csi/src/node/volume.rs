@@ -137,7 +137,8 @@ impl Volume {
         let device = self
             .ask("to grow the device", block::grow(&self.export_dir, &device.path))
             .map_err(refusal)?;
-        let (name, capacity_bytes) = (&device.name, device.size.cast_signed());
+        let name = &device.name;
+        let capacity_bytes = device.size.cast_signed();
         if capacity_bytes < range.required_bytes || (1..capacity_bytes).contains(&range.limit_bytes) {
             let why = "only the controller expands a volume, and none shrinks";
             return Err(Status::out_of_range(format!(
@@ -266,14 +267,16 @@ impl Volume {
         ) {
             return Ok(());
         }
-        let (devices, table) = (self.devices()?, Table::read()?);
+        let devices = self.devices()?;
+        let table = Table::read()?;
         let staged = table.at(staging);
         let living = devices.iter().filter(|it| self.owns(it) && it.state != State::Lost);
         let mut mounts = living.flat_map(|it| table.of(&it.path));
         let Some(other) = mounts.find(|it| staged.is_none_or(|staged| !table.is_same_place(it, staged))) else {
             return Ok(());
         };
-        let (other, mode) = (other.path.display(), mode.as_str_name());
+        let other = other.path.display();
+        let mode = mode.as_str_name();
         Err(Status::failed_precondition(format!(
             "the volume is in use at {other}, and {mode} allows one user"
         )))
@@ -410,7 +413,8 @@ fn fits(entry: &Entry, capability: &Capability, options: &Options) -> bool {
 }
 
 fn occupied(entry: &Entry) -> Status {
-    let (path, device) = (entry.path.display(), entry.device.display());
+    let path = entry.path.display();
+    let device = entry.device.display();
     let access = if entry.is_read_only { "read-only" } else { "writable" };
     let kind = entry.file_system.map_or("", |it| it.name());
     let mount = format!("{access} {kind}");

@@ -129,7 +129,8 @@ async fn scan(device: &Device) {
 /// Runs `work` on a detached thread, with a timeout, because the kernel may block the thread for as long as the device
 /// has pending I/O.
 async fn apart(device: &Device, work: fn(&Device) -> Result<(), AttachError>) -> Result<(), AttachError> {
-    let (device, (reply, result)) = (device.clone(), oneshot::channel());
+    let device = device.clone();
+    let (reply, result) = oneshot::channel();
     std::thread::Builder::new().spawn(move || reply.send(work(&device)))?;
     let result = timeout(BLOCK_STEP_DEADLINE, result).await.ok().and_then(Result::ok);
     result.unwrap_or_else(|| Err(AttachError::InUse("requests of it wait".to_string())))

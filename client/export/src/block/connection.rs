@@ -471,7 +471,8 @@ impl Link {
     }
 
     fn take_requests(&mut self, cx: &mut Context<'_>, stage: Stage) -> io::Result<()> {
-        let (transmission, has_failed) = (&mut self.transmission, matches!(stage, Stage::Failed { .. }));
+        let transmission = &mut self.transmission;
+        let has_failed = matches!(stage, Stage::Failed { .. });
         while has_failed || (stage == Stage::InSession && cx.has_room(transmission.is_idle())) {
             match transmission.next_input() {
                 None => break,

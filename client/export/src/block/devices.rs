@@ -81,7 +81,8 @@ impl Devices {
 
     /// Reloads the record files and remembers the devices that this process does not serve yet.
     pub(crate) fn find_records(&self) -> io::Result<()> {
-        let (mut found, mut table) = (self.records.load()?, self.table());
+        let mut found = self.records.load()?;
+        let mut table = self.table();
         table.by_guest.retain(|_, it| it.handle.status.has_changed().is_ok());
         found.retain(|it| !table.by_guest.contains_key(&it.device.guest));
         table.awaited = found;
@@ -99,7 +100,8 @@ impl Devices {
         let records = Vec::from_iter(self.table().awaited.extract_if(.., |it| is_given(it.device.volume)));
         for mut record in records {
             self.records.refresh(&mut record);
-            let (device, client) = (&record.device, Client::Block(record.guest().0));
+            let device = &record.device;
+            let client = Client::Block(record.guest().0);
             let parcel = parcels.extract_if(.., |it| it.state.client == client).next();
             let id = (VolumeId(device.volume), record.snapshot.map(Layer));
             let disk = takeover::Disk::new(id, &device.name, device.read_only);
@@ -205,7 +207,8 @@ impl Devices {
             .await
         {
             Ok((hangup, has_data)) => {
-                let (device, is_new) = (keeper.device(), true);
+                let device = keeper.device();
+                let is_new = true;
                 tracing::info!(volume = device.name, "attached as {}", device.path.display());
                 self.keep(keeper.clone(), Some(hangup));
                 // If the caller has disconnected, no program would know about the device, and it would hold the volume
@@ -265,7 +268,8 @@ impl Devices {
     }
 
     async fn grow(&self, keeper: &Keeper) -> Result<Device, AttachError> {
-        let (device, lookup) = (keeper.device(), keeper.record().lookup());
+        let device = keeper.device();
+        let lookup = keeper.record().lookup();
         let size = self.open(device.name, lookup).await?.0.now().size;
         if device.driver == Driver::Loop && size > device.size {
             return Err(AttachError::Refused(
@@ -308,7 +312,8 @@ impl Devices {
     }
 
     fn keep(self: &Arc<Self>, keeper: Arc<Keeper>, hangup: Option<Hangup>) {
-        let (devices, guest) = (self.clone(), keeper.device().guest);
+        let devices = self.clone();
+        let guest = keeper.device().guest;
         self.table().by_guest.insert(guest.clone(), keeper.clone());
         tokio::spawn(async move {
             keeper.run(hangup).await;

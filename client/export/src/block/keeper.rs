@@ -51,7 +51,8 @@ impl Keeper {
 
     /// Returns the current description and state of the block device.
     pub(super) fn device(&self) -> Device {
-        let (record, status) = (self.record().clone(), self.handle.now());
+        let record = self.record().clone();
+        let status = self.handle.now();
         let mut device = record.waiting(&status.reason);
         if device.state != State::Lost {
             device.state = status.state;
@@ -85,7 +86,8 @@ impl Keeper {
         self.note(|_| ())?;
         self.begin(plug);
         let has_data = self.has_data().await?;
-        let ((socket, hangup), scratch) = (self.serve_socket()?, self.records.0.clone());
+        let (socket, hangup) = self.serve_socket()?;
+        let scratch = self.records.0.clone();
         let path = self.in_kernel(move |it| kernel::create(it, socket, &scratch)).await?;
         self.note(|record| record.device.path = path)?;
         self.resize().await?;
@@ -105,9 +107,11 @@ impl Keeper {
 
     /// Returns whether the volume may contain data, by querying its block status from start to end.
     pub(super) async fn has_data(&self) -> Result<bool, AttachError> {
-        let (size, mut offset) = (self.wait_served(|_| true).await?.size, 0);
+        let size = self.wait_served(|_| true).await?.size;
+        let mut offset = 0;
         while offset < size {
-            let (length, (reply, result)) = (size - offset, oneshot::channel());
+            let length = size - offset;
+            let (reply, result) = oneshot::channel();
             self.handle
                 .send(Order::Submit(VolumeOp::BlockStatus { offset, length }, reply));
             let result = timeout(BLOCK_STEP_DEADLINE, result).await;
@@ -142,9 +146,11 @@ impl Keeper {
     /// cannot be given a new socket. A resize therefore starts only while requests are completing, and the export does
     /// not exit until it is done.
     async fn resize(&self) -> io::Result<()> {
-        let (is_ending, status) = (self.is_ending.clone().read_owned().await, self.handle.status.clone());
+        let is_ending = self.is_ending.clone().read_owned().await;
+        let status = self.handle.status.clone();
         let resize = move |device: &Device| {
-            let (is_ending, size, status) = (is_ending, kernel::size(device)?, status.borrow().clone());
+            let size = kernel::size(device)?;
+            let status = status.borrow().clone();
             match device.driver == Driver::Nbd && status.size > size && (status.is_flowing || size == 0) {
                 _ if *is_ending => Err(io::Error::other(SHUTTING_DOWN)),
                 true => kernel::nbd::resize(device, status.size),
@@ -174,7 +180,8 @@ impl Keeper {
 
     async fn say_goodbye(&self) {
         let say = || {
-            let (record, (reply, said)) = (self.record(), oneshot::channel());
+            let record = self.record();
+            let (reply, said) = oneshot::channel();
             let volume = VolumeId(record.device.volume);
             self.handle.send(Order::Goodbye(volume, record.guest(), reply));
             async move { drop(timeout(BLOCK_GOODBYE_DEADLINE, said).await) }
@@ -231,7 +238,8 @@ impl Keeper {
     /// Performs one supervision step: reconnects, resizes or removes the device as needed. Returns whether the device
     /// still exists.
     async fn tend(&self, hangup: &mut Option<Hangup>) -> io::Result<bool> {
-        let (device, mut exists) = (self.device(), self.record().has_device());
+        let device = self.device();
+        let mut exists = self.record().has_device();
         if exists && hangup.is_none() && device.driver == Driver::Loop {
             exists = kernel::is_ours(&device)?;
             self.retire("a loop device does not outlive its export").await?;
@@ -253,7 +261,8 @@ impl Keeper {
     /// Creates a socket pair and starts serving one end. Returns the kernel's end and a receiver that fires when the
     /// socket closes.
     fn serve_socket(&self) -> io::Result<(UnixStream, Hangup)> {
-        let (record, (ended, hangup)) = (self.record(), oneshot::channel());
+        let record = self.record();
+        let (ended, hangup) = oneshot::channel();
         let (own, theirs) = kernel::socket_pair(&record.device)?;
         self.handle
             .send(Order::Serve(own, Vec::new(), record.device.read_only, ended));

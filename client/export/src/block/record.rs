@@ -61,7 +61,8 @@ impl Records {
 
     /// Reads all record files. Each device's path is set to where the kernel currently shows its guest name (B2).
     pub(super) fn load(&self) -> io::Result<Vec<Record>> {
-        let (mut records, mut paths) = (Vec::new(), kernel::paths_by_guest()?);
+        let mut records = Vec::new();
+        let mut paths = kernel::paths_by_guest()?;
         for entry in fs::read_dir(&self.0)? {
             let file = entry?.path();
             if file.extension().is_none_or(|it| it != "json") {

@@ -59,7 +59,8 @@ impl Freezes {
 
 impl Freeze {
     fn begin(export: Arc<Shared>, order: FreezeOrder) -> Freeze {
-        let ((sender, answer), thaw) = (watch::channel(None), Arc::new(Notify::new()));
+        let (sender, answer) = watch::channel(None);
+        let thaw = Arc::new(Notify::new());
         let freeze = Freeze {
             thaw: thaw.clone(),
             answer,

@@ -55,8 +55,10 @@ pub(crate) async fn tend(export: Arc<Shared>, meta: MetaClient, id: ExportId) {
 }
 
 async fn report(export: &Arc<Shared>, meta: MetaClient, id: ExportId) {
-    let (roster, mut freezes) = (&export.roster, Freezes::default());
-    let (mut last_event, mut listed) = (0, Instant::now());
+    let roster = &export.roster;
+    let mut freezes = Freezes::default();
+    let mut last_event = 0;
+    let mut listed = Instant::now();
     loop {
         if listed.elapsed() >= OFFER_AGAIN {
             (last_event, listed) = (0, Instant::now());

@@ -135,7 +135,8 @@ impl Roster {
     /// Records that `guest` has connected to `socket`. The guest counts as connected until the returned token is
     /// dropped.
     pub(crate) fn link(&self, socket: &str, guest: &Guest, user: u32) -> Arc<()> {
-        let (mut state, connected) = (self.state(), Arc::new(()));
+        let mut state = self.state();
+        let connected = Arc::new(());
         let has_room = state.links.len() < REMEMBERED_MAX || state.links.contains_key(socket);
         if let Some(process) = guest.process
             && self.is_for_libvirt
@@ -158,7 +159,8 @@ impl Roster {
     /// Returns the disconnected socket that is most overdue for a reconnect attempt, if any, and schedules its next
     /// attempt.
     pub(super) fn next_broken_link(&self) -> Option<(String, Link)> {
-        let (mut state, now) = (self.state(), Instant::now());
+        let mut state = self.state();
+        let now = Instant::now();
         let broken = state.links.iter_mut().filter(|(_, it)| it.1.strong_count() == 0);
         let timed = broken.map(|(socket, (link, _, due))| (socket, *link, due.get_or_insert(now + RECONNECT_PAUSE.0)));
         let (socket, link, due) = timed.min_by_key(|it| *it.2).filter(|it| *it.2 <= now)?;
@@ -265,7 +267,9 @@ impl Roster {
         if !std::mem::take(&mut state.is_unsaved) {
             return;
         }
-        let (sizes, guests, links) = (state.sizes.clone(), state.guests.clone(), state.links.clone());
+        let sizes = state.sizes.clone();
+        let guests = state.guests.clone();
+        let links = state.links.clone();
         drop(state);
         let links = links
             .iter()

@@ -44,7 +44,8 @@ impl Places {
     /// Allocates one of `total` connection slots and returns its key. As in a [`cairn_trust::pool`], a client must hold
     /// fewer slots than are still free.
     pub(super) fn take(&mut self, total: usize, client: Client, process: Option<u32>) -> Result<usize, String> {
-        let (all, own) = (self.0.len(), self.of(client).count());
+        let all = self.0.len();
+        let own = self.of(client).count();
         if all + own >= total {
             return Err(format!(
                 "this client has {own} of the export's {all} connections already: close some, or raise \

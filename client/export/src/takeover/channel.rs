@@ -60,7 +60,8 @@ impl Channel {
     }
 
     pub(super) async fn receive(&self) -> io::Result<(Message, Option<OwnedFd>)> {
-        let (mut length, mut file) = ([0; 4], None);
+        let mut length = [0; 4];
+        let mut file = None;
         self.fill(&mut length, &mut file).await?;
         let length = u32::from_le_bytes(length) as usize;
         if length > TAKEOVER_MESSAGE_BYTES_MAX {

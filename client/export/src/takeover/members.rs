@@ -76,7 +76,8 @@ impl Members {
     }
 
     pub(crate) fn add(&self) -> Member {
-        let (mut table, (sender, steps)) = (self.table(), mpsc::unbounded_channel());
+        let mut table = self.table();
+        let (sender, steps) = mpsc::unbounded_channel();
         table.last_key += 1;
         let key = table.last_key;
         table.entries.insert(
@@ -192,7 +193,8 @@ impl Member {
         cx: &Context<'_>,
         answer: Result<Box<VolumeDescription>, OpenError>,
     ) -> Result<Box<VolumeDescription>, OpenError> {
-        let (volume, mut table) = (answer?, self.members.table());
+        let volume = answer?;
+        let mut table = self.members.table();
         if !table.withheld.contains(&volume.id.0) {
             return Ok(volume);
         }
@@ -204,7 +206,8 @@ impl Member {
     /// because the new process may already serve the disk.
     pub(crate) fn enter(&self, disk: Disk) -> bool {
         let mut table = self.members.table();
-        let (is_sealed, entry) = (table.is_sealed, self.entry(&mut table));
+        let is_sealed = table.is_sealed;
+        let entry = self.entry(&mut table);
         if !is_sealed {
             entry.disk = Some(disk);
         }

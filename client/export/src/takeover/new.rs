@@ -179,7 +179,8 @@ impl Predecessor {
     }
 
     fn serve(&mut self, devices: Option<&Arc<Devices>>, is_given: impl Fn(u64) -> bool) {
-        let (mut parcels, prepared) = (std::mem::take(&mut self.parcels), std::mem::take(&mut self.prepared));
+        let mut parcels = std::mem::take(&mut self.parcels);
+        let prepared = std::mem::take(&mut self.prepared);
         for parcel in parcels.extract_if(.., |it| matches!(it.state.client, Client::Nbd(_))) {
             if let Some(volume) = prepared.get(&parcel.state.disk.id()) {
                 self.send(Job::Adopt(parcel, volume.clone()));

@@ -88,7 +88,8 @@ impl Giver {
         loop {
             for (volume, disks) in std::mem::take(&mut kept) {
                 if let Err(why) = self.give_volume(channel, volume, &disks).await? {
-                    let (name, pause) = (disks.first().map(|it| it.name.as_str()), TAKEOVER_AGAIN.as_secs());
+                    let name = disks.first().map(|it| it.name.as_str());
+                    let pause = TAKEOVER_AGAIN.as_secs();
                     tracing::warn!(
                         volume = name,
                         "the old process keeps the volume for {pause} s more: {why}"
@@ -196,7 +197,8 @@ impl Giver {
 
 async fn send_listeners(channel: &Channel, listeners: &[Passed]) -> io::Result<()> {
     for Passed { place, inode, socket } in listeners {
-        let (place, inode) = (place.clone(), *inode);
+        let place = place.clone();
+        let inode = *inode;
         channel
             .demand(Message::Listener { place, inode }, Some(socket.as_fd()))
             .await?;

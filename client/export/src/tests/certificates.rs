@@ -93,7 +93,8 @@ fn requests_that_wait_within_tls_are_served_without_a_word_of_the_kernel() {
 #[test]
 fn a_connection_ends_with_its_certificate_and_survives_a_new_key_of_the_export() {
     let world = tls_world();
-    let (kept, revoked) = (owner(Role::Guest, None), owner(Role::Guest, None));
+    let kept = owner(Role::Guest, None);
+    let revoked = owner(Role::Guest, None);
     let expiring = owner(Role::Guest, Some(UnixTime::now().as_secs() + 4));
     let [mut third, mut second, mut first] =
         [&expiring, &revoked, &kept].map(|guest| open(&world, guest, "disk").unwrap());
@@ -113,10 +114,8 @@ fn a_certificate_counts_once_the_revoked_keys_are_known_and_only_for_what_it_nam
     // This export would serve all volumes to a client without TLS.
     let mut config = ExportConfig::default();
     config.access.plain_tcp = true;
-    let (world, guest) = (
-        World::of(owner(Role::Hypervisor, None), config),
-        owner(Role::Guest, None),
-    );
+    let world = World::of(owner(Role::Hypervisor, None), config);
+    let guest = owner(Role::Guest, None);
     assert_refused(open(&world, &guest, "disk"), "which certificates are revoked");
     world.identity.set_revoked_known();
     assert!(open(&world, &guest, "disk").is_ok());
@@ -127,7 +126,8 @@ fn a_certificate_counts_once_the_revoked_keys_are_known_and_only_for_what_it_nam
 
 #[test]
 fn neither_unauthenticated_peers_nor_one_guest_take_all_places() {
-    let (world, greedy) = (tls_world(), owner(Role::Guest, None));
+    let world = tls_world();
+    let greedy = owner(Role::Guest, None);
     let _held: Vec<Client> = (0..CONNECTIONS_PER_KEY_MAX)
         .map(|_| open(&world, &greedy, "disk").unwrap())
         .collect();
@@ -146,7 +146,8 @@ fn neither_unauthenticated_peers_nor_one_guest_take_all_places() {
 #[test]
 fn an_unauthenticated_peer_has_few_bytes_and_little_time() {
     let world = tls_world();
-    let (mut silent, mut talker) = (greeted(&world), greeted(&world));
+    let mut silent = greeted(&world);
+    let mut talker = greeted(&world);
     let mut long = b"IHAVEOPT\0\0\0\x63".to_vec();
     long.put_u32(UNAUTHENTICATED_BYTES_MAX as u32);
     long.put_bytes(0, UNAUTHENTICATED_BYTES_MAX);

@@ -53,7 +53,8 @@ impl Client {
         self.stream.write_all(&out).unwrap();
         loop {
             let header = self.read(20);
-            let (kind, length) = ((&header[12..]).get_u32(), (&header[16..]).get_u32());
+            let kind = (&header[12..]).get_u32();
+            let length = (&header[16..]).get_u32();
             let data = self.read(length as usize);
             match kind {
                 1 => return Ok(self),

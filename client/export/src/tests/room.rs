@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn a_volume_without_room_is_given_no_more() {
     let world = World::start();
-    let (mut client, mut other) = (world.client(), world.client());
+    let mut client = world.client();
+    let mut other = world.client();
     world.change(|shared| (shared.hold, shared.room) = (true, Some(3)));
     for cookie in 0..50 {
         client.send(WRITE, cookie, cookie * 512, 512, &[cookie as u8; 512]);

@@ -13,7 +13,8 @@ fn all_connections_of_a_volume_meet_on_one_thread_and_another_volume_gets_anothe
     world.client().write_at(0, &[1; 512]);
     wait("it is closed", || world.count("close") == 1);
     let mut other = Client::connect(&world.socket(), "other");
-    let (mut unix, mut tcp) = (world.client(), Client::connect_tcp(world.port));
+    let mut unix = world.client();
+    let mut tcp = Client::connect_tcp(world.port);
     other.write_at(512, &[2; 512]);
     unix.write_at(1024, &[3; 512]);
     assert_eq!(tcp.read_at(1024, 512), [3; 512]);

@@ -305,7 +305,8 @@ impl Connection {
         message: &Message,
         files: Vec<OwnedFd>,
     ) -> Result<(), Over> {
-        let (mut files, mut mappings) = (files.into_iter(), Vec::new());
+        let mut files = files.into_iter();
+        let mut mappings = Vec::new();
         for (window, file) in message.windows().into_iter().zip(&mut files) {
             mappings.push(self.mapper.map(file, window)?);
         }
@@ -392,7 +393,8 @@ impl Connection {
     /// Logs the end of the connection and ends its session. In-flight requests stay marked in shared memory, so that
     /// the next export replays them.
     fn end(&mut self, cx: &mut Context<'_>, over: &Over) {
-        let (socket, from) = (&self.name, &self.guest.words);
+        let socket = &self.name;
+        let from = &self.guest.words;
         if matches!(over, Over::Closed | Over::Io(_)) && self.device.is_unused() && cx.may_log() {
             tracing::warn!(
                 socket,

@@ -46,7 +46,8 @@ static AIO: LazyLock<io::Result<Aio>> = LazyLock::new(|| {
 
 impl Aio {
     fn new() -> io::Result<Aio> {
-        let (mut context, null) = (0, File::open("/dev/null")?);
+        let mut context = 0;
+        let null = File::open("/dev/null")?;
         // SAFETY: The kernel writes one `aio_context_t`.
         match unsafe { libc::syscall(libc::SYS_io_setup, SIGNALS_UNCOLLECTED_MAX, &raw mut context) } {
             0 => Ok(Aio { context, null }),
@@ -76,7 +77,8 @@ impl Aio {
     #[cold]
     fn collect(&self) {
         let mut events = [[0u64; 4]; SIGNALS_UNCOLLECTED_MAX];
-        let (count, no_timeout) = (events.len(), ptr::null::<libc::timespec>());
+        let count = events.len();
+        let no_timeout = ptr::null::<libc::timespec>();
         // SAFETY: `events` has space for `count` `io_event`s. With a minimum of 0 events the call does not block.
         unsafe {
             libc::syscall(
@@ -125,7 +127,8 @@ mod tests {
 
     #[test]
     fn each_signal_arrives_and_a_full_counter_is_refused() {
-        let (file, mut count) = (check(eventfd(0, EventfdFlags::CLOEXEC).unwrap()).unwrap(), [0; 8]);
+        let file = check(eventfd(0, EventfdFlags::CLOEXEC).unwrap()).unwrap();
+        let mut count = [0; 8];
         (0..10_000).for_each(|_| signal(&file).unwrap());
         rustix::io::read(&file, &mut count).unwrap();
         assert_eq!(u64::from_ne_bytes(count), 10_000);

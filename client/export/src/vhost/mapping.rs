@@ -70,7 +70,8 @@ impl Mapper {
     /// Maps `window` of `file`. An untrusted hypervisor's file must be sealed or on hugetlbfs, which guarantees that it
     /// is in memory: a page fault on a disk or network file could block forever.
     pub(super) fn map(&self, file: OwnedFd, window: Window) -> io::Result<Mapping> {
-        let (small_page_bytes, seals) = (bus_error::prepare()?, fcntl_get_seals(&file));
+        let small_page_bytes = bus_error::prepare()?;
+        let seals = fcntl_get_seals(&file);
         let system = seals.and_then(|_| fstatfs(&file)).ok();
         let huge_page_bytes = system
             .filter(|it| it.f_type as u32 == HUGETLBFS_MAGIC)
@@ -81,7 +82,8 @@ impl Mapper {
                 "the guest's memory can shrink: use a sealed memfd, or set `vhost_unsealed = true` under [export]",
             ));
         }
-        let (file, end) = (File::from(file), window.offset + window.bytes);
+        let file = File::from(file);
+        let end = window.offset + window.bytes;
         if file.metadata()?.len() < end {
             return Err(io::Error::other("a region of memory is longer than its file"));
         }
@@ -202,7 +204,8 @@ mod tests {
         assert_eq!((mapping.load(5), mapping.load(8)), (Err(Fault), Err(Fault)));
         assert_eq!(mapping.write(7, &[1, 1]), Err(Fault));
 
-        let (mapper, file) = (Mapper::new(0, true), unsealed());
+        let mapper = Mapper::new(0, true);
+        let file = unsealed();
         let mapping = mapper.map(file.try_clone().unwrap(), window(0, 8192)).unwrap();
         ftruncate(&file, 4096).unwrap();
         assert_eq!((mapping.load(0), mapper.is_lost()), (Ok(0), false));

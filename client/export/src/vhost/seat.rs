@@ -65,7 +65,8 @@ impl Seat {
     }
 
     pub(super) fn take(&self, description: &str, socket: BorrowedFd<'_>) -> io::Result<Sitting> {
-        let (description, socket) = (description.to_string(), socket.try_clone_to_owned()?);
+        let description = description.to_string();
+        let socket = socket.try_clone_to_owned()?;
         let mut state = self.state();
         state.last_serial += 1;
         let serial = state.last_serial;
@@ -112,7 +113,8 @@ mod tests {
     fn a_detach_is_one_goodbye_whether_it_comes_before_or_after_the_end_of_the_connection() {
         let absent = Some((VolumeId(1), GuestName::of_id("a")));
         for is_detached_first in [false, true] {
-            let (seat, (ours, theirs)) = (Seat::default(), UnixStream::pair().unwrap());
+            let seat = Seat::default();
+            let (ours, theirs) = UnixStream::pair().unwrap();
             let sitting = seat.take("a", ours.as_fd()).unwrap();
             assert_eq!(seat.client().as_deref(), Some("a"));
             theirs.shutdown(Shutdown::Both).unwrap();

@@ -195,7 +195,8 @@ impl Sockets {
         };
         let watched = cx.watch(self.sockets.vacant_key(), &listener, Interest::READABLE);
         watched.map_err(|error| failed(&error))?;
-        let (name, seat) = (name.to_string(), Seat::default());
+        let name = name.to_string();
+        let seat = Seat::default();
         self.sockets.insert(Socket {
             listener,
             name,

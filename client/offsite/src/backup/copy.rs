@@ -143,7 +143,9 @@ impl<'a> Copier<'a> {
     }
 
     async fn copy_chunk(&mut self, plan: Plan) -> Result<()> {
-        let (store, mut page, mut hashes) = (self.job.folder.store, Page::default(), plan.hashes.into_iter());
+        let store = self.job.folder.store;
+        let mut page = Page::default();
+        let mut hashes = plan.hashes.into_iter();
         for (piece, action) in plan.steps {
             if !action.reads() {
                 page.extend_to(
@@ -210,7 +212,8 @@ impl<'a> Copier<'a> {
         let Some(writer) = self.pack.take() else { return Ok(()) };
         let pack = self.map.packs.get_mut(&self.place).expect("an open pack has its place");
         pack.blocks = writer.blocks() as u32;
-        let ((bytes, shape), name) = (writer.finish(), pack.id().name(self.catalog.series));
+        let (bytes, shape) = writer.finish();
+        let name = pack.id().name(self.catalog.series);
         pack.shape = shape;
         self.packs_put += 1;
         self.put(name, bytes).await
@@ -231,7 +234,8 @@ impl<'a> Copier<'a> {
     }
 
     async fn put(&mut self, name: String, bytes: Bytes) -> Result<()> {
-        let (job, length) = (self.job, bytes.len() as u64);
+        let job = self.job;
+        let length = bytes.len() as u64;
         self.uploaded_bytes += length;
         self.puts.push(length, async move {
             job.folder.store.objects.put(&name, bytes).await?;

@@ -65,7 +65,8 @@ impl Store {
             source,
             progress,
         };
-        let (mut committed, mut compared) = (None::<Unfinished>, false);
+        let mut committed = None::<Unfinished>;
+        let mut compared = false;
         loop {
             let own = committed.map(|unfinished| unfinished.run);
             let admit = |parent: Option<&Catalog>| job.admit(parent, own);
@@ -146,7 +147,8 @@ impl Job<'_> {
     /// Checks that this backup may build on the catalog `parent`. `own` is this job's previous run; if another run has
     /// come in between, the job has been superseded.
     fn admit(self, parent: Option<&Catalog>, own: Option<RunId>) -> Result<()> {
-        let (request, mut catalog) = (self.request, parent.cloned().unwrap_or_default());
+        let request = self.request;
+        let mut catalog = parent.cloned().unwrap_or_default();
         let Owner {
             cluster, volume, name, ..
         } = &catalog.owner;
@@ -197,7 +199,8 @@ impl Job<'_> {
     }
 
     async fn draft(self, catalog: &Catalog) -> Result<Draft> {
-        let (store, volume) = (self.folder.store, &self.request.volume);
+        let store = self.folder.store;
+        let volume = &self.request.volume;
         let fresh = Unfinished {
             snapshot: self.request.label.snapshot,
             run: catalog.run,
@@ -254,7 +257,9 @@ impl Job<'_> {
 
     /// Uploads the manifest and then the catalog. Returns the names of the backups that retention has dropped.
     async fn commit(self, catalog: &mut Catalog, draft: Draft, is_complete: bool) -> Result<Vec<String>> {
-        let (store, manifest, mut dropped) = (self.folder.store, &draft.manifest, Vec::new());
+        let store = self.folder.store;
+        let manifest = &draft.manifest;
+        let mut dropped = Vec::new();
         if is_complete {
             let size_bytes = manifest.volume.size_bytes;
             self.progress.enter(Phase::Committing, size_bytes, size_bytes);

@@ -69,7 +69,8 @@ impl<'a> Planner<'a> {
             .packs
             .iter()
             .filter(|(_, pack)| catalog.damaged.contains_key(&pack.id()));
-        let (damaged, sparse): (BTreeSet<Place>, _) = (damaged.map(|(place, _)| *place).collect(), sparse_packs(map));
+        let damaged: BTreeSet<Place> = damaged.map(|(place, _)| *place).collect();
+        let sparse = sparse_packs(map);
         Planner {
             visits_all_pages: changes.is_none() || map.lost > 0 || !damaged.is_empty() || !sparse.is_empty(),
             cursor: (bytes.start / CHUNK_BYTES) as u32,
@@ -94,7 +95,8 @@ impl<'a> Planner<'a> {
     /// Plans several chunks at once, so that many reads can be in flight even if each chunk needs few. Returns an empty
     /// list at the end of the section.
     pub(super) async fn batch(&mut self, map: &Map) -> Result<Vec<Plan>> {
-        let (mut plans, mut weight) = (Vec::new(), 0);
+        let mut plans = Vec::new();
+        let mut weight = 0;
         while weight < self.job.folder.store.tuning.batch_blocks.max(1)
             && let Some(chunk) = self.peek(map).await?
         {
@@ -111,7 +113,8 @@ impl<'a> Planner<'a> {
     }
 
     async fn plan(&mut self, map: &Map, chunk: u32) -> Result<Plan> {
-        let (mut changed, mut allocated) = (None, None);
+        let mut changed = None;
+        let mut allocated = None;
         if let Some(changes) = &mut self.changes {
             changed = Some(changes.blocks(chunk).await?);
         }
@@ -123,7 +126,8 @@ impl<'a> Planner<'a> {
         }
         let page = map.page(chunk).map_err(inconsistent)?;
         let crowded = crowded_packs(&page);
-        let (mut steps, mut compared) = (Vec::new(), BTreeMap::new());
+        let mut steps = Vec::new();
+        let mut compared = BTreeMap::new();
         for piece in pieces(&page, changed.as_deref(), allocated.as_deref()) {
             let action = self.action(&piece, &crowded);
             if action == Action::Compare {

@@ -90,14 +90,16 @@ impl WrappedKey {
     pub(crate) fn new(key: &StoreKey, store: Uuid, kek: &Kek, ticket: String, nonce: [u8; NONCE_LEN]) -> WrappedKey {
         let mut sealed = [0; 48];
         sealed[..32].copy_from_slice(&*key.secret);
-        let (unique, bound) = (Nonce::assume_unique_for_key(nonce), binding(store, &ticket));
+        let unique = Nonce::assume_unique_for_key(nonce);
+        let bound = binding(store, &ticket);
         let tag = cipher(&kek.0).seal_in_place_separate_tag(unique, bound, &mut sealed[..32]);
         sealed[32..].copy_from_slice(tag.expect("GCM takes 32 bytes").as_ref());
         WrappedKey { nonce, sealed, ticket }
     }
 
     pub(crate) fn open(&self, store: Uuid, kek: &Kek) -> Option<StoreKey> {
-        let (mut sealed, nonce) = (Zeroizing::new(self.sealed), Nonce::assume_unique_for_key(self.nonce));
+        let mut sealed = Zeroizing::new(self.sealed);
+        let nonce = Nonce::assume_unique_for_key(self.nonce);
         let secret = cipher(&kek.0)
             .open_in_place(nonce, binding(store, &self.ticket), &mut *sealed)
             .ok()?;

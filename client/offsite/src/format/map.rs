@@ -115,7 +115,9 @@ impl Map {
             .into_iter()
             .map(|(chunk, page)| (chunk, sealer.add(Kind::Page, &page)))
             .collect();
-        let (packs, lost, index_offset) = (self.packs, self.lost, sealer.offset());
+        let packs = self.packs;
+        let lost = self.lost;
+        let index_offset = sealer.offset();
         let bytes = sealer.finish(Kind::MapIndex, &MapIndex { packs, pages, lost });
         let shape = Shape {
             length: bytes.len() as u32,

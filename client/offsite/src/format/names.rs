@@ -118,7 +118,8 @@ impl Record for RunId {
     }
 
     fn take(input: &mut Reader<'_>) -> Checked<Self> {
-        let (number, random) = (input.u64()?, input.array()?);
+        let number = input.u64()?;
+        let random = input.array()?;
         demand(number <= RUN_NUMBER_MAX, "run")?;
         Ok(RunId { number, random })
     }

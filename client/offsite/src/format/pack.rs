@@ -41,7 +41,8 @@ impl Record for Frame {
     }
 
     fn take(input: &mut Reader<'_>) -> Checked<Self> {
-        let (chunk, count) = (input.u32()?, input.count("blocks", FRAME_BLOCKS_MAX)?);
+        let chunk = input.u32()?;
+        let count = input.count("blocks", FRAME_BLOCKS_MAX)?;
         let blocks: Vec<u32> = (0..count)
             .map(|_| input.u16().map(u32::from))
             .collect::<Result<_, _>>()?;
@@ -90,7 +91,8 @@ impl Record for PackIndex {
 
 /// Verifies a complete pack: decrypts every frame and checks its blocks against the index.
 pub(crate) fn check(pack: &Sealed, key: &StoreKey) -> Checked<()> {
-    let (index, mut found) = (pack.last::<PackIndex>(Kind::PackIndex)?, PackIndex::default());
+    let index = pack.last::<PackIndex>(Kind::PackIndex)?;
+    let mut found = PackIndex::default();
     for (_, offset) in &index.frames {
         found.add(&Frame::open(pack, *offset)?, *offset, key);
     }

@@ -90,7 +90,8 @@ impl Record for Page {
     fn take(input: &mut Reader<'_>) -> Checked<Self> {
         let count = input.count("extents", BLOCKS_PER_CHUNK as usize)?;
         let planes = input.bytes(6 * count)?;
-        let (mut extents, mut end) = (Vec::with_capacity(count), 0);
+        let mut extents = Vec::with_capacity(count);
+        let mut end = 0;
         for at in 0..count {
             let byte = |plane: usize| planes[plane * count + at];
             let length = u32::from_le_bytes([byte(4), byte(5), 0, 0]);

@@ -157,7 +157,8 @@ impl Sealed {
             .last_chunk::<TRAILER_BYTES>()
             .filter(|trailer| trailer.ends_with(&MAGIC));
         let mut trailer = Reader::new(trailer.ok_or(Flaw::Trailer)?);
-        let (offset, format) = (trailer.u32()?, trailer.u32()?);
+        let offset = trailer.u32()?;
+        let format = trailer.u32()?;
         if format > FORMAT {
             return Err(Flaw::Format(format));
         }
@@ -184,7 +185,8 @@ impl Record for Shape {
     }
 
     fn take(input: &mut Reader<'_>) -> Checked<Self> {
-        let (length, index_offset) = (input.count("length", OBJECT_BYTES_MAX as usize)? as u32, input.u32()?);
+        let length = input.count("length", OBJECT_BYTES_MAX as usize)? as u32;
+        let index_offset = input.u32()?;
         super::demand(index_offset < length, "index offset")?;
         Ok(Shape { length, index_offset })
     }

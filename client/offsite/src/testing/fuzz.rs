@@ -32,7 +32,8 @@ pub fn parts() -> Vec<Vec<u8>> {
 
 /// Returns well-formed seed inputs for [`decode`].
 pub fn corpus() -> Vec<Vec<u8>> {
-    let (key, id) = (StoreKey::new([1; 32]), Uuid::default());
+    let key = StoreKey::new([1; 32]);
+    let id = Uuid::default();
     let others = [
         WrappedKey::new(&key, id, &kek(), "ticket".to_string(), [2; 12]).encode(),
         encode_marker(id).into_bytes(),
@@ -96,7 +97,9 @@ pub fn decode(input: &[u8]) {
 /// Runs every kind of job on a store in which one object part is replaced by `input`. Returns whether all jobs
 /// succeeded.
 pub fn jobs(input: &[u8]) -> bool {
-    let (store, progress, mut volume) = (Forger::new(input).store, Progress::default(), volume());
+    let store = Forger::new(input).store;
+    let progress = Progress::default();
+    let mut volume = volume();
     let series = volume.request(0).series;
     let Ok(Some(catalog)) = finish(store.catalog(series)) else {
         return false;
@@ -156,7 +159,8 @@ impl<'a> Forger<'a> {
             store: new_store(SeededHost::new(0)).1,
             parts: Vec::new(),
         };
-        let (mut request, data) = (volume().request(1), volume().bytes(0..BLOCK));
+        let mut request = volume().request(1);
+        let data = volume().bytes(0..BLOCK);
         let series = request.series.id;
         let name = |item| RUN.object(item).name(series);
         let index = PackIndex {

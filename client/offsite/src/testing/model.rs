@@ -147,7 +147,8 @@ impl World {
     }
 
     fn guest(&mut self) {
-        let (owner, dice) = (self.owner(), &self.dice);
+        let owner = self.owner();
+        let dice = &self.dice;
         let volume = self.history.volumes.get_mut(&owner).expect("an owner is a volume");
         let own = Vec::from_iter(self.history.snapshots.values().filter(|snapshot| snapshot.id == owner));
         if !own.is_empty() && dice.percent(5) {
@@ -155,7 +156,8 @@ impl World {
             self.trace.push(format!("vm{owner} rolls back"));
             return;
         }
-        let (block, content) = (dice.pick(&BLOCKS), dice.pick(&[0, 1, 2, self.count]));
+        let block = dice.pick(&BLOCKS);
+        let content = dice.pick(&[0, 1, 2, self.count]);
         volume.size = volume.size.max((block + 1) * BLOCK);
         volume.write([block], content);
         self.trace.push(format!("vm{owner} writes {content} to block {block}"));
@@ -174,10 +176,8 @@ impl World {
             }
             1..3 => format!("job {:?} is killed", self.jobs.pop().map(|(id, _)| id)),
             3..10 => {
-                let (next, fault) = (
-                    bucket.requests.len(),
-                    self.dice.pick(&[self.dice.pick(&Fault::ALL), Fault::Hide]),
-                );
+                let next = bucket.requests.len();
+                let fault = self.dice.pick(&[self.dice.pick(&Fault::ALL), Fault::Hide]);
                 bucket.faults.insert(next, fault);
                 format!("the next request meets {fault:?}")
             }
@@ -194,7 +194,9 @@ impl World {
 
     fn start(&mut self) {
         self.count += 1;
-        let (store, series, listed) = (self.store.clone(), self.series, &self.history.top.backups);
+        let store = self.store.clone();
+        let series = self.series;
+        let listed = &self.history.top.backups;
         let (what, job): (&str, Running) = match self.dice.below(20) {
             0..5 if !listed.is_empty() => {
                 let names = [self.dice.pick(listed).label.name];
@@ -242,10 +244,8 @@ impl World {
             request
         }));
         self.history.last_request = Some(*request.clone());
-        let (mut store, mut snapshot) = (
-            self.store.clone(),
-            self.history.snapshots[&request.label.snapshot].clone(),
-        );
+        let mut store = self.store.clone();
+        let mut snapshot = self.history.snapshots[&request.label.snapshot].clone();
         store.tuning.commit_interval = Duration::from_secs(self.dice.pick(&[0, 2, 1000, 1000, 1000]));
         snapshot.bookmark = self.history.volumes[&snapshot.id].bookmark.clone();
         let was_deposed = self.history.deposed.contains(&snapshot.id);
@@ -264,8 +264,11 @@ impl World {
     }
 
     fn take_over(&mut self) -> Running {
-        let (store, series, volume) = (self.store.clone(), self.series, self.count);
-        let (backup, from) = (self.dice.pick(&self.history.top.backups), self.history.owners.clone());
+        let store = self.store.clone();
+        let series = self.series;
+        let volume = self.count;
+        let backup = self.dice.pick(&self.history.top.backups);
+        let from = self.history.owners.clone();
         let snapshot = &self.history.snapshots[&backup.label.snapshot];
         let mut restored = snapshot.clone();
         restored.id = volume;
@@ -324,7 +327,8 @@ impl World {
         match report {
             Report::BackedUp { was_deposed: true, .. } => return Err("a former owner adds a backup"),
             Report::BackedUp { request, run, .. } => {
-                let (snapshot, label) = (&history.snapshots[&request.label.snapshot], request.label);
+                let snapshot = &history.snapshots[&request.label.snapshot];
+                let label = request.label;
                 history
                     .volumes
                     .entry(snapshot.id)
@@ -361,7 +365,9 @@ impl World {
 
     /// Checks the backups by restoring them from a fault-free copy of the store.
     fn check_backups(&mut self) -> Verdict {
-        let (history, bucket, mut store) = (&mut self.history, self.memory.bucket(), self.store.clone());
+        let history = &mut self.history;
+        let bucket = self.memory.bucket();
+        let mut store = self.store.clone();
         let copy = MemoryStore::of(bucket.objects.clone());
         store.objects = copy.clone();
         history.names = bucket.objects.keys().cloned().collect();
@@ -420,7 +426,8 @@ impl World {
     fn end(&mut self) -> Verdict {
         self.jobs.clear();
         self.memory.bucket().faults.clear();
-        let (mut request, progress) = (self.new_request(self.owner()), Progress::default());
+        let mut request = self.new_request(self.owner());
+        let progress = Progress::default();
         let snapshot = self.history.snapshots[&request.label.snapshot].clone();
         let done = finish(self.store.backup(&request, &snapshot, &progress)).map_err(|_| "the series is stuck")?;
         self.check()?;

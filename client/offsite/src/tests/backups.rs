@@ -110,7 +110,8 @@ fn a_schedule_drops_only_its_own_backups_and_only_for_a_complete_one() {
     assert_eq!(site.listed(), ["b1", "b2"]);
     assert!(site.run(&request).unwrap().dropped.is_empty(), "b3 has a lost block");
     site.volume.unreadable.clear();
-    let (late, request) = (site.scheduled(1), site.scheduled(1));
+    let late = site.scheduled(1);
+    let request = site.scheduled(1);
     assert_eq!(site.run(&request).unwrap().dropped, ["b2", "b3"]);
     assert!(site.run(&late).unwrap().dropped.is_empty());
     assert_eq!(site.catalog().find("latest").unwrap().label.name, "b5");
@@ -154,7 +155,9 @@ fn the_last_complete_set_of_a_group_stays() {
 #[test]
 fn after_a_take_over_the_first_backup_is_an_increment_and_the_old_owner_stops() {
     let mut site = Site::small();
-    let (restored, base, bookmark) = (site.volume.clone(), site.catalog().backups.remove(0), Uuid([9; 16]));
+    let restored = site.volume.clone();
+    let base = site.catalog().backups.remove(0);
+    let bookmark = Uuid([9; 16]);
     site.write_all(2);
     site.backup();
     let of_old_owner = site.request();
@@ -192,7 +195,8 @@ fn a_bad_request_begins_no_run() {
         Ok(())
     };
     finish(site.store.change(site.series, &fill)).unwrap();
-    let (mut request, long) = (site.request(), "x".repeat(5000));
+    let mut request = site.request();
+    let long = "x".repeat(5000);
     for (name, kind) in [
         ("b1", ErrorKind::Exists),
         ("latest", ErrorKind::Exists),
@@ -219,7 +223,8 @@ fn a_name_that_two_series_have_is_refused_with_both() {
     };
     finish(site.job(&request)).unwrap();
     let (all, _) = finish(site.store.catalogs()).unwrap();
-    let (one, other) = (site.series.id.to_string(), request.series.id.to_string());
+    let one = site.series.id.to_string();
+    let other = request.series.id.to_string();
     fails(
         find_series(&all, "vm1"),
         ErrorKind::Usage,
@@ -251,7 +256,9 @@ fn a_reader_gives_extents_and_ranges_and_compares() {
     site.backup();
     site.volume.write([CHUNK - 3, CHUNK + 40], 2);
     let base = site.backup().backup.label.snapshot;
-    let (mut reader, mut offset, mut blocks) = (site.reader("b2", false), 0, Vec::new());
+    let mut reader = site.reader("b2", false);
+    let mut offset = 0;
+    let mut blocks = Vec::new();
     while offset < site.volume.size {
         let extents = finish(reader.extents(offset)).unwrap();
         blocks.extend(
@@ -266,7 +273,8 @@ fn a_reader_gives_extents_and_ranges_and_compares() {
         blocks,
         [CHUNK - 100..CHUNK, CHUNK..CHUNK + 100, 2 * SECTION..2 * SECTION + 1]
     );
-    let (start, end) = ((CHUNK - 50) * BLOCK, (CHUNK + 120) * BLOCK + 7);
+    let start = (CHUNK - 50) * BLOCK;
+    let end = (CHUNK + 120) * BLOCK + 7;
     assert!(finish(reader.read(start + 5..end)).unwrap()[..] == site.volume.bytes(start..end)[5..]);
     site.volume.write([CHUNK - 101], 3);
     site.volume.write([CHUNK - 100], 0);

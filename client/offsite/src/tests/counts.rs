@@ -28,7 +28,8 @@ fn peak(what: &str, job: impl FnOnce()) -> u64 {
 /// longhorn#7352, longhorn#9817
 #[test]
 fn three_hundred_backups_of_one_percent_each_cost_little() {
-    let (blocks, dice) = (2 * CHUNK, SeededHost::new(3));
+    let blocks = 2 * CHUNK;
+    let dice = SeededHost::new(3);
     let mut site = Site::new(blocks);
     let fetched = |site: &Site| {
         site.reset_counts();
@@ -40,7 +41,8 @@ fn three_hundred_backups_of_one_percent_each_cost_little() {
     site.volume.write(0..blocks, Volume::RANDOM);
     let first = site.scheduled(31);
     site.run(&first).unwrap();
-    let (after_full, mut ratios) = (fetched(&site), Vec::new());
+    let after_full = fetched(&site);
+    let mut ratios = Vec::new();
     for round in 1..=300 {
         let mut changed = BTreeSet::new();
         while (changed.len() as u64) < blocks / 100 {
@@ -56,10 +58,8 @@ fn three_hundred_backups_of_one_percent_each_cost_little() {
             site.sweep(Duration::ZERO);
         }
     }
-    let (worst_of_ten, mean) = (
-        ratios[..10].iter().copied().fold(0.0, f64::max),
-        ratios.iter().sum::<f64>() / 300.0,
-    );
+    let worst_of_ten = ratios[..10].iter().copied().fold(0.0, f64::max);
+    let mean = ratios.iter().sum::<f64>() / 300.0;
     let restore = fetched(&site) / after_full;
     println!("uploaded / changed: {worst_of_ten:.4} at worst in ten, {mean:.3} over 300; restore / full: {restore:.3}");
     assert!(worst_of_ten <= 1.02 && mean <= 1.35 && restore <= 2.1);
@@ -99,19 +99,18 @@ fn jobs_on_a_tebibyte_keep_requests_in_flight_and_memory_bounded() {
 
 /// The map of a full section after years of random writes: each block is in any of 200 packs. The packs don't exist.
 fn fragmented_map(pages: &[Page], section: u32, run: RunId) -> Map {
-    let (mut map, chunks) = (Map::default(), SECTION_CHUNKS / pages.len() as u32);
+    let mut map = Map::default();
+    let chunks = SECTION_CHUNKS / pages.len() as u32;
     for (first, page) in (section * SECTION_CHUNKS..).step_by(chunks as usize).zip(pages) {
         let packed = compress(&page.encode());
         map.pages
             .extend((first..first + chunks).map(|chunk| (chunk, Box::<[u8]>::from(&packed[..]))));
         for (place, count) in page.counts() {
-            let (shape, live) = (
-                Shape {
-                    length: 2,
-                    index_offset: 1,
-                },
-                count * chunks,
-            );
+            let shape = Shape {
+                length: 2,
+                index_offset: 1,
+            };
+            let live = count * chunks;
             map.packs.insert(
                 place,
                 Pack {
@@ -129,8 +128,10 @@ fn fragmented_map(pages: &[Page], section: u32, run: RunId) -> Map {
 
 #[test]
 fn a_backup_of_a_full_and_fragmented_tebibyte_to_a_slow_store_has_bounded_memory() {
-    let (mut site, dice) = (Site::new(TIB_BLOCKS), SeededHost::new(4));
-    let (run, series) = (site.backup().catalog.run, site.series.id);
+    let mut site = Site::new(TIB_BLOCKS);
+    let dice = SeededHost::new(4);
+    let run = site.backup().catalog.run;
+    let series = site.series.id;
     let mut pages = vec![Page::default(); 32];
     for (first, page) in (2u32..).step_by(200).zip(&mut pages) {
         (1..=CHUNK as u32).for_each(|end| page.extend_to(end, Place(first + dice.below(200) as u32)));

@@ -51,7 +51,8 @@ fn a_restore_names_the_damaged_range_and_can_go_on_without_it() {
     let mut site = Site::new(96);
     site.volume.write(0..96, Volume::RANDOM);
     site.backup();
-    let (backup, pack) = (site.backup().backup, site.objects(".pack").remove(0));
+    let backup = site.backup().backup;
+    let pack = site.objects(".pack").remove(0);
     site.flip(&pack, 200_000);
     let words = [pack.as_str(), "131072..262144", "b2", "--skip-damaged"];
     fails(site.restore("b2"), ErrorKind::Damaged, &words);

@@ -107,7 +107,8 @@ fn a_backup_sleeps_at_each_step_while_its_base_is_deleted_and_swept() {
 fn an_init_that_fails_at_any_request_leaves_a_store_or_room_for_one() {
     for request in 0..Site::new(1).requests("", "") {
         for fault in [Fault::Fail, Fault::LoseAnswer] {
-            let (memory, host) = (Arc::new(MemoryStore::default()), SeededHost::new(1));
+            let memory = Arc::new(MemoryStore::default());
+            let host = SeededHost::new(1);
             memory.bucket().faults.insert(request, fault);
             let init = || finish(Store::init(memory.clone(), host.clone(), &kek(), "backup"));
             fails(init(), ErrorKind::Unreachable, &[]);

@@ -41,7 +41,8 @@ fn load(site: &Site, root: &Path, path: &Path) {
 
 #[test]
 fn a_store_of_format_1_is_restored_and_continued() {
-    let (mut site, root) = (story(), Path::new(env!("CARGO_MANIFEST_DIR")).join("kept/format-1"));
+    let mut site = story();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("kept/format-1");
     if !root.exists() && std::env::var_os("CAIRN_REWRITE").is_some() {
         for name in site.objects("") {
             std::fs::create_dir_all(root.join(&name).parent().unwrap()).unwrap();

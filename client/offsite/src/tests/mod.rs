@@ -36,7 +36,8 @@ struct Site {
 
 impl Site {
     fn new(blocks: u64) -> Site {
-        let ((memory, store), volume) = (new_store(SeededHost::new(1)), Volume::new(blocks * BLOCK));
+        let (memory, store) = new_store(SeededHost::new(1));
+        let volume = Volume::new(blocks * BLOCK);
         Site {
             series: volume.request(0).series,
             memory,
@@ -71,7 +72,8 @@ impl Site {
     }
 
     fn job(&self, request: &BackupRequest) -> Pin<Box<dyn Future<Output = Result<BackedUp>> + Send>> {
-        let (store, snapshot) = (self.store.clone(), self.snapshots[&request.label.snapshot].clone());
+        let store = self.store.clone();
+        let snapshot = self.snapshots[&request.label.snapshot].clone();
         let request = request.clone();
         Box::pin(async move { store.backup(&request, &snapshot, &Progress::default()).await })
     }
@@ -94,7 +96,8 @@ impl Site {
 
     fn run(&mut self, request: &BackupRequest) -> Result<BackedUp> {
         self.reset_counts();
-        let (snapshot, progress) = (&self.snapshots[&request.label.snapshot], Progress::default());
+        let snapshot = &self.snapshots[&request.label.snapshot];
+        let progress = Progress::default();
         let done = finish(self.store.backup(request, snapshot, &progress))?;
         self.volume.mark(request.label.snapshot, snapshot);
         (self.series.confirmed, self.status) = (Some(done.catalog.run), progress.get());

@@ -27,13 +27,11 @@ fn an_empty_answer_is_no_empty_store() {
         ErrorKind::StoreMissing,
         &[&site.store.id().to_string()],
     );
-    let (catalog, request) = (
-        site.catalog(),
-        BackupRequest {
-            full: true,
-            ..site.request()
-        },
-    );
+    let catalog = site.catalog();
+    let request = BackupRequest {
+        full: true,
+        ..site.request()
+    };
     site.memory.bucket().objects.clear();
     for result in [
         site.open(&kek(), OpenOptions::default()).map(drop),
@@ -54,7 +52,8 @@ fn a_log_that_is_behind_stops_all_but_a_full_backup() {
     site.objects("/log/0000000002")
         .iter()
         .for_each(|name| site.set(name, None));
-    let (request, words) = (site.request(), ["store-behind", "--as-of", "--full"]);
+    let request = site.request();
+    let words = ["store-behind", "--as-of", "--full"];
     fails(site.run(&request), ErrorKind::StoreBehind, &words);
     fails(
         finish(site.store.sweep(site.series, Duration::ZERO)),
@@ -94,7 +93,9 @@ fn a_newer_format_is_named() {
 /// velero#7525
 #[test]
 fn only_a_rekey_changes_the_kek() {
-    let (mut site, new, options) = (Site::small(), Kek([2; 32].into()), OpenOptions::default());
+    let mut site = Site::small();
+    let new = Kek([2; 32].into());
+    let options = OpenOptions::default();
     fails(site.open(&new, options), ErrorKind::WrongKek, &["`backup`"]);
     assert_eq!(finish(site.store.rekey(&new, "next-year")).unwrap(), ["backup"]);
     fails(site.open(&kek(), options), ErrorKind::WrongKek, &["`next-year`"]);
@@ -108,7 +109,8 @@ fn only_a_rekey_changes_the_kek() {
 #[test]
 fn two_rekeys_at_once_leave_a_key() {
     for lead in 0..8 {
-        let (site, kek) = (Site::new(1), kek());
+        let site = Site::new(1);
+        let kek = kek();
         let mut one = Box::pin(site.store.rekey(&kek, "one"));
         assert!((0..lead).all(|_| step(one.as_mut()).is_pending()));
         let (one, other) = finish(futures_util::future::join(one, site.store.rekey(&kek, "other")));

@@ -41,8 +41,10 @@ fn a_sweep_sleeps_at_each_step_while_a_backup_brings_the_same_data_again() {
 #[test]
 fn a_late_deletion_frees_nothing_that_a_higher_run_needs() {
     let mut site = Site::small();
-    let (request, names) = (site.request(), ["b1".to_string()]);
-    let (mut deletion, mut backup) = (Box::pin(site.store.delete(site.series, &names)), site.job(&request));
+    let request = site.request();
+    let names = ["b1".to_string()];
+    let mut deletion = Box::pin(site.store.delete(site.series, &names));
+    let mut backup = site.job(&request);
     site.freeze(&mut deletion, 1);
     site.freeze(&mut backup, 1);
     fails(finish(deletion), ErrorKind::Overtaken, &[]);

@@ -57,7 +57,8 @@ impl Blocks {
             return Err(names_other_files());
         }
         let mut blocks = Blocks::new(u64::from_le_bytes(field(&header, 368)), u32_at(376))?;
-        let (data, extra) = (u32_at(344), u32_at(380));
+        let data = u32_at(344);
+        let extra = u32_at(380);
         if blocks.count() > u32_at(384) || extra > 1 << 20 {
             return Err(damaged("its table is impossible"));
         }
@@ -96,7 +97,8 @@ impl Blocks {
         let u32_at = |bytes: &[u8], at| u64::from(u32::from_le_bytes(field(bytes, at)));
         let headers = [64 << 10, 128 << 10].map(|at| &start[at..at + 4096]);
         let valid = headers.into_iter().filter(|header| is_vhdx_part(header, b"head"));
-        let (header, regions) = (valid.max_by_key(|header| u64_at(header, 8)), &start[192 << 10..]);
+        let header = valid.max_by_key(|header| u64_at(header, 8));
+        let regions = &start[192 << 10..];
         let Some(header) = header.filter(|_| start.starts_with(VHDX_MAGIC) && is_vhdx_part(regions, b"regi")) else {
             return Err(damaged("it has no valid headers of VHDX"));
         };
@@ -127,10 +129,8 @@ impl Blocks {
         let mut blocks = Blocks::new(u64_at(&item(DISK_SIZE, 8)?, 0), u32_at(&parameters, 0))?;
         // The table has one sector-bitmap entry after the block entries of each 4 GiB.
         let per_bitmap = (4 << 30) / blocks.block_bytes;
-        let (table, entries) = (
-            region(TABLE_REGION)?,
-            blocks.count() + (blocks.count() - 1) / per_bitmap,
-        );
+        let table = region(TABLE_REGION)?;
+        let entries = blocks.count() + (blocks.count() - 1) / per_bitmap;
         if entries * 8 > u32_at(&table, 24) {
             return Err(damaged("its table is impossible"));
         }
@@ -170,7 +170,8 @@ impl Blocks {
             .zip((0..self.size_bytes).step_by(self.block_bytes as usize))
         {
             if let Some(place) = *place {
-                let (length, stored) = (self.block_bytes.min(self.size_bytes - offset) as u32, Stored::Plain);
+                let length = self.block_bytes.min(self.size_bytes - offset) as u32;
+                let stored = Stored::Plain;
                 reader.add(Piece {
                     place,
                     offset,

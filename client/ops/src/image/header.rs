@@ -73,9 +73,12 @@ impl Lineage {
     }
 
     fn decode(mut body: &[u8]) -> Option<Lineage> {
-        let (snapshot, since) = (body.try_get_u128().ok()?, body.try_get_u128().ok()?);
-        let (digest, since_digest) = (body.try_get_u64().ok()?, body.try_get_u64().ok()?);
-        let (stamp_s, present) = (body.try_get_u64().ok()?, body.try_get_u8().ok()?);
+        let snapshot = body.try_get_u128().ok()?;
+        let since = body.try_get_u128().ok()?;
+        let digest = body.try_get_u64().ok()?;
+        let since_digest = body.try_get_u64().ok()?;
+        let stamp_s = body.try_get_u64().ok()?;
+        let present = body.try_get_u8().ok()?;
         Some(Lineage {
             snapshot: SnapshotId(snapshot),
             stamp_s,
@@ -110,17 +113,16 @@ impl Header {
     /// Reads and validates the qcow2 header. Fails if the file is damaged or encrypted, or uses an external data file.
     pub(super) fn read(input: &mut Input) -> Result<Header, Failure> {
         let fixed = input.read(0, V3_BYTES as u64)?;
-        let (u32_at, u64_at) = (
-            |at: usize| (&fixed[at..]).get_u32(),
-            |at: usize| (&fixed[at..]).get_u64(),
-        );
+        let u32_at = |at: usize| (&fixed[at..]).get_u32();
+        let u64_at = |at: usize| (&fixed[at..]).get_u64();
         let (features, autoclear, length) = match (fixed.starts_with(MAGIC), u32_at(4)) {
             (true, 2) => (0, 0, V2_BYTES),
             (true, 3) => (u64_at(72), u64_at(88), V3_BYTES.max(u32_at(100) as usize)),
             _ => return Err(damaged("it is no qcow2 file of version 2 or 3")),
         };
         check_features(features, u32_at(32) != 0)?;
-        let (has_subclusters, cluster_bits) = (features & SUBCLUSTERS != 0, u32_at(20));
+        let has_subclusters = features & SUBCLUSTERS != 0;
+        let cluster_bits = u32_at(20);
         if !QCOW2_CLUSTER_BITS.contains(&cluster_bits) || (has_subclusters && cluster_bits < 14) {
             return Err(damaged("its cluster size is impossible"));
         }
@@ -129,7 +131,8 @@ impl Header {
         if has_zstd && first[V3_BYTES] != 1 {
             return Err(unsupported("uses an unknown compression"));
         }
-        let (name_at, name_bytes) = (u64_at(8) as usize, u32_at(16) as usize);
+        let name_at = u64_at(8) as usize;
+        let name_bytes = u32_at(16) as usize;
         let extensions = match name_at {
             0 => first.get(length..),
             _ => first.get(length..name_at.min(first.len())),
@@ -154,7 +157,8 @@ impl Header {
             cluster_bits,
             l1_offset: u64_at(40),
         };
-        let (entries, place) = (header.size_bytes.div_ceil(header.table_span()), header.l1_offset);
+        let entries = header.size_bytes.div_ceil(header.table_span());
+        let place = header.l1_offset;
         let is_placed = place != 0 && place <= OFFSET && place.is_multiple_of(1 << cluster_bits);
         if !is_placed || entries > u32_at(36).into() || entries * 8 > QCOW2_L1_BYTES_MAX {
             return Err(damaged("its L1 table is impossible"));
@@ -201,7 +205,8 @@ fn check_features(features: u64, is_encrypted: bool) -> Result<(), Failure> {
 
 fn find_extension(mut extensions: &[u8], wanted: u32) -> Option<&[u8]> {
     loop {
-        let (kind, length) = (extensions.try_get_u32().ok()?, extensions.try_get_u32().ok()? as usize);
+        let kind = extensions.try_get_u32().ok()?;
+        let length = extensions.try_get_u32().ok()? as usize;
         let body = extensions.get(..length).filter(|_| kind != 0)?;
         if kind == wanted {
             return Some(body);

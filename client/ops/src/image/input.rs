@@ -66,7 +66,8 @@ impl Input {
 
     /// Converts the input into a buffered sequential reader.
     pub(super) fn into_reader(self) -> BufReader<Sequential> {
-        let (input, offset) = (self, 0);
+        let input = self;
+        let offset = 0;
         BufReader::with_capacity(COPY_PIECE_BYTES as usize, Sequential { input, offset })
     }
 

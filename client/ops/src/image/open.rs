@@ -287,7 +287,8 @@ impl Image {
                 )
             }
         };
-        let (body, remarks) = (Body::Raw(end), Vec::new());
+        let body = Body::Raw(end);
+        let remarks = Vec::new();
         Ok(Image {
             input,
             body,
@@ -316,10 +317,8 @@ impl Image {
     /// missing.
     pub(crate) fn read(mut self, sink: &mut impl Sink) -> Result<(), Failure> {
         if let Body::Raw(end) = self.body {
-            let (read, size) = (
-                read_raw(&mut self.input, self.size_bytes, sink)?,
-                ByteSize(self.size_bytes),
-            );
+            let read = read_raw(&mut self.input, self.size_bytes, sink)?;
+            let size = ByteSize(self.size_bytes);
             if end != End::Known && !self.input.read_up_to(read, 1)?.is_empty() {
                 return Err(Failure::usage(format!("the image has more than {size}")).hint("Give its exact --size."));
             }

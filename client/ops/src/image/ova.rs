@@ -21,7 +21,9 @@ pub(super) fn disk(
     wanted: Option<&str>,
     reached: &mut dyn FnMut(u64),
 ) -> Result<(PathBuf, Input), Failure> {
-    let (mut disks, mut manifest, mut described) = (Vec::new(), String::new(), 0);
+    let mut disks = Vec::new();
+    let mut manifest = String::new();
+    let mut described = 0;
     for (name, mut input) in files(archive)? {
         let plain = Packing::strip(&name);
         let mut text =
@@ -85,7 +87,9 @@ fn check(manifest: &str, name: &Path, input: &Input, reached: &mut dyn FnMut(u64
     let Some(((algorithm, expected), input)) = line.zip(input.again()) else {
         return Ok(());
     };
-    let (mut context, mut reader, mut done) = (Context::new(algorithm), input.into_reader(), 0);
+    let mut context = Context::new(algorithm);
+    let mut reader = input.into_reader();
+    let mut done = 0;
     while let data @ [_, ..] = reader.fill_buf().map_err(unreadable)? {
         let count = data.len();
         context.update(data);

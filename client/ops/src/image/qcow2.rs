@@ -32,7 +32,8 @@ impl Header {
     }
 
     fn read_cluster(&self, reader: &mut Reader<'_, impl Sink>, entry: &[u8], offset: u64) -> Result<(), Failure> {
-        let (word, cluster) = (u64::from_be_bytes(field(entry, 0)), 1 << self.cluster_bits);
+        let word = u64::from_be_bytes(field(entry, 0));
+        let cluster = 1 << self.cluster_bits;
         let piece = |place, offset: u64, length: u64, stored| Piece {
             place,
             offset,
@@ -40,8 +41,10 @@ impl Header {
             stored,
         };
         if word & COMPRESSED != 0 {
-            let (fields, place_bits) = (word % COMPRESSED, 70 - self.cluster_bits);
-            let (sectors, place) = ((fields >> place_bits) + 1, fields % (1 << place_bits));
+            let fields = word % COMPRESSED;
+            let place_bits = 70 - self.cluster_bits;
+            let sectors = (fields >> place_bits) + 1;
+            let place = fields % (1 << place_bits);
             let bytes = (sectors * 512 - place % 512) as u32;
             let stored = if self.has_zstd {
                 Stored::Zstd(bytes)

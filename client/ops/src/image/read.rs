@@ -127,7 +127,8 @@ impl<'a, S: Sink> Reader<'a, S> {
     }
 
     fn unpack(&mut self, piece: &Piece) -> Result<Vec<u8>, Failure> {
-        let (mut data, length) = (Vec::new(), u64::from(piece.length));
+        let mut data = Vec::new();
+        let length = u64::from(piece.length);
         // The last cluster may extend past the end of the disk, and a stream must be read to its end to verify its
         // checksum.
         let most = length + (4 << 20);

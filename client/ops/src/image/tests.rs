@@ -37,7 +37,8 @@ fn increment(changes: &[(usize, usize, u8)], layout: fn(u64) -> Layout) -> (Vec<
             .map(|(same, changed, _)| (same + changed) as u64 * 512)
             .sum(),
     );
-    let (mut disk, mut file) = (Vec::new(), Vec::new());
+    let mut disk = Vec::new();
+    let mut file = Vec::new();
     for (same, changed, byte) in changes {
         disk.append(&mut vec![OLD; same * 512]);
         let start = disk.len() as u64;
@@ -67,7 +68,8 @@ fn increment(changes: &[(usize, usize, u8)], layout: fn(u64) -> Layout) -> (Vec<
 
 fn restored(file: Vec<u8>, size: usize) -> Result<(Vec<u8>, Option<Lineage>), Failure> {
     let image = Image::of_format(Input::pipe(std::io::Cursor::new(file)), Format::Qcow2)?;
-    let (lineage, mut disk) = (image.header().and_then(Header::shown), vec![OLD; size]);
+    let lineage = image.header().and_then(Header::shown);
+    let mut disk = vec![OLD; size];
     image.read(&mut disk)?;
     Ok((disk, lineage))
 }

@@ -35,7 +35,8 @@ pub(crate) fn write_tables(
     lineage: Option<Lineage>,
     backing: Option<&Backing>,
 ) -> io::Result<()> {
-    let (bits, tables) = (layout.cluster_bits, l2_tables(layout));
+    let bits = layout.cluster_bits;
+    let tables = l2_tables(layout);
     let places = Places::of(layout, tables.len() as u64);
     let mut put = |mut bytes: Vec<u8>| {
         bytes.resize(bytes.len().next_multiple_of(1 << bits), 0);
@@ -58,7 +59,9 @@ pub(crate) fn write_tables(
         .runs
         .iter()
         .flat_map(|(run, content)| run.clone().map(|cluster| (cluster, *content)));
-    let (mut clusters, mut place, per_table) = (clusters.peekable(), places.data, 1u64 << (bits - 3));
+    let mut clusters = clusters.peekable();
+    let mut place = places.data;
+    let per_table = 1u64 << (bits - 3);
     for table in tables {
         let mut l2 = vec![[0; 8]; per_table as usize];
         while let Some((cluster, content)) = clusters.next_if(|(cluster, _)| cluster / per_table == table) {
@@ -98,7 +101,8 @@ pub(crate) fn seal(file: &File, lineage: Lineage, digest: Digest) -> io::Result<
 
 /// Returns the L1 indexes of the L2 tables that have at least one entry.
 fn l2_tables(layout: &Layout) -> Vec<u64> {
-    let (mut tables, shift) = (Vec::new(), layout.cluster_bits - 3);
+    let mut tables = Vec::new();
+    let shift = layout.cluster_bits - 3;
     for (run, _) in &layout.runs {
         let next = tables.last().map_or(0, |last| last + 1);
         tables.extend((run.start >> shift).max(next)..=(run.end - 1) >> shift);
@@ -109,13 +113,15 @@ fn l2_tables(layout: &Layout) -> Vec<u64> {
 impl Places {
     fn of(layout: &Layout, tables: u64) -> Places {
         let clusters = |bytes: u64| bytes.div_ceil(1 << layout.cluster_bits);
-        let (mut blocks, data_clusters) = (1, clusters(layout.data_bytes()));
+        let mut blocks = 1;
+        let data_clusters = clusters(layout.data_bytes());
         // The refcount blocks must also count themselves, so iterate until their number is stable.
         loop {
             let refcounts = 1 + clusters(blocks * 8);
             let l1 = refcounts + blocks;
             let l2 = l1 + clusters(l1_entries(layout.size_bytes, layout.cluster_bits) * 8);
-            let (data, end) = (l2 + tables, l2 + tables + data_clusters);
+            let data = l2 + tables;
+            let end = l2 + tables + data_clusters;
             if clusters(end * 2) == blocks {
                 return Places {
                     refcounts,
@@ -145,7 +151,8 @@ fn header(layout: &Layout, places: &Places, lineage: Option<Lineage>, backing: O
         extend(BACKING_FORMAT, backing.format.driver().as_bytes());
     }
     extend(0, &[]);
-    let (bits, name) = (layout.cluster_bits, backing.map_or("", |backing| &backing.name));
+    let bits = layout.cluster_bits;
+    let name = backing.map_or("", |backing| &backing.name);
     let mut out = MAGIC.to_vec();
     out.put_u32(3); // version
     out.put_u64(backing.map_or(0, |_| (V3_BYTES + extensions.len()) as u64));

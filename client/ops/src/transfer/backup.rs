@@ -21,7 +21,8 @@ pub async fn export(mut reader: Reader, args: &Export, observer: &dyn Observer) 
     if ![Format::Raw, Format::Qcow2].contains(&format) {
         return Err(Failure::usage("a backup is exported as qcow2 or raw").hint("`qemu-img convert` makes the others."));
     }
-    let (path, force) = (args.output.clone(), args.force);
+    let path = args.output.clone();
+    let force = args.force;
     let target = in_thread(move || Target::open(path, force)).await?;
     let layout = layout_of(&mut reader).await?;
     let is_raw = format == Format::Raw;
@@ -38,7 +39,8 @@ pub async fn export(mut reader: Reader, args: &Export, observer: &dyn Observer) 
         snapshot_id: None,
         since_id: None,
     };
-    let (file, is_file) = (target.file.try_clone().map_err(unwritable)?, target.is_file());
+    let file = target.file.try_clone().map_err(unwritable)?;
+    let is_file = target.is_file();
     let meter = observer.progress(&args.source, Some(done.data_bytes));
     let mut data = Stored {
         reader,
@@ -63,7 +65,8 @@ pub async fn export(mut reader: Reader, args: &Export, observer: &dyn Observer) 
 }
 
 async fn layout_of(reader: &mut Reader) -> Result<Layout, Failure> {
-    let (mut layout, mut offset) = (Layout::full(reader.volume().size_bytes), 0);
+    let mut layout = Layout::full(reader.volume().size_bytes);
+    let mut offset = 0;
     while offset < layout.size_bytes {
         let extents = reader.extents(offset).await?;
         for range in extents.ranges {
@@ -89,7 +92,8 @@ impl Data for &mut Stored {
             let starts = (window(run.start)..=window(run.end - 1)).map(|index| index * BACKUP_WINDOW_BYTES);
             starts.map(move |start| run.start.max(start)..run.end.min(start + BACKUP_WINDOW_BYTES))
         });
-        let (mut pieces, mut done) = (pieces.peekable(), 0);
+        let mut pieces = pieces.peekable();
+        let mut done = 0;
         while let Some(start) = pieces.peek().map(|piece| piece.start) {
             let near = Vec::from_iter(std::iter::from_fn(|| {
                 pieces.next_if(|it| window(it.start) == window(start))

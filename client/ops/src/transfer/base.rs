@@ -41,7 +41,9 @@ impl Base {
     pub(super) fn open(ops: &Ops, name: &str, output: &Path, since: SnapshotId) -> Result<Base, Failure> {
         let backing = backing_of(name)?;
         let mut next = Some((directory(output).join(name), backing.format));
-        let (mut files, mut is_complete, mut newest) = (Vec::new(), false, None);
+        let mut files = Vec::new();
+        let mut is_complete = false;
+        let mut newest = None;
         while let Some((path, format)) = next.take().filter(|(path, _)| path.exists()) {
             if output.metadata().is_ok_and(|output| is_same(&output, &path)) {
                 return Err(Failure::usage(
@@ -86,7 +88,8 @@ impl Base {
     /// If the base is unmodified since its export, reads only the ranges that the increment replaces. Otherwise
     /// compares the whole disk.
     pub(super) async fn check(&self, session: &Session, source: &Source, layout: &Layout) -> Result<Digests, Failure> {
-        let (name, shown) = (&self.backing.name, self.shown);
+        let name = &self.backing.name;
+        let shown = self.shown;
         let noted = shown.and_then(|it| it.digest);
         if !self.is_complete {
             if shown.is_none() {
@@ -101,7 +104,8 @@ impl Base {
             });
         }
         let replaced = Vec::from_iter(layout.covered().chain(std::iter::once(layout.size_bytes..u64::MAX)));
-        let (base, ranges) = (self.clone(), replaced.clone());
+        let base = self.clone();
+        let ranges = replaced.clone();
         let read = in_thread(move || {
             let whole = noted
                 .filter(|_| base.is_as_exported)

@@ -163,7 +163,8 @@ fn progress_of(
 }
 
 async fn note(session: &Session, partial: &admin::Volume, key: &str, value: impl ToString) -> Result<(), Failure> {
-    let (key, value) = (key.to_string(), value.to_string());
+    let key = key.to_string();
+    let value = value.to_string();
     let request = admin::UpdateVolumeRequest {
         volume: VolumeSelector::id(partial.id),
         set_labels: [(key, value)].into(),
@@ -183,10 +184,13 @@ async fn fill(
     let layout = source.list_data(session, source.size_bytes().min(held.size_bytes));
     let stages = stages(&layout.await?, done);
     let total = stages.iter().flatten().map(|bytes| bytes.end - bytes.start).sum();
-    let (mut meter, mut read, mut written) = (session.ops.meter(source.disk.volume.name(), Some(total)), 0, 0);
+    let mut meter = session.ops.meter(source.disk.volume.name(), Some(total));
+    let mut read = 0;
+    let mut written = 0;
     for stage in stages {
         let end = stage.last().expect("a stage has data").end;
-        let (from, mut writer) = (source.disk.clone(), Writer::new(disk.clone(), true, None));
+        let from = source.disk.clone();
+        let mut writer = Writer::new(disk.clone(), true, None);
         let copied = in_thread(move || {
             from.read_ranges(stage.into_iter(), |offset, data| {
                 read += data.len() as u64;
@@ -220,7 +224,8 @@ async fn check_undisturbed(session: &mut Session, source: &Source, held: &admin:
 /// Splits the data ranges from offset `done` on into stages of equal size.
 fn stages(layout: &Layout, done: u64) -> Vec<Vec<Range<u64>>> {
     let stage_bytes = (layout.data_bytes().div_ceil(COPY_STAGES_MAX)).next_multiple_of(COPY_STAGE_BYTES_MIN);
-    let (mut stages, mut room) = (Vec::<Vec<_>>::new(), 0);
+    let mut stages = Vec::<Vec<_>>::new();
+    let mut room = 0;
     for Range { start, end } in layout.data() {
         let mut at = start.max(done);
         while at < end {

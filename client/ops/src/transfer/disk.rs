@@ -71,7 +71,8 @@ impl Disk {
         layout: &Layout,
         mut take: impl FnMut(u64, Bytes) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let (mut meter, mut done) = (self.ops.meter(self.volume.name(), Some(layout.data_bytes())), 0);
+        let mut meter = self.ops.meter(self.volume.name(), Some(layout.data_bytes()));
+        let mut done = 0;
         self.read_ranges(layout.data(), |offset, data| {
             done += data.len() as u64;
             meter.reach(done);
@@ -87,7 +88,8 @@ impl Disk {
     ) -> Result<(), Failure> {
         let mut reads = ranges.flat_map(|bytes| {
             bytes.clone().step_by(COPY_PIECE_BYTES as usize).map(move |offset| {
-                let (volume, length) = (self.volume.clone(), COPY_PIECE_BYTES.min(bytes.end - offset) as u32);
+                let volume = self.volume.clone();
+                let length = COPY_PIECE_BYTES.min(bytes.end - offset) as u32;
                 (offset, self.start(async move { volume.read(offset, length).await }))
             })
         });
@@ -165,7 +167,8 @@ impl Writer {
     }
 
     fn send_zeroes(&mut self) -> Result<(), Failure> {
-        let (volume, Range { start, end }) = (self.disk.volume.clone(), std::mem::take(&mut self.zeroes));
+        let volume = self.disk.volume.clone();
+        let Range { start, end } = std::mem::take(&mut self.zeroes);
         if self.is_blank || start == end {
             return Ok(());
         }
@@ -182,7 +185,8 @@ impl Writer {
         write: impl Future<Output = Result<(), VolumeError>> + Send + 'static,
     ) -> Result<(), Failure> {
         self.wait_for_all_but(COPY_PIECES_MAX - 1)?;
-        let (volume, bytes) = (self.disk.volume.clone(), if self.is_blank { 0..0 } else { bytes });
+        let volume = self.disk.volume.clone();
+        let bytes = if self.is_blank { 0..0 } else { bytes };
         self.pending.push_back(self.disk.start(async move {
             let mut old = Digest::default();
             for offset in bytes.clone().step_by(COPY_PIECE_BYTES as usize) {

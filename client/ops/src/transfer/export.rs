@@ -98,7 +98,8 @@ pub async fn run(
 
 /// Determines the output format from `args`. Fails if the file extension contradicts it.
 pub(super) fn format_of(args: &Export) -> Result<Format, Failure> {
-    let (name, named) = (args.output.display(), Format::of_name(&args.output));
+    let name = args.output.display();
+    let named = Format::of_name(&args.output);
     match args
         .format
         .or(named)
@@ -136,7 +137,8 @@ async fn export(
         .zip(since)
         .map(|(base, since)| Base::open(&session.ops, base, &args.output, since));
     let base = base.transpose()?;
-    let (path, force) = (args.output.clone(), args.force);
+    let path = args.output.clone();
+    let force = args.force;
     let target = in_thread(move || Target::open(path, force)).await?;
     let source = Source::open(session, &args.source).await?;
     let layout = match &args.since {
@@ -157,8 +159,10 @@ async fn export(
             kept: Some(Digest::default()),
         },
     };
-    let (disk, file) = (source.disk.clone(), target.file.try_clone().map_err(unwritable)?);
-    let (data_bytes, is_device) = (layout.data_bytes(), target.is_device());
+    let disk = source.disk.clone();
+    let file = target.file.try_clone().map_err(unwritable)?;
+    let data_bytes = layout.data_bytes();
+    let is_device = target.is_device();
     target.check_room(if format == Format::Raw {
         layout.size_bytes
     } else {
@@ -170,13 +174,15 @@ async fn export(
                 since_digest: digests.whole,
                 ..it
             });
-            let (backing, kept) = (base.map(|base| base.backing), digests.kept.filter(|_| is_file));
+            let backing = base.map(|base| base.backing);
+            let kept = digests.kept.filter(|_| is_file);
             in_thread(move || write_qcow2(&disk, &layout, lineage, backing, kept, &file)).await
         }
         (Format::Raw, true) => in_thread(move || write_sparse(&disk, &layout, &file)).await,
         (Format::Raw, false) => in_thread(move || write_stream(&disk, &layout, file)).await,
         (_, true) => {
-            let (file, client) = (target.descriptor_path(), session.words.clone());
+            let file = target.descriptor_path();
+            let client = session.words.clone();
             convert(Conversion { format, file, client }).await
         }
         (_, false) => {
@@ -258,10 +264,8 @@ pub(super) fn write_qcow2(
     kept: Option<Digest>,
     file: &File,
 ) -> Result<(), Failure> {
-    let (mut out, mut own) = (
-        BufWriter::with_capacity(COPY_PIECE_BYTES as usize, file),
-        Digest::default(),
-    );
+    let mut out = BufWriter::with_capacity(COPY_PIECE_BYTES as usize, file);
+    let mut own = Digest::default();
     image::write_tables(&mut out, layout, lineage, backing.as_ref()).map_err(unwritable)?;
     disk.pour(layout, |offset, data| {
         own += Digest::of(offset, &data);
@@ -287,7 +291,8 @@ pub(super) fn write_sparse(disk: impl Data, layout: &Layout, file: &File) -> Res
 }
 
 pub(super) fn write_stream(disk: impl Data, layout: &Layout, file: File) -> Result<(), Failure> {
-    let (mut out, mut end) = (BufWriter::with_capacity(COPY_PIECE_BYTES as usize, file), 0);
+    let mut out = BufWriter::with_capacity(COPY_PIECE_BYTES as usize, file);
+    let mut end = 0;
     disk.pour(layout, |offset, data| {
         write_zeroes(&mut out, offset - end)?;
         end = offset + data.len() as u64;

@@ -39,7 +39,8 @@ impl Locked {
             _ => Failure::usage(format!("can't open {}: {error}", path.display())),
         };
         let file = if named.metadata().is_ok_and(|it| it.file_type().is_block_device()) {
-            let (mut options, exclusive) = (File::options(), OFlags::EXCL.bits() as i32);
+            let mut options = File::options();
+            let exclusive = OFlags::EXCL.bits() as i32;
             options
                 .read(true)
                 .write(usage == Usage::Write)
@@ -63,7 +64,8 @@ impl Locked {
         if let Some(device) = loop_device_of(&before, usage, above) {
             return Err(in_use(path, &format!("it is the file of /dev/{device}")));
         }
-        let (major, minor) = (rustix::fs::major(before.rdev()), rustix::fs::minor(before.rdev()));
+        let major = rustix::fs::major(before.rdev());
+        let minor = rustix::fs::minor(before.rdev());
         let device = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok();
         let below = device
             .filter(|_| before.file_type().is_block_device())

@@ -155,15 +155,14 @@ pub(super) async fn apply(
     }
     let held = look_up(&session.ops.meta, "import", name).await?;
     if size_bytes < held.size_bytes {
-        let (own, kept) = (ByteSize(size_bytes), ByteSize(held.size_bytes));
+        let own = ByteSize(size_bytes);
+        let kept = ByteSize(held.size_bytes);
         session.ops.say(format_args!(
             "cairn: the disk has only {own} now. The volume keeps its {kept}, with zeroes at its end"
         ));
     }
-    let (mut finish, snapshot) = (
-        finish(session, &held)?,
-        is_snapshot.then(|| lineage.snapshot.to_string()),
-    );
+    let mut finish = finish(session, &held)?;
+    let snapshot = is_snapshot.then(|| lineage.snapshot.to_string());
     Known { snapshot, digest }.record(&held, &mut finish);
     session.leftover = Leftover::Nothing;
     let finished = update(&session.ops.meta, name, finish).await;

@@ -83,7 +83,9 @@ impl Session {
             ))),
             (Err(failure), Leftover::Import(held, known)) => Err(failure.add_hint(await_undo(ops, &held, known).await)),
             (Err(failure), Leftover::Useless(volume)) => {
-                let (name, volume, force) = (volume.name, VolumeSelector::id(volume.id), false);
+                let name = volume.name;
+                let volume = VolumeSelector::id(volume.id);
+                let force = false;
                 match ops
                     .meta
                     .delete_volume(admin::DeleteVolumeRequest { volume, force })

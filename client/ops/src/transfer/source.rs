@@ -96,7 +96,8 @@ impl Source {
 
     /// Lists the ranges that hold data within the first `size_bytes` of the source.
     pub(crate) async fn list_data(&self, session: &Session, size_bytes: u64) -> Result<Layout, Failure> {
-        let (mut layout, mut at) = (Layout::full(size_bytes), 0);
+        let mut layout = Layout::full(size_bytes);
+        let mut at = 0;
         let mut meter = session.ops.meter("looking for data", Some(size_bytes));
         while at < size_bytes {
             for (bytes, is_data) in self.status(at..size_bytes).await? {
@@ -116,12 +117,14 @@ impl Source {
     /// Computes the checksum of the source's content, excluding the sorted ranges `except`.
     pub(super) async fn digest(&self, session: &Session, except: &[Range<u64>]) -> Result<Digest, Failure> {
         let ranges = without(self.list_data(session, self.size_bytes()).await?.data(), except);
-        let (disk, total) = (self.disk.clone(), ranges.iter().map(|it| it.end - it.start).sum());
+        let disk = self.disk.clone();
+        let total = ranges.iter().map(|it| it.end - it.start).sum();
         let mut meter = session
             .ops
             .meter(&format!("comparing {}", disk.volume.name()), Some(total));
         in_thread(move || {
-            let (mut digest, mut done) = (Digest::default(), 0);
+            let mut digest = Digest::default();
+            let mut done = 0;
             disk.read_ranges(ranges.into_iter(), |offset, data| {
                 (digest, done) = (digest + Digest::of(offset, &data), done + data.len() as u64);
                 meter.reach(done);
@@ -135,8 +138,11 @@ impl Source {
     /// Lists the ranges changed since the snapshot or bookmark `since`. Ranges that have become holes are listed as
     /// zeroes.
     pub(super) async fn list_changes(&self, since: &str) -> Result<Layout, Failure> {
-        let (changes, size) = (self.disk.volume.changes_since(since).await?, self.size_bytes());
-        let (mut layout, mut at, mut status) = (Layout::increment(size), 0, Vec::<(Range<u64>, bool)>::new());
+        let changes = self.disk.volume.changes_since(since).await?;
+        let size = self.size_bytes();
+        let mut layout = Layout::increment(size);
+        let mut at = 0;
+        let mut status = Vec::<(Range<u64>, bool)>::new();
         let mut meter = self.disk.ops.meter("looking for changes", Some(size));
         while at < size {
             for (bytes, has_changed) in ranges(at, self.disk.bounded(changes.list(at, size - at)).await?) {

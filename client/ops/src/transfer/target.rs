@@ -100,7 +100,9 @@ impl Target {
             .and_then(|end| (&self.file).rewind().map(|()| end));
         let length = length.map_err(|error| Failure::unwritable(&self.path, &error))?;
         if length < bytes {
-            let (name, length, bytes) = (self.path.display(), ByteSize(length), ByteSize(bytes));
+            let name = self.path.display();
+            let length = ByteSize(length);
+            let bytes = ByteSize(bytes);
             let words = format!("{name} has {length}, and the image needs {bytes}");
             return Err(Failure::new(Kind::Refused, words).hint("Choose a larger device. This one is unchanged."));
         }
@@ -118,7 +120,8 @@ impl Target {
             Err(error) if matches!(self.form, Form::Pipe) && error.kind() == io::ErrorKind::InvalidInput => {}
             synced => synced?,
         }
-        let (own, dir) = (self.descriptor_path(), directory(&self.path));
+        let own = self.descriptor_path();
+        let dir = directory(&self.path);
         let link = |name: &Path| Ok(rustix::fs::linkat(CWD, &own, CWD, name, AtFlags::SYMLINK_FOLLOW)?);
         match (self.form, &self.old) {
             (Form::Pipe | Form::Device, _) => return Ok(()),

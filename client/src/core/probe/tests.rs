@@ -165,7 +165,8 @@ impl World {
 
     fn held(&self) -> HeldVolume {
         let generation = Generation::new(self.generation).unwrap();
-        let (key, cluster) = (ClusterKey([0; 32]), ClusterId([0; 16]));
+        let key = ClusterKey([0; 32]);
+        let cluster = ClusterId([0; 16]);
         HeldVolume {
             head: Default::default(),
             generation,
@@ -348,7 +349,8 @@ proptest! {
     fn a_probe_sees_all_earlier_acknowledged_writes_and_ends(choices in prop::collection::vec(any::<u16>(), 0..160)) {
         let mut world = World::new();
         for choice in choices {
-            let (what, choice) = (choice % 32, usize::from(choice / 32));
+            let what = choice % 32;
+            let choice = usize::from(choice / 32);
             match what {
                 0..6 => world.write(choice),
                 6 | 7 => world.eject(choice),

@@ -100,8 +100,10 @@ pub(super) fn push_run(runs: &mut Runs, count: u32, kind: Listed) {
 /// Merges two block lists: blocks that `upper` marks as `Listed::Nothing` take their kind from `lower`. Past the end of
 /// `lower` they are holes.
 pub(super) fn overlay(upper: &[(u32, Listed)], lower: &[(u32, Listed)]) -> Runs {
-    let (mut runs, mut lower) = (Runs::new(), lower.iter().copied());
-    let (mut left, mut below) = (0, Listed::Hole);
+    let mut runs = Runs::new();
+    let mut lower = lower.iter().copied();
+    let mut left = 0;
+    let mut below = Listed::Hole;
     for (mut count, kind) in upper.iter().copied() {
         while count > 0 {
             if left == 0 {

@@ -32,7 +32,8 @@ impl Cache {
         let keys = overlapping(&self.extents, source, range);
         let part = |key: Key| {
             let blocks = self.extents.get(key).expect("it was just seen");
-            let (start, end) = (key.2.max(range.start()), range.end().min(key.2 + blocks.len() as u32));
+            let start = key.2.max(range.start());
+            let end = range.end().min(key.2 + blocks.len() as u32);
             let part = &blocks[(start - key.2) as usize..(end - key.2) as usize];
             (between(range, start, end), part.to_vec())
         };

@@ -364,7 +364,8 @@ impl Fetcher {
         for key in silent.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.lose(key);
         }
-        let (mut late, mut stuck) = (Vec::new(), BTreeSet::new());
+        let mut late = Vec::new();
+        let mut stuck = BTreeSet::new();
         for (id, fetch) in self
             .fetches
             .iter_mut()
@@ -386,7 +387,10 @@ impl Fetcher {
 
 impl Fetch {
     fn request(&self, source: &Source) -> Message {
-        let (capability, cut, layer, range) = (Box::new(source.capability), source.cut, source.layer, self.range);
+        let capability = Box::new(source.capability);
+        let cut = source.cut;
+        let layer = source.layer;
+        let range = self.range;
         let group = source.group_of(range);
         match self.want {
             Want::Blocks { .. } => Message::ReadSnapshot(ReadSnapshot {
@@ -469,7 +473,8 @@ impl Fetch {
         if end <= range.start() {
             return Verdict::Useless;
         }
-        let (listed, mut at) = (between(range, range.start(), end), range.start());
+        let listed = between(range, range.start(), end);
+        let mut at = range.start();
         let parts = page
             .runs
             .iter()

@@ -80,7 +80,8 @@ fn miss_key(source: SourceKey, range: BlockRange) -> MissKey {
 
 /// Returns the subrange of `range` from the first to the last of `indices`; `None` if there are none.
 fn span_of(range: BlockRange, indices: &[usize]) -> Option<BlockRange> {
-    let (first, last) = (*indices.first()? as u32, *indices.last()? as u32);
+    let first = *indices.first()? as u32;
+    let last = *indices.last()? as u32;
     Some(between(range, range.start() + first, range.start() + last + 1))
 }
 

@@ -161,7 +161,8 @@ impl Resolver {
         if self.is_flat() || (matches!(end, ChainEnd::Missing(_)) && sources.len() < self.levels().len()) {
             return;
         }
-        let (count, mut levels) = (sources.len(), Vec::new());
+        let count = sources.len();
+        let mut levels = Vec::new();
         for mut source in sources {
             let has_origin = matches!(end, ChainEnd::Missing(_)) || levels.len() + 1 < count;
             let key = SourceKey {

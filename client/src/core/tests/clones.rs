@@ -417,7 +417,8 @@ fn a_running_clone_gets_the_key_that_its_origin_has_got_since() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     bench.encryption = locked();
     assert_eq!(bench.shown(100, 1).unwrap(), [0]);
-    let (key, mut plain) = (cairn_crypt::VolumeKey::new(&[2; 64]), [0; BLOCK_BYTES]);
+    let key = cairn_crypt::VolumeKey::new(&[2; 64]);
+    let mut plain = [0; BLOCK_BYTES];
     key.decrypt(2, &[13; BLOCK_BYTES], &mut plain);
     bench.encryption = Encryption::Unlocked(key);
     assert_eq!(bench.shown(2, 1).unwrap(), [plain[0]]);

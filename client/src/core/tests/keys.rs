@@ -83,7 +83,8 @@ fn without_meta_the_old_key_serves_on_also_for_new_connections() {
 
 #[test]
 fn an_attachment_that_gets_no_new_capability_ends() {
-    let (mut superseded, mut deleted) = (Bench::attached(), Bench::attached());
+    let mut superseded = Bench::attached();
+    let mut deleted = Bench::attached();
     (superseded.generation, deleted.unknown) = (2, true);
     for mut bench in [superseded, deleted] {
         bench.rotate();

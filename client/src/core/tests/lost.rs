@@ -20,7 +20,8 @@ fn without_a_device() -> Bench {
             bench.tell(Event::OpenVolume { volume, description });
         }
         bench.generation = 0;
-        let (op, length) = (OpId(number.into()), BLOCK_BYTES as u32);
+        let op = OpId(number.into());
+        let length = BLOCK_BYTES as u32;
         let request = VolumeOp::Read { offset: 0, length };
         bench.tell(Event::Submit { volume, op, request });
         assert!(bench.replies[&op].is_ok());

@@ -130,7 +130,8 @@ fn a_volume_that_was_attached_to_be_probed_is_probed_beside_who_takes_it() {
 
 #[test]
 fn a_read_only_device_reads_on_when_the_writer_of_its_export_loses_the_volume() {
-    let (mut bench, session) = (Bench::new(), SessionId(1));
+    let mut bench = Bench::new();
+    let session = SessionId(1);
     bench.write(1, 0);
     let arrival = Arrival {
         guest: Default::default(),

@@ -106,7 +106,8 @@ impl Bench {
     }
 
     fn advise(&mut self) {
-        let (id, revision) = (description().id, Revision(self.metadata.revision));
+        let id = description().id;
+        let revision = Revision(self.metadata.revision);
         self.tell(Event::Advice(vec![Advice {
             id,
             give_way: false,
@@ -307,7 +308,8 @@ fn a_guest_under_a_running_attachment_writes_only_when_the_devices_have_its_name
         bench.tell(Event::Guest(description().id, Box::new(event)));
         bench.pass(A_WHILE);
     };
-    let (session, turn) = (SessionId(1), GuestTurn(1));
+    let session = SessionId(1);
+    let turn = GuestTurn(1);
     let guest = Guest {
         name: GuestName::of_id("b"),
         ..Guest::default()

@@ -6,7 +6,8 @@ use super::*;
 
 impl Bench {
     fn task(&mut self, generation: u32, step: Step) {
-        let (generation, views) = (Generation::new(generation).unwrap(), self.lineage.views.clone());
+        let generation = Generation::new(generation).unwrap();
+        let views = self.lineage.views.clone();
         self.tell(Event::Task(Task {
             volume: VolumeId(5),
             generation,

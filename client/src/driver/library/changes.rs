@@ -99,10 +99,12 @@ impl Changes<'_> {
 
 /// Merges two change lists: an extent is changed if either list says so. The result ends with the shorter list.
 fn union(one: Vec<StatusExtent>, other: Vec<StatusExtent>) -> Vec<StatusExtent> {
-    let (mut one, mut other) = (one.into_iter().peekable(), other.into_iter().peekable());
+    let mut one = one.into_iter().peekable();
+    let mut other = other.into_iter().peekable();
     let mut both: Vec<StatusExtent> = Vec::new();
     while let (Some(a), Some(b)) = (one.peek_mut(), other.peek_mut()) {
-        let (length, data) = (a.length.min(b.length), a.data || b.data);
+        let length = a.length.min(b.length);
+        let data = a.data || b.data;
         match both.last_mut() {
             Some(last) if last.data == data => last.length += length,
             _ => both.push(StatusExtent { length, data }),

@@ -152,7 +152,8 @@ impl Frontend for Handle {
             return self.end(cx, None);
         }
         if let Some(volume) = self.opened.take_if(|_| cx.is_open()) {
-            let (address, closer) = (cx.address(), None);
+            let address = cx.address();
+            let closer = None;
             self.answer_opener(Ok((Usage { address, closer }, *volume)));
         }
         Flow::Wait

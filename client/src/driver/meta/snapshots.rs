@@ -88,7 +88,8 @@ pub(super) async fn describe(
 /// Lists the names of the snapshots that can be opened, with the ids of their volumes. Stops after about
 /// `LISTED_VOLUMES_MAX` entries.
 pub(super) async fn catalogue(client: &MetaClient) -> Result<Vec<(String, VolumeId)>, MetaError> {
-    let (mut all, mut more) = (Vec::<admin::Snapshot>::new(), true);
+    let mut all = Vec::<admin::Snapshot>::new();
+    let mut more = true;
     while more && all.len() <= super::LISTED_VOLUMES_MAX {
         let after = all.last().map(|it| admin::SnapshotKey {
             volume_id: it.volume_id,

@@ -79,7 +79,8 @@ fn who_asks_for_no_more_than_is_free_is_kept_off_by_guests_alone() {
 #[tokio::test]
 async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_closed() {
     let cluster = Cluster::start().await;
-    let (meta, id) = (&cluster.hosts[0], VolumeId(1));
+    let meta = &cluster.hosts[0];
+    let id = VolumeId(1);
     let identity = Identity {
         is_command: false,
         cluster: meta.identity().cluster(),
@@ -89,10 +90,8 @@ async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_clos
         keys: Keks::default(),
         is_wrong_cluster: Arc::default(),
     };
-    let (mut volumes, described) = (
-        Volumes::new(Arc::new(crate::driver::directory::Directory::new(1))),
-        describe_id(meta, id).await.unwrap(),
-    );
+    let mut volumes = Volumes::new(Arc::new(crate::driver::directory::Directory::new(1)));
+    let described = describe_id(meta, id).await.unwrap();
     volumes.enter(0, &described, |_| false).unwrap();
     let questions = [
         MetaCall::AttachFree,

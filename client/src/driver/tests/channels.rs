@@ -15,7 +15,8 @@ fn connect(world: &Rig, conn: u64, node: &TcpListener) {
 }
 
 fn send(world: &Rig, conn: u64, number: u64, message: Message) {
-    let (to, envelope) = (vec![ConnId(conn)].into(), Envelope::new(Correlation(number), message));
+    let to = vec![ConnId(conn)].into();
+    let envelope = Envelope::new(Correlation(number), message);
     world.act(Action::Send { to, envelope });
 }
 
@@ -28,7 +29,8 @@ fn say(stream: &mut impl Write, channel: u32, message: Message) {
 
 /// Two sessions, of which the second waits for the node's first frame.
 fn pair() -> (Rig, TcpListener, impl Read + Write) {
-    let (world, node) = (start(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let world = start();
+    let node = TcpListener::bind("127.0.0.1:0").unwrap();
     connect(&world, 0, &node);
     connect(&world, 1, &node);
     let mut stream = tls::accept(&node);

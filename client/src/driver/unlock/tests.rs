@@ -115,8 +115,10 @@ async fn after_a_lost_answer_the_holder_gets_the_same_key_even_across_a_rekey() 
 #[tokio::test]
 async fn a_holder_that_is_overtaken_before_its_key_is_stored_gets_none() {
     let cluster = Cluster::start().await;
-    let ((slow, slow_draft), (fast, fast_draft)) = (cluster.host(1).await, cluster.host(0).await);
-    let (first, second) = (attach(&slow).await, attach(&slow).await);
+    let (slow, slow_draft) = cluster.host(1).await;
+    let (fast, fast_draft) = cluster.host(0).await;
+    let first = attach(&slow).await;
+    let second = attach(&slow).await;
     let by_itself = slow.granted(ID, slow_draft.clone(), first).await;
     assert!(matches!(by_itself, Err(MetaError::Unreachable(_))), "{by_itself:?}");
     let third = attach(&fast).await;

@@ -177,10 +177,13 @@ proptest! {
         };
         let mut bench = attached(VolumeLimits { ahead, ..VolumeLimits::DEFAULT });
         bench.layer.shrink(base + BYTES as u64);
-        let (mut model, mut expected, mut next) = (vec![0u8; BYTES], BTreeMap::new(), 0);
+        let mut model = vec![0u8; BYTES];
+        let mut expected = BTreeMap::new();
+        let mut next = 0;
         for ((kind, at, length, ending), op) in ops.into_iter().zip(0..) {
             let at = if kind < 3 { at } else { next };
-            let (offset, length) = (base + at as u64, length.min(BYTES - at));
+            let offset = base + at as u64;
+            let length = length.min(BYTES - at);
             let request = match kind {
                 0 => VolumeOp::Discard { offset, length: length as u64 },
                 1 => VolumeOp::Write { offset, data: vec![op as u8; length].into() },

@@ -67,7 +67,8 @@ impl Bucket {
     pub(super) async fn extend_lock(&self, name: &str, until_unix_ms: u64) -> Result<()> {
         let missing = || Error::new(ErrorKind::NotFound, format!("{name} is missing"));
         let version = self.oldest_version(name).await?.ok_or_else(missing)?;
-        let (key, query) = (self.key(name), [("retention", ""), ("versionId", &version)]);
+        let key = self.key(name);
+        let query = [("retention", ""), ("versionId", &version)];
         let body = format!(
             "<Retention xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
              <Mode>{MODE}</Mode><RetainUntilDate>{}</RetainUntilDate></Retention>",
@@ -97,7 +98,9 @@ mod tests {
     #[test]
     fn daily_sweeps_extend_once_a_week_and_the_lock_never_gets_short() {
         let hours = |count: u64| Duration::from_secs(count * 3600);
-        let (lock, mut until, mut extensions) = (hours(30 * 24), Duration::ZERO, 0);
+        let lock = hours(30 * 24);
+        let mut until = Duration::ZERO;
+        let mut extensions = 0;
         for hour in 23..10 * 7 * 24 {
             let wanted = Duration::from_millis(locked_until_unix_ms(UNIX_EPOCH + hours(hour), lock));
             if hour % 24 == 23 && wanted > until {

@@ -61,20 +61,16 @@ impl HttpConnector for Transport {
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
         let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
-        let (asked, token) = (
-            header("range").and_then(length_of),
-            header("x-amz-security-token").map(String::from),
-        );
+        let asked = header("range").and_then(length_of);
+        let token = header("x-amz-security-token").map(String::from);
         let (head, body) = self.0.execute(request).await?.into_parts();
         let bound = asked.unwrap_or(0).max(ANSWER_BYTES_MAX);
         let told = head
             .headers
             .get("content-length")
             .and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
-        let (mut pieces, mut bytes) = (
-            body.bytes_stream(),
-            Vec::with_capacity(told.unwrap_or(0).min(bound) as usize),
-        );
+        let mut pieces = body.bytes_stream();
+        let mut bytes = Vec::with_capacity(told.unwrap_or(0).min(bound) as usize);
         while let Some(piece) = pieces.try_next().await? {
             if (bytes.len() + piece.len()) as u64 > bound {
                 return Err(HttpError::new_boxed(

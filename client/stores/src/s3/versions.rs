@@ -75,7 +75,8 @@ impl ObjectStore for Oldest {
     }
 
     async fn folders(&self) -> Result<Vec<String>> {
-        let (mut page, mut folders) = (Page::default(), BTreeSet::new());
+        let mut page = Page::default();
+        let mut folders = BTreeSet::new();
         for _ in 0..PAGES_MAX {
             page = self.bucket.next_versions("", "/", &page).await?;
             let names = page

@@ -79,7 +79,8 @@ fn question(world: &World<'_>, request: ListBackupsRequest, is_own: bool) -> Res
     if [&volume, &series, &after].iter().any(|it| it.len() > TEXT_BYTES_MAX) {
         return Err(invalid(format!("a name has at most {TEXT_BYTES_MAX} bytes")));
     }
-    let (store, offsite) = (store(world, &wanted)?, &world.state.offsite);
+    let store = store(world, &wanted)?;
+    let offsite = &world.state.offsite;
     let id = world
         .state
         .names()
@@ -108,11 +109,9 @@ pub(super) async fn list_backups(call: Call, request: ListBackupsRequest) -> Res
     let (question, access) = read.await?;
     let end = Instant::now() + Duration::from_millis(WISH_WAIT_MS);
     let mut answer = loop {
-        let (by, asked, id) = (
-            call.caller.clone(),
-            question.clone(),
-            u64::from_le_bytes(*cairn_trust::random()),
-        );
+        let by = call.caller.clone();
+        let asked = question.clone();
+        let id = u64::from_le_bytes(*cairn_trust::random());
         let answer = call.look(move |world, _| {
             world.check_leads()?;
             world.soft.offsite.queries.ask(by, asked, id, world.now)

@@ -52,7 +52,9 @@ pub(super) fn to_jobs(world: &World<'_>, ids: impl IntoIterator<Item = u64>) -> 
 }
 
 fn to_job(world: &World<'_>, id: u64, job: &offsite::Job, is_first: bool) -> Job {
-    let (order, end, movers) = (&job.order, job.end.as_ref(), &world.soft.offsite.movers);
+    let order = &job.order;
+    let end = job.end.as_ref();
+    let movers = &world.soft.offsite.movers;
     let mover = movers.holder_of(id).filter(|_| end.is_none()).map(|(_, mover)| mover);
     let failure = end.and_then(|end| end.failure.as_ref());
     let state = match failure {
@@ -96,7 +98,8 @@ fn to_job(world: &World<'_>, id: u64, job: &offsite::Job, is_first: bool) -> Job
 pub(super) async fn list_jobs(call: Call, request: ListJobsRequest) -> Result<ListJobsResponse, Status> {
     let read = call.read(move |world, access| {
         world.check_leads()?;
-        let (offsite, mut ids) = (&world.state.offsite, request.ids);
+        let offsite = &world.state.offsite;
+        let mut ids = request.ids;
         if ids.len() > VOLUMES_AT_ONCE_MAX {
             return Err(invalid(format!("name at most {VOLUMES_AT_ONCE_MAX} jobs")));
         }
@@ -121,7 +124,8 @@ pub(super) async fn list_jobs(call: Call, request: ListJobsRequest) -> Result<Li
 pub(super) async fn list_series(mut call: Call, mut request: ListSeriesRequest) -> Result<ListSeriesResponse, Status> {
     let only = request.volume.take().map(|it| call.about(Some(it))).transpose()?;
     let read = call.read(move |world, access| {
-        let (state, mut answer) = (world.state, ListSeriesResponse::default());
+        let state = world.state;
+        let mut answer = ListSeriesResponse::default();
         let mut ids = BTreeSet::new();
         if let Some(only) = &only {
             ids.insert(state.find(only)?.0);

@@ -63,7 +63,8 @@ impl From<Order> for Wanted {
 async fn jobs_of(call: &Call, request: RequestId) -> Result<Vec<Job>, Status> {
     let read = call.read(move |world, access| {
         world.check_leads()?;
-        let (state, ids) = (world.state, world.state.offsite.jobs_of(&access.name, request));
+        let state = world.state;
+        let ids = world.state.offsite.jobs_of(&access.name, request);
         let waiting = ids
             .iter()
             .filter_map(|id| state.offsite.open.get(id))
@@ -235,7 +236,8 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
 
 /// Rejects a restore that would exceed the tenant's quota or the cluster's free space, before any data is copied.
 fn check_room(world: &World<'_>, restore: &Restore, backup: &StoredBackup) -> Result<(), Refusal> {
-    let (state, tenant) = (world.state, tenant_of(&restore.target));
+    let state = world.state;
+    let tenant = tenant_of(&restore.target);
     state.check_quotas(
         tenant,
         Tally {
@@ -277,7 +279,8 @@ async fn delete_backup(call: Call, DeleteBackupRequest { backup, id }: DeleteBac
 }
 
 async fn verify_backups(call: Call, request: VerifyBackupsRequest) -> Result<Job, Status> {
-    let (selector, against_volume) = (request.backup.unwrap_or_default(), request.against_volume);
+    let selector = request.backup.unwrap_or_default();
+    let against_volume = request.against_volume;
     let wanted = async {
         let is_whole = selector.name.is_empty() && !against_volume;
         if is_whole && selector.series.is_empty() {

@@ -49,7 +49,8 @@ impl World<'_> {
 /// Advances the periodic check of the volumes' backups by one step, and returns the commands that the leader should
 /// propose.
 pub(crate) fn step(world: &mut World<'_>, queues: &Queues) -> Vec<Command> {
-    let (state, clocks) = (world.state, world.clocks());
+    let state = world.state;
+    let clocks = world.clocks();
     let is_sure = world.check_ids_are_new().is_ok() && !state.is_recovering();
     let Watch {
         movers,
@@ -63,7 +64,8 @@ pub(crate) fn step(world: &mut World<'_>, queues: &Queues) -> Vec<Command> {
     for id in visited {
         let has_room = ages.len() < BACKUP_GAUGES_MAX || ages.contains_key(&id);
         let gauges = Vec::from_iter(survey.of(id).iter().filter(|_| has_room).filter_map(|it| {
-            let (age_ms, labels) = (it.age_ms?, [("volume", it.volume.clone()), ("store", it.store.clone())]);
+            let age_ms = it.age_ms?;
+            let labels = [("volume", it.volume.clone()), ("store", it.store.clone())];
             let gauge = metrics::gauge!("cairn_backup_age_seconds", &labels);
             gauge.set((age_ms / 1000) as f64);
             Some(gauge)
@@ -96,7 +98,8 @@ pub(crate) fn gauge(world: &World<'_>) {
 /// Returns the backup problems that the caller may see, one per problem code and store. Each message describes the
 /// first case and counts the others.
 pub(crate) fn problems<'a>(world: &'a World<'_>, access: &Access) -> Vec<Problem> {
-    let (offsite, watch) = (&world.state.offsite, &world.soft.offsite);
+    let offsite = &world.state.offsite;
+    let watch = &world.soft.offsite;
     let mut found = BTreeMap::<(&str, &str), Problem>::new();
     let mut say = |code: ProblemCode, store: &'a str, volume: &str, words: &dyn Fn() -> String| {
         let is_true = code != ProblemCode::NoMover || (world.knows_movers() && !watch.movers.have(store));

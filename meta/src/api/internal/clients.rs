@@ -88,7 +88,8 @@ impl Calls {
 
     fn descriptor(&self, grant: Option<Grant>, volume: &model::Volume) -> Vec<u8> {
         let authority = self.authority();
-        let (root, cluster) = (authority.root(), authority.cluster());
+        let root = authority.root();
+        let cluster = authority.cluster();
         grant
             .map(|grant| {
                 volume
@@ -144,7 +145,8 @@ impl Calls {
                 .collect();
             let id = device_id(device.id.as_ref()).expect("the id is from the state");
             let authority = self.authority();
-            let (root, cluster) = (authority.root(), authority.cluster());
+            let root = authority.root();
+            let cluster = authority.cluster();
             DeviceCard::sign(root, cluster, id, &keys, &device.addresses[0]).encode(&mut device.card);
         }
     }
@@ -190,7 +192,8 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
         },
         after: request.after.map(generation).transpose().map_err(refuse)?,
     };
-    let (key, cluster) = (call.caller.key, call.calls.identity().cluster());
+    let key = call.caller.key;
+    let cluster = call.calls.identity().cluster();
     let answer = call.propose(
         move |world, access| {
             let (volume, known) = world.state.find(&attach.volume)?;
@@ -260,7 +263,8 @@ async fn set_volume_key(mut call: Call, request: SetVolumeKeyRequest) -> Result<
 }
 
 async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGroupsResponse, Status> {
-    let (selector, key) = (call.about(request.volume)?, call.caller.key);
+    let selector = call.about(request.volume)?;
+    let key = call.caller.key;
     let read = call.read(move |world, access| {
         let (id, volume) = world.state.find(&selector)?;
         if volume.unclaimed && !request.client_id.is_empty() && !request.probe {
@@ -277,7 +281,8 @@ async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGrou
             && volume.holder.is_some()
             && access.reaches(Rpc::Attach, &volume.tenant, false);
         let probe = may_probe.then(|| grant(world, id, volume, Rights::Read, key));
-        let (record, volume) = (volume.clone(), Some(with_usage(world, id)));
+        let record = volume.clone();
+        let volume = Some(with_usage(world, id));
         let groups = world
             .state
             .groups_of(id)
@@ -443,10 +448,8 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
                 );
                 return Err(Refusal::new(Code::Denied, words));
             }
-            let (address, repair_worker) = (
-                FreeText(&request.address).to_line(),
-                request.repair_worker && access.roles.has(cairn_trust::Role::Node),
-            );
+            let address = FreeText(&request.address).to_line();
+            let repair_worker = request.repair_worker && access.roles.has(cairn_trust::Role::Node);
             Ok(NoteHolding {
                 level,
                 client: client_id(&request.client_id)?,

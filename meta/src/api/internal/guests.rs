@@ -32,7 +32,8 @@ pub(super) async fn report_guests(call: Call, request: ReportGuestsRequest) -> R
             )));
         }
         let export = parse(&request.export_id, "the export's id")?;
-        let (mut report, mut answer) = (GuestReport::default(), ReportGuestsResponse::default());
+        let mut report = GuestReport::default();
+        let mut answer = ReportGuestsResponse::default();
         for (name, guest) in &request.plugged {
             let id = world.state.names().get(name).copied();
             let id = id.filter(|id| world.reaches(access, Rpc::ReportGuests, *id));
@@ -93,7 +94,8 @@ fn freeze_orders(
 /// or unknown, returns the first page of all names.
 fn volumes_after(world: &World<'_>, access: &Access, mut last: u64) -> (Vec<String>, u64) {
     use EventKind::{VolumeAdopted, VolumeCloned, VolumeCreated, VolumeRenamed, VolumeRestored};
-    let (state, mut names) = (world.state, Vec::new());
+    let state = world.state;
+    let mut names = Vec::new();
     if last == 0 || last > state.last_event() {
         let live = &state.lookup().listings.live;
         return (
@@ -131,7 +133,8 @@ impl World<'_> {
 
     /// Returns whether the guest of volume `id` is served, unreachable or dead. The volume must exist.
     pub(crate) fn guest_state(&self, id: VolumeId) -> GuestState {
-        let (volume, reports) = (&self.state.volumes()[&id], &self.soft.guests);
+        let volume = &self.state.volumes()[&id];
+        let reports = &self.soft.guests;
         let Some(guest) = volume
             .guests
             .named()

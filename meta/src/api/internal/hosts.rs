@@ -74,7 +74,8 @@ async fn check_host(call: Call, request: CheckHostRequest) -> Result<CheckHostRe
         if address.is_some() || !request.node.is_empty() {
             access.check(Rpc::Leave)?;
         }
-        let (state, node) = (world.state, node_named(world.state, &request.node));
+        let state = world.state;
+        let node = node_named(world.state, &request.node);
         let devices = node.into_iter().flat_map(|node| state.devices_of(node));
         let up = devices.filter(|(id, device)| device.state == DeviceState::Active && world.hears(id));
         let up = Vec::from_iter(up.map(|(id, _)| id));
@@ -106,7 +107,8 @@ async fn leave(call: Call, request: LeaveRequest) -> Result<LeaveResponse, Statu
 
 fn judge(world: &mut World<'_>, access: &Access, request: &LeaveRequest) -> Result<LeaveResponse, Refusal> {
     world.check_leads()?;
-    let (state, now) = (world.state, world.now);
+    let state = world.state;
+    let now = world.now;
     let node = node_named(state, &request.node);
     let member = Some(request.member_id).filter(|id| state.members().contains_key(id));
     if member.is_some() || node.is_some_and(|node| state.nodes()[&node].principal != access.name) {
@@ -116,7 +118,8 @@ fn judge(world: &mut World<'_>, access: &Access, request: &LeaveRequest) -> Resu
     world.soft.hosts.leaving_members.retain(|_, until| *until > now);
     let needed = needed(world, node, member);
     if needed.is_none() {
-        let (told, until) = (&mut world.soft.hosts, now + Duration::from_millis(LEAVING_MS));
+        let told = &mut world.soft.hosts;
+        let until = now + Duration::from_millis(LEAVING_MS);
         told.leaving_nodes.extend(node.map(|node| (node, until)));
         told.leaving_members.extend(member.map(|member| (member, until)));
     }
@@ -125,7 +128,8 @@ fn judge(world: &mut World<'_>, access: &Access, request: &LeaveRequest) -> Resu
 
 /// Returns the reason why running guests still need `node` or the metadata server `member`, or `None` if both may stop.
 fn needed(world: &World<'_>, node: Option<NodeId>, member: Option<u64>) -> Option<String> {
-    let (state, told) = (world.state, &world.soft.hosts);
+    let state = world.state;
+    let told = &world.soft.hosts;
     let mut held = state
         .watchlist()
         .clients

@@ -67,7 +67,8 @@ fn check_count(samples: usize) -> Result<(), Status> {
 /// interval.
 fn prepare(world: &mut World<'_>) -> Result<ReportLoadResponse, Refusal> {
     world.check_leads()?;
-    let (state, load) = (world.state, &mut world.soft.load);
+    let state = world.state;
+    let load = &mut world.soft.load;
     let attached = state.watchlist().clients.values().map(|held| held.volumes.len());
     let medium = |id: &DeviceId| state.devices().get(id).filter(|it| it.is_in_use())?.medium();
     load.sweep(world.now, || attached.sum::<usize>() + state.devices().len(), medium);

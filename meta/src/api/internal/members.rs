@@ -130,7 +130,9 @@ async fn deliver(call: Call, mut stream: RequestStream<RaftPiece>) -> Result<Del
         message.extend_from_slice(&piece.data);
         if piece.last {
             let bytes = std::mem::take(&mut message);
-            let (from, address, directory) = (piece.from, piece.from_address, piece.from_directory);
+            let from = piece.from;
+            let address = piece.from_address;
+            let directory = piece.from_directory;
             match call.calls.handle.offer(Event::Message {
                 from,
                 address,

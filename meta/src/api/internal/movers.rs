@@ -68,7 +68,9 @@ async fn attend(call: Call, mut request: AttendRequest) -> Result<AttendResponse
         jobs: request.jobs,
         ..Mover::default()
     };
-    let (mover, told, leaving) = (id.clone(), report.clone(), request.leaving);
+    let mover = id.clone();
+    let told = report.clone();
+    let leaving = request.leaving;
     let heard = call.look(move |world, _| {
         world.check_leads()?;
         let movers = &mut world.soft.offsite.movers;
@@ -157,7 +159,8 @@ fn to_job(state: &State, id: u64) -> MoverJob {
 
 async fn list_last_runs(call: Call, request: ListLastRunsRequest) -> Result<ListLastRunsResponse, Status> {
     let page = call.read(move |world, _| {
-        let (state, mut page) = (world.state, ListLastRunsResponse::default());
+        let state = world.state;
+        let mut page = ListLastRunsResponse::default();
         let number = state.offsite.stores.get(&request.store).map(|it| it.number);
         let all = state.offsite.series.range((VolumeId(request.from_volume_id), 0)..);
         for (count, ((owner, store), series)) in all.enumerate() {
@@ -171,7 +174,8 @@ async fn list_last_runs(call: Call, request: ListLastRunsRequest) -> Result<List
                 None if *owner == METADATA_ID => cairn_api::names::METADATA.to_string(),
                 None => continue,
             };
-            let (id, last_run) = (series.id.clone(), series.run.clone());
+            let id = series.id.clone();
+            let last_run = series.run.clone();
             page.series.push(KnownSeries { id, volume, last_run });
         }
         Ok(page)
@@ -180,13 +184,13 @@ async fn list_last_runs(call: Call, request: ListLastRunsRequest) -> Result<List
 }
 
 async fn finish_job(call: Call, request: FinishJobRequest) -> Result<FinishJobResponse, Status> {
-    let (id, mover) = (request.id, (call.caller.name.clone(), request.mover));
-    let (name, result) = (
-        |text: &str| line(text, TEXT_BYTES_MAX),
-        request.result.unwrap_or_default(),
-    );
+    let id = request.id;
+    let mover = (call.caller.name.clone(), request.mover);
+    let name = |text: &str| line(text, TEXT_BYTES_MAX);
+    let result = request.result.unwrap_or_default();
     let damage = request.damage.iter().take(DAMAGED_SERIES_MAX).map(|it| {
-        let (volume, message) = (name(&it.volume), line(&it.message, JOB_TEXT_BYTES_MAX));
+        let volume = name(&it.volume);
+        let message = line(&it.message, JOB_TEXT_BYTES_MAX);
         (name(&it.series), Damage { volume, message })
     });
     let finish = FinishJob {
@@ -224,7 +228,8 @@ async fn finish_job(call: Call, request: FinishJobRequest) -> Result<FinishJobRe
 }
 
 fn note_end(world: &mut World<'_>, id: u64) {
-    let (now_ms, watch) = (world.clocks().passed_ms(), &mut world.soft.offsite);
+    let now_ms = world.clocks().passed_ms();
+    let watch = &mut world.soft.offsite;
     let Ok(job) = world.state.offsite.job(id) else { return };
     let has_failed = job.end.as_ref().is_some_and(|end| end.failure.is_some());
     let result = if has_failed { "failed" } else { "done" };

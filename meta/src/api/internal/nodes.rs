@@ -127,7 +127,8 @@ async fn signed_part(
     told: Option<&FoundVolume>,
 ) -> Result<Option<cairn_proto::found::FoundVolume>, Status> {
     let Some(told) = told else { return Ok(None) };
-    let (mut found, own) = (recovery::found_volume(told).map_err(refuse)?, call.calls.identity());
+    let mut found = recovery::found_volume(told).map_err(refuse)?;
+    let own = call.calls.identity();
     found.retain_signed(&own.roots(), own.cluster());
     // Yield after checking signatures, because heartbeats share this thread.
     tokio::task::yield_now().await;
@@ -175,7 +176,8 @@ async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<Regis
             world.soft.evidence.heard_registration(world.state, node, proven);
             let served = devices.iter().filter(|device| device.refusal.is_none());
             let served: BTreeSet<DeviceId> = served.map(|device| device.id).collect();
-            let (state, now) = (world.state, world.now);
+            let state = world.state;
+            let now = world.now;
             if !world.soft.heal.has_left(node, run) {
                 world.soft.heard_node(node, now);
                 world.soft.heal.heard_start(node, &served, state, now);
@@ -236,12 +238,10 @@ pub(super) fn take_heartbeat(
             "a heartbeat names at most {HELD_VOLUMES_MAX} volumes that are held and {DAMAGED_VOLUMES_MAX} with damage"
         )));
     }
-    let (node, run, state, now) = (
-        NodeId(request.node_id),
-        run_id(&request.run_id)?,
-        world.state,
-        world.now,
-    );
+    let node = NodeId(request.node_id);
+    let run = run_id(&request.run_id)?;
+    let state = world.state;
+    let now = world.now;
     check_node(world, access, node, run)?;
     if request.leaving || world.soft.heal.has_left(node, run) {
         world.soft.heal.heard_goodbye(node, run, state, now);
@@ -355,7 +355,8 @@ fn exchange_marks(world: &mut World<'_>, access: &Access, request: &HeartbeatReq
 
 async fn report_usage(call: Call, request: ReportUsageRequest) -> Result<ReportUsageResponse, Status> {
     let answer = call.look(move |world, access| {
-        let (node, device) = (NodeId(request.node_id), device_id(request.device.as_ref())?);
+        let node = NodeId(request.node_id);
+        let device = device_id(request.device.as_ref())?;
         check_node(world, access, node, run_id(&request.run_id)?)?;
         check_own(world, access, node, &device)?;
         heard_usage(world, device, &request).map(|()| ReportUsageResponse {})
@@ -367,7 +368,8 @@ async fn report_found(call: Call, request: ReportFoundRequest) -> Result<ReportF
     if request.volumes.len() > FOUND_PAGE_MAX {
         return Err(refuse(invalid(format!("a page has at most {FOUND_PAGE_MAX} volumes"))));
     }
-    let (node, run) = (NodeId(request.node_id), run_id(&request.run_id).map_err(refuse)?);
+    let node = NodeId(request.node_id);
+    let run = run_id(&request.run_id).map_err(refuse)?;
     let volumes = request.volumes.iter().map(recovery::found_volume);
     let mut found = command::NoteFound {
         device: device_id(request.device.as_ref()).map_err(refuse)?,
@@ -383,10 +385,8 @@ async fn report_found(call: Call, request: ReportFoundRequest) -> Result<ReportF
     });
     if let Some(former) = former.await? {
         let own = call.calls.identity();
-        let (roots, cluster) = (
-            cairn_proto::keys::Roots([own.roots().0, former].concat()),
-            own.cluster(),
-        );
+        let roots = cairn_proto::keys::Roots([own.roots().0, former].concat());
+        let cluster = own.cluster();
         let mut forged = 0;
         for volume in &mut found.volumes {
             forged += u32::from(!volume.retain_signed(&roots, cluster));
@@ -440,7 +440,8 @@ async fn report_inventory(call: Call, request: ReportInventoryRequest) -> Result
             let Ok(index) = u8::try_from(held.index).map(GroupIndex) else {
                 return world.state.is_deleted(volume);
             };
-            let (id, last) = (GroupId { volume, index }, Epoch(held.epoch));
+            let id = GroupId { volume, index };
+            let last = Epoch(held.epoch);
             let heal = &mut world.soft.heal;
             let is_unneeded = heal.is_unneeded(world.state, id, &device, last, world.now);
             let group = world.state.groups().get(&id);

@@ -60,7 +60,8 @@ fn hear(world: &mut World<'_>, export: &Export, is_first: bool) -> Option<String
 }
 
 fn registration(world: &mut World<'_>, export: Export) -> Result<RegisterExport, Refusal> {
-    let (state, mut evict) = (world.state, None);
+    let state = world.state;
+    let mut evict = None;
     if let (None, Err(full)) = (
         state.name_of_export(&export),
         state.check_room_for_export(&export.principal),

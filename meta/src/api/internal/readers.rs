@@ -21,7 +21,8 @@ use crate::state::command::{self, Selector};
 use crate::state::model;
 
 pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> Result<OpenSnapshotResponse, Status> {
-    let (wanted, key) = (request.snapshot.unwrap_or_default(), call.caller.key);
+    let wanted = request.snapshot.unwrap_or_default();
+    let key = call.caller.key;
     let read = call.read(move |world, access| {
         let (id, volume) = world.volume_of(access, Rpc::OpenSnapshot, &wanted)?;
         let mut chain = Vec::new();

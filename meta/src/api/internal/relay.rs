@@ -113,7 +113,8 @@ pub(super) async fn pass_on(call: Call, request: HeartbeatRequest) -> Result<Hea
         request: Some(request),
     };
     call.caller.encode(&mut relayed.caller);
-    let (relay, (sender, answer)) = (&call.calls.relay, oneshot::channel());
+    let relay = &call.calls.relay;
+    let (sender, answer) = oneshot::channel();
     {
         let mut batch = lock(&relay.batch);
         if !batch.admit(call.caller.key, relayed.encoded_len()) {
@@ -136,7 +137,8 @@ pub(super) async fn take_batch(call: Call, request: RelayRequest) -> Result<Rela
             RELAY_BATCH_MAX.0
         ))));
     }
-    let (mut rest, mut response) = ((0..).zip(request.heartbeats).peekable(), RelayResponse::default());
+    let mut rest = (0..).zip(request.heartbeats).peekable();
+    let mut response = RelayResponse::default();
     loop {
         let part: Vec<(u32, RelayedHeartbeat)> = rest.by_ref().take(RELAY_TURN_MAX).collect();
         let card = call.calls.succession().card_bytes();

@@ -53,7 +53,8 @@ pub(super) async fn restore_revoked(call: &Call, pages: &[Vec<u8>]) -> Result<()
         ))));
     }
     let own = call.calls.identity();
-    let (roots, known) = (own.roots(), own.revoked());
+    let roots = own.roots();
+    let known = own.revoked();
     let mut keys = BTreeSet::from_iter(
         pages
             .iter()

@@ -58,7 +58,9 @@ pub(crate) async fn pursue(call: &Call, wish: Wish) -> Result<Option<String>, St
     call.check_audit_share()?;
     let end = Instant::now() + Duration::from_millis(WISH_WAIT_MS);
     loop {
-        let (id, wish, by) = (wish.id(), wish.clone(), call.caller.clone());
+        let id = wish.id();
+        let wish = wish.clone();
+        let by = call.caller.clone();
         let asked = call.look(move |world, _| {
             world.check_leads()?;
             match world.soft.snapshot_jobs.ask(world.state, world.now, Some(by), wish) {

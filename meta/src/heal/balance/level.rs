@@ -134,7 +134,9 @@ impl<'a> Pool<'a> {
         let ends = [all.iter().find(stays), all.iter().rfind(stays)];
         let [low, high] = ends.map(|member| member.map_or(0, Member::level));
         let is_uneven = has_begun || moves_in(round, medium).count() > 0 || high - low > BALANCE_POINTS.0 * POINT;
-        let (mut compared, mut lacks_reports, mut seen) = (Vec::new(), false, BTreeSet::new());
+        let mut compared = Vec::new();
+        let mut lacks_reports = false;
+        let mut seen = BTreeSet::new();
         if is_uneven || !closed.is_empty() {
             let free = all.iter().filter(stays).filter(|it| round.traffic.has_turn(&it.id));
             let outer = free
@@ -299,7 +301,8 @@ impl<'a> Pool<'a> {
         purpose: Purpose,
         is_pair: impl Fn(&Member<'_>, &Member<'_>) -> bool,
     ) -> Result<(GroupId, Vacancy<'a>, Member<'a>), Obstacles> {
-        let (mut offers, mut obstacles) = (offers(round, &from.id), Obstacles::default());
+        let mut offers = offers(round, &from.id);
+        let mut obstacles = Obstacles::default();
         for to in self.compared.iter().filter(|to| to.id != from.id) {
             let judge = |vacancy: &Vacancy<'a>| {
                 round.spares.judge(vacancy, &to.id)?;
@@ -340,7 +343,8 @@ fn gain(from: &Member<'_>, to: &Member<'_>, bytes: u64, purpose: Purpose, plante
     // Replicas leave a full device until it is below this level, so the same limit here keeps weights from moving them
     // back.
     Obstacle::NoRoom.when(to.percent_with(bytes) >= BALANCE_FILL_PERCENT)?;
-    let (gap, step) = (from.level() - to.level(), from.level_of(bytes) + to.level_of(bytes));
+    let gap = from.level() - to.level();
+    let step = from.level_of(bytes) + to.level_of(bytes);
     // The sum of squares falls while `step < 2 × gap`. The margin keeps a guest's writes from reversing the move.
     Obstacle::NoGain.when(2 * step > 3 * gap && !planted.is(Planted::BalanceOvershoots))?;
     Ok(u128::from(bytes) * u128::from((2 * gap).saturating_sub(step)))
@@ -378,16 +382,19 @@ fn moves_in(round: &Round<'_>, medium: Option<Medium>) -> impl Iterator<Item = G
 /// Returns the total size of the replicas that `device` will have once all moves finish, or `None` if one of their
 /// sizes has not been reported yet.
 fn planned_bytes(round: &Round<'_>, device: &DeviceId) -> Option<u64> {
-    let (state, usage) = (round.state, &round.view.usage);
+    let state = round.state;
+    let usage = &round.view.usage;
     let leaves = |id: &GroupId| {
-        let (volume, group) = (&state.volumes()[&id.volume], &state.groups()[id]);
+        let volume = &state.volumes()[&id.volume];
+        let group = &state.groups()[id];
         let is_surplus = group.in_sync.len() >= volume.replicas.into() && !group.in_sync.contains(device);
         group
             .moving
             .as_ref()
             .map_or(is_surplus, |moving| moving.from == *device)
     };
-    let (groups, has_reported) = (state.groups_on(device).iter(), usage.knows(device));
+    let groups = state.groups_on(device).iter();
+    let has_reported = usage.knows(device);
     let mut staying = groups.filter(|id| !state.groups_not_whole().contains(*id) || !leaves(id));
     staying.try_fold(0u64, |sum, id| {
         Some(sum.saturating_add(usage.of_group(*id).or(has_reported.then_some(0))?))

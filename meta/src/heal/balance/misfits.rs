@@ -22,7 +22,8 @@ pub(crate) struct Sweep {
 
 /// Returns an in-sync device of group `id` that violates the volume's placement rules, if there is one.
 pub(crate) fn misfit(state: &State, id: GroupId) -> Option<DeviceId> {
-    let (members, rule) = (&state.groups().get(&id)?.in_sync, Rule::of(state, id.volume));
+    let members = &state.groups().get(&id)?.in_sync;
+    let rule = Rule::of(state, id.volume);
     let unfit = members
         .iter()
         .find(|it| rule.fit(state, &state.devices()[*it]).is_err());

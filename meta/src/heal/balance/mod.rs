@@ -214,7 +214,8 @@ impl<'a> Round<'a> {
 /// The move is cancelled when the group lacks a replica. *Why:* 1. The replica on a is moving to d, and c is
 /// ejected. 2. c returns immediately. 3. Counting d, the holder has `R` members, so c must wait until d is complete.
 pub(super) fn is_wanted(state: &State, standings: &Standings, id: GroupId) -> bool {
-    let (volume, group) = (&state.volumes()[&id.volume], &state.groups()[&id]);
+    let volume = &state.volumes()[&id.volume];
+    let group = &state.groups()[&id];
     let Some(moving) = &group.moving else { return false };
     let rule = Rule::of(state, id.volume);
     let others_stay = group

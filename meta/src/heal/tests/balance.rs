@@ -126,7 +126,9 @@ impl Story {
     }
 
     fn set(&mut self, number: u8, weight: u32, medium: Option<Medium>) {
-        let (device, weight, medium) = (device(number), Some(weight), Some(medium));
+        let device = device(number);
+        let weight = Some(weight);
+        let medium = Some(medium);
         self.fixture
             .apply(UpdateDevice {
                 device,
@@ -186,7 +188,8 @@ fn replicas_that_have_moved_away_count_as_writable_until_they_are_freed() {
     assert_eq!((leftover(&story), story.phase()), (320, Phase::Freeing));
 
     story.add("d");
-    let (state, usage) = (&story.fixture.0, &story.view.usage);
+    let state = &story.fixture.0;
+    let usage = &story.view.usage;
     let before = state.pools(|_| false, |id| usage.leftover_bytes(state, id))[0].writable_bytes;
     story.measure();
     let after = story.fixture.0.pools(|_| false, |_| 0)[0].writable_bytes;
@@ -302,7 +305,8 @@ fn a_volume_stays_on_its_medium_until_its_profile_names_another() {
 fn the_forecast_follows_the_usual_day() {
     let mut state = Fixture::new(1).0;
     let forecasts = Vec::from_iter((1..).zip([10, 20, 30, 700, 710]).map(|(day, gib)| {
-        let (time_ms, command) = (day * 86_400_000, Story::uses(1, gib * GIB).into());
+        let time_ms = day * 86_400_000;
+        let command = Story::uses(1, gib * GIB).into();
         state
             .apply(&Logged {
                 time_ms,

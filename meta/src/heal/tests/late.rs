@@ -69,7 +69,8 @@ fn drops(story: &mut Story, number: u8) -> bool {
     let epoch = story.group().epoch;
     tell(story, epoch, 3);
     let last = Epoch(story.group().epoch.0 - 1);
-    let (state, now) = (&story.fixture.0, story.now);
+    let state = &story.fixture.0;
+    let now = story.now;
     story.view.is_unneeded(state, FIRST, &device(number), last, now)
 }
 
@@ -116,7 +117,9 @@ fn a_copy_that_came_late_is_dropped_only_when_nothing_is_lost() {
 #[test]
 fn a_drained_device_keeps_its_copy_until_it_was_compared_with_a_group_that_has_lost_blocks() {
     let mut story = with_one_back();
-    let (device, drain, silent) = (device(3), true, vec![]);
+    let device = device(3);
+    let drain = true;
+    let silent = vec![];
     story.fixture.apply(DrainDevice { device, drain, silent }).unwrap();
     damage(&mut story, true);
     assert!(!drops(&mut story, 3));

@@ -34,7 +34,8 @@ impl Story {
 
     /// The holder reports a healthy volume at its first epoch, with the mark 1.
     fn healthy(&mut self, id: VolumeId) {
-        let (state, volume) = (&self.fixture.0, &self.fixture.0.volumes()[&id]);
+        let state = &self.fixture.0;
+        let volume = &self.fixture.0.volumes()[&id];
         let group = GroupReport {
             epoch: Epoch(1),
             phase: GroupPhase::Serving,
@@ -63,7 +64,8 @@ impl Story {
     fn with_held(count: u64) -> Story {
         let mut story = Story::new();
         story.attach(1, false);
-        let (group, state) = (story.group(), &mut story.fixture.0);
+        let group = story.group();
+        let state = &mut story.fixture.0;
         for volume in (2..=count).map(VolumeId) {
             let name = format!("v{}", volume.0);
             state.volumes.insert(
@@ -98,7 +100,8 @@ impl Story {
 #[test]
 fn a_new_leader_whose_answers_are_lost_fences_nobody() {
     let is_fenced = |planted| {
-        let (mut story, mut sender) = (Story::new(), HeldSender::default());
+        let mut story = Story::new();
+        let mut sender = HeldSender::default();
         story.attach(1, false);
         sender.set([holder(1)]);
         story.beat(&mut sender);
@@ -120,7 +123,8 @@ fn a_new_leader_whose_answers_are_lost_fences_nobody() {
 
 #[test]
 fn a_list_travels_once_in_pages_and_then_only_its_changes() {
-    let (mut story, mut sender) = (Story::with_held(10), HeldSender::default());
+    let mut story = Story::with_held(10);
+    let mut sender = HeldSender::default();
     let last = HELD_VOLUMES_MAX as u64 + 10;
     sender.set((1..=last).map(holder));
     assert_eq!([(); 3].map(|()| story.beat(&mut sender)), [HELD_VOLUMES_MAX, 10, 0]);
@@ -139,8 +143,13 @@ fn a_list_travels_once_in_pages_and_then_only_its_changes() {
 proptest! {
     #[test]
     fn lost_late_and_repeated_heartbeats_hide_no_attachment(steps in prop::collection::vec((0..7, 1..99usize), 0..80)) {
-        let (state, mut view, mut sender) = (State::default(), View::default(), HeldSender::default());
-        let (mut held, mut sent, mut answers, mut now) = (BTreeSet::new(), vec![sender.changes()], vec![0], Time::ZERO);
+        let state = State::default();
+        let mut view = View::default();
+        let mut sender = HeldSender::default();
+        let mut held = BTreeSet::new();
+        let mut sent = vec![sender.changes()];
+        let mut answers = vec![0];
+        let mut now = Time::ZERO;
         for (step, draw) in steps.into_iter().chain([(6, 0); 3]) {
             // No earlier doubt may cover a fault.
             now += Duration::from_millis(HOLDER_SILENCE_MS);

@@ -58,7 +58,8 @@ impl<L: LogStore> MetaNode<L> {
     /// # Errors
     /// The message was rejected; the `StepError` gives the reason.
     pub fn step_snapshot(&mut self, offer: &[u8], snapshot: Snapshot, state: State) -> Result<(), StepError> {
-        let (mut message, mut state) = (decode_message(offer).map_err(StepError::Damaged)?, Some(state));
+        let mut message = decode_message(offer).map_err(StepError::Damaged)?;
+        let mut state = Some(state);
         message.set_snapshot(snapshot);
         let result = self.step_message(message, &mut state);
         if let Some(unused) = state {
@@ -70,7 +71,8 @@ impl<L: LogStore> MetaNode<L> {
     /// If Raft will install the snapshot in `message`, saves its state for `install`. The conditions mirror those of
     /// `Raft::restore`.
     pub(super) fn prepare_install(&mut self, message: &Message, state: &mut Option<State>) -> Result<(), StepError> {
-        let (raft, snapshot) = (&self.raw.raft, message.get_snapshot());
+        let raft = &self.raw.raft;
+        let snapshot = message.get_snapshot();
         let metadata = snapshot.get_metadata();
         if message.get_msg_type() != MessageType::MsgSnapshot
             || message.term < raft.term

@@ -104,7 +104,8 @@ async fn furnish(admin: &MetaClient) {
 
 /// A client whose principal has this role, and the role's name.
 async fn with_role(admin: &MetaClient, role: Role) -> MetaClient {
-    let (host, key) = (bootstrap(&admin.endpoints()[0]).1, draw_key());
+    let host = bootstrap(&admin.endpoints()[0]).1;
+    let key = draw_key();
     if role == Role::Meta {
         return MetaClient::of(&host.self_made(role).unwrap());
     }
@@ -138,7 +139,8 @@ fn each_call_has_a_line_in_the_table() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_role_may_call_what_the_guide_says() {
     let cluster = Cluster::start(1).await;
-    let (admin, methods) = (cluster.client(), methods());
+    let admin = cluster.client();
+    let methods = methods();
     furnish(&admin).await;
     for role in Role::ALL {
         let client = with_role(&admin, role).await;
@@ -226,10 +228,8 @@ async fn get_groups_gives_capabilities_only_to_hypervisors_and_leaves_a_trail() 
     furnish(&admin).await;
     let holder = with_role(&admin, Role::Hypervisor).await;
     holder.attach(attach("own/v", 1, false)).await.unwrap();
-    let (observer, backup) = (
-        with_role(&admin, Role::Observer).await,
-        with_role(&admin, Role::Backup).await,
-    );
+    let observer = with_role(&admin, Role::Observer).await;
+    let backup = with_role(&admin, Role::Backup).await;
     for (client, id, gets) in [
         (&holder, 1, [true, true]),
         (&holder, 2, [false, true]),
@@ -407,10 +407,8 @@ async fn other_tenants_only_read_and_clone_a_public_snapshot() {
     let cluster = Cluster::start(1).await;
     let admin = cluster.client();
     furnish(&admin).await;
-    let (tenant, backup) = (
-        with_role(&admin, Role::Provisioner).await,
-        with_role(&admin, Role::Backup).await,
-    );
+    let tenant = with_role(&admin, Role::Provisioner).await;
+    let backup = with_role(&admin, Role::Backup).await;
     let golden = take(&admin, "foreign/v", "v1").await.unwrap();
     assert_eq!(take(&admin, "foreign/v", "v1").await.unwrap(), golden);
     let clone = CloneVolumeRequest {

@@ -3,7 +3,8 @@
 use super::*;
 
 async fn health(client: &MetaClient) -> VolumeHealth {
-    let (volume, details) = (by_name("a"), true);
+    let volume = by_name("a");
+    let details = true;
     client
         .get_volume(GetVolumeRequest { volume, details })
         .await
@@ -197,7 +198,8 @@ async fn a_device_that_is_gone_is_replaced_and_all_of_it_is_told() {
         .await;
     assert_eq!(advice.unwrap().advice[0].look, [0]);
     let health = health(&client).await;
-    let (group, repair) = (&health.groups[0], &health.repairs[0]);
+    let group = &health.groups[0];
+    let repair = &health.repairs[0];
     assert_eq!(
         (group.replicas_wanted, group.replicas_reachable, group.stale),
         (3, 2, 1)
@@ -364,7 +366,8 @@ async fn unchecked_copies_are_not_called_equal_and_count_only_where_they_can_be_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_cluster_relays_heartbeats_and_a_frozen_or_dead_relay_loses_none() {
     let mut cluster = Cluster::start(3).await;
-    let (client, mut requests) = (cluster.client(), Vec::new());
+    let client = cluster.client();
+    let mut requests = Vec::new();
     for number in 1..=crate::limits::RELAY_NODES_MIN as u8 {
         if let Some(request) = requests.last().cloned() {
             assert_eq!(client.heartbeat(request).await.unwrap().relay, "", "it is small");

@@ -414,7 +414,9 @@ proptest! {
     fn claims_keep_the_rules_also_when_they_come_late_or_twice(
         steps in prop::collection::vec((1..4u8, 0..5u8, 0..Want::ALL.len(), 0..8u8, any::<prop::sample::Index>()), 1..60),
     ) {
-        let (mut story, mut made, mut holder) = (Story::new(), Vec::new(), 0);
+        let mut story = Story::new();
+        let mut made = Vec::new();
+        let mut holder = 0;
         for (run, guest, want, twist, earlier) in steps {
             let before = story.guests();
             if Want::ALL[want] == Want::Unused {

@@ -96,7 +96,8 @@ impl State {
 
     /// Returns all direct and indirect clones of the volumes in `origins`.
     pub fn clones_of(&self, origins: impl IntoIterator<Item = VolumeId>) -> BTreeSet<VolumeId> {
-        let (mut open, mut clones) = (Vec::from_iter(origins), BTreeSet::new());
+        let mut open = Vec::from_iter(origins);
+        let mut clones = BTreeSet::new();
         while let Some(id) = open.pop() {
             let snapshots = self
                 .volumes

@@ -62,7 +62,8 @@ impl State {
                 "say either --keep-bookmark or --when-unused",
             ));
         }
-        let (mut changed, mut events) = (BTreeMap::new(), Vec::new());
+        let mut changed = BTreeMap::new();
+        let mut events = Vec::new();
         for (id, layer) in &command.snapshots {
             let (_, known) = self.find(&Selector::Id(*id))?;
             let volume = changed.entry(*id).or_insert_with(|| known.clone());

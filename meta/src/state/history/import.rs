@@ -81,7 +81,8 @@ impl Volume {
 
     /// Starts or finishes an import, as `step` says. Idempotent.
     pub(in crate::state) fn step_import(&mut self, step: ImportStep) -> Result<(), Refusal> {
-        let (client, history) = (step.import.client, &self.history);
+        let client = step.import.client;
+        let history = &self.history;
         let is_possible = match (history.import, step.finish) {
             (Some(import), _) => import.client == client,
             (None, true) => history.imported_by == Some(client),
@@ -101,7 +102,8 @@ impl Volume {
         if let Some(undo) = step.import.undo {
             self.snapshot(undo)?;
             // Try the rollback first, so that no import starts that could not be undone.
-            let (number, cut) = (history.next_number()?, Version::end_of(self.generation));
+            let number = history.next_number()?;
+            let cut = Version::end_of(self.generation);
             history.table.roll_back(undo, number, cut)?;
             self.set_expiry(undo, None);
         }
@@ -128,7 +130,8 @@ impl State {
             return Err(volume.not_at_rest());
         }
         let Some(undo) = command.import.undo else {
-            let (volume, force) = (Selector::Id(id), true);
+            let volume = Selector::Id(id);
+            let force = true;
             let outcome = self.delete_volume(time_ms, &DeleteVolume { volume, force })?;
             self.give_cause(UNDONE);
             return Ok(outcome);

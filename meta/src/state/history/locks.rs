@@ -150,7 +150,8 @@ impl State {
 
     pub(in crate::state) fn lock_snapshot(&mut self, time_ms: u64, command: &LockSnapshot) -> Result<Outcome, Refusal> {
         check_lock_length(command.length_ms)?;
-        let ((id, layer), lock) = (command.snapshot, self.new_lock(time_ms, command.length_ms));
+        let (id, layer) = command.snapshot;
+        let lock = self.new_lock(time_ms, command.length_ms);
         let (_, volume) = self.find_mut(&Selector::Id(id))?;
         let mut snapshot = volume.snapshot(layer)?.clone();
         if snapshot.lock.is_some_and(|old| old.until_ms > lock.until_ms) {

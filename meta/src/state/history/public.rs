@@ -62,7 +62,8 @@ impl State {
             public,
         } = *command;
         let volume = self.find_for_snapshot(id)?;
-        let (mut snapshot, name) = (volume.snapshot(layer)?.clone(), &volume.name);
+        let mut snapshot = volume.snapshot(layer)?.clone();
+        let name = &volume.name;
         if public && !self.is_origin_public(volume) {
             let words = format!(
                 "volume `{name}` is a clone of a private snapshot, which all could read then: run \

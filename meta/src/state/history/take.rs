@@ -214,7 +214,8 @@ impl State {
 
     /// Checks that one more snapshot of each volume in `ids` stays within the tenant quotas and the cluster limit.
     pub(super) fn check_snapshot_count(&self, ids: impl ExactSizeIterator<Item = VolumeId>) -> Result<(), Refusal> {
-        let (more, mut asked) = (ids.len(), BTreeMap::<&str, Tally>::new());
+        let more = ids.len();
+        let mut asked = BTreeMap::<&str, Tally>::new();
         ids.for_each(|id| asked.entry(&self.volumes[&id].tenant).or_default().snapshots += 1);
         asked
             .into_iter()

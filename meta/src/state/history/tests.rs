@@ -83,7 +83,8 @@ impl Fixture {
     }
 
     pub(crate) fn take(&mut self, volume: VolumeId, name: &str) -> Layer {
-        let (layer, command) = (self.0.volumes[&volume].layer, self.ready(volume, name));
+        let layer = self.0.volumes[&volume].layer;
+        let command = self.ready(volume, name);
         self.apply(command).unwrap();
         layer
     }
@@ -137,7 +138,8 @@ fn a_snapshot_needs_the_last_grant_and_the_last_number_or_a_volume_at_rest() {
     let mut fixture = Fixture::with_volume();
     let mut at_rest = fixture.ready(V, "s");
     fixture.hold("v");
-    let (taken_over, generation) = (fixture.ready(V, "s"), fixture.hold("v"));
+    let taken_over = fixture.ready(V, "s");
+    let generation = fixture.hold("v");
     assert_eq!(fixture.refused(taken_over), Code::StaleGeneration);
 
     let end = |number| EndAttempt {
@@ -256,7 +258,8 @@ fn a_mark_follows_its_heir_and_stays_unusable_without_one() {
             ..fixture.rollback(a, false)
         })
         .unwrap();
-    let (generation, old) = (fixture.hold("v"), fixture.history().table.revision());
+    let generation = fixture.hold("v");
+    let old = fixture.history().table.revision();
     let close = |table_revision| CloseSpans {
         volume: by_name("v"),
         generation,

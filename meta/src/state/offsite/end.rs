@@ -112,7 +112,8 @@ impl State {
         if let Some(restore) = &order.restore {
             self.name_restored(time_ms, &restore.target, command.restored)?;
             if restore.take_over {
-                let (id, run) = (order.series.clone(), command.run.clone());
+                let id = order.series.clone();
+                let run = command.run.clone();
                 let old = order.owner.and_then(|old| self.offsite.series.get_mut(&(old, number)));
                 let named_ms = old.as_ref().map_or(0, |old| old.named_ms).max(job.created_ms);
                 old.into_iter().for_each(Series::distrust);
@@ -251,14 +252,16 @@ impl State {
             .target()
             .and_then(|it| self.partial_volume(it))
         {
-            let (volume, force) = (Selector::Id(partial), true);
+            let volume = Selector::Id(partial);
+            let force = true;
             // If the deletion is refused, the health problem `volume-unfinished` reports the leftover volume.
             if self.delete_volume(time_ms, &DeleteVolume { volume, force }).is_ok() {
                 self.give_cause("its restore has ended before it was complete");
             }
         }
         let job = self.offsite.open.remove(&id).expect("the job is open");
-        let (order, is_backup) = (&job.order, job.order.kind == JobKind::Backup);
+        let order = &job.order;
+        let is_backup = job.order.kind == JobKind::Backup;
         if let Some((owner, layer)) = order.owner.zip(job.snapshot) {
             let delete = DeleteSnapshots {
                 snapshots: vec![(owner, layer)],

@@ -66,7 +66,8 @@ impl State {
         for text in [&order.series, &order.volume, &order.backup] {
             check_text(text, "the name of a backup", TEXT_BYTES_MAX)?;
         }
-        let (stores, open) = (&self.offsite.stores, &self.offsite.open);
+        let stores = &self.offsite.stores;
+        let open = &self.offsite.open;
         if !stores.contains_key(&order.store) && stores.len() >= STORES_MAX {
             let words = format!("a cluster has at most {STORES_MAX} stores: `cairn store forget` frees a place");
             return Err(Refusal::new(Code::TooMany, words));
@@ -95,7 +96,8 @@ impl State {
     }
 
     pub(crate) fn check_restore(&self, restore: &Restore) -> Result<(), Refusal> {
-        let (target, partial) = (&restore.target, format!("{}{RESTORING}", restore.target));
+        let target = &restore.target;
+        let partial = format!("{}{RESTORING}", restore.target);
         for name in [target, &partial] {
             check_volume_name(name, tenant_of(name))?;
         }
@@ -142,7 +144,8 @@ impl State {
                 self.expire_snapshot(id, layer);
                 continue;
             }
-            let (owner, volume) = (Some(id), self.volumes[&id].name.clone());
+            let owner = Some(id);
+            let volume = self.volumes[&id].name.clone();
             jobs.push((
                 Order {
                     owner,

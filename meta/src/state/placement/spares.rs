@@ -149,7 +149,8 @@ impl<'a> Spares<'a> {
         vacancy: &Vacancy<'a>,
         has_turn: impl Fn(&DeviceId) -> bool,
     ) -> (Obstacles, BTreeMap<Obstacle, DeviceId>) {
-        let (mut obstacles, mut examples) = (Obstacles::default(), BTreeMap::new());
+        let mut obstacles = Obstacles::default();
+        let mut examples = BTreeMap::new();
         for (id, _) in self.state.devices.iter().filter(|(_, device)| device.is_in_use()) {
             let verdict = self
                 .judge(vacancy, id)
@@ -233,7 +234,8 @@ impl<'a> Spares<'a> {
 
     fn give_to_best(&mut self, vacancy: &Vacancy<'a>, found: Vec<DeviceId>) -> Option<DeviceId> {
         let best = found.into_iter().filter(|id| vacancy.is_new(id)).min_by_key(|id| {
-            let (device, duties) = (&self.state.devices[id], self.state.duties(id));
+            let device = &self.state.devices[id];
+            let duties = self.state.duties(id);
             let promised = self.state.promised_bytes(id) + self.incoming.get(id).map_or(0, |it| it.promised_bytes);
             (
                 duties.copysets.len() >= COPYSETS_PER_DEVICE && !self.is_known_set(vacancy, id),
@@ -263,11 +265,9 @@ impl<'a> Vacancy<'a> {
     /// disk may sit where the dead one was. An in-sync member leaves in the same change that admits the spare, and a
     /// volume with two replicas never has a third.
     fn between(state: &'a State, id: GroupId, without: &Group, lost: DeviceId) -> Vacancy<'a> {
-        let (volume, now, rule) = (
-            &state.volumes[&id.volume],
-            &state.groups[&id],
-            Rule::of(state, id.volume),
-        );
+        let volume = &state.volumes[&id.volume];
+        let now = &state.groups[&id];
+        let rule = Rule::of(state, id.volume);
         let leaves = now.in_sync.contains(&lost) || volume.replicas <= 2;
         let is_gone = |device: &Device| matches!(device.state, DeviceState::Replaced | DeviceState::Removed);
         let comes_back = |other: &DeviceId| without.has(other) || !state.devices.get(other).is_some_and(is_gone);

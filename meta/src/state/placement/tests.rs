@@ -38,7 +38,8 @@ fn samples_load_devices_evenly_and_find_a_new_device() {
     let mut fixture = large();
     fill(&mut fixture.0, 250);
     for id in fixture.0.devices.keys() {
-        let (groups, sets) = (fixture.0.groups_on(id).len(), fixture.0.duties(id).copysets.len());
+        let groups = fixture.0.groups_on(id).len();
+        let sets = fixture.0.duties(id).copysets.len();
         assert!((25..=35).contains(&groups), "{groups} groups, and the mean is 30");
         assert!(sets <= COPYSETS_PER_DEVICE, "{sets} replica sets");
     }

@@ -102,7 +102,8 @@ impl State {
         for id in Vec::from_iter(self.volumes.keys().copied()) {
             self.link_clones(id);
         }
-        let (served, left) = (self.volumes.len(), self.found().len());
+        let served = self.volumes.len();
+        let left = self.found().len();
         let message = format!("the recovery is finished; volumes served: {served}, not served: {left}");
         self.note(Event::new(time_ms, EventKind::RecoveryFinished, message));
         Ok(Outcome::Done)

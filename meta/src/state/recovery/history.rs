@@ -119,7 +119,8 @@ impl State {
                 .map(|(_, origin)| origin)
                 .any(|it| (it.volume, it.layer, it.cut) == (id, view.layer, view.cut))
         };
-        let (before, proven) = (table.give_up(), table.uncommitted().filter(is_cloned));
+        let before = table.give_up();
+        let proven = table.uncommitted().filter(is_cloned);
         proven
             .and_then(|view| before.snapshot(table.head(), view.cut).ok())
             .unwrap_or(before)

@@ -34,7 +34,8 @@ impl State {
             .get_or_insert_with(id, Default::default)
             .insert(device)
         {
-            let (words, name) = (self.device_message(&device), &self.volumes[&id].name);
+            let words = self.device_message(&device);
+            let name = &self.volumes[&id].name;
             let message = format!("{words} may have a newer replica of volume `{name}` than the one that is served");
             self.note_device(
                 Event::new(time_ms, EventKind::NewerReplica, message).of_volume(id, name),

@@ -67,7 +67,8 @@ impl State {
         time_ms: u64,
         command: &ConfirmPrincipal,
     ) -> Result<Outcome, Refusal> {
-        let (name, principal) = (&command.name, self.principal(&command.name)?.clone());
+        let name = &command.name;
+        let principal = self.principal(&command.name)?.clone();
         for key in principal.keys() {
             if self.recovery.unconfirmed.remove(&key).is_some() {
                 let message = format!("credential `{name}` ({key}) was confirmed");

@@ -180,7 +180,8 @@ impl State {
         command: &NoteHolding,
     ) -> Result<Outcome, Refusal> {
         let report = self.with_last_grant(by, command);
-        let (id, generation) = (report.volume, report.sealed);
+        let id = report.volume;
+        let generation = report.sealed;
         if command.address.len() > TEXT_BYTES_MAX || !is_sound(&report) {
             return Err(Refusal::new(
                 Code::InvalidArgument,

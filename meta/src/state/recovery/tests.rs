@@ -78,7 +78,8 @@ impl Fixture {
 
     fn hear(&mut self, devices: &[u8], volumes: &[&FoundVolume]) {
         for number in devices {
-            let (device, volumes) = (device(*number), volumes.iter().copied().cloned().collect());
+            let device = device(*number);
+            let volumes = volumes.iter().copied().cloned().collect();
             self.apply(node(&format!("n{number}"), [""; 3], vec![registration(device)]))
                 .unwrap();
             self.apply(NoteFound {
@@ -110,7 +111,8 @@ impl Fixture {
 #[test]
 fn the_newest_of_everything_counts_in_any_order_and_all_numbers_rise() {
     let mut old = cluster();
-    let (backup, early) = (old.0.clone(), old.replica(V));
+    let backup = old.0.clone();
+    let early = old.replica(V);
     old.grow(2 * GIB);
     old.apply(attach("v", 2, true)).unwrap();
     old.configure(2, 1, &[1, 2], &[]).unwrap();
@@ -127,7 +129,8 @@ fn the_newest_of_everything_counts_in_any_order_and_all_numbers_rise() {
         new.apply(finish(&[], &[])).unwrap();
         new.apply(attach("v", 3, false)).unwrap();
         new.apply(create("w", GIB)).unwrap();
-        let (volume, group) = (&new.0.volumes[&V], &new.0.groups[&GROUP]);
+        let volume = &new.0.volumes[&V];
+        let group = &new.0.groups[&GROUP];
         assert_eq!(
             (volume.size_bytes, volume.generation.get()),
             (2 * GIB, 2 + GENERATION_STEP + 77)
@@ -142,7 +145,8 @@ fn a_grown_volume_needs_its_new_groups_and_a_late_holder_brings_back_a_lost_grow
     let mut old = cluster();
     let small = old.replica(V);
     old.grow(96 * GIB);
-    let (large, mut first_group) = (old.replica(V), old.replica(V));
+    let large = old.replica(V);
+    let mut first_group = old.replica(V);
     first_group.groups.retain(|(index, _)| *index == GROUP.index);
     let mut new = recovered(&State::default(), 10);
     new.hear(&[1, 2, 3], &[&first_group]);
@@ -200,7 +204,8 @@ fn another_cluster_or_a_clock_that_is_behind_is_refused() {
 
 #[test]
 fn an_unknown_volume_survives_two_recoveries_and_is_adopted_when_all_members_are_heard() {
-    let (replica, mut new) = (cluster().replica(V), Fixture(State::default()));
+    let replica = cluster().replica(V);
+    let mut new = Fixture(State::default());
     for second in [10, 20] {
         new = recovered(&new.0, second);
         assert_eq!(new.refused(finish(&[], &[])), Code::NotEnoughDevices);
@@ -231,7 +236,8 @@ fn an_unknown_volume_survives_two_recoveries_and_is_adopted_when_all_members_are
 #[test]
 fn members_without_a_copy_do_not_count() {
     let old = cluster();
-    let (replica, mut new) = (old.replica(V), recovered(&old.0, 10));
+    let replica = old.replica(V);
+    let mut new = recovered(&old.0, 10);
     new.hear(&[1, 2, 3, 4], &[]);
     new.apply(finish(&[], &[])).unwrap();
     assert_eq!(new.sight(), Sight::NotSeen);
@@ -258,7 +264,8 @@ fn members_without_a_copy_do_not_count() {
 
 #[test]
 fn after_an_accepted_loss_a_late_copy_is_not_filled_until_the_operator_discards_it() {
-    let (replica, mut new) = (cluster().replica(V), recovered(&State::default(), 10));
+    let replica = cluster().replica(V);
+    let mut new = recovered(&State::default(), 10);
     new.hear(&[1], &[&replica]);
     assert_eq!(new.refused(finish(&[2], &[V])), Code::NotEnoughDevices);
     new.apply(finish(&[2, 3], &[V])).unwrap();
@@ -275,12 +282,14 @@ fn after_an_accepted_loss_a_late_copy_is_not_filled_until_the_operator_discards_
 
 #[test]
 fn a_spare_takes_the_place_of_a_device_that_keeps_a_newer_copy() {
-    let (replica, mut new) = (cluster().replica(V), recovered(&State::default(), 10));
+    let replica = cluster().replica(V);
+    let mut new = recovered(&State::default(), 10);
     new.hear(&[1], &[&replica]);
     new.apply(finish(&[2, 3], &[V])).unwrap();
     new.hear(&[2, 3], &[&replica]);
     new.hear(&[4, 5], &[]);
-    let (mut view, now) = (crate::heal::View::default(), cairn_proto::time::Time::ZERO);
+    let mut view = crate::heal::View::default();
+    let now = cairn_proto::time::Time::ZERO;
     (1..=5).for_each(|number| view.heard_device(device(number), now));
     for _ in 0..3 {
         for command in crate::heal::decide(&new.0, &mut view, now, &Default::default()) {
@@ -293,7 +302,8 @@ fn a_spare_takes_the_place_of_a_device_that_keeps_a_newer_copy() {
 #[test]
 fn a_late_copy_with_a_higher_epoch_is_not_dropped_also_after_a_second_recovery() {
     let mut old = cluster();
-    let (early, mut first) = (old.replica(V), recovered(&State::default(), 10));
+    let early = old.replica(V);
+    let mut first = recovered(&State::default(), 10);
     old.configure(1, 1, &[1, 2, 3], &[4]).unwrap();
     first.hear(&[1, 2, 3], &[&early]);
     first.apply(finish(&[], &[])).unwrap();
@@ -314,7 +324,8 @@ fn a_living_holder_stays_even_if_it_reports_after_the_end() {
     let mut old = cluster();
     let former = old.replica(V);
     old.apply(attach("v", 2, true)).unwrap();
-    let (replica, mut new) = (old.replica(V), recovered(&State::default(), 10));
+    let replica = old.replica(V);
+    let mut new = recovered(&State::default(), 10);
     old.grow(2 * GIB);
     new.apply(holding(1, &former)).unwrap();
     new.hear(&[1, 2, 3], &[&replica]);
@@ -402,7 +413,8 @@ fn copies_are_not_equal_until_they_know_the_size() {
     let mut old = cluster();
     for is_told in [false, true] {
         old.apply(attach("v", 1, false)).unwrap();
-        let (generation, revision) = (old.0.volumes[&V].generation, old.0.volumes[&V].revision);
+        let generation = old.0.volumes[&V].generation;
+        let revision = old.0.volumes[&V].revision;
         old.grow(2 * GIB);
         old.apply(Detach {
             told: None,
@@ -422,7 +434,8 @@ fn copies_are_not_equal_until_they_know_the_size() {
 /// Takes so many snapshots. Each one is locked for less time than the one before.
 fn lock_many(fixture: &mut Fixture, count: u64) {
     for left in (1..=count).rev() {
-        let (snapshot, length_ms) = ((V, fixture.take(V, &format!("s{left}"))), left * 60_000);
+        let snapshot = (V, fixture.take(V, &format!("s{left}")));
+        let length_ms = left * 60_000;
         fixture
             .apply(crate::state::command::LockSnapshot { snapshot, length_ms })
             .unwrap();
@@ -482,7 +495,8 @@ fn the_largest_record_comes_back_from_its_descriptor() {
     let mut new = recovered(&State::default(), 10);
     new.hear(&[1, 2, 3], &[&old.replica(V)]);
     new.apply(finish(&[], &[])).unwrap();
-    let (old, new) = (&old.0.volumes[&V], &new.0.volumes[&V]);
+    let old = &old.0.volumes[&V];
+    let new = &new.0.volumes[&V];
     assert!(old.guests.bare() == new.guests.bare() && old.guests.turn < new.guests.turn);
     assert_eq!((&old.name, &old.tenant, &old.key), (&new.name, &new.tenant, &new.key));
 }
@@ -527,12 +541,14 @@ fn snapshots_and_origins_come_back_and_no_layer_number_is_used_again() {
     let mut old = Fixture::with_volume();
     old.apply(attach("v", 1, false)).unwrap();
     let [deleted, _] = ["a", "b"].map(|name| old.take(V, name));
-    let (backup, early) = (old.0.clone(), told(&old, V));
+    let backup = old.0.clone();
+    let early = told(&old, V);
     let cloned = old.take(V, "c");
     old.apply(delete(deleted)).unwrap();
     old.apply(clone(V, cloned, "w")).unwrap();
     old.apply(attach("w", 1, false)).unwrap();
-    let (mut late, w) = (told(&old, V), told(&old, VolumeId(2)));
+    let mut late = told(&old, V);
+    let w = told(&old, VolumeId(2));
     let table = &mut late.table.as_mut().unwrap().table;
     *table = table.close_head(Layer(9), Version::end_of(late.sealed)).unwrap();
     for (from, name) in [(&backup, "b"), (&State::default(), "recovered-1")] {
@@ -565,7 +581,8 @@ fn snapshots_and_origins_come_back_and_no_layer_number_is_used_again() {
 fn a_clone_or_a_late_holder_proves_a_commit_that_no_device_has_heard_of() {
     let mut old = Fixture::with_volume();
     old.apply(attach("v", 1, false)).unwrap();
-    let (mut open, layer) = (told(&old, V), old.take(V, "a"));
+    let mut open = told(&old, V);
+    let layer = old.take(V, "a");
     let table = &mut open.table.as_mut().unwrap().table;
     *table = table.close_head(Layer(1), old.history().snapshots[&layer].cut).unwrap();
     old.apply(clone(V, layer, "w")).unwrap();
@@ -584,7 +601,8 @@ fn a_clone_or_a_late_holder_proves_a_commit_that_no_device_has_heard_of() {
 fn an_origin_is_gone_only_when_nobody_can_bring_it_back() {
     let mut old = Fixture::with_volume();
     old.apply(attach("v", 1, false)).unwrap();
-    let (early, layer) = (told(&old, V), old.take(V, "a"));
+    let early = told(&old, V);
+    let layer = old.take(V, "a");
     old.apply(clone(V, layer, "w")).unwrap();
     let w = told(&old, VolumeId(2));
     assert!(!old.0.is_origin_gone(w.volume) && !old.0.is_origin_gone(V));

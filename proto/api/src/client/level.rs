@@ -38,7 +38,8 @@ impl MetaClient {
     /// The program is incompatible with every server that responds. Getting no response is not an error, because a
     /// process must be able to start while the servers are down.
     pub async fn check_level(&self) -> Result<(), LevelError> {
-        let (mut asked, key) = (JoinSet::new(), self.identity().key());
+        let mut asked = JoinSet::new();
+        let key = self.identity().key();
         for channel in self.order().iter().filter_map(|it| self.channel(it, &key).ok()) {
             let answer = encoded::send(channel, encoded::GET_INCARNATION, self.request(Bytes::new()));
             asked.spawn(tokio::time::timeout(PAUSES.1, answer));

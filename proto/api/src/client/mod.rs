@@ -274,7 +274,8 @@ impl MetaClient {
         let mut unknown = false;
         loop {
             let mut queue = self.order();
-            let (mut pointed, mut only_unauthenticated_peers) = (0, !queue.is_empty());
+            let mut pointed = 0;
+            let mut only_unauthenticated_peers = !queue.is_empty();
             while let Some(address) = queue.pop() {
                 let left = end.saturating_duration_since(Instant::now());
                 if left.is_zero() {

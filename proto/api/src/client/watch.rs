@@ -62,13 +62,11 @@ impl MetaClient {
 
     async fn keep_listening(&self, client_id: Vec<u8>, tasks: Option<mpsc::Sender<Vec<Task>>>) -> Infallible {
         let mut key = self.identity().watch_key();
-        let (mut known, mut logged) = (
-            WatchRequest {
-                client_id,
-                ..WatchRequest::default()
-            },
-            None,
-        );
+        let mut known = WatchRequest {
+            client_id,
+            ..WatchRequest::default()
+        };
+        let mut logged = None;
         loop {
             let ended = tokio::select! {
                 (ended, ()) = async { tokio::join!(self.listen(&mut known, tasks.as_ref()), self.survey()) } => ended,

@@ -169,7 +169,10 @@ mod tests {
 
     #[test]
     fn tasks_and_answers_come_back_as_they_went() {
-        let (volume, generation, number, cut) = (VolumeId(1), Generation::MAX, Layer(3), Version::from_bits(9));
+        let volume = VolumeId(1);
+        let generation = Generation::MAX;
+        let number = Layer(3);
+        let cut = Version::from_bits(9);
         let views = VolumeViews {
             proof: Box::default(),
             table: ViewTable::first().snapshot(Layer(2), cut).unwrap(),

@@ -267,7 +267,8 @@ impl Coordinator {
     }
 
     fn answer(&mut self, number: Layer, reply: Reply) {
-        let (volume, generation) = (self.cx.holder.volume, self.cx.holder.generation);
+        let volume = self.cx.holder.volume;
+        let generation = self.cx.holder.generation;
         self.cx.actions.push_back(Action::Answer(TaskAnswer {
             volume,
             generation,

@@ -26,7 +26,8 @@ impl Coordinator {
     /// Returns the group of each operation that is queued because its group is not open yet. The holder may not have
     /// these groups' configurations.
     pub fn awaited_groups(&self) -> impl Iterator<Item = GroupIndex> {
-        let (layout, waiting) = (self.cx.settings.layout, self.growth.waiting.iter());
+        let layout = self.cx.settings.layout;
+        let waiting = self.growth.waiting.iter();
         waiting.map(move |(_, operation)| layout.group_of(operation.range().chunk()))
     }
 

@@ -286,7 +286,8 @@ impl Context {
     /// Records that a (source, fetcher) pair of members could not connect, so that no fetch between them is requested
     /// for a while. If too many pairs are recorded, the one that expires first is dropped.
     pub(crate) fn note_cut(&mut self, pair: (MemberId, MemberId), failed: &Failed) {
-        let (now, pause) = (self.now, self.limits.fetch_pause);
+        let now = self.now;
+        let pause = self.limits.fetch_pause;
         let cut = &mut self.members.cut;
         let known = cut.insert(pair, now + pause);
         if cut.len() > CUT_PAIRS_MAX {

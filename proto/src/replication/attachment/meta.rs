@@ -122,7 +122,8 @@ impl Coordinator {
     }
 
     fn meta_unreachable(&mut self, question: Question) {
-        let (limits, questions) = (&self.cx.limits, &mut self.questions);
+        let limits = &self.cx.limits;
+        let questions = &mut self.questions;
         questions.pause = (questions.pause * 2).clamp(limits.meta_retry_min, limits.meta_retry_max);
         questions.retry_at = self.cx.now + questions.pause;
         self.cx.timers.set(Timer::Meta, questions.retry_at);

@@ -202,7 +202,8 @@ mod tests {
     fn over_any_time_no_more_is_copied_than_the_pace_allows() {
         let mut bucket = Bucket::default();
         bucket.set(at(0), Pace::Blocks(6400));
-        let (mut now, mut copied) = (at(0), 0u64);
+        let mut now = at(0);
+        let mut copied = 0u64;
         while now < at(10_000) {
             match bucket.may_copy(now) {
                 Ok(()) => {

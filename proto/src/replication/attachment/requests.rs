@@ -157,7 +157,8 @@ impl Coordinator {
         message: Message,
     ) -> Option<GroupIndex> {
         let sent = self.cx.requests.sent.get(&request)?;
-        let (purpose, at) = (sent.purpose, sent.at);
+        let purpose = sent.purpose;
+        let at = sent.at;
         let mut members = sent.to.iter().map(|slot| (slot, self.member_at(purpose, slot)));
         let (slot, m) = members.find(|(_, m)| self.cx.members[*m].device == device)?;
         self.cx.requests.answered(request, slot);

@@ -50,14 +50,16 @@ pub(super) struct Finding {
 impl Group {
     /// Continues a blank check: completes it from the cached result if possible, otherwise queries one more member.
     pub(super) fn ask_blank(&mut self, cx: &mut Context, read: u64) {
-        let (range, asked) = (self.io.reads[&read].range, self.io.reads[&read].asked);
+        let range = self.io.reads[&read].range;
+        let asked = self.io.reads[&read].asked;
         let holders = self.head_holders(cx, range);
         let is_sure = self.is_write_quorum(&cx.settings, holders) && !self.lost.touches(range);
         // In a clone, an absent block reads as the origin's data rather than as zeroes.
         if !is_sure || cx.origin_blocks() > 0 {
             return self.end_blank(cx, read, false);
         }
-        let (from, behind) = (start_of(LAYER, range), Cursor::behind(LAYER, &range));
+        let from = start_of(LAYER, range);
+        let behind = Cursor::behind(LAYER, &range);
         let holds = |finding: &&Finding| finding.next_seq == self.next_seq || cx.limits.blank_after_write();
         let finding = self.io.blank.as_ref().filter(holds);
         if finding.is_some_and(|finding| finding.blocks.start <= from && behind <= finding.blocks.end) {
@@ -100,7 +102,8 @@ impl Group {
     /// Completes a blank check from the first page of a member's block list.
     pub(super) fn blank_listed(&mut self, cx: &mut Context, read: u64, slot: Slot, page: &Collected) {
         let state = &self.io.reads[&read];
-        let (range, Check { next_seq, ahead }) = (state.range, state.blank.expect("the caller looked"));
+        let range = state.range;
+        let Check { next_seq, ahead } = state.blank.expect("the caller looked");
         let end = blank_until(page, list_end(cx, LAYER, range, ahead.contains(slot)));
         let is_blank = Cursor::behind(LAYER, &range) <= end;
         if is_blank {

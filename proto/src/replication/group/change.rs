@@ -273,8 +273,10 @@ impl Group {
         let at = |devices: &[DeviceId]| -> Mask {
             self.slots(|replica| devices.contains(&cx.members[replica.member].device))
         };
-        let (in_sync, joining) = (at(&config.in_sync), at(&config.joining));
-        let (was_in_sync, was_writers) = (self.in_sync, self.writers());
+        let in_sync = at(&config.in_sync);
+        let joining = at(&config.joining);
+        let was_in_sync = self.in_sync;
+        let was_writers = self.writers();
         self.change = None;
         self.config = config;
         self.queue_early_reads();

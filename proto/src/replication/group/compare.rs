@@ -130,7 +130,9 @@ impl Group {
         };
         let participants = reconcile.participants();
         let timeout = cx.limits.reconcile_timeout;
-        let (mut stalled, mut late, mut hanging) = (Mask::NONE, Mask::NONE, Mask::NONE);
+        let mut stalled = Mask::NONE;
+        let mut late = Mask::NONE;
+        let mut hanging = Mask::NONE;
         for (_, sent) in cx
             .requests
             .of_group(self.index)
@@ -211,7 +213,8 @@ impl Group {
 
     /// Returns the minimum number of members that must be compared before the others can be ejected.
     pub(super) fn compared_min(&self, cx: &Context) -> usize {
-        let (settings, in_sync) = (&cx.settings, self.in_sync.len());
+        let settings = &cx.settings;
+        let in_sync = self.in_sync.len();
         settings
             .quorums
             .seal(in_sync)
@@ -222,7 +225,8 @@ impl Group {
     fn skip(&mut self, cx: &mut Context, slot: Slot, why: Skipped) {
         let replica = &mut self.replicas[slot];
         replica.skipped = Some(why);
-        let (group, device) = (self.index, cx.members[replica.member].device);
+        let group = self.index;
+        let device = cx.members[replica.member].device;
         cx.notice(Notice::Skipped { group, device });
     }
 
@@ -330,8 +334,12 @@ impl Group {
     /// Marks a segment of blocks as dirty on each member that lacks its highest version.
     fn note_differences(&mut self, cx: &mut Context, segment: &Segment) {
         let reconcile = self.phase.comparison().expect("the caller merges its lists");
-        let (above, cut, participants) = (reconcile.above, reconcile.cut, reconcile.participants());
-        let (layer, range, states) = (segment.layer, segment.range, &segment.states[..participants.len()]);
+        let above = reconcile.above;
+        let cut = reconcile.cut;
+        let participants = reconcile.participants();
+        let layer = segment.layer;
+        let range = segment.range;
+        let states = &segment.states[..participants.len()];
         let base = states.iter().map(|state| state.version).max();
         let base = base.expect("some member is compared");
         let is_damaged = |state: &BlockState| state.content == Content::Damaged;

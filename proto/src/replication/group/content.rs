@@ -37,7 +37,8 @@ impl Answers {
                 Content::Data(_) => data.next().and_then(|index| block_of(&answer.bytes, index)),
                 _ => None,
             };
-            let (bytes, is_agreed) = (bytes.unwrap_or_default(), true);
+            let bytes = bytes.unwrap_or_default();
+            let is_agreed = true;
             let Some(known) = self.0.get_mut(i) else {
                 self.0.push(Newest {
                     state,
@@ -65,7 +66,8 @@ impl Answers {
 
     /// Returns the content of the blocks of `range` that `is_wanted` selects for rewriting.
     pub(super) fn content(&self, range: BlockRange, is_wanted: impl Fn(&Newest) -> bool) -> OldContent {
-        let (mut content, mut start) = (OldContent::default(), range.start());
+        let mut content = OldContent::default();
+        let mut start = range.start();
         for run in self.0.chunk_by(|a, b| is_wanted(a) == is_wanted(b)) {
             let part = BlockRange::new(range.chunk(), start, run.len() as u32).expect("a part of the range");
             start = part.end();
@@ -99,7 +101,8 @@ impl OldContent {
     /// Adds the blocks of `range`, none of which may be damaged. `bytes` holds the content of the data blocks.
     fn add(&mut self, range: BlockRange, blocks: &[BlockState], bytes: &[Bytes]) {
         let kind = |block: &BlockState| (std::mem::discriminant(&block.content), *block == BlockState::ABSENT);
-        let (mut start, mut data_before) = (range.start(), 0);
+        let mut start = range.start();
+        let mut data_before = 0;
         for run in blocks.chunk_by(|a, b| kind(a) == kind(b)) {
             let data = match run[0].content {
                 Content::Absent => WriteData::Discard,

@@ -61,7 +61,8 @@ impl DirtyMap {
     /// Reinserts blocks that were [taken](Self::take), ignoring the run limit. If they were widened to an entire chunk,
     /// the cycle of taking and reinserting might never end.
     pub(super) fn put_back(&mut self, layer: Layer, range: BlockRange) {
-        let (mut start, mut end) = (range.start(), range.end());
+        let mut start = range.start();
+        let mut end = range.end();
         while let Some((from, to)) = { self.touching(layer, range).next() } {
             self.drop_run((range.chunk(), layer, from), to);
             (start, end) = (start.min(from), end.max(to));
@@ -240,7 +241,8 @@ mod tests {
             let is_left = |block: u32| !model.contains(&(1, block));
             prop_assert!((10..310).map(is_left).eq(left));
             let mut found = BTreeSet::new();
-            let (mut chunk, mut block) = (ChunkIndex(0), 0);
+            let mut chunk = ChunkIndex(0);
+            let mut block = 0;
             while let Some((_, run)) = dirty.run_from(chunk, Layer(1), block, 7) {
                 prop_assert!(dirty.intersects(Layer(1), run));
                 found.extend((run.start()..run.end()).map(|block| (run.chunk().0, block)));

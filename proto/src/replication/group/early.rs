@@ -285,7 +285,8 @@ impl Group {
         let Some(state) = state.filter(|state| matches!(state.stage, Stage::Asking)) else {
             return;
         };
-        let (awaited, heard) = (state.awaited, state.heard);
+        let awaited = state.awaited;
+        let heard = state.heard;
         let needed = match cx.limits.early_read_of_one() {
             true => 1,
             false => cx.settings.quorums.seal(self.in_sync.len()),

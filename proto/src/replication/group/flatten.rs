@@ -135,7 +135,9 @@ impl Group {
             self.flatten.filled = Some(self.in_sync.iter().map(commit).collect());
             return cx.look_at_views_soon();
         };
-        let (id, layer, awaited) = (self.next_job, cx.views.table.oldest(), self.members_to_fill(cx));
+        let id = self.next_job;
+        let layer = cx.views.table.oldest();
+        let awaited = self.members_to_fill(cx);
         self.next_job += 1;
         let list = Collect {
             holder: cx.holder,
@@ -176,7 +178,9 @@ impl Group {
         let Some(step) = self.flatten.step.as_mut().filter(|step| step.id == id) else {
             return;
         };
-        let (layer, chunk, start) = (cx.views.table.oldest(), step.range.chunk(), step.range.start());
+        let layer = cx.views.table.oldest();
+        let chunk = step.range.chunk();
+        let start = step.range.start();
         let between = |start: u32, end: u32| BlockRange::new(chunk, start, end.saturating_sub(start));
         if let Some(next) = page.next.filter(|next| *next < Cursor::behind(layer, &step.range)) {
             let Some(listed) = between(start, next.block).filter(|_| (next.chunk, next.layer) == (chunk, layer)) else {
@@ -226,17 +230,22 @@ impl Group {
         let Some(step) = self.flatten.step.as_mut().filter(is_asker) else {
             return self.undo_origin_read(cx, read, blocks);
         };
-        let (id, (_, asked)) = (step.id, step.reading.take().expect("it has asked"));
+        let id = step.id;
+        let (_, asked) = step.reading.take().expect("it has asked");
         if blocks.is_none() && self.flatten.unreadable.replace(asked) != Some(asked) {
             cx.notice(Notice::OriginUnreadable(asked));
         }
         let Some(blocks) = blocks.filter(|_| can_send) else {
             return self.flatten_failed(cx, id);
         };
-        let (range, layer, table) = (covered(asked, &blocks), cx.views.table.oldest(), cx.views.number);
+        let range = covered(asked, &blocks);
+        let layer = cx.views.table.oldest();
+        let table = cx.views.number;
         step.holes.remove(layer, range);
         step.awaited = to;
-        let (holder, group, source) = (cx.holder, self.index, CopySource::Repair);
+        let holder = cx.holder;
+        let group = self.index;
+        let source = CopySource::Repair;
         let copy = match blocks {
             OriginBlocks::Zeroes(_) => {
                 cx.note_copy(1);
@@ -253,7 +262,8 @@ impl Group {
             }
             OriginBlocks::Read(read) => {
                 cx.note_copy(range.count());
-                let (blocks, bytes) = (read.blocks.iter().map(of_origin).collect(), joined(read.bytes));
+                let blocks = read.blocks.iter().map(of_origin).collect();
+                let bytes = joined(read.bytes);
                 Message::Copy(Copy {
                     holder,
                     group,

@@ -162,7 +162,8 @@ impl Group {
     /// Returns the next in-sync and joining sets for a served group, one change at a time. In order of priority: remove
     /// unhealthy members, admit caught-up joiners, let recovered devices join.
     pub(super) fn wish_while_serving(&self, cx: &Context) -> Option<(Mask, Mask)> {
-        let (in_sync, joining) = (self.in_sync, self.joining);
+        let in_sync = self.in_sync;
+        let joining = self.joining;
         if let Some(left) = self.without_troubled(cx) {
             return Some((left, joining));
         }
@@ -172,7 +173,8 @@ impl Group {
         let equal = |slot: &Slot| self.is_equal(cx, *slot);
         if let Some(slot) = joining.iter().find(equal) {
             let one = Mask::one(slot);
-            let (all, joining) = (in_sync.or(one), joining.minus(one));
+            let all = in_sync.or(one);
+            let joining = joining.minus(one);
             let moved = all.minus(self.gives_place_to(cx, slot));
             // In a replica move, the old device stays while the others are too few for the quorum of the combined set
             // (rule 35).
@@ -286,7 +288,8 @@ impl Group {
         ) {
             return;
         }
-        let (now, timeout) = (cx.now, cx.limits.reconcile_timeout);
+        let now = cx.now;
+        let timeout = cx.limits.reconcile_timeout;
         let asked_again = cx.limits.retry_pause * 2 + timeout;
         let health = &mut self.replicas[slot].health;
         let since = match health.refuses {

@@ -286,7 +286,8 @@ impl Group {
     /// Sends the read to the member in `slot`. For a block status query, requests the next page of its list.
     fn ask_reader(&mut self, cx: &mut Context, read: u64, slot: Slot) {
         let layer = cx.head();
-        let (holder, index) = (cx.holder, self.index);
+        let holder = cx.holder;
+        let index = self.index;
         let state = self.io.reads.get_mut(&read).expect("the caller looked");
         let range = state.range;
         let message = match &mut state.status {
@@ -408,7 +409,8 @@ impl Group {
         if state.result.is_some() {
             return;
         }
-        let (asked, since) = (state.asked, state.asked_at);
+        let asked = state.asked;
+        let since = state.asked_at;
         let silent: Duration = cx.now.saturating_since(since);
         for slot in asked.iter() {
             let member = self.replicas[slot].member;
@@ -531,7 +533,8 @@ impl Group {
             return self.read_failed(cx, read, slot, ReadFailure::Later);
         }
         if bad.is_empty() && state.good.is_none() && part.is_none() && !touches_lost {
-            let (blocks, bytes) = (answer.blocks, answer.bytes);
+            let blocks = answer.blocks;
+            let bytes = answer.bytes;
             state.result = Some(Ok(Outcome::Read(ReadOutcome { blocks, bytes })));
             return self.finish_read(cx, read);
         }
@@ -617,7 +620,8 @@ impl Group {
         let Some(status) = state.status.as_mut().and_then(|lists| lists.get_mut(&slot)) else {
             return;
         };
-        let (from, layer) = (status.from, status.from.layer);
+        let from = status.from;
+        let layer = status.from.layer;
         for run in &page.runs {
             let Some(part) = run.range.intersection(&range).filter(|_| run.layer == layer) else {
                 continue;

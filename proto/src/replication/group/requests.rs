@@ -63,7 +63,8 @@ impl Group {
         match (ask, message) {
             (Ask::Join, Message::Joined(joined)) => self.member_joined(cx, slot, &joined),
             (Ask::Write { seq, .. }, Message::Durable(_)) => {
-                let (now, took) = (cx.now, cx.waited(at));
+                let now = cx.now;
+                let took = cx.waited(at);
                 cx.members[m].wrote(now, took);
                 self.write_durable(cx, seq, slot);
             }

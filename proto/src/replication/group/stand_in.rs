@@ -102,7 +102,8 @@ impl Group {
     /// needed.
     pub(super) fn wish_for_stand_in(&self, cx: &Context) -> Option<(Mask, Mask)> {
         self.level(cx)?;
-        let (in_sync, joining) = (self.in_sync, self.joining);
+        let in_sync = self.in_sync;
+        let joining = self.joining;
         if let Some(slot) = joining.iter().find(|slot| self.is_equal_joiner(cx, *slot)) {
             let one = Mask::one(slot);
             return Some((in_sync.or(one), joining.minus(one)));

@@ -69,7 +69,9 @@ impl Group {
             return;
         }
         if write.acknowledged {
-            let (layer, range, bytes) = (write.layer, write.range, write.bytes);
+            let layer = write.layer;
+            let range = write.range;
+            let bytes = write.bytes;
             let replica = &mut self.replicas[slot];
             replica.lag_ops -= 1;
             replica.lag_bytes -= bytes;
@@ -103,7 +105,8 @@ impl Group {
         if write.durable.is_empty() && write.doubtful.is_empty() && !write.left_with {
             return self.give_up_write(cx, seq, op);
         }
-        let (layer, range) = (write.layer, write.range);
+        let layer = write.layer;
+        let range = write.range;
         let is_data = matches!(write.message.as_ref().map(|m| &m.data), Some(WriteData::Data { .. }));
         let sources = self.old_sources(cx, seq);
         if !is_data || sources.is_empty() {
@@ -127,7 +130,9 @@ impl Group {
     /// to have it. Before the group is served a seal quorum, `S(I)`, is required, as for an early read (rule 71).
     fn old_sources(&self, cx: &Context, seq: u64) -> Mask {
         let write = &self.io.writes[&seq];
-        let (layer, range, untouched) = (write.layer, write.range, write.refused.minus(write.doubtful));
+        let layer = write.layer;
+        let range = write.range;
+        let untouched = write.refused.minus(write.doubtful);
         if !self.phase.is_serving() {
             let sources = untouched.and(self.witnesses());
             let is_enough = sources.len() >= cx.settings.quorums.seal(self.in_sync.len());
@@ -189,7 +194,8 @@ impl Group {
             (write.undo, write.old) = (asked, old);
             return;
         }
-        let (parts, layer) = (old.into_writes(), write.layer);
+        let parts = old.into_writes();
+        let layer = write.layer;
         write.undo = Some(Undo::Writing { left: parts.len() });
         for (part, data) in parts {
             self.start_write(cx, Waiter::Undo(seq), layer, part, data);

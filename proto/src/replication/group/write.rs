@@ -193,7 +193,8 @@ impl Group {
             None if cx.limits.joiner_told_stable() => (to, self.stable),
             None => (to.and(self.stable_members()), self.stable),
         };
-        let (layer, bytes) = (cx.views.late_head.unwrap_or(write.layer), write.bytes);
+        let layer = cx.views.late_head.unwrap_or(write.layer);
+        let bytes = write.bytes;
         for (to, stable) in [(told, stable), (to.minus(told), Version::ZERO)] {
             if !to.is_empty() {
                 let message = Message::Write(Write {
@@ -234,7 +235,10 @@ impl Group {
             return;
         }
         write.durable.insert(slot);
-        let (layer, range, bytes, acknowledged) = (write.layer, write.range, write.bytes, write.acknowledged);
+        let layer = write.layer;
+        let range = write.range;
+        let bytes = write.bytes;
+        let acknowledged = write.acknowledged;
         // The write may have been withheld from the other members until this recently full one accepted it.
         if !write.owed.is_empty() && self.replicas[slot].health.full_until > Time::ZERO {
             self.send_write(cx, seq);
@@ -290,7 +294,9 @@ impl Group {
             return;
         }
         if write.acknowledged {
-            let (layer, range, bytes) = (write.layer, write.range, write.bytes);
+            let layer = write.layer;
+            let range = write.range;
+            let bytes = write.bytes;
             let replica = &mut self.replicas[slot];
             replica.lag_ops -= 1;
             replica.lag_bytes -= bytes;
@@ -343,12 +349,16 @@ impl Group {
             cx.fenced.is_none(),
             "nothing is acknowledged after a newer attachment was seen"
         );
-        let (waiter, layer, range, bytes) = (write.waiter, write.layer, write.range, write.bytes);
+        let waiter = write.waiter;
+        let layer = write.layer;
+        let range = write.range;
+        let bytes = write.bytes;
         let began = write.began;
         write.acknowledged = true;
         write.message = None;
         write.undo = None;
-        let (missed, pending) = (write.owed.or(write.refused), write.pending);
+        let missed = write.owed.or(write.refused);
+        let pending = write.pending;
         self.close_write(range);
         self.lost.remove(layer, range);
         for slot in missed.iter() {
@@ -438,7 +448,8 @@ impl Group {
         let told = replica.told_behind || replica.role != Role::InSync;
         if self.phase.is_serving() && !told {
             replica.told_behind = true;
-            let (group, device) = (self.index, cx.members[replica.member].device);
+            let group = self.index;
+            let device = cx.members[replica.member].device;
             cx.notice(Notice::Behind { group, device });
         }
     }

@@ -44,7 +44,9 @@ impl World {
     /// Goes on with one of the fetches: first it is read, then it is written.
     pub(super) fn go_on_fetching(&mut self, i: usize) -> bool {
         let now = self.now;
-        let (h, d, request) = (self.fetches[i].h, self.fetches[i].d, self.fetches[i].request);
+        let h = self.fetches[i].h;
+        let d = self.fetches[i].d;
+        let request = self.fetches[i].request;
         let answer = if let Some(copy) = self.fetches[i].copy.take() {
             *self.arrived.entry("fetched").or_default() += 1;
             match self.devices[d].handle(now, &Message::Copy(copy)) {

@@ -228,7 +228,8 @@ fn members_that_are_all_busy_with_reads_stay() {
     world.submit(0, range(0, 4), true);
     world.run_slowly_until("written", MESSAGE, |world| world.is_idle(0));
     while world.deliver_any() {}
-    let (config, end) = (world.meta.configs[0].clone(), world.now + usual().eject_after * 10);
+    let config = world.meta.configs[0].clone();
+    let end = world.now + usual().eject_after * 10;
     // Other volumes fill all queues. Each answer takes longer than a read grant lasts.
     while world.now < end {
         world.submit(0, range(0, 1), false);

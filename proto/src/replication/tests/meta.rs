@@ -78,7 +78,8 @@ impl Meta {
             devices.sort_unstable();
             devices
         };
-        let (in_sync, joining) = (sorted(&change.in_sync), sorted(&change.joining));
+        let in_sync = sorted(&change.in_sync);
+        let joining = sorted(&change.joining);
         if now.epoch != change.epoch {
             let repeated =
                 change.epoch.0 + 1 == now.epoch.0 && sorted(&now.in_sync) == in_sync && now.joining == joining;

@@ -125,7 +125,8 @@ impl Device {
     }
 
     fn seal(&mut self, now: Time, seal: &Seal) -> Answer {
-        let (generation, volume) = (seal.capability.generation, seal.capability.volume);
+        let generation = seal.capability.generation;
+        let volume = seal.capability.volume;
         let answer = Message::Sealed(Sealed {
             holder: Holder { volume, generation },
         });
@@ -338,7 +339,8 @@ impl Device {
     }
 
     fn read(&self, read: &Read) -> Message {
-        let (mut blocks, mut bytes) = (Vec::new(), Vec::new());
+        let mut blocks = Vec::new();
+        let mut bytes = Vec::new();
         for block in read.range.start()..read.range.end() {
             let held = match read.blocks {
                 Blocks::Shown => self.shown(read.layer, read.range.chunk(), block),

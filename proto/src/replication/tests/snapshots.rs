@@ -20,7 +20,8 @@ fn write(world: &mut World, block: u32) {
 }
 
 fn read(world: &mut World, block: u32) {
-    let (h, range) = (world.holders.len() - 1, range(block, 1));
+    let h = world.holders.len() - 1;
+    let range = range(block, 1);
     world.submit_unseen(h, range, Operation::Read { range });
     world.run_until("read", |world| world.is_idle(h));
 }

@@ -90,7 +90,8 @@ fn a_member_that_comes_late_is_compared_though_another_stands_in_for_it() {
     world.submit(0, range(1, 1), true);
     while world.deliver_any() {}
     world.disconnect(0, 1);
-    let (newest, older) = (state(&world, 1, 1), state(&world, 0, 1));
+    let newest = state(&world, 1, 1);
+    let older = state(&world, 0, 1);
     assert!(newest.version > older.version);
     let h = world.attach();
     // The joiner is made equal to member 0, and before it is admitted member 1 is there.
@@ -118,7 +119,8 @@ fn what_nobody_was_told_of_gives_way_on_who_stands_in() {
     go_on(&mut world, 4);
     assert!(!world.is_idle(0));
     (1..3).for_each(|d| world.disconnect(0, d));
-    let (newest, base) = (state(&world, 2, 0), state(&world, 0, 0));
+    let newest = state(&world, 2, 0);
+    let base = state(&world, 0, 0);
     assert!(newest == state(&world, 1, 0) && newest.version > base.version);
     // The next holder hears member 0 alone, which is enough to complete the attachment of two, and member 2. As long as
     // nobody can be admitted, member 1 may bring it back.

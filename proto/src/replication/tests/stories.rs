@@ -515,7 +515,8 @@ fn equal_by_few_replicas(world: &World) {
     assert_eq!(states(0), states(1));
     assert_eq!(states(0), states(2));
     let arrived = |name| world.arrived.get(name).copied().unwrap_or_default();
-    let (copies, holes) = (arrived("Copy"), arrived("CopyHole"));
+    let copies = arrived("Copy");
+    let holes = arrived("CopyHole");
     assert!(
         (1..10).contains(&holes) && copies < 10 && arrived("Read") < 20,
         "{holes} holes, {copies} copies: {:?}",

@@ -378,7 +378,8 @@ impl World {
         let op = OpToken(self.next_op);
         self.next_op += 1;
         self.step += 2;
-        let (invoked, value) = (self.step - 1, None);
+        let invoked = self.step - 1;
+        let value = None;
         self.holders[h].in_flight.insert(op, InFlight { range, invoked, value });
         self.tell(h, Event::Submit { op, operation });
     }
@@ -478,7 +479,8 @@ impl World {
 
     /// Meta wants a member's copy to move, and holders are told to look.
     pub(super) fn move_copy(&mut self, from: usize, to: usize) {
-        let (from, to) = (self.devices[from].id, self.devices[to].id);
+        let from = self.devices[from].id;
+        let to = self.devices[to].id;
         for config in &mut self.meta.configs {
             config.stale = vec![to];
             config.moving = Some(Move { from, to });
@@ -538,7 +540,8 @@ impl World {
             };
             let device = self.devices[d].id;
             if let Message::Damaged(told) = message {
-                let (group, runs) = (told.group, told.runs);
+                let group = told.group;
+                let runs = told.runs;
                 self.tell(h, Event::Damaged { device, group, runs });
                 return true;
             }
@@ -617,7 +620,8 @@ impl World {
         let start = self.random.below(links as u64) as usize;
         (0..links).any(|i| {
             let i = (start + i) % links;
-            let (h, d) = (i / 2 / self.devices.len(), i / 2 % self.devices.len());
+            let h = i / 2 / self.devices.len();
+            let d = i / 2 % self.devices.len();
             self.deliver(h, d, i.is_multiple_of(2))
         }) || self.fetch_any()
             || (0..self.holders.len()).any(|h| self.deliver_meta(h))
@@ -658,7 +662,8 @@ impl World {
                 group.group, group.phase, group.writes, group.reads, group.queued
             );
             for member in group.members {
-                let (joined, complete) = (member.joined, member.complete);
+                let joined = member.joined;
+                let complete = member.complete;
                 words += &format!(
                     "\n  {:?} joined {joined} complete {complete} lacks {} awaits {}",
                     member.role, member.lacking_blocks, member.outstanding

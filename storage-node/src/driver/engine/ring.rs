@@ -163,7 +163,8 @@ impl Ring {
 
     /// Queues a disk operation on `file`.
     pub(super) fn disk(&mut self, now: Time, file: &Arc<OwnedFd>, op: DiskOp) {
-        let (since, file) = (now, file.clone());
+        let since = now;
+        let file = file.clone();
         let byte = |at: DeviceBlock| at.0 * BLOCK_BYTES as u64;
         match op {
             DiskOp::Read { token, at, blocks } => {

@@ -261,7 +261,9 @@ impl<T: Job> Scheduler<T> {
     /// Updates the accounting for a request that is being submitted to the store, and returns its permit.
     #[inline]
     fn begin(&mut self, now: Time, class: Class, next: &Next<T>) -> Permit {
-        let (key, size, is_write) = ((next.volume, class), next.size, next.item.is_write());
+        let key = (next.volume, class);
+        let size = next.size;
+        let is_write = next.item.is_write();
         let is_list = class == Class::Repair && next.item.is_list();
         if is_list {
             self.listings.began(now);

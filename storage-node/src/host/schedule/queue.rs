@@ -125,7 +125,8 @@ impl<T> Turns<T> {
         let (size, item) = queue.items.pop_front().expect("a queue is never empty");
         queue.used += charge(volume, size.cost);
         queue.backlog -= size.cost;
-        let (backlog, ends_turn) = (queue.backlog, queue.used >= self.quantum);
+        let backlog = queue.backlog;
+        let ends_turn = queue.used >= self.quantum;
         if ends_turn {
             // The excess counts for the next turn.
             (round, queue.used) = (self.round + queue.used / self.quantum, queue.used % self.quantum);

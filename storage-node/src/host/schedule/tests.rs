@@ -76,7 +76,8 @@ impl Rig {
     }
 
     fn add(&mut self, class: Class, blocks: u32, depth: usize) -> &mut Rig {
-        let (sender, sent) = (self.senders.len(), self.now);
+        let sender = self.senders.len();
+        let sent = self.now;
         self.senders.push(Sender {
             class,
             stopped: false,

@@ -33,14 +33,13 @@ fn changes(chunk: u32) -> [Message; 4] {
     let Message::Write(write) = write(1, 1, WriteData::Zero) else {
         unreachable!()
     };
-    let (holder, group, layer, source, state) = (
-        holder(1),
-        GroupIndex(0),
-        Layer(0),
-        CopySource::Resync,
-        BlockState::ABSENT,
-    );
-    let (blocks, bytes) = (vec![state], Default::default());
+    let holder = holder(1);
+    let group = GroupIndex(0);
+    let layer = Layer(0);
+    let source = CopySource::Resync;
+    let state = BlockState::ABSENT;
+    let blocks = vec![state];
+    let bytes = Default::default();
     [
         Message::Write(Write { range, ..write }),
         Message::Copy(Copy {
@@ -140,7 +139,8 @@ fn a_revoked_key_loses_its_connections_and_its_capabilities() {
 
 #[test]
 fn a_replaced_root_loses_its_connections_and_its_capabilities() {
-    let (mut world, new) = (World::new(), cairn_proto::keys::ClusterKey([9; 32]).root());
+    let mut world = World::new();
+    let new = cairn_proto::keys::ClusterKey([9; 32]).root();
     let holder = world.take(1);
     world.event(HostEvent::Roots(cairn_proto::keys::Roots(vec![
         KEY.root().public(),

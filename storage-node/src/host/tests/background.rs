@@ -146,7 +146,9 @@ fn a_pass_paces_itself_to_end_within_its_interval_and_is_overdue_if_it_can_not()
         };
         let mut background = Background::new(Time::ZERO, config, ScrubState::default());
         let first = background.wake().expect("a pass begins");
-        let (mut done, mut now, mut was_overdue) = (0, first, false);
+        let mut done = 0;
+        let mut now = first;
+        let mut was_overdue = false;
         loop {
             now = now.max(background.wake().expect("the pass goes on"));
             was_overdue |= background.status(now).is_overdue;
@@ -160,7 +162,8 @@ fn a_pass_paces_itself_to_end_within_its_interval_and_is_overdue_if_it_can_not()
             }
         }
     };
-    let (highest, gib) = (16 * RATE, 1 << 18);
+    let highest = 16 * RATE;
+    let gib = 1 << 18;
     assert_eq!(pass(highest, gib, 1000), (63, false), "it has time");
     let (took, was_overdue) = pass(highest, 64 * gib, 1000);
     assert!((740..=751).contains(&took) && !was_overdue, "{took} s");
@@ -282,7 +285,9 @@ fn guests_come_before_the_scrub_when_the_store_has_no_room_for_all() {
     let peer = world.take(1);
     world.event(HostEvent::Scrub);
     // Steps of the scrub that the store works on among so many guest reads: both always wait.
-    let (mut reads, mut steps, mut done) = (0, 0, 0);
+    let mut reads = 0;
+    let mut steps = 0;
+    let mut done = 0;
     for _ in 0..8 {
         world.send(peer, read(1));
     }

@@ -33,7 +33,8 @@ fn the_holder_is_told_of_damage_again_and_again_until_there_is_none() {
     assert!(world.host.poll_timeout().is_some_and(|at| at <= world.now));
     for _ in 0..2 {
         world.pass(0);
-        let (first, rest) = (told(&mut world, conn).unwrap(), told(&mut world, conn).unwrap());
+        let first = told(&mut world, conn).unwrap();
+        let rest = told(&mut world, conn).unwrap();
         assert_eq!(
             (first.runs.len(), rest.runs.len()),
             (256, 44),

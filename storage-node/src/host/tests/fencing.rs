@@ -170,7 +170,8 @@ fn a_write_that_was_accepted_ends_before_the_next_seal_is_answered() {
 #[test]
 fn a_join_that_is_to_be_asked_again_holds_back_no_seal() {
     let mut world = World::new();
-    let (old, next) = (world.peer(), world.peer());
+    let old = world.peer();
+    let next = world.peer();
     world.send(old, seal(1));
     world.store_ends();
     world.answer(old);
@@ -220,7 +221,8 @@ fn a_read_that_is_fenced_while_the_store_is_at_it_returns_nothing() {
 fn of_two_seals_that_wait_only_the_higher_one_is_let_in() {
     let mut world = World::new();
     world.take(1);
-    let (second, third) = (world.peer(), world.peer());
+    let second = world.peer();
+    let third = world.peer();
     world.send(second, seal(2));
     world.send(third, seal(3));
     let answer = world.answer(second).map(|(message, _)| message);

@@ -204,7 +204,9 @@ fn only_the_highest_signed_descriptor_of_the_volume_is_kept() {
 #[test]
 fn a_card_goes_from_client_to_client_and_outlasts_a_restart_but_not_its_root() {
     let mut world = World::new();
-    let (holder, forger, other) = (world.take(1), world.peer(), world.peer());
+    let holder = world.take(1);
+    let forger = world.peer();
+    let other = world.peer();
     world.send(forger, Message::Incarnation(card(&OTHER_KEY, NEW).into()));
     assert!(world.closed.contains_key(&forger) && world.answer(holder).is_none());
     let shown = Message::Incarnation(card(&KEY, NEW).into());

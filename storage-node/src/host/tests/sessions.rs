@@ -182,7 +182,8 @@ fn only_a_join_makes_a_replica_and_it_says_so_once() {
 #[test]
 fn a_join_that_waits_for_another_one_is_told_too_that_the_replica_is_new() {
     let mut world = World::new();
-    let (first, second) = (world.take(1), world.peer());
+    let first = world.take(1);
+    let second = world.peer();
     world.send(second, seal(1));
     world.answer(second);
     let replicas = vec![held()];
@@ -252,7 +253,8 @@ fn a_release_tells_the_last_watermark_unless_another_holder_has_come() {
         let first = world.take(1);
         let second = is_late.then(|| world.peer());
         second.inspect(|second| world.send(*second, seal(2)));
-        let (holder, stable) = (holder(1), vec![(join_of(1).group, stable)]);
+        let holder = holder(1);
+        let stable = vec![(join_of(1).group, stable)];
         let answer = world.ask(first, Message::Release(Release { holder, stable }));
         assert!(matches!(answer, Some(Message::Released(_))));
         let second = second.unwrap_or_else(|| world.peer());

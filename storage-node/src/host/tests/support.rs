@@ -386,7 +386,8 @@ impl World {
     }
 
     pub(super) fn connect_from(&mut self, origin: Option<IpAddr>) -> ConnId {
-        let (key, is_node) = (CLIENT_KEY, false);
+        let key = CLIENT_KEY;
+        let is_node = false;
         self.connect_as(origin.map(|address| Remote { address, key, is_node }))
     }
 

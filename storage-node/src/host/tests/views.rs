@@ -246,7 +246,8 @@ fn a_snapshot_is_read_only_under_its_cut_and_from_a_whole_copy() {
 #[test]
 fn a_snapshot_is_read_after_a_restart_without_a_seal_but_only_with_its_capability() {
     let mut world = World::with(config(), with_snapshot().0.host.store);
-    let (reader, right) = (world.peer(), Rights::Snapshot(Layer(0)));
+    let reader = world.peer();
+    let right = Rights::Snapshot(Layer(0));
     world.send(reader, read_snapshot(cut()));
     world.store_ends();
     assert!(matches!(world.answer(reader), Some((Message::ReadAnswer(_), false))));
@@ -285,7 +286,8 @@ fn a_congested_reader_holds_up_neither_the_guest_nor_a_table() {
 #[test]
 fn a_probe_reads_the_newest_head_and_no_snapshot() {
     let mut world = World::new();
-    let (conn, probe) = (world.take(1), world.peer());
+    let conn = world.take(1);
+    let probe = world.peer();
     let capability = granted(Rights::Read, KEY);
     assert_eq!(world.outcome(probe, seal_with(capability)), "Sealed");
     let Message::Read(read) = read(1) else { unreachable!() };

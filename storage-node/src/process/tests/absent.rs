@@ -75,7 +75,8 @@ async fn a_disk_that_is_away_keeps_no_other_away_and_is_served_when_it_is_back()
     served.running.stop().await;
 
     config.devices.iter_mut().for_each(|device| device.create_size = None);
-    let (path, elsewhere) = (config.devices[0].path.clone(), dir.path().join("elsewhere"));
+    let path = config.devices[0].path.clone();
+    let elsewhere = dir.path().join("elsewhere");
     std::fs::rename(&path, &elsewhere).unwrap();
     let served = Served::start(config.clone()).await;
     until_served(&meta, 1).await;
@@ -110,7 +111,8 @@ async fn a_device_that_could_not_be_opened_is_tried_again_while_the_others_are_s
         .write(true)
         .open(&config.devices[0].path)
         .unwrap();
-    let (place, mut headers) = (2 * BLOCK_BYTES as u64, vec![0; 2 * BLOCK_BYTES]);
+    let place = 2 * BLOCK_BYTES as u64;
+    let mut headers = vec![0; 2 * BLOCK_BYTES];
     file.read_exact_at(&mut headers, place).unwrap();
     file.write_all_at(&vec![0xab; headers.len()], place).unwrap();
     let served = Served::start(config).await;
@@ -151,7 +153,8 @@ async fn a_copy_that_appears_late_is_not_served() {
     served.running.stop().await;
 
     let mut config = config(dir.path(), &meta.address);
-    let (path, copy) = (config.devices[0].path.clone(), dir.path().join("copy"));
+    let path = config.devices[0].path.clone();
+    let copy = dir.path().join("copy");
     config.devices.push(DeviceConfig::new(&copy));
     let Prepared { mut devices, .. } = late::prepare_all(&config).await.unwrap();
     std::fs::copy(&path, &copy).unwrap();

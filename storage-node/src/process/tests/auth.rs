@@ -70,10 +70,12 @@ async fn unauthenticated_peers_get_few_places_few_bytes_and_little_time(engine: 
     let mut config = config_with(engine, dir.path(), &meta.address);
     config.metrics_listen = Some(cairn_http::HttpPort::new("127.0.0.1:0".parse().unwrap(), None).unwrap());
     let node = Node::start(config).await.unwrap();
-    let (address, metrics) = (node.address(), node.metrics_address().unwrap());
+    let address = node.address();
+    let metrics = node.metrics_address().unwrap();
     let running = Running::spawn(|stopped| node.run(until(stopped)));
     let whom = Whom::of(&meta).await;
-    let (mut plain, mut endless) = (Client::without_tls(address), Client::without_tls(address));
+    let mut plain = Client::without_tls(address);
+    let mut endless = Client::without_tls(address);
     plain.send(Message::Ping(Empty));
     // The start of a record of 16 KiB.
     let record = [&[0x16, 3, 1, 0x40, 0][..], &[1; UNAUTHENTICATED_BYTES_MAX]].concat();
@@ -98,7 +100,8 @@ async fn unauthenticated_peers_get_few_places_few_bytes_and_little_time(engine: 
     } else {
         println!("SKIPPED in part: only root can connect as another user");
     }
-    let (mut scrape, mut text) = (TcpStream::connect(metrics).unwrap(), String::new());
+    let mut scrape = TcpStream::connect(metrics).unwrap();
+    let mut text = String::new();
     scrape
         .write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")
         .unwrap();

@@ -128,7 +128,8 @@ async fn a_thread_that_hangs_or_dies_holds_up_no_other_device_and_gets_only_a_wi
         ..config.devices[0].clone()
     });
     let mut node = Node::start(config).await.unwrap();
-    let (mut whom, mut threads) = (Vec::new(), Vec::new());
+    let mut whom = Vec::new();
+    let mut threads = Vec::new();
     for mut device in std::mem::take(&mut node.devices) {
         device.start(&node.config, &node.port);
         let Phase::Opening(thread, opened) = device.phase else {

@@ -226,7 +226,8 @@ async fn many_requests_at_once_are_all_answered_and_counted(engine: IoEngineSett
     let mut config = config_with(engine, dir.path(), &meta.address);
     config.metrics_listen = Some(cairn_http::HttpPort::new("127.0.0.1:0".parse().unwrap(), None).unwrap());
     let node = Node::start(config).await.unwrap();
-    let (address, metrics) = (node.address(), node.metrics_address().unwrap());
+    let address = node.address();
+    let metrics = node.metrics_address().unwrap();
     let running = Running::spawn(|stopped| node.run(until(stopped)));
     let served = Served { address, running };
     let whom = Whom::of(&meta).await;

@@ -291,7 +291,8 @@ impl Walk {
                     Ok(_) => {
                         // Move the cursor up to this leaf. Earlier leaves may be evicted meanwhile, and a scan that
                         // returned to them might never finish.
-                        let (now, there) = (self.cursor, cursor(key, 0));
+                        let now = self.cursor;
+                        let there = cursor(key, 0);
                         if (now.group, now.at) < (there.group, there.at) {
                             self.cursor = there;
                         }
@@ -470,7 +471,8 @@ impl Window {
     /// read successfully.
     pub(crate) fn note_found(&self, cx: &mut Context) -> Vec<DamagedBlock> {
         let mut found = Vec::new();
-        let (key, first) = (self.key.chunk.in_layer(self.view), self.range().start());
+        let key = self.key.chunk.in_layer(self.view);
+        let first = self.range().start();
         let lost = (0u8..=255).zip(self.entries());
         let lost = lost
             .filter(|(_, entry)| entry.is_damaged())

@@ -433,10 +433,8 @@ impl Checkpoints {
         cx.index
             .recent_mut()
             .rewrite(|place| cx.space.allocator.is_closed(place));
-        let (blocks, in_root) = (
-            cx.index.recent().blocks_to_write(),
-            recent_blocks_max(cx.index.recent()),
-        );
+        let blocks = cx.index.recent().blocks_to_write();
+        let in_root = recent_blocks_max(cx.index.recent());
         let others = self.reserve(&cx.index, &cx.space) + cx.limits.overwrite_reserve_blocks;
         let has_room = cx.space.free()
             >= others + u64::from(cx.limits.batch_blocks_max) + 2 * (blocks as u64 + in_root)

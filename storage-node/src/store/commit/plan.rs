@@ -384,10 +384,8 @@ impl Planner<'_> {
         let subject = Subject::Group(group);
         let incarnation = self.cx.index.notes().get(subject).map(|held| held.incarnation);
         let is_known = |replica: &Replica| {
-            let (new, held) = (
-                (config.incarnation, epoch),
-                (incarnation.unwrap_or_default(), replica.epoch),
-            );
+            let new = (config.incarnation, epoch);
+            let held = (incarnation.unwrap_or_default(), replica.epoch);
             new < held || (new, role) == (held, replica.role)
         };
         if self.cx.index.replicas().get(&group).is_some_and(is_known) {
@@ -470,7 +468,8 @@ impl Planner<'_> {
     /// block not marked as used in the free-space map. Freeing such a block would corrupt its other owner's data.
     fn contradicts(&self, shown: &Shown<'_>) -> bool {
         let is_known = |place: u64| self.cx.space.marked().get(place);
-        let (mut last, mut is_rising) = (None, true);
+        let mut last = None;
+        let mut is_rising = true;
         for place in shown.places() {
             if !is_known(place) {
                 return true;
@@ -507,7 +506,8 @@ impl Planner<'_> {
         // Copies from a clone's origin are not repairs: no group is blocked on them.
         let is_own = blocks.iter().any(|block| block.version > Version::OF_ORIGIN);
         let is_resync = matches!(apply, Apply::Resync(_));
-        let (is_repair, is_of_replica) = (!is_resync && is_own, is_resync || is_own);
+        let is_repair = !is_resync && is_own;
+        let is_of_replica = is_resync || is_own;
         Some(Plan {
             is_repair,
             is_of_replica,
@@ -560,13 +560,12 @@ impl Planner<'_> {
             return Ok(false);
         }
         let spared = plan.spares(self.cx.limits.overwrite_reserve_blocks);
-        let (reserve, batch) = (
-            self.checkpoints.reserve(&self.cx.index, &self.cx.space),
-            building.blocks_with(plan),
-        );
+        let reserve = self.checkpoints.reserve(&self.cx.index, &self.cx.space);
+        let batch = building.blocks_with(plan);
         // These blocks count as free, and need not be released or preallocated while they are only part of the
         // headroom.
-        let (recent, unpromised) = (self.cx.index.recent().blocks(), self.cx.space.allocator.beyond());
+        let recent = self.cx.index.recent().blocks();
+        let unpromised = self.cx.space.allocator.beyond();
         let headroom = match plan.is_new_data() {
             true => self.headroom(reserve).saturating_sub(recent + unpromised),
             false => 0,
@@ -617,7 +616,8 @@ impl Planner<'_> {
     /// Returns the number of blocks, beyond the reserves, that new guest data must leave free. `reserve` is the
     /// checkpoint reserve.
     fn headroom(&self, reserve: u64) -> u64 {
-        let (all, limits) = (self.cx.space.allocator.space(), &self.cx.limits);
+        let all = self.cx.space.allocator.space();
+        let limits = &self.cx.limits;
         (all.end - all.start).saturating_sub(reserve + limits.overwrite_reserve_blocks) * limits.headroom_percent / 100
     }
 }

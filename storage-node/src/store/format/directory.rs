@@ -276,7 +276,8 @@ pub(crate) fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<Director
             let key = ChunkKey::decode(&mut body)?;
             let kind = body.u8()?;
             body.zeroes(1)?;
-            let (place, crc) = (get_place(&mut body)?, body.u32()?);
+            let place = get_place(&mut body)?;
+            let crc = body.u32()?;
             let size = LeafSize {
                 pages: body.u16()?.into(),
                 changes: body.u16()?.into(),
@@ -311,7 +312,8 @@ pub(crate) fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<Director
 }
 
 fn decode_replica(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
-    let (group, role) = (get_group(body)?, body.u8()?);
+    let group = get_group(body)?;
+    let role = body.u8()?;
     body.zeroes(3)?;
     let replica = Replica {
         role,
@@ -324,7 +326,8 @@ fn decode_replica(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> 
 }
 
 fn decode_counts(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
-    let (group, view) = (get_group(body)?, Layer(body.u32()?));
+    let group = get_group(body)?;
+    let view = Layer(body.u32()?);
     let counts = Counts {
         new: body.u64()?,
         hidden: body.u64()?,

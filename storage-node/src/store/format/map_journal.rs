@@ -56,7 +56,9 @@ pub(crate) fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<Option<(
     if kind == 0 {
         return reader.zeroes(reader.remaining()).map(|()| None);
     }
-    let (page, marked, edits) = (MapPage(reader.u32()?), reader.u16()?, reader.u16()?);
+    let page = MapPage(reader.u32()?);
+    let marked = reader.u16()?;
+    let edits = reader.u16()?;
     let base = match kind {
         1 => Base::Before,
         2 => Base::Clear,

@@ -97,7 +97,8 @@ impl Note {
     }
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Note, DecodeError> {
-        let (incarnation, revision) = (ClusterIncarnation(reader.u64()?), Revision(reader.u32()?));
+        let incarnation = ClusterIncarnation(reader.u64()?);
+        let revision = Revision(reader.u32()?);
         let length = reader.count("note", NOTE_BYTES_MAX)?;
         let bytes = Bytes::copy_from_slice(reader.bytes(length)?);
         Ok(Note {

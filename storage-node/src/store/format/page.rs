@@ -87,13 +87,16 @@ impl Packed {
 
     /// Packs an index page. Returns `None` if the packed form would not fit into a block.
     pub(crate) fn of(entries: &Plain) -> Option<Packed> {
-        let (mut slots, mut counts) = ([[0u8; SLOTS]; 2], [0usize; 2]);
+        let mut slots = [[0u8; SLOTS]; 2];
+        let mut counts = [0usize; 2];
         find_runs(entries, |slot, is_run| {
             let list = usize::from(!is_run);
             slots[list][counts[list]] = slot as u8;
             counts[list] += 1;
         });
-        let (mut has_data, mut checksums, mut data) = ([0u8; SLOTS / 8], [[0u8; 4]; SLOTS], 0);
+        let mut has_data = [0u8; SLOTS / 8];
+        let mut checksums = [[0u8; 4]; SLOTS];
+        let mut data = 0;
         for (slot, entry) in entries.iter().enumerate() {
             if entry.data_place().is_some() {
                 has_data[slot / 8] |= 1 << (slot % 8);
@@ -137,7 +140,9 @@ impl Packed {
     }
 
     pub(crate) fn unpack(&self) -> Plain {
-        let (parts, mut entries, mut rank) = (Parts::of(&self.0), [Entry::ABSENT; SLOTS], 0);
+        let parts = Parts::of(&self.0);
+        let mut entries = [Entry::ABSENT; SLOTS];
+        let mut rank = 0;
         parts.for_each(|slot, first, behind| {
             entries[slot] = first;
             if first.data_place().is_some() {
@@ -191,7 +196,8 @@ impl<'a> Parts<'a> {
     fn for_each(&self, mut visit: impl FnMut(usize, Entry, usize)) {
         let mut exception = 0;
         for (run, start) in self.runs.slots.iter().enumerate() {
-            let (first, start) = (self.runs.get(run), usize::from(*start));
+            let first = self.runs.get(run);
+            let start = usize::from(*start);
             for slot in start..self.runs.slots.get(run + 1).map_or(SLOTS, |end| usize::from(*end)) {
                 if self.exceptions.slots.get(exception) == Some(&(slot as u8)) {
                     visit(slot, self.exceptions.get(exception), 0);
@@ -258,7 +264,8 @@ impl<'a> PageBlock<'a> {
 
 /// Decodes an unpacked index page. `end` is the exclusive upper bound for valid device block numbers.
 pub(crate) fn decode_plain(block: &[u8], end: u64) -> Option<Box<Plain>> {
-    let (mut reader, mut entries) = (Reader::new(block), Box::new([Entry::ABSENT; SLOTS]));
+    let mut reader = Reader::new(block);
+    let mut entries = Box::new([Entry::ABSENT; SLOTS]);
     for entry in entries.iter_mut() {
         *entry = Entry::decode(&mut reader, end).ok()?;
     }
@@ -290,7 +297,8 @@ mod tests {
 
     /// A page after so many changes of every kind.
     fn page(seed: u64, changes: u32) -> Plain {
-        let (mut prng, mut entries) = (Prng::new(seed), [Entry::ABSENT; SLOTS]);
+        let mut prng = Prng::new(seed);
+        let mut entries = [Entry::ABSENT; SLOTS];
         for _ in 0..changes {
             let start = prng.below(SLOTS as u64) as usize;
             let longest = if prng.chance(1, 8) { SLOTS - start } else { 1 };
@@ -336,7 +344,8 @@ mod tests {
 
     #[test]
     fn an_overwritten_block_takes_thirteen_bytes_until_the_page_is_plain() {
-        let (mut prng, mut entries) = (Prng::new(1), [Entry::ABSENT; SLOTS]);
+        let mut prng = Prng::new(1);
+        let mut entries = [Entry::ABSENT; SLOTS];
         write(&mut entries, &mut prng);
         assert_eq!(Packed::bytes_of(&entries), Some(1071));
         (1..=22).for_each(|step| write(&mut entries[step * 11..][..1], &mut prng));

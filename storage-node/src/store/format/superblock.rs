@@ -184,11 +184,14 @@ impl Superblock {
             uuid: DeviceUuid(reader.array()?),
             incarnation: Incarnation(reader.u64()?),
         };
-        let (compat, ro_compat, incompat) = (reader.u64()?, reader.u64()?, reader.u64()?);
+        let compat = reader.u64()?;
+        let ro_compat = reader.u64()?;
+        let incompat = reader.u64()?;
         if ro_compat & !RO_COMPAT_KNOWN != 0 {
             return Err(SuperblockError::Features(ro_compat & !RO_COMPAT_KNOWN));
         }
-        let (blocks, sequence) = (reader.u64()?, reader.u64()?);
+        let blocks = reader.u64()?;
+        let sequence = reader.u64()?;
         if !(DEVICE_BLOCKS_MIN..=DEVICE_BLOCKS_MAX).contains(&blocks) {
             return Err(DecodeError::Invalid("length").into());
         }
@@ -507,7 +510,8 @@ mod tests {
     fn any_one_copy_is_enough() {
         let (first, last) = device();
         for keep in 0..3 {
-            let (mut first, mut last) = (first.clone(), last.clone());
+            let mut first = first.clone();
+            let mut last = last.clone();
             (0..3).filter(|copy| *copy != keep).for_each(|copy| match copy {
                 2 => last.fill(0),
                 copy => first[copy * BLOCK_BYTES..(copy + 1) * BLOCK_BYTES].fill(0xee),

@@ -46,7 +46,8 @@ impl Index {
             Record::Merge { key, pages } => self.merge(*key, *pages, effects),
             Record::Copy { at, entries } => self.set(at, entries.iter().copied(), effects),
             Record::Zero { at, version } => {
-                let (hole, version) = (Hole::Zero, *version);
+                let hole = Hole::Zero;
+                let version = *version;
                 self.punch(at, Uniform { hole, version }, Apply::IfNewer, effects);
             }
             Record::Discard { at, version } => {
@@ -170,7 +171,8 @@ impl Index {
         leaf.size.replace(before, after);
         self.totals.replace(before, after);
         self.dirty_chunk_memory = self.dirty_chunk_memory + after.memory - before.memory;
-        let (from, size) = (*from, leaf.size);
+        let from = *from;
+        let size = leaf.size;
         self.count_merges(key, merges, effects);
         self.count_blocks(key, delta, effects);
         if size.bytes > self.leaf_bytes_max && size.chunks > 1 {
@@ -260,7 +262,8 @@ impl Index {
         if self.has_table(at.group) {
             return self.put(at, Put::Entries(&entries.collect::<Few<_>>()), effects);
         }
-        let (key, epoch) = (at.key(), self.epoch);
+        let key = at.key();
+        let epoch = self.epoch;
         let newest = entries.clone().map(|entry| entry.version()).max().unwrap_or_default();
         let changed = self.chunks.get_mut(&key).and_then(|chunk| {
             chunk.newest = chunk.newest.max(newest);
@@ -425,7 +428,8 @@ fn drop_what_the_floor_says(chunk: &mut Chunk) {
 
 /// Records in `effects` that entry `new` replaces `old`. Returns the change in the number of data blocks.
 fn count(old: Entry, new: Entry, effects: &mut Effects) -> i64 {
-    let (old, new) = (old.data_place(), new.data_place());
+    let old = old.data_place();
+    let new = new.data_place();
     effects.freed.extend(old);
     effects.used.extend(new);
     i64::from(new.is_some()) - i64::from(old.is_some())

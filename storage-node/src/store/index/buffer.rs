@@ -107,7 +107,8 @@ impl Buffer {
 
     /// Returns the entries of `base`, which is index page number `page`, with the buffered changes applied.
     pub(crate) fn merged(&self, page: u8, base: &Resident) -> Merged {
-        let (mut entries, mut replaced) = (base.entries(), Vec::new());
+        let mut entries = base.entries();
+        let mut replaced = Vec::new();
         for change in self.of_page(page) {
             let hidden = std::mem::replace(&mut entries[change.slot()], change.entry);
             replaced.extend(hidden.data_place().filter(|_| self.owns(hidden)));
@@ -166,7 +167,8 @@ impl Buffer {
         let born_above = Version::from_bits(reader.u64()?);
         let mut changes: Vec<Change> = Vec::with_capacity(count);
         for _ in 0..count {
-            let (block, entry) = (reader.u16()?, Entry::decode(reader, end)?);
+            let block = reader.u16()?;
+            let entry = Entry::decode(reader, end)?;
             let ascends = changes.last().is_none_or(|last| last.block < block);
             if !ascends || u32::from(block) >= BLOCKS_PER_CHUNK || entry.data_place().is_none() {
                 return Err(DecodeError::Invalid("change"));
@@ -196,7 +198,8 @@ impl Chunk {
         for change in &self.buffer.changes {
             counts[usize::from(change.page())] += 1;
         }
-        let (mut homeless, mut homes) = (0, Vec::with_capacity(self.pages.len()));
+        let mut homeless = 0;
+        let mut homes = Vec::with_capacity(self.pages.len());
         for (number, page) in self.pages.iter() {
             match page.home() {
                 Some(home) => homes.push((home.place, number)),

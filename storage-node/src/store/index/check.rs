@@ -14,7 +14,9 @@ impl Index {
     pub(crate) fn check_invariants(&self, space: &SpaceMap) {
         self.check_places(space);
         assert!(self.layers_are_counted(), "{:?} of {:?}", self.layers, self.replicas);
-        let (mut resident, mut memory, mut dirty_memory) = (0, 0, 0);
+        let mut resident = 0;
+        let mut memory = 0;
+        let mut dirty_memory = 0;
         for (key, chunk) in &self.chunks {
             assert!(!chunk.is_never(), "{key:?} says nothing");
             assert!(
@@ -45,7 +47,8 @@ impl Index {
             "dirty pages are in memory"
         );
         assert!(self.leaves.contains_key(&ChunkKey::MIN), "leaves cover all keys");
-        let (mut totals, mut dirty_memory) = (LeafSize::default(), 0);
+        let mut totals = LeafSize::default();
+        let mut dirty_memory = 0;
         for (from, leaf) in &self.leaves {
             let mut size = match leaf.state {
                 LeafState::OnDisk(_) => leaf.size.stored(),

@@ -209,7 +209,8 @@ impl Chunk {
     pub(crate) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<(ChunkKey, Chunk), DecodeError> {
         let key = ChunkKey::decode(reader)?;
         let floor = Uniform::decode(reader)?;
-        let (off_floor, newest) = (reader.u64()?, Version::from_bits(reader.u64()?));
+        let off_floor = reader.u64()?;
+        let newest = Version::from_bits(reader.u64()?);
         let mask = reader.u64()?;
         let pages = (0..mask.count_ones())
             .map(|_| decode_page(reader, end))

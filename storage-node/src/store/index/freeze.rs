@@ -123,7 +123,8 @@ impl Index {
     /// Assigns the dirty pages to device blocks. Each block takes as many consecutive pages of one chunk as fit.
     pub(crate) fn dirty_blocks(&self) -> PageBlocks {
         let mut blocks: Vec<(PageKey, u64)> = Vec::with_capacity(self.cache.dirty_blocks);
-        let (mut chunk, mut room) = (None, 0);
+        let mut chunk = None;
+        let mut room = 0;
         for key in &self.cache.dirty {
             if blocks.last().is_none_or(|(last, _)| last.chunk != key.chunk) {
                 (chunk, room) = (self.chunks.get(&key.chunk), 0);

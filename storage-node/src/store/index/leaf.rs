@@ -189,7 +189,8 @@ fn decode_chunks(block: &[u8], end: u64) -> Result<Vec<(ChunkKey, Chunk)>, Decod
     if reader.array::<8>()? != MAGIC || reader.u16()? != FORMAT {
         return Err(DecodeError::Invalid("leaf"));
     }
-    let (count, bytes) = (reader.u16()?, usize::from(reader.u16()?));
+    let count = reader.u16()?;
+    let bytes = usize::from(reader.u16()?);
     reader.zeroes(2)?;
     let mut body = Reader::new(reader.bytes(bytes)?);
     let mut chunks = Vec::new();

@@ -503,7 +503,8 @@ impl Index {
     /// that the chunk was never written. The error lists the parts that must be loaded or are lost.
     pub(crate) fn at_hand(&self, key: ChunkKey, range: BlockRange) -> Result<Option<&Chunk>, Vec<Unknown>> {
         let chunk = self.chunks.get(&key);
-        let (mut unknown, mut holds_leaf) = (Vec::new(), false);
+        let mut unknown = Vec::new();
+        let mut holds_leaf = false;
         if let Some(chunk) = chunk {
             for page in page_of(range.start())..=page_of(range.end() - 1) {
                 match chunk.pages.get(&page) {

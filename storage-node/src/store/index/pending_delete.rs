@@ -103,7 +103,8 @@ impl Index {
     /// Replaces the parts of lost leaves that overlap `group` with empty leaves, so that its key range can be written
     /// again. The rest of such a leaf is included if no other replica has keys there.
     fn carve(&mut self, group: GroupId) {
-        let (start, end) = (group_start(group), group_end(group));
+        let start = group_start(group);
+        let end = group_end(group);
         let (from, _) = self.leaf_of(start);
         let last = end.map_or(Bound::Unbounded, Bound::Excluded);
         let leaves = self.leaves.range((Bound::Included(from), last));

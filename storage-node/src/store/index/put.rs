@@ -82,7 +82,8 @@ impl<'a> PagePut<'a> {
     /// Computes which entries this put changes in the view's page. Returns `None` if a page needed to decide that is
     /// lost.
     fn replaced(&self, index: &Index, stack: &Stack) -> Option<Few<Replaced>> {
-        let (table, view) = (self.table, self.view());
+        let table = self.table;
+        let view = self.view();
         let held = index.entries_of(stack.read_by(table, view))?;
         let parent = table.parent(view).filter(|_| self.put.takes_back());
         let inherited = index.entries_of(parent.and_then(|parent| stack.read_by(table, parent)))?;
@@ -165,7 +166,8 @@ impl Index {
     }
 
     fn replace(&mut self, put: &PagePut<'_>, stack: &Stack, replaced: &[Replaced], effects: &mut Effects) {
-        let (table, view) = (put.table, put.view());
+        let table = put.table;
+        let view = put.view();
         let source = stack.read_by(table, view);
         if source != Some(put.at) {
             self.copy_page(source, put.at, effects);
@@ -192,7 +194,8 @@ impl Index {
             let is_inherited = entry.data_place().is_some() && own(entry).is_none();
             i64::from(is_inherited && put.table.view_of_version(entry.version()) == put.table.parent(put.view()))
         };
-        let (mut blocks, mut hidden) = (0, 0);
+        let mut blocks = 0;
+        let mut hidden = 0;
         for &Replaced { old, new, .. } in replaced {
             effects.freed.extend(if self.planted.is(Planted::SharedBlockFreed) {
                 old.data_place()
@@ -289,7 +292,8 @@ impl Index {
     pub(crate) fn cost_of_hole(&self, at: &Target, hole: Uniform, apply: Apply) -> Option<GivesWay> {
         let table = self.views(at.group.volume);
         let born_above = table.born_above(at.layer);
-        let (mut cost, mut layers) = (GivesWay::default(), Vec::new());
+        let mut cost = GivesWay::default();
+        let mut layers = Vec::new();
         for put in PagePut::all(table, *at, Put::Hole(hole, apply)) {
             let stack = self.stack_to_change(table, put.at, put.put.takes_back());
             let replaced = put

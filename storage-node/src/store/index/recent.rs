@@ -283,7 +283,8 @@ impl Recent {
     pub(crate) fn changed(&self, id: GroupId, chunks: RangeInclusive<ChunkIndex>, above: Version) -> ChangedChunks<'_> {
         let mut sources = Vec::new();
         if let Some(&group) = self.numbers.get(&id) {
-            let (first, last) = ((group, *chunks.start()), (group, *chunks.end()));
+            let first = (group, *chunks.start());
+            let last = (group, *chunks.end());
             for segment in self.sorted.iter().filter(|segment| segment.may_have(group, above)) {
                 let changes = &segment.changes[segment.changes.partition_point(|change| change.key() < first)..];
                 let changes = &changes[..changes.partition_point(|change| change.key() <= last)];

@@ -155,7 +155,8 @@ mod tests {
 
     #[test]
     fn a_page_of_either_form_comes_back_as_it_was_written_and_no_flipped_bit_passes() {
-        let (mut plain, mut packed) = (vec![0; BLOCK_BYTES], vec![0; BLOCK_BYTES]);
+        let mut plain = vec![0; BLOCK_BYTES];
+        let mut packed = vec![0; BLOCK_BYTES];
         let pages = [Resident::new(Uniform::NEVER).entries(), entries()].map(|page| Packed::of(&page).unwrap());
         PageBlock::encode_plain(&mut plain, &entries());
         PageBlock::encode_packed(&mut packed, 1 << 2 | 1 << 63, pages.iter());

@@ -165,7 +165,8 @@ impl Index {
     /// Finds the page that the view of `at` reads: its own or an ancestor's. Also returns the key range searched. Only
     /// leaves in memory are searched.
     pub(crate) fn find(&self, table: &ViewTable, at: PageKey) -> (Option<PageKey>, RangeInclusive<ChunkKey>) {
-        let (view, spans) = (at.chunk.layer, table.spans());
+        let view = at.chunk.layer;
+        let spans = table.spans();
         let top = at
             .chunk
             .in_layer(spans[spans.partition_point(|span| span.last_layer < view)].last_layer);
@@ -215,7 +216,8 @@ impl Index {
                 born_above: held.table.born_above(at.layer),
             });
         }
-        let (mut needs, mut pages) = (Needs::default(), SmallVec::new());
+        let mut needs = Needs::default();
+        let mut pages = SmallVec::new();
         for key in at.pages() {
             let (page, searched) = self.find(&held.table, key);
             needs.pages.extend(page);

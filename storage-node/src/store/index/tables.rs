@@ -193,7 +193,8 @@ impl Index {
             .iter()
             .map(end)
             .find(|cut| old.spans().binary_search_by_key(cut, end).is_err());
-        let (follows, revives) = (follows(old, new), revives(old, new));
+        let follows = follows(old, new);
+        let revives = revives(old, new);
         let is_astray = |group: &GroupId| {
             let replica = self.replicas[group];
             let is_divided =
@@ -205,7 +206,8 @@ impl Index {
     }
 
     fn set_table(&mut self, volume: VolumeId, stamped: &StampedTable) {
-        let (old, new) = (self.views(volume).clone(), &stamped.table);
+        let old = self.views(volume).clone();
+        let new = &stamped.table;
         let merged = merged_views(&old, new);
         let damage = self.take_damage(volume, new, &merged);
         let astray = self.led_astray_by(volume, new);

@@ -44,7 +44,8 @@ fn place(rig: &Rig, block: u32) -> DeviceBlock {
 #[test]
 fn a_sound_device_is_counted_as_its_store_counts_and_nothing_is_written() {
     let mut rig = used();
-    let (space, writes) = (rig.store.space(), rig.device.blocks_written());
+    let space = rig.store.space();
+    let writes = rig.device.blocks_written();
     let inspection = look(&mut rig.device, VERIFY);
     assert_eq!(rig.device.blocks_written(), writes);
     assert_eq!(inspection.damage, DamageList::default());

@@ -134,7 +134,8 @@ impl Listing<'_> {
     /// Notes that `part` is not in memory and may contribute up to `runs` runs. It is scheduled for loading only if
     /// they will fit into the response.
     fn lacks(&mut self, at: Cursor, part: Unknown, runs: u32) -> Result<(), Stop> {
-        let (runs, is_page) = (runs as usize, matches!(part, Unknown::OnDisk(..)));
+        let runs = runs as usize;
+        let is_page = matches!(part, Unknown::OnDisk(..));
         if self.at.is_none() {
             self.room_ahead = self.found.max - self.found.runs.len();
             if self.room_ahead < runs && !self.found.runs.is_empty() {
@@ -355,7 +356,8 @@ impl Listing<'_> {
             if let Some(unknown) = index.unknown_leaf(*from, leaf) {
                 let at = first.max(*from);
                 let block = if at == first { request.from.block } else { 0 };
-                let (chunk, layer) = (at.chunk, at.layer);
+                let chunk = at.chunk;
+                let layer = at.layer;
                 return self.lacks(Cursor { chunk, layer, block }, unknown, 0);
             }
             let chunks = index.chunks_in(*from).skip_while(|(key, _)| **key < first);
@@ -383,7 +385,8 @@ impl Listing<'_> {
         blocks: Range<u32>,
         wanted: Wanted,
     ) -> Result<(), Stop> {
-        let (layer, in_view) = (wanted.view, key.in_layer(wanted.view));
+        let layer = wanted.view;
+        let in_view = key.in_layer(wanted.view);
         let has_damage = index.damaged_in(in_view, blocks.clone()).next().is_some();
         let cursor = |block| Cursor {
             chunk: key.chunk,
@@ -407,7 +410,8 @@ impl Listing<'_> {
             }
         };
         // If the chunk has no new version, only its damaged blocks are listed.
-        let (is_old, mut block) = (chunk.newest <= wanted.above, blocks.start);
+        let is_old = chunk.newest <= wanted.above;
+        let mut block = blocks.start;
         let wanted_pages = if is_old {
             index.recent().damaged_pages(in_view)
         } else {

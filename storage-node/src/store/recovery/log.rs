@@ -242,7 +242,8 @@ impl Recovery {
                 }
                 Wanted::Page(key, home) => {
                     let error = result.as_ref().err().copied();
-                    let (block, map) = (result.unwrap_or_default(), self.loaded.map.marked());
+                    let block = result.unwrap_or_default();
+                    let map = self.loaded.map.marked();
                     let index = &mut self.loaded.index;
                     if index.loaded_pages((key.chunk, home), &block, end, |place| map.get(place), &mut effects) {
                         self.loaded.index_lost = true;
@@ -292,7 +293,8 @@ impl Recovery {
     pub(super) fn beyond(&mut self, results: Vec<BlockRead>) -> Step {
         let here = self.loaded.place;
         let before = self.loaded.log.last.as_ref().map(|last| last.before);
-        let (device, end) = (self.header().device, self.end());
+        let device = self.header().device;
+        let end = self.end();
         for result in results {
             // An unreadable block proves nothing: it may be a sector that was being written when power failed.
             let Ok(block) = result else { continue };
@@ -341,7 +343,8 @@ impl Recovery {
 
     pub(super) fn last_data(&mut self, blocks: Vec<DataBlock>, results: Vec<BlockRead>) -> Step {
         let here = self.loaded.place;
-        let (device, end) = (self.header().device, self.end());
+        let device = self.header().device;
+        let end = self.end();
         let mut torn = false;
         let mut confirmed = false;
         for (block, result) in blocks.into_iter().zip(results) {

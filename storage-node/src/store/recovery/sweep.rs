@@ -84,7 +84,8 @@ impl Sweep {
     }
 
     fn chunk(&mut self, loaded: &Loaded, key: &ChunkKey, chunk: &Chunk) -> Result<(), Unsure> {
-        let (map, may_share) = (loaded.map.marked(), loaded.index.may_share(key.group));
+        let map = loaded.map.marked();
+        let may_share = loaded.index.may_share(key.group);
         let mut homes = BTreeSet::new();
         for (number, page) in chunk.pages.iter() {
             let (home, resident) = match page {
@@ -181,12 +182,14 @@ impl Recovery {
     pub(super) fn replayed(&mut self, discarded: bool) -> Option<Outcome> {
         // Load the map pages of the runs in which the log continues, and the last used page, which shows how much of a
         // file is in use.
-        let (map, ahead) = (&self.loaded.map, self.loaded.place.ahead);
+        let map = &self.loaded.map;
+        let ahead = self.loaded.place.ahead;
         let used = map.used().rev().take(if self.is_a_look { usize::MAX } else { 1 });
         let log = [ahead.next, ahead.next_run].map(|place| map.page_of(place));
         let pages = used.map(|(page, ..)| page).chain(log).collect();
         self.loaded.page_in_unstored(pages);
-        let (index, map) = (&self.loaded.index, &self.loaded.map);
+        let index = &self.loaded.index;
+        let map = &self.loaded.map;
         let is_small = self.loaded.index_blocks + index.leaves().len() as u64 <= SWEEP_INDEX_BLOCKS_MAX
             && map.used().all(|(page, ..)| map.resident().contains(&page));
         let lost = index.leaves().values().any(|leaf| leaf.state == LeafState::Broken);

@@ -91,7 +91,8 @@ impl Allocator {
     ) -> Allocator {
         assert!(region_blocks.is_power_of_two(), "regions of {region_blocks} blocks");
         let region_blocks = u64::from(region_blocks).min(page_blocks);
-        let (regions, pages) = (space.end.div_ceil(region_blocks), space.end.div_ceil(page_blocks));
+        let regions = space.end.div_ceil(region_blocks);
+        let pages = space.end.div_ceil(page_blocks);
         let mut allocator = Allocator {
             taken: Bitmap::paged(space.end, page_blocks),
             away: Away::new(pages as usize),
@@ -297,7 +298,8 @@ impl Allocator {
         self.open_all();
         let old = std::mem::replace(&mut self.end, end);
         let between = old.min(end)..old.max(end);
-        let (mut at_hand, mut away) = (0, 0);
+        let mut at_hand = 0;
+        let mut away = 0;
         for page in (self.page_of(between.start).0..=self.page_of(between.end - 1).0).map(MapPage) {
             let blocks = self.page(page);
             let part = blocks.start.max(between.start)..blocks.end.min(between.end);
@@ -448,7 +450,8 @@ impl Allocator {
             self.closed_free = add(self.closed_free, change * i64::from(self.is_closed(block)));
             self.touch(self.region_of(block));
         } else {
-            let (page, page_blocks) = (self.page_of(block), self.page_blocks);
+            let page = self.page_of(block);
+            let page_blocks = self.page_blocks;
             self.away.edit(page, Edit::new(block % page_blocks, change < 0));
             let old = self.away.get(page);
             let free = (old.free.saturating_add_signed(change as i16)).min(page_blocks as u16);
@@ -479,8 +482,10 @@ impl Allocator {
         self.refresh();
         let hole = self.find_hole(Runs::Short).or_else(|| self.find_hole(Runs::Any))?;
         let end = (hole + u64::from(want)).min(self.region(self.region_of(hole)).end);
-        let (place, count) = (hole, self.free_from(hole, end));
-        let (run, hint) = (Extent { place, count }, self.hint);
+        let place = hole;
+        let count = self.free_from(hole, end);
+        let run = Extent { place, count };
+        let hint = self.hint;
         self.mark(run);
         // Restore the hint, so that the log continues where it was.
         self.hint = hint;
@@ -490,7 +495,8 @@ impl Allocator {
 
     fn find_hole(&self, runs: Runs) -> Option<u64> {
         let hint = self.hole_hint.clamp(self.space.start, self.end - 1);
-        let (from, end) = (self.region_of(hint), self.region_of(self.end - 1).next());
+        let from = self.region_of(hint);
+        let end = self.region_of(self.end - 1).next();
         let here = self.taken.find(hint, self.region(from).end, false);
         here.filter(|_| self.longest.get(from, runs) > 0).or_else(|| {
             let region = self.longest.first(from.next(), end, 1, runs);
@@ -502,7 +508,9 @@ impl Allocator {
     /// Allocates a run of `want` blocks outside closed regions, or else one of the longest available.
     pub(crate) fn take_open_run(&mut self, want: u32, runs: Runs) -> Option<Extent> {
         self.refresh();
-        let (start, end, frontier) = (self.space.start, self.end, self.frontier.min(self.end));
+        let start = self.space.start;
+        let end = self.end;
+        let frontier = self.frontier.min(self.end);
         let found = self.find_run(start..frontier, want, runs);
         let found = match found {
             Some(found) if found.count == want || frontier >= end => Some(found),
@@ -538,7 +546,8 @@ impl Allocator {
         self.at_hand -= count;
         self.given_out += count;
         self.hint = end;
-        let (first, last) = (self.region_of(run.place), self.region_of(end.max(1) - 1));
+        let first = self.region_of(run.place);
+        let last = self.region_of(end.max(1) - 1);
         first.until(last.next()).for_each(|region| self.touch(region));
     }
 
@@ -561,7 +570,10 @@ impl Allocator {
 
     /// Panics if free blocks are miscounted.
     pub(crate) fn check_invariants(&self) {
-        let (mut free, mut at_hand, mut beyond, mut closed_free) = (0, 0, 0, 0);
+        let mut free = 0;
+        let mut at_hand = 0;
+        let mut beyond = 0;
+        let mut closed_free = 0;
         for page in (0..=self.page_of(self.space.end - 1).0).map(MapPage) {
             let blocks = self.page(page);
             let away = u64::from(self.away.get(page).free);
@@ -633,7 +645,9 @@ impl Allocator {
 
     fn find_in_regions(&self, range: Range<u64>, hint: u64, want: u32, runs: Runs) -> Option<Extent> {
         let region = |block: u64| self.region_of(block);
-        let (first, end, from) = (region(range.start), region(range.end - 1).next(), region(hint));
+        let first = region(range.start);
+        let end = region(range.end - 1).next();
+        let from = region(hint);
         let most = self.longest.max(first, end, runs);
         let enough = most.min(want.min(self.region_blocks as u32) as u16);
         if enough == 0 {
@@ -658,7 +672,8 @@ impl Allocator {
 
     /// Returns the first free block of `range` that lies in a region with runs of kind `runs`.
     fn find_any(&self, range: &Range<u64>, runs: Runs) -> Option<u64> {
-        let (mut from, end) = (self.region_of(range.start), self.region_of(range.end - 1).next());
+        let mut from = self.region_of(range.start);
+        let end = self.region_of(range.end - 1).next();
         loop {
             let region = self.longest.first(from, end, 1, runs)?;
             let blocks = self.region(region);
@@ -815,7 +830,8 @@ mod tests {
             for _ in 0..400 {
                 let regions = allocator.regions_end().0.into();
                 let want = prng.between(1, 150) as u32;
-                let (open, closed) = (allocator.open_free(), allocator.closed());
+                let open = allocator.open_free();
+                let closed = allocator.closed();
                 let run = match prng.below(8) {
                     0 => {
                         let region = Region(prng.below(regions) as u32);

@@ -91,7 +91,8 @@ impl Bitmap {
 
     /// Sets `count` bits starting at block `place`. Panics if any is already set.
     pub(crate) fn take(&mut self, place: u64, count: u32) {
-        let (mut at, end) = (place, place + u64::from(count));
+        let mut at = place;
+        let end = place + u64::from(count);
         while at < end {
             let stop = end.min((at / 64 + 1) * 64);
             let bits = (u64::MAX >> (64 - (stop - at))) << (at % 64);
@@ -104,7 +105,8 @@ impl Bitmap {
 
     /// Returns a mask of the bits in word number `word` that are clear and lie within `range`.
     fn clear_bits(&self, word: u64, range: &Range<u64>) -> u64 {
-        let (first, end) = (word * 64, word * 64 + 64);
+        let first = word * 64;
+        let end = word * 64 + 64;
         let mut clear = !self.word(word);
         if range.start > first {
             clear &= u64::MAX << (range.start - first);
@@ -129,7 +131,8 @@ impl Bitmap {
         if range.is_empty() {
             return 0;
         }
-        let (mut longest, mut open) = (0, 0);
+        let mut longest = 0;
+        let mut open = 0;
         for word in range.start / 64..=(range.end - 1) / 64 {
             let clear = self.clear_bits(word, range);
             longest = longest.max(open + clear.trailing_ones());
@@ -139,7 +142,8 @@ impl Bitmap {
             }
             open = clear.leading_ones();
             // Each iteration shortens every run by one bit, so the number of iterations is the longest length.
-            let (mut runs, mut length) = (clear, 0);
+            let mut runs = clear;
+            let mut length = 0;
             while runs != 0 {
                 runs &= runs << 1;
                 length += 1;
@@ -217,7 +221,8 @@ impl Bitmap {
 
 /// Sets bit number `bit` of `words` to `value`, and returns its previous value.
 pub(crate) fn set_bit(words: &mut [u64], bit: u64, value: bool) -> bool {
-    let (word, bit) = (&mut words[bit as usize / 64], 1 << (bit % 64));
+    let word = &mut words[bit as usize / 64];
+    let bit = 1 << (bit % 64);
     let old = *word & bit != 0;
     *word = if value { *word | bit } else { *word & !bit };
     old

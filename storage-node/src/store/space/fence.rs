@@ -60,7 +60,8 @@ mod tests {
     fn what_was_given_back_waits_for_all_reads_before_it_and_for_no_others() {
         let mut reads = ReadFence::default();
         assert_eq!(reads.cut(), reads.oldest(), "nothing is in flight");
-        let (first, second) = (reads.begin(), reads.begin());
+        let first = reads.begin();
+        let second = reads.begin();
         let freed = reads.cut();
         assert_eq!(reads.cut(), freed, "no read has begun since");
         let third = reads.begin();

@@ -53,7 +53,8 @@ impl Longest {
     }
 
     pub(super) fn set(&mut self, region: Region, run: u16) {
-        let (number, old) = (region.0 / GROUP, self.get(region, Runs::Any));
+        let number = region.0 / GROUP;
+        let old = self.get(region, Runs::Any);
         if old == run {
             return;
         }
@@ -91,7 +92,8 @@ impl Longest {
 /// Splits the regions `from..end` into three ranges: leading regions, complete groups (as group numbers), and trailing
 /// regions.
 fn split(Region(from): Region, Region(end): Region) -> [Range<u32>; 3] {
-    let (first, last) = (from.div_ceil(GROUP), end / GROUP);
+    let first = from.div_ceil(GROUP);
+    let last = end / GROUP;
     if first >= last {
         return [from..end, 0..0, 0..0];
     }

@@ -169,12 +169,15 @@ impl FreeSpaceMap {
         if self.get(place) == Some(value) {
             return false;
         }
-        let (number, edit) = (self.page_of(place), Edit::new(place & (self.page_blocks - 1), value));
-        let (edits_max, most) = (self.edits_max(), self.page_blocks as u16);
+        let number = self.page_of(place);
+        let edit = Edit::new(place & (self.page_blocks - 1), value);
+        let edits_max = self.edits_max();
+        let most = self.page_blocks as u16;
         let page = self.change(number);
         let before = page.marked;
         page.marked = before.saturating_add_signed(change).min(most);
-        let (after, is_whole) = (page.marked, page.is_whole);
+        let after = page.marked;
+        let is_whole = page.is_whole;
         page.edits.extend((!is_whole).then_some(edit));
         let is_due = !is_whole && (page.edits.len() > edits_max || after == 0);
         self.edits += usize::from(!is_whole);
@@ -304,7 +307,8 @@ impl FreeSpaceMap {
             {
                 return false;
             }
-            let (number, edits_max) = (head.page, self.edits_max());
+            let number = head.page;
+            let edits_max = self.edits_max();
             let page = self.pages.entry(number).or_default();
             self.count = self.count + u64::from(head.marked) - u64::from(page.marked);
             self.edits = self.edits + edits.len() - if head.base == Base::Before { 0 } else { page.edits.len() };
@@ -452,7 +456,8 @@ impl FreeSpaceMap {
         assert!(self.frozen.is_empty() && self.encoded.is_empty());
         self.frozen = std::mem::take(&mut self.dirty);
         self.next += 1;
-        let (turn, is_damaged) = (self.journal.turn(), std::mem::take(&mut self.is_journal_damaged));
+        let turn = self.journal.turn();
+        let is_damaged = std::mem::take(&mut self.is_journal_damaged);
         self.restating = (is_damaged || !self.frozen.is_empty()).then(|| Restating {
             turns: turn..turn + self.pages() as u64,
             began: self.journal.bytes(),
@@ -469,7 +474,8 @@ impl FreeSpaceMap {
 
     /// Encodes about one block of the checkpoint's changed map pages. Returns `false` if none were left.
     pub(crate) fn encode_next(&mut self) -> bool {
-        let (enough, is_left) = (self.journal.bytes() + BLOCK_BYTES as u64, !self.frozen.is_empty());
+        let enough = self.journal.bytes() + BLOCK_BYTES as u64;
+        let is_left = !self.frozen.is_empty();
         while self.encoded.is_empty() && self.journal.bytes() < enough {
             let Some(page) = self.frozen.pop_first() else { break };
             self.encode(page);
@@ -536,7 +542,8 @@ impl FreeSpaceMap {
     /// Repeats the state of further map pages in the journal, about one block's worth. All changed pages must already
     /// be encoded and have locations. Returns `false` once enough has been restated.
     pub(crate) fn restate_next(&mut self) -> bool {
-        let (pages, bytes) = (self.pages() as u64, self.journal.bytes());
+        let pages = self.pages() as u64;
+        let bytes = self.journal.bytes();
         let Some(mut state) = self.restating.take() else {
             return false;
         };

@@ -58,8 +58,10 @@ impl MaxTree {
 
     /// Returns the largest value in `from..end`.
     pub(super) fn max(&self, from: u32, end: u32) -> u16 {
-        let (left, right) = (from as usize, end.max(from) as usize);
-        let (mut left, mut right) = (self.leaves + left, self.leaves + right);
+        let left = from as usize;
+        let right = end.max(from) as usize;
+        let mut left = self.leaves + left;
+        let mut right = self.leaves + right;
         let mut max = 0;
         while left < right {
             if left & 1 == 1 {

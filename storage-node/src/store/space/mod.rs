@@ -94,7 +94,8 @@ impl SpaceMap {
     /// already allocated or their map page is not in memory. Returns `None` if the next record's location or the start
     /// of the reserved run is not free.
     pub(crate) fn new(mut found: FoundSpace, limits: &StoreLimits) -> Option<SpaceMap> {
-        let (ahead, run_blocks) = (found.ahead, limits.run_blocks);
+        let ahead = found.ahead;
+        let run_blocks = limits.run_blocks;
         let sizes = (found.map.page_blocks(), limits.region_blocks);
         let mut allocator = Allocator::new(SPACE_START..found.end, sizes, found.map.used());
         for page in found.map.resident() {
@@ -261,7 +262,8 @@ impl SpaceMap {
                 None => take_last(&mut self.run, 1),
             };
         }
-        let (promised, next) = (self.promised, self.next);
+        let promised = self.promised;
+        let next = self.next;
         assert!(
             promised.allows(next),
             "the log goes on at {next}, promised was {promised:?}"

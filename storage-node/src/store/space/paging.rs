@@ -103,7 +103,8 @@ impl SpaceMap {
 
     /// Whether a checkpoint is needed to reduce the memory use of the free-space map by writing out its pages.
     pub(crate) fn wants_checkpoint(&self, limits: &StoreLimits) -> bool {
-        let (whole, most) = (self.map.used_pages().1, limits.map_pages_max());
+        let whole = self.map.used_pages().1;
+        let most = limits.map_pages_max();
         let is_stuck = whole >= most && self.map.edits().1 > self.edits_max(limits);
         is_stuck || whole >= 2 * most || (whole > 0 && self.is_behind(limits) && self.paging.loading.is_empty())
     }
@@ -143,7 +144,8 @@ impl SpaceMap {
             let loading = self.paging.loading.values();
             loading.map(|(_, summary)| u64::from(of(*summary))).sum()
         };
-        let (free_coming, long_coming) = (coming(|page| page.free), coming(|page| page.long));
+        let free_coming = coming(|page| page.free);
+        let long_coming = coming(|page| page.long);
         let is_short = self.allocator.open_at_hand() + free_coming < want;
         // Also load once the last page's worth is allocated. Otherwise the last short runs in memory would be used up
         // before any better page is loaded.
@@ -198,7 +200,8 @@ impl SpaceMap {
     /// Evicts the fullest of the next few map pages, provided that resident pages keep `want` free blocks and `long`
     /// blocks in long runs. Returns whether a page was evicted.
     fn evict(&mut self, want: u64, long: u64) -> bool {
-        let (resident, hand) = (self.map.resident(), self.paging.hand);
+        let resident = self.map.resident();
+        let hand = self.paging.hand;
         let next = resident.range(MapPage(hand.0 + 1)..).chain(resident.range(..=hand));
         let next = next.take(MAP_LOOKS_MAX).inspect(|page| self.paging.hand = **page);
         let may_leave = next.filter(|page| self.map.may_leave(**page) && self.allocator.may_leave(**page));

@@ -55,7 +55,8 @@ fn the_seal_of_a_volume_without_a_replica_can_be_forgotten() {
     rig.call(StoreRequest::Seal { volume, generation });
     rig.call(StoreRequest::ForgetSeal { volume });
     assert_eq!(rig.store.seal_of(volume), generation, "its replica is here");
-    let (group, epoch) = (GROUP, Epoch(9));
+    let group = GROUP;
+    let epoch = Epoch(9);
     rig.call(StoreRequest::DropReplica { group, epoch });
     rig.call(StoreRequest::ForgetSeal { volume });
     for _ in 0..2 {

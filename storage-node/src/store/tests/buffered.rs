@@ -239,7 +239,8 @@ const BLOCKS: u64 = (1 << 28) / SCALE as u64;
 #[test]
 fn a_volume_that_was_written_in_large_requests_has_a_small_index() {
     let mut dense = Dense::filled(BLOCKS, scaled_limits(SCALE, 8 << 30));
-    let (counters, bytes_max) = (dense.store.counters(), (3 << 29) / SCALE as u64);
+    let counters = dense.store.counters();
+    let bytes_max = (3 << 29) / SCALE as u64;
     assert!(counters.index_blocks * BLOCK_BYTES as u64 <= bytes_max, "{counters:?}");
     assert!(counters.index_bytes_resident <= bytes_max, "{counters:?}");
     assert!((0..500).all(|_| dense.read().reads == 1));

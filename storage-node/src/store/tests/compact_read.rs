@@ -185,7 +185,8 @@ fn power_cuts_while_it_is_moved_change_nothing() {
     let mut rig = Rig::opening_watched(rig.device, limits.clone(), 1);
     rig.settle();
     let mut prng = Prng::new(1);
-    let (mut cuts, mut blocks) = (0, 0);
+    let mut cuts = 0;
+    let mut blocks = 0;
     for start in (0..BLOCKS).step_by(50) {
         let found = read(&mut rig, start, 50);
         rig.take_moments();

@@ -204,7 +204,8 @@ pub(super) fn move_run(limits: &StoreLimits, seed: u64, operations: u32, scatter
         seq += 1;
     }
     let mut from = ScrubCursor::START;
-    let (mut moving, mut write): (Option<u64>, Option<(u64, StoreRequest)>) = (None, None);
+    let mut moving: Option<u64> = None;
+    let mut write: Option<(u64, StoreRequest)> = None;
     let mut moved_blocks = 0;
     for operation in 0..operations {
         let words = |error: String| format!("seed {seed}, operation {operation}: {error}");

@@ -158,7 +158,8 @@ fn after_a_failed_write_or_flush_nothing_is_acknowledged_until_it_is_opened_anew
             let first = rig.submit(write_request(0, 0, 4, seq));
             let second = rig.submit(write_request(0, 2, 4, seq + 1));
             while rig.step_with(|op| fails(op).then(Fault::default)) {}
-            let (first, second) = (rig.replies.remove(&first), rig.replies.remove(&second));
+            let first = rig.replies.remove(&first);
+            let second = rig.replies.remove(&second);
             if !poisoned(first.clone().unwrap()) {
                 assert!(flush && matches!(first, Some(StoreReply::Durable { .. })), "{first:?}");
                 acknowledged = seq;
@@ -465,7 +466,8 @@ fn an_index_page_that_can_not_be_read_for_good_is_lost_and_named() {
     // It is dropped and made anew.
     let epoch = Epoch(1);
     let drop = StoreRequest::DropReplica { group: GROUP, epoch };
-    let (role, epoch) = (2, Epoch(2));
+    let role = 2;
+    let epoch = Epoch(2);
     let create = StoreRequest::CreateReplica {
         group: GROUP,
         role,

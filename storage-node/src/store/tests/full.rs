@@ -352,7 +352,8 @@ fn zeroes_leave_alone_what_the_log_and_the_next_checkpoint_need() {
             let engine = rig.store.engine().expect("it is open");
             let begins = engine.cx.space.being_zeroed() > 0 && !std::mem::replace(&mut is_written, true);
             is_written = engine.cx.space.being_zeroed() > 0;
-            let (free, reserve) = (engine.cx.space.free(), engine.reserve());
+            let free = engine.cx.space.free();
+            let reserve = engine.reserve();
             assert!(
                 !begins || free >= reserve,
                 "{count} at a time: {free} blocks are left of {reserve}"
@@ -400,7 +401,8 @@ fn small_writes_meet_blocks_that_were_written_before() {
     let runs = u64::from(limits.run_blocks);
     let mut rig = Rig::new(runs * 16, limits.clone(), 1);
     rig.create();
-    let (mut written, mut first_writes) = (BTreeSet::new(), 0);
+    let mut written = BTreeSet::new();
+    let mut first_writes = 0;
     // Zeroed while the replica was made, before anybody looks here.
     let zeroed = rig.store.counters().zeroed_ahead + 2 * runs + 64;
     // Each write takes two blocks, its record's page and its data: in all as many as eight runs.

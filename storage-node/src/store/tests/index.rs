@@ -27,7 +27,8 @@ fn trimming_a_volume_as_large_as_a_tebibyte_device_leaves_memory_flat() {
     let mut rig = Rig::new(TEBIBYTE, limits.clone(), 1);
     rig.create();
     let free = rig.store.space().free;
-    let (mut memory, mut dirty) = (0, 0);
+    let mut memory = 0;
+    let mut dirty = 0;
     for (seq, step) in [(1, 1), (2, 16)] {
         for chunk in (0..CHUNKS).step_by(step) {
             rig.submit(hole_request(chunk, 0, 16384, seq, WriteContent::Discard));
@@ -94,7 +95,9 @@ fn a_checkpoint_is_written_a_few_blocks_at_a_time_while_batches_go_on() {
     }
     let before = rig.store.counters();
     // The checkpoint begins with the batch that makes the last page dirty; each event sends a step and a batch at most.
-    let (mut events, mut late, mut known) = (0u64, 0u64, 0u64);
+    let mut events = 0u64;
+    let mut late = 0u64;
+    let mut known = 0u64;
     let mut in_flight = 0;
     while rig.store.counters().checkpoints == before.checkpoints {
         if events % 16 == 5 && late < 1000 {
@@ -154,7 +157,8 @@ fn leaves() -> Rig {
 fn a_batch_that_empties_a_leaf_may_write_to_its_range() {
     let mut rig = leaves();
     // Alone in the last leaf: a split leaves the last chunk there.
-    let (last, next) = (99, 100);
+    let last = 99;
+    let next = 100;
     let others: Vec<StoreReply> = (0..12).map(|chunk| rig.read(chunk, 0, 2)).collect();
     rig.submit(write_request(last, 50, 1, 101));
     while rig.store.engine().expect("it is open").log.in_flight().is_none() {

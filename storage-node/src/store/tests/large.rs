@@ -67,7 +67,8 @@ fn what_is_written_near_the_end_survives_power_cuts() {
     rig.create();
     rig.write(0, 0, 8, 1);
     rig.take_moments();
-    let (mut prng, mut cuts) = (Prng::new(1), 0);
+    let mut prng = Prng::new(1);
+    let mut cuts = 0;
     for seq in 2..6 {
         let StoreReply::Durable { commit, .. } = rig.write(0, seq as u32 * 8 - 8, 8, seq) else {
             panic!("there is space")

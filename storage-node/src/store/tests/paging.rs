@@ -37,7 +37,8 @@ fn filled(limits: StoreLimits) -> Rig {
 /// Overwrites blocks at random, eight for each number, without a pause. Returns the most pages of the map that were in
 /// memory.
 fn overwrite(rig: &mut Rig, seqs: std::ops::Range<u64>) -> usize {
-    let (first, mut most) = (rig.next_ticket, 0);
+    let first = rig.next_ticket;
+    let mut most = 0;
     for seq in seqs {
         for _ in 0..8 {
             let block = rig.prng.below(DATA.into()) as u32;
@@ -107,7 +108,8 @@ fn all_free_blocks_are_found_however_few_pages_are_in_memory() {
         overwrite(&mut rig, 400..500);
         writes
     };
-    let (few, all) = (fits(2), fits(1000));
+    let few = fits(2);
+    let all = fits(1000);
     assert!(few + 4 >= all && all > 800, "{few} writes fit, else {all}");
 }
 

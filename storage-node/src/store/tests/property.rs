@@ -130,7 +130,8 @@ impl Story {
 
     /// Reads fail while a range is read: it fails, or says which blocks can't be read; then all is as before.
     fn fail_reads(&mut self) {
-        let (chunk, start) = (self.prng.below(2) as u32 * 3, self.prng.below(100) as u32);
+        let chunk = self.prng.below(2) as u32 * 3;
+        let start = self.prng.below(100) as u32;
         let layer = self.model.views().head();
         let shown = self.model.shown(layer);
         let ticket = self.rig.submit(StoreRequest::Read {
@@ -253,7 +254,8 @@ impl Story {
             panic!("{words}");
         }
         self.rig.store.check_invariants();
-        let (listed, space) = (self.model.data_blocks(), self.rig.store.space());
+        let listed = self.model.data_blocks();
+        let space = self.rig.store.space();
         assert!(self.rig.counts_data(listed), "{listed} blocks of data, {space:?}");
         if self.model.replica.is_some() {
             self.compare_lists();
@@ -312,7 +314,8 @@ fn difference_but_for(broken: &Broken, expected: &Model, found: &Model) -> Optio
     let mut expected = expected.clone();
     while let Some(key) = expected.blocks.difference(&found.blocks) {
         let (chunk, layer, block) = key;
-        let (held, now) = (expected.blocks.get(&key).copied(), found.blocks.get(&key).copied());
+        let held = expected.blocks.get(&key).copied();
+        let now = found.blocks.get(&key).copied();
         let name = u64::from(chunk) * u64::from(BLOCKS_PER_CHUNK) + u64::from(block);
         match (held, now) {
             (Some(held), Some(now))
@@ -330,7 +333,8 @@ fn difference_but_for(broken: &Broken, expected: &Model, found: &Model) -> Optio
 
 #[test]
 fn the_store_does_what_a_plain_map_does() {
-    let (mut done, mut in_part) = ([0; 7], 0);
+    let mut done = [0; 7];
+    let mut in_part = 0;
     for seed in 0..10 {
         let mut story = Story::new(seed);
         for _ in 0..60 {

@@ -26,7 +26,8 @@ fn collect(group: GroupId, (from, to): (Cursor, Cursor), above: Version, runs_ma
 
 /// All answers to a list. No request reads more than its bound.
 fn list_part(rig: &mut Rig, group: GroupId, part: (Cursor, Cursor), above: Version, runs_max: usize) -> Vec<Run> {
-    let (mut found, mut from) = (Vec::new(), Some(part.0));
+    let mut found = Vec::new();
+    let mut from = Some(part.0);
     while let Some(cursor) = from {
         let before = loads(rig);
         let reply = rig.call(collect(group, (cursor, part.1), above, runs_max));
@@ -118,7 +119,8 @@ pub(super) fn story(seed: u64, planted: Planted) -> u32 {
         ..StoreLimits::tiny()
     };
     let mut rig = Rig::new(8192, limits.clone(), seed);
-    let (mut workload, mut known) = (Workload::new(600, 12), 0);
+    let mut workload = Workload::new(600, 12);
+    let mut known = 0;
     let mut versions = vec![Version::ZERO];
     for _ in 0..400 {
         if rig.store.replica_of(GROUP).is_none() {
@@ -133,7 +135,8 @@ pub(super) fn story(seed: u64, planted: Planted) -> u32 {
         }
         rig.call(request);
         let mut recent = |back: u64| versions[versions.len().saturating_sub(1 + prng.below(back) as usize)];
-        let (stable, above) = (recent(60), recent(40));
+        let stable = recent(60);
+        let above = recent(40);
         match prng.below(20) {
             0 => rig = reopened(rig),
             1..=3 => rig.store.note_stable(rig.now, GROUP, stable),
@@ -241,7 +244,8 @@ fn a_busy_device_makes_the_fewer_checkpoints_for_watermarks_the_more_they_cost()
         );
         made
     };
-    let (cheap, dear) = (checkpoints(1024), checkpoints(1));
+    let cheap = checkpoints(1024);
+    let dear = checkpoints(1);
     assert!(cheap >= 18 && (1..cheap / 2).contains(&dear), "{cheap} and {dear}");
 }
 
@@ -253,7 +257,9 @@ fn the_last_writes_of_idle_volumes_stay_in_a_list_that_another_volume_fills() {
         ..GROUP
     });
     for group in idle.clone() {
-        let (role, epoch, config) = (1, Epoch(1), Default::default());
+        let role = 1;
+        let epoch = Epoch(1);
+        let config = Default::default();
         rig.call(StoreRequest::CreateReplica {
             group,
             role,

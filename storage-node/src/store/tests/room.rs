@@ -132,7 +132,8 @@ fn a_full_file_is_opened_after_a_power_cut_at_any_operation() {
         let mut rig = file(room);
         let blocks = fill(&mut rig, 0, 1 + (room % 4) as u32 * 20);
         for seq in 100..115 {
-            let (first, count) = (seq as u32 * 7 % (blocks - 20), 1 + seq as u32 % 20);
+            let first = seq as u32 * 7 % (blocks - 20);
+            let count = 1 + seq as u32 % 20;
             rig.submit(write_request(0, first, count, seq));
             loop {
                 let mut device = rig.device.clone();

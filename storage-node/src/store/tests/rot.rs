@@ -512,7 +512,8 @@ fn the_images_have_records_of_several_pages_and_a_log_that_changed_its_run() {
 /// vanish. Once the checkpoint after opening is durable, nobody needs what was lost.
 #[test]
 fn a_dropped_batch_whose_successor_was_lost_is_found_out() {
-    let (mut found, mut survived) = (0, 0);
+    let mut found = 0;
+    let mut survived = 0;
     for seed in 0..40 {
         let mut rig = Rig::new(BLOCKS, limits(), seed);
         rig.create();

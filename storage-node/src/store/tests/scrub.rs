@@ -175,7 +175,8 @@ fn what_nobody_can_read_any_more_stays_so_until_it_is_mended_or_written() {
     let mut rig = filled(StoreLimits::tiny());
     let at = range(2, 610, 2);
     let states = |rig: &mut Rig| {
-        let (group, layer) = (GROUP, Layer(0));
+        let group = GROUP;
+        let layer = Layer(0);
         let reply = rig.call(StoreRequest::Read {
             group,
             layer,
@@ -238,7 +239,8 @@ fn what_was_lost_before_the_device_was_opened_is_in_lists_of_what_is_new() {
         bytes: Bytes::new(),
         apply: Apply::IfNewer,
     });
-    let (volume, generation) = (GROUP.volume, version(1).generation());
+    let volume = GROUP.volume;
+    let generation = version(1).generation();
     rig.call(StoreRequest::Seal { volume, generation });
     // The first opening begins a checkpoint, and so the second one reads nothing of the copy in the log.
     for _ in 0..2 {
@@ -246,7 +248,8 @@ fn what_was_lost_before_the_device_was_opened_is_in_lists_of_what_is_new() {
         rig.settle();
     }
     let list = |rig: &mut Rig, above| {
-        let (mut found, mut from) = (Vec::new(), Some(Cursor::default()));
+        let mut found = Vec::new();
+        let mut from = Some(Cursor::default());
         while let Some(cursor) = from {
             let reply = rig.call(StoreRequest::Collect {
                 group: GROUP,
@@ -297,7 +300,8 @@ fn known_damage_is_told_and_listed_with_its_version_until_it_is_mended_or_gone()
             block: 609,
         };
         let to = Cursor { block: 615, ..from };
-        let (above, runs_max) = (Version::ZERO, 100);
+        let above = Version::ZERO;
+        let runs_max = 100;
         let group = GROUP;
         let reply = rig.call(StoreRequest::Collect {
             group,
@@ -382,7 +386,10 @@ fn what_is_written_meanwhile_is_never_taken_for_damage() {
         let mut rig = Rig::new(400, limits, seed);
         rig.create();
         rig.write(0, 200, 110, 1);
-        let (mut seq, mut from, mut scrub, mut passes) = (2, ScrubCursor::START, None, 0);
+        let mut seq = 2;
+        let mut from = ScrubCursor::START;
+        let mut scrub = None;
+        let mut passes = 0;
         while passes < 6 {
             if scrub.is_none() {
                 scrub = Some(rig.submit(StoreRequest::Scrub { from, blocks_max: 60 }));
@@ -494,7 +501,8 @@ fn the_free_space_map_is_looked_at_a_few_pages_at_a_time() {
     assert!(homes.len() > 2 * SCRUB_MAP_PAGES_MAX);
     let last = DeviceBlock(homes.last().expect("some are").places[1]);
     rig.device.rot(last, 99);
-    let (from, blocks_max) = (ScrubCursor::START, 1);
+    let from = ScrubCursor::START;
+    let blocks_max = 1;
     let mut found = Vec::new();
     loop {
         let before = rig.completed;

@@ -109,7 +109,8 @@ fn parts(device: &MemoryDevice) -> (Vec<u64>, Vec<u64>) {
     let mut rig = Rig::opening(device.clone(), limits(), 1);
     rig.settle();
     let index = &rig.store.engine().expect("it is open").cx.index;
-    let (mut leaves, mut pages) = (Vec::new(), Vec::new());
+    let mut leaves = Vec::new();
+    let mut pages = Vec::new();
     for (from, leaf) in index.leaves() {
         let LeafState::OnDisk(home) = leaf.state else { continue };
         let end = index.leaf_end(*from);
@@ -264,7 +265,8 @@ fn expected() -> (u64, u64) {
 
 #[test]
 fn what_a_rotten_leaf_or_index_page_had_is_free_after_the_next_opening() {
-    let (whole, expected) = (device(), expected());
+    let whole = device();
+    let expected = expected();
     let (leaves, pages) = parts(&whole);
     for place in leaves.into_iter().chain(pages) {
         let mut device = whole.clone();
@@ -291,7 +293,8 @@ fn reads(op: &DiskOp, place: u64) -> bool {
 
 #[test]
 fn what_an_index_page_had_that_could_not_be_read_when_it_was_given_back_is_free_after_the_next_opening() {
-    let (whole, expected) = (device(), expected());
+    let whole = device();
+    let expected = expected();
     for place in parts(&whole).1 {
         let rig = drop_group(whole.clone(), |op| reads(op, place));
         assert!(orphans(&rig), "the page at block {place} was given up");
@@ -380,7 +383,8 @@ fn power_may_fail_at_any_operation_of_the_opening_that_sweeps_and_after_it() {
             continue;
         }
         long += 1;
-        let (mut operations, mut again) = (0, 0);
+        let mut operations = 0;
+        let mut again = 0;
         while let Some((rig, acknowledged)) = use_for(before.device.clone(), seed, operations) {
             let mut rig = reopen(rig);
             assert!(!orphans(&rig), "it was swept, now or before");
@@ -486,7 +490,8 @@ fn a_block_given_back_under_a_lost_page_belongs_to_the_log_that_took_it() {
             .collect();
         // All of it at once, so that long runs are free.
         rig.write(0, 0, 64, seq);
-        let (home, checkpoints) = (home_of(&rig), rig.store.counters().checkpoints);
+        let home = home_of(&rig);
+        let checkpoints = rig.store.counters().checkpoints;
         let mut taken = 0;
         while taken == 0 && rig.store.counters().checkpoints == checkpoints {
             seq += 1;

@@ -261,7 +261,8 @@ fn a_full_device_puts_blocks_back_and_deletes_snapshots() {
 #[test]
 fn a_mark_goes_with_its_replica_and_a_checkpoint_comes_when_it_is_wanted() {
     let mut rig = with_snapshot();
-    let (table, commit) = (rig.store.table(GROUP.volume).unwrap().clone(), rig.store.commit_seq());
+    let table = rig.store.table(GROUP.volume).unwrap().clone();
+    let commit = rig.store.commit_seq();
     assert!(rig.store.checkpointed() < commit);
     rig.commit(StoreRequest::Views {
         volume: GROUP.volume,
@@ -382,7 +383,8 @@ fn a_short_removal_does_not_wait_for_a_long_one() {
 /// Any well-formed table over a few layers, with cuts that often are those of another such table.
 fn any_table(prng: &mut Prng) -> ViewTable {
     loop {
-        let (mut views, mut spans) = (Vec::<View>::new(), Vec::new());
+        let mut views = Vec::<View>::new();
+        let mut spans = Vec::new();
         for n in 0..6 {
             if n < 5 && prng.chance(1, 2) {
                 continue;
@@ -420,7 +422,9 @@ fn any_table(prng: &mut Prng) -> ViewTable {
 
 #[test]
 fn no_sequence_of_tables_makes_the_store_free_a_block_twice() {
-    let (mut prng, mut rig, mut astray) = (Prng::new(1), empty(1024), 0);
+    let mut prng = Prng::new(1);
+    let mut rig = empty(1024);
+    let mut astray = 0;
     for _ in 0..150 {
         let table = any_table(&mut prng);
         rig.commit(views_request(table.clone()));
@@ -434,7 +438,8 @@ fn no_sequence_of_tables_makes_the_store_free_a_block_twice() {
             rig.create();
         }
         for _ in 0..4 {
-            let (at, version) = (range(0, prng.below(3) as u32, 1), version(prng.between(1, 55)));
+            let at = range(0, prng.below(3) as u32, 1);
+            let version = version(prng.between(1, 55));
             if let Some(view) = table.view_of_version(version) {
                 rig.commit(write(view, at, version, data(at, version)));
             }

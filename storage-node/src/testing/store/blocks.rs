@@ -48,7 +48,8 @@ impl Blocks {
     /// unchanged.
     pub fn update(&mut self, layer: u32, range: BlockRange, new: impl Fn(BlockState) -> Option<BlockState>) {
         let pieces = self.pieces.entry((range.chunk().0, layer)).or_default();
-        let (start, end) = (range.start(), range.end());
+        let start = range.start();
+        let end = range.end();
         let never = new(BlockState::ABSENT).unwrap_or(BlockState::ABSENT);
         let first = pieces.partition_point(|piece| piece.end <= start);
         let last = pieces.partition_point(|piece| piece.start < end);
@@ -131,7 +132,8 @@ impl Blocks {
 /// Coalesces adjacent runs with the same state among `pieces[from..to]`.
 fn merge(pieces: &mut Vec<Piece>, from: usize, to: usize) {
     for i in (from + 1..to.min(pieces.len())).rev() {
-        let (before, piece) = (pieces[i - 1], pieces[i]);
+        let before = pieces[i - 1];
+        let piece = pieces[i];
         if before.end == piece.start && before.state == piece.state {
             pieces[i - 1].end = piece.end;
             pieces.remove(i);

@@ -561,7 +561,8 @@ impl Checker<'_> {
         }
         compare(expected, &found)?;
         rig.store.check_invariants();
-        let (data, listed) = (rig.store.space().data, found.data_blocks());
+        let data = rig.store.space().data;
+        let listed = found.data_blocks();
         let replica = rig.store.replica_of(GROUP).map_or(data, |replica| replica.blocks_used);
         if !rig.counts_data(listed) {
             return Err(format!(

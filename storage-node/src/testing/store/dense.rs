@@ -93,7 +93,8 @@ impl Hollow {
     }
 
     fn write(&mut self, at: DeviceBlock, buffers: &[Bytes]) {
-        let (mut place, mut kept) = (at.0, Vec::new());
+        let mut place = at.0;
+        let mut kept = Vec::new();
         for buffer in buffers {
             if !self.zeroes.as_ptr_range().contains(&buffer.as_ptr()) {
                 kept.extend((place..).zip(buffer.chunks_exact(BLOCK_BYTES).map(Box::from)));
@@ -193,7 +194,8 @@ impl Dense {
     pub fn bytes_per_write(&mut self, writes_min: u64) -> f64 {
         let bytes = |dense: &Dense| dense.device.traffic.read_bytes + dense.device.traffic.written_bytes;
         self.overwrite_until_checkpoint();
-        let (before, first) = (bytes(self), self.version);
+        let before = bytes(self);
+        let first = self.version;
         self.overwrite(writes_min);
         self.overwrite_until_checkpoint();
         (bytes(self) - before) as f64 / (self.version - first) as f64
@@ -276,7 +278,8 @@ impl Dense {
     /// the next requests share a batch. Returns whether there was any work.
     fn turn(&mut self) -> bool {
         let ops = std::mem::take(&mut self.device.queue);
-        let (in_flight, is_busy) = (self.in_flight, !ops.is_empty());
+        let in_flight = self.in_flight;
+        let is_busy = !ops.is_empty();
         self.device.traffic.read_rounds += u64::from(ops.iter().any(|op| matches!(op, DiskOp::Read { .. })));
         for op in ops {
             let done = self.device.complete(op);

@@ -481,7 +481,9 @@ mod tests {
     /// The directory says that a replica and its layers have fewer blocks than the log gives back.
     #[test]
     fn a_replica_that_is_said_to_have_no_blocks_is_not_panicked_on() {
-        let (mut changed, mut refused, mut believed) = (0, 0, 0);
+        let mut changed = 0;
+        let mut refused = 0;
+        let mut believed = 0;
         for seed in 0..12 {
             let image = Image::new(seed);
             let entry = [&GROUP.volume.0.to_le_bytes()[..], &[GROUP.index.0, 0, 0, 0]].concat();

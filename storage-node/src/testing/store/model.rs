@@ -130,7 +130,8 @@ impl Model {
                     .map(|held| held.incarnation)
                     .unwrap_or_default();
                 let is_new = |(held, held_role)| {
-                    let (held, new) = ((incarnation, held), (config.incarnation, *epoch));
+                    let held = (incarnation, held);
+                    let new = (config.incarnation, *epoch);
                     held < new || (held == new && held_role != *role)
                 };
                 if self.replica.is_none_or(is_new) {
@@ -205,7 +206,8 @@ impl Model {
 /// Lists and reads the blocks with versions above `above`. Covers all blocks visible in `view`, or, with `None`, each
 /// block in the view in which it was written.
 pub fn list(rig: &mut Rig, view: Option<Layer>, above: Version) -> Result<Blocks, String> {
-    let (mut found, born_only) = (Blocks::NONE, view.is_none());
+    let mut found = Blocks::NONE;
+    let born_only = view.is_none();
     let mut from = Some(Cursor {
         layer: view.unwrap_or_default(),
         ..Cursor::default()
@@ -291,7 +293,8 @@ fn check_read(range: BlockRange, blocks: &[BlockState], bytes: &[Bytes]) -> Resu
 /// Describes the first difference between two models, for error messages.
 pub fn difference(expected: &Model, found: &Model) -> String {
     if (expected.replica, expected.seal) != (found.replica, found.seal) {
-        let (e, f) = ((expected.replica, expected.seal), (found.replica, found.seal));
+        let e = (expected.replica, expected.seal);
+        let f = (found.replica, found.seal);
         return format!("replica and seal are {f:?}, expected {e:?}");
     }
     let [e, f] = [expected, found].map(|model| (&model.table, model.whole));
@@ -305,7 +308,8 @@ pub fn difference(expected: &Model, found: &Model) -> String {
         .blocks
         .difference(&found.blocks)
         .map_or("nothing".to_string(), |key| {
-            let (expected, found) = (expected.blocks.get(&key), found.blocks.get(&key));
+            let expected = expected.blocks.get(&key);
+            let found = found.blocks.get(&key);
             format!("block {key:?} (chunk, layer, block) is {found:?}, expected {expected:?}")
         })
 }

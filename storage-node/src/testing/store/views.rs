@@ -46,12 +46,11 @@ impl Model {
             // Also list above a version that is not a cut in the table, as a bookmark would.
             let middle = shown.runs().nth(shown.runs().count() / 2).map(|run| run.state.version);
             for above in middle.into_iter().chain([Version::ZERO]) {
-                let (expected, found) = (
-                    versions(&shown, above),
-                    versions(&list(rig, Some(view), above)?, Version::ZERO),
-                );
+                let expected = versions(&shown, above);
+                let found = versions(&list(rig, Some(view), above)?, Version::ZERO);
                 if let Some(key) = expected.difference(&found) {
-                    let (expected, found) = (expected.get(&key), found.get(&key));
+                    let expected = expected.get(&key);
+                    let found = found.get(&key);
                     return Err(format!(
                         "above {above}, block {key:?} shows {found:?}, expected {expected:?}; {table:?}"
                     ));

@@ -49,7 +49,8 @@ impl Story {
     }
 
     fn read(&mut self, volume: VolumeId, block: u64, writer: OpNumber) {
-        let (number, bytes) = (self.call(OpKind::Read, volume, block), self.bytes(block, writer));
+        let number = self.call(OpKind::Read, volume, block);
+        let bytes = self.bytes(block, writer);
         self.history.done(NOW, number, self.generation, &[bytes]).unwrap();
     }
 
@@ -114,7 +115,8 @@ fn a_later_block_may_rule_out_the_instant_that_an_earlier_one_allowed() {
 fn volumes_of_one_request_share_their_instant_with_each_read() {
     for (is_one_request, is_read) in [(true, true), (true, false), (false, true)] {
         let mut story = Story::new();
-        let (asked, other) = (story.history.ask(), story.history.ask());
+        let asked = story.history.ask();
+        let other = story.history.ask();
         let first = story.call(OpKind::Write, A, 0);
         if is_read {
             story.read(A, 0, first);

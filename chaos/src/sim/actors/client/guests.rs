@@ -78,7 +78,8 @@ impl ClientActor {
 
     pub(super) fn close(&mut self, ctx: &mut Ctx<'_>, volume: VolumeHandle) {
         if let Some(named) = self.guests.named.remove(&volume) {
-            let (session, said_goodbye) = (SessionId(volume.0.into()), !named.comes_back);
+            let session = SessionId(volume.0.into());
+            let said_goodbye = !named.comes_back;
             let event = match self.guests.migrating.remove(&volume) {
                 true => GuestEvent::Stopped {
                     session,

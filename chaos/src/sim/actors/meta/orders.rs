@@ -54,10 +54,8 @@ impl MetaActor {
     }
 
     fn propose_for(&mut self, ctx: &mut Ctx<'_>, proposer: Proposer, command: Command) {
-        let (ticket, command) = (
-            self.ticket(),
-            self.healing.complete(self.node.state(), ctx.now, command),
-        );
+        let ticket = self.ticket();
+        let command = self.healing.complete(self.node.state(), ctx.now, command);
         ctx.note(format_args!("proposes {command:?}"));
         self.orders.proposed.insert(ticket, proposer);
         self.node.propose(ticket, unix_ms(ctx.now), command);

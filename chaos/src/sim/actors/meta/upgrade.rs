@@ -36,7 +36,8 @@ impl MetaActor {
             return;
         }
         self.programs.due = ctx.now + INTERVAL;
-        let (state, own) = (self.node.state(), ctx.levels.of(ctx.me));
+        let state = self.node.state();
+        let own = ctx.levels.of(ctx.me);
         self.programs.heard.insert(ctx.me, own);
         let news = self.programs.heard.iter().filter_map(|(process, &level)| {
             let Process::Meta(index) = process else { return None };

@@ -304,7 +304,8 @@ mod tests {
                     cache.write(start, &bytes).unwrap();
                     for (i, byte) in bytes.into_iter().enumerate() {
                         let at = start as usize + i;
-                        let (sector, within) = (at / SECTOR, at % SECTOR);
+                        let sector = at / SECTOR;
+                        let within = at % SECTOR;
                         if i == 0 || within == 0 {
                             let newest = model.newest(sector).clone();
                             model.written[sector].push(newest);

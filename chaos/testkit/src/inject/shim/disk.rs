@@ -276,7 +276,9 @@ impl<M: Media, T> Disk<M, T> {
             Request::Write { .. } => Kind::Write,
             Request::Flush => Kind::Flush,
         };
-        let (mut wait, mut stuck, mut outcome) = (Duration::ZERO, false, Outcome::Normal);
+        let mut wait = Duration::ZERO;
+        let mut stuck = false;
+        let mut outcome = Outcome::Normal;
         for rule in &mut self.rules {
             let decided = outcome != Outcome::Normal;
             let makes = match rule.effect {
@@ -369,13 +371,15 @@ impl<M: Media, T> Disk<M, T> {
     /// Writes all but one of the sectors that it touches.
     fn write_but_one_sector(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let sector = SECTOR as u64;
-        let (first, end) = (offset / sector, (offset + bytes.len() as u64).div_ceil(sector));
+        let first = offset / sector;
+        let end = (offset + bytes.len() as u64).div_ceil(sector);
         if first == end {
             return Ok(());
         }
         let start = (first + self.rng.below(end - first)) * sector;
         let within = |at: u64| at.saturating_sub(offset).min(bytes.len() as u64) as usize;
-        let (before, after) = (within(start), within(start + sector));
+        let before = within(start);
+        let after = within(start + sector);
         self.cache.write(offset, &bytes[..before])?;
         self.cache.write(offset + after as u64, &bytes[after..])?;
         self.counters.stale += 1;

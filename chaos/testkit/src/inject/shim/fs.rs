@@ -92,7 +92,8 @@ impl Shared {
         for (ticket, answer) in answers {
             match (ticket, answer) {
                 (Ticket::WriteThrough(reply, length), Ok(_)) => {
-                    let (now, ticket) = (Instant::now(), Ticket::Write(reply, length));
+                    let now = Instant::now();
+                    let ticket = Ticket::Write(reply, length);
                     self.with(|disk| {
                         (
                             (),

@@ -283,7 +283,8 @@ pub fn sweep(dir: &Path) -> usize {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let below = |line: &str| -> Option<PathBuf> {
         let mut fields = line.split(' ');
-        let (source, target) = (fields.next()?, fields.next()?);
+        let source = fields.next()?;
+        let target = fields.next()?;
         let target = PathBuf::from(target.replace("\\040", " "));
         (source == SOURCE && target.starts_with(dir)).then_some(target)
     };

@@ -261,7 +261,8 @@ pub(super) async fn verify(global: &Global, args: &Verify) -> Result<(), Failure
         backup: job.backup().into(),
         ..Default::default()
     };
-    let (progress, mut report) = (Progress::default(), FinishJobRequest::default());
+    let progress = Progress::default();
+    let mut report = FinishJobRequest::default();
     let shown = async {
         let mut meter = Terminal.progress("verifying", None);
         loop {
@@ -281,7 +282,8 @@ pub(super) async fn sweep(global: &Global, args: &Sweep) -> Result<(), Failure> 
         grace: args.grace,
         ..args.direct.clone()
     };
-    let (opened, mut report) = (direct.open(global, None, None).await?, FinishJobRequest::default());
+    let opened = direct.open(global, None, None).await?;
+    let mut report = FinishJobRequest::default();
     let verdict = cairn_mover::sweep(&opened.store, &opened.remote, &MoverJob::default(), &[], &mut report).await;
     opened.report(
         global.json,

@@ -50,7 +50,8 @@ pub(super) async fn list(meta: &MetaClient, json: bool, args: &Jobs) -> Result<(
 fn table(jobs: &[Job]) -> String {
     let mut table = Table::new(&["JOB", "KIND", "WHAT", "STORE", "QUEUED", "STATE", "DETAILS"]).right(&[0]);
     for job in jobs.iter().rev() {
-        let (kind, state) = (job.kind().as_str().to_string(), job.state().as_str().to_string());
+        let kind = job.kind().as_str().to_string();
+        let state = job.state().as_str().to_string();
         table.row([
             job.id.to_string(),
             kind,
@@ -72,7 +73,8 @@ fn details(job: &Job) -> String {
             let left = it
                 .seconds_left
                 .map(|s| format!(", {} left", ago(s.saturating_mul(1000))));
-            let (share, rate) = (percent(it.done_bytes, it.total_bytes), ByteSize(it.bytes_per_second));
+            let share = percent(it.done_bytes, it.total_bytes);
+            let rate = ByteSize(it.bytes_per_second);
             format!(
                 "on {}: {} {share}, {rate}/s{}",
                 job.mover(),
@@ -140,7 +142,9 @@ fn failure(job: &Job) -> Option<Failure> {
 }
 
 async fn watch(meta: &MetaClient, jobs: &mut [Job]) -> Result<(), Failure> {
-    let (mut shown, mut meter, mut since): (_, Meter, _) = (None, Box::new(()), Some(Instant::now()));
+    let mut shown = None;
+    let mut meter: Meter = Box::new(());
+    let mut since = Some(Instant::now());
     loop {
         let mut open = Vec::from_iter(jobs.iter_mut().filter(|job| job.ended_unix_ms.is_none()));
         let Some(job) = open.iter().find(|job| job.progress.is_some()).or(open.first()) else {

@@ -190,7 +190,8 @@ pub(crate) fn run(global: &Global, command: &BackupCommand) -> Result<(), Failur
 }
 
 fn through_the_cluster(global: &Global, command: &BackupCommand) -> Result<(), Failure> {
-    let (meta, json) = (&meta_client(global)?, global.json);
+    let meta = &meta_client(global)?;
+    let json = global.json;
     block_on(async {
         let (queued, wait) = match command {
             BackupCommand::Create(args) => (create(meta, args).await?, &args.wait),
@@ -198,7 +199,8 @@ fn through_the_cluster(global: &Global, command: &BackupCommand) -> Result<(), F
             BackupCommand::Verify(args) => (vec![verify(meta, args).await?], &args.wait),
             BackupCommand::Delete(args) => (vec![delete(meta, args).await?], &args.wait),
             BackupCommand::Sweep(args) => {
-                let (store, id) = (args.store.clone().unwrap_or_default(), request_id());
+                let store = args.store.clone().unwrap_or_default();
+                let id = request_id();
                 let job = meta.sweep_store(SweepStoreRequest { store, id }).await;
                 (vec![job.map_err(cant(meta, "sweep the store"))?], &args.wait)
             }
@@ -239,7 +241,8 @@ async fn create(meta: &MetaClient, args: &Create) -> Result<Vec<Job>, Failure> {
         full: args.full,
         freeze: args.freeze,
     };
-    let (began, mut said) = (Instant::now(), String::new());
+    let began = Instant::now();
+    let mut said = String::new();
     loop {
         let answer = meta
             .create_backups(request.clone())
@@ -264,7 +267,8 @@ async fn list(
     volume: &str,
     as_of_unix_ms: Option<u64>,
 ) -> Result<ListBackupsResponse, Failure> {
-    let (mut all, mut next) = (ListBackupsResponse::default(), Some(String::new()));
+    let mut all = ListBackupsResponse::default();
+    let mut next = Some(String::new());
     while let Some(after) = next {
         let request = ListBackupsRequest {
             store: place.store.clone().unwrap_or_default(),

@@ -66,7 +66,8 @@ pub(super) fn parse_time(text: &str) -> Result<u64, &'static str> {
 /// Selects the backup `wanted` from `all`, or the volume's newest backup if no backup name is given. Fails rather than
 /// guessing if several backup series (different volumes with the same name) match.
 pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Result<&'a StoredBackup, Failure> {
-    let (volume, name) = (&wanted.volume, wanted.name.as_deref().unwrap_or(LATEST));
+    let volume = &wanted.volume;
+    let name = wanted.name.as_deref().unwrap_or(LATEST);
     let mut series = BTreeMap::new();
     for backup in all
         .backups
@@ -162,7 +163,9 @@ fn table(backups: &[StoredBackup]) -> String {
 /// Formats the result of `job` for the user, or a "queued" notice if it has no result yet. Returns an empty string for
 /// a failed job.
 pub(super) fn outcome(job: &Job) -> String {
-    let (id, what, store) = (job.id, job.object(), &job.store);
+    let id = job.id;
+    let what = job.object();
+    let store = &job.store;
     let result = match &job.result {
         _ if job.failure.is_some() => return String::new(),
         Some(result) => result,
@@ -173,7 +176,8 @@ pub(super) fn outcome(job: &Job) -> String {
             );
         }
     };
-    let (local, remote) = (ByteSize(result.volume_bytes), ByteSize(result.store_bytes));
+    let local = ByteSize(result.volume_bytes);
+    let remote = ByteSize(result.store_bytes);
     let line = match job.kind() {
         JobKind::Backup => format!("made backup {what} in store {store}: read {local}, uploaded {remote}"),
         JobKind::Restore if result.lost_bytes > 0 => {

@@ -70,7 +70,8 @@ pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
         .size
         .filter(|size| size.0 / BLOCK_BYTES as u64 != bytes / BLOCK_BYTES as u64)
     {
-        let (path, found) = (args.path.display(), ByteSize(bytes));
+        let path = args.path.display();
+        let found = ByteSize(bytes);
         return Err(Failure::usage(format!("{path} exists and has {found}, not {size}"))
             .hint("Leave --size out, or remove the file first. A block device has the size that it has."));
     }
@@ -218,7 +219,8 @@ impl Record {
     }
 
     fn words(&self) -> String {
-        let (path, size) = (&self.path, ByteSize(self.bytes));
+        let path = &self.path;
+        let size = ByteSize(self.bytes);
         match (&self.uuid, &self.cluster_id) {
             (Some(uuid), Some(cluster)) => {
                 format!("{path} ({size}) is the device {uuid} of the cluster {cluster}, and holds nothing\n")

@@ -162,14 +162,12 @@ fn prepare(global: &Global, verb: &str, device: &Device) -> Result<String, Failu
 }
 
 fn drain(global: &Global, device: &Device, drain: bool, yes: bool) -> Result<(), Failure> {
-    let (name, question) = (
-        name(device),
-        if drain {
-            prepare(global, "Drain", device)?
-        } else {
-            String::new()
-        },
-    );
+    let name = name(device);
+    let question = if drain {
+        prepare(global, "Drain", device)?
+    } else {
+        String::new()
+    };
     let doing = format!("{} {name}", if drain { "drain" } else { "undrain" });
     let asked = call_confirmed(global, &doing, (&question, yes), async |meta| {
         meta.drain_device(DrainDeviceRequest {
@@ -188,7 +186,8 @@ fn drain(global: &Global, device: &Device, drain: bool, yes: bool) -> Result<(),
 }
 
 fn remove(global: &Global, device: &Device, yes: bool) -> Result<(), Failure> {
-    let (name, question) = (name(device), prepare(global, "Remove", device)?);
+    let name = name(device);
+    let question = prepare(global, "Remove", device)?;
     let removed = call_confirmed(global, &format!("remove {name}"), (&question, yes), async |meta| {
         meta.remove_device(RemoveDeviceRequest {
             device: device.uuid.clone(),

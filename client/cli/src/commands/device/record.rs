@@ -363,10 +363,8 @@ fn replica(found: &ReplicaSummary, all: &Contents) -> ReplicaRecord {
     });
     let sum = |of: fn(&LayerRecord) -> u64, layers: &[LayerRecord]| layers.iter().map(of).sum::<u64>();
     let layers: Vec<LayerRecord> = layers.collect();
-    let (extents, chunks) = (
-        sum(|layer| layer.extents, &layers),
-        sum(|layer| layer.data_chunks, &layers),
-    );
+    let extents = sum(|layer| layer.extents, &layers);
+    let chunks = sum(|layer| layer.data_chunks, &layers);
     ReplicaRecord {
         volume_id: found.group.volume.0,
         group: found.group.index.0,

@@ -96,7 +96,8 @@ fn head(record: &Record) -> String {
         table.row(["log".to_string(), format!("{words}{last}")]);
     }
     if let Some(space) = &record.space {
-        let (free, capacity) = (space.free_bytes, space.capacity_bytes);
+        let free = space.free_bytes;
+        let capacity = space.capacity_bytes;
         let words = format!(
             "{} free of {} ({}), {} data, {} metadata, {} reserved",
             ByteSize(free),

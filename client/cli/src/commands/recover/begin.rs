@@ -31,7 +31,8 @@ pub(crate) fn backup(global: &Global, args: &BackupMeta) -> Result<(), Failure> 
     let bytes = block_on(meta.backup()).map_err(|error| Failure::of_meta("back up", &meta.endpoints(), &error))?;
     let Backup { time_ms, state } = Backup::decode(&bytes).map_err(Failure::failed)?;
     whole_file::write_bytes(path, 0o600, &bytes).map_err(|error| Failure::unwritable(path, &error))?;
-    let (file, volumes) = (path.display().to_string(), state.volumes().len() + state.found().len());
+    let file = path.display().to_string();
+    let volumes = state.volumes().len() + state.found().len();
     let written = json!({
         "file": file,
         "cluster_id": meta.identity().cluster().to_string(),
@@ -40,7 +41,8 @@ pub(crate) fn backup(global: &Global, args: &BackupMeta) -> Result<(), Failure> 
         "volumes": volumes,
     });
     output::show(global.json, &written, || {
-        let (volumes, time) = (count(volumes as u64, "volume"), utc(time_ms));
+        let volumes = count(volumes as u64, "volume");
+        let time = utc(time_ms);
         format!("{file} has the metadata of {volumes} as of {time}\nthe cluster key is not in it: keep a copy, too\n")
     })
 }
@@ -63,11 +65,9 @@ pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
             "if the address is new, add it to `meta` in the credential file of each host",
         ),
     };
-    let (path, dir, address) = (
-        path.display().to_string(),
-        server.dir.display().to_string(),
-        &server.address,
-    );
+    let path = path.display().to_string();
+    let dir = server.dir.display().to_string();
+    let address = &server.address;
     output::show(
         global.json,
         &json!({ "dir": dir, "id": server.id, "credential_file": path }),

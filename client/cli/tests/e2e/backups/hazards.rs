@@ -385,7 +385,8 @@ fn exports_and_copies_are_killed(sh: &Shell) {
         ));
         sh.ok(&format!("cairn {next}"));
         // The command has ended the grant. The leader would have given it to a repair worker instead.
-        let (events, holder) = (sh.ok("cairn events --limit 1000"), format!("(process {process})"));
+        let events = sh.ok("cairn events --limit 1000");
+        let holder = format!("(process {process})");
         assert!(
             events
                 .lines()

@@ -28,7 +28,8 @@ pub(crate) struct Shell {
 
 impl Shell {
     fn run(&self, script: &str) -> Ran {
-        let (dir, programs) = (&self.dir, Path::new(cairn()).parent().unwrap().display());
+        let dir = &self.dir;
+        let programs = Path::new(cairn()).parent().unwrap().display();
         let path = format!(
             "{programs}:{}/../guide/use:{}",
             env!("CARGO_MANIFEST_DIR"),

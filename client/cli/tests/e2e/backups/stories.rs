@@ -98,7 +98,8 @@ fn copies_outlive_their_source(sh: &Shell) {
 fn two_volumes_have_one_instant(sh: &Shell) {
     sh.ok("cairn volume create a 8M; cairn volume create b 8M");
     let connect = |name| Connection::open(&sh.socket, name).unwrap();
-    let (mut guests, mut count) = (["a", "b"].map(connect), 0_u64);
+    let mut guests = ["a", "b"].map(connect);
+    let mut count = 0_u64;
     let mut count_on = || {
         count += 1;
         for guest in &mut guests {

@@ -24,7 +24,8 @@ pub(crate) struct Host(Linux);
 
 impl Host {
     pub(crate) fn boot(dev: &Dev) -> Host {
-        let (mut linux, programs) = (Linux::boot(dev.path()), Path::new(cairn()).parent().unwrap().display());
+        let mut linux = Linux::boot(dev.path());
+        let programs = Path::new(cairn()).parent().unwrap().display();
         let dev = dev.path().display();
         linux.define(&format!(
             "PATH={programs}:$PATH dev={dev} here={HERE}; source $here/host.sh"
@@ -118,7 +119,8 @@ async fn a_program_gets_one_device_for_each_request_and_hears_whether_there_is_d
         (&first.device, first.is_new, first.has_data),
         (&twin.device, !twin.is_new, false)
     );
-    let (first, end) = (first.device, (64 << 20) - 1);
+    let first = first.device;
+    let end = (64 << 20) - 1;
     let file = std::fs::File::options().write(true).open(&first.path).unwrap();
     let write = || file.write_all_at(b"x", end).and_then(|()| file.sync_all());
     write().unwrap();

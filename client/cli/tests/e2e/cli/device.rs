@@ -29,7 +29,8 @@ fn run(args: &[&str]) -> Output {
 fn ends(code: i32, args: &[&str]) -> (String, String) {
     let output = run(args);
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-    let (out, err) = (text(output.stdout), text(output.stderr));
+    let out = text(output.stdout);
+    let err = text(output.stderr);
     assert_eq!(output.status.code(), Some(code), "{args:?}: {out}{err}");
     (out, err)
 }

@@ -160,7 +160,8 @@ fn wrong_command_lines_end_with_code_2_and_say_what_is_wrong() {
 fn what_can_not_be_said_changes_neither_what_a_process_does_nor_its_exit_code() {
     let dir = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (taken, nobody) = (taken.local_addr().unwrap().to_string(), unused().to_string());
+    let taken = taken.local_addr().unwrap().to_string();
+    let nobody = unused().to_string();
     for (args, code) in [
         // It logs that it starts, and why it ends.
         (

@@ -28,7 +28,8 @@ pub(super) struct Browser {
 impl Browser {
     /// Without `scripts` the pages run no JavaScript.
     pub(super) fn start(scripts: bool) -> Browser {
-        let (home, mut command) = (tempfile::tempdir().unwrap(), Command::new("chromedriver"));
+        let home = tempfile::tempdir().unwrap();
+        let mut command = Command::new("chromedriver");
         command
             .arg("--port=0")
             .process_group(0)

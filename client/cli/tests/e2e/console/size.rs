@@ -23,7 +23,8 @@ fn name(index: usize) -> String {
 }
 
 async fn create_volumes(credential: &Credential) {
-    let (meta, mut creators) = (MetaClient::of(credential), JoinSet::new());
+    let meta = MetaClient::of(credential);
+    let mut creators = JoinSet::new();
     for first in 1..=CREATORS {
         let meta = meta.clone();
         creators.spawn(async move {

@@ -19,7 +19,8 @@ fn an_operator_works_and_follows_faults_in_a_browser() {
     if !has_tools() {
         return;
     }
-    let (mut dev, browser) = (start(&["demo:64M"]), Browser::start(true));
+    let mut dev = start(&["demo:64M"]);
+    let browser = Browser::start(true);
     browser.open(&word_after("the console is at ", || dev.output()));
     browser.sees("h1", ALL_WELL);
     assert_eq!(browser.eval("document.cookie"), "");
@@ -108,7 +109,8 @@ fn watch_a_guest(dev: &Dev, browser: &Browser) {
 fn lose_a_node(dev: &mut Dev, browser: &Browser) {
     browser.click("Overview");
     browser.sees("h1", ALL_WELL);
-    let (line, killed) = (dev.kill("node-2"), Instant::now());
+    let line = dev.kill("node-2");
+    let killed = Instant::now();
     browser.sees(".findings", "node-down");
     println!("the killed node appeared after {:.1?}", killed.elapsed());
     browser.screenshots("overview");

@@ -127,10 +127,8 @@ fn a_class_sets_profile_tenant_and_key_and_quotas_and_locks_hold() {
     assert_eq!(read(&dev, "alpha/w"), 7);
 
     // A tenant's plugin needs no parameter, and reaches nothing else. The retained volume counts.
-    let (own, foreign) = (
-        Plugin::controller(&dev, "own", &["--tenant", "alpha"], &[]),
-        csi.made(&create("foreign")),
-    );
+    let own = Plugin::controller(&dev, "own", &["--tenant", "alpha"], &[]);
+    let foreign = csi.made(&create("foreign"));
     assert_eq!(own.twice(&GetCapacityRequest::default()).available_capacity, 4 * MIB);
     own.refuses(&expand(&restored, 9 * MIB), ResourceExhausted, "quota");
     own.refuses(&clone("x", &foreign), NotFound, "no volume");
@@ -178,7 +176,8 @@ fn ids_outlive_the_metadata_and_nothing_counts_as_deleted_during_its_recovery() 
 fn two_hundred_volumes_are_created_and_deleted_at_once() {
     let dev = small_cluster();
     let plugin = Plugin::controller(&dev, "csi", &[], &[]);
-    let (csi, began): (&Client, _) = (&plugin, Instant::now());
+    let csi: &Client = &plugin;
+    let began = Instant::now();
     let made = at_once((0..200).map(|number| create(&format!("v{number}"))), csi);
     println!("created after {:?}", began.elapsed());
     assert_eq!(csi.volumes(0, "").0.len(), 201);

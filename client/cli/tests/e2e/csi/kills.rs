@@ -22,7 +22,8 @@ fn relay(server: String, fuse: Fuse) -> String {
         for client in listener.incoming() {
             let ends = [client.unwrap(), TcpStream::connect(&server).unwrap()];
             for way in [[0, 1], [1, 0]] {
-                let ([from, to], fuse) = (way.map(|end| ends[end].try_clone().unwrap()), fuse.clone());
+                let [from, to] = way.map(|end| ends[end].try_clone().unwrap());
+                let fuse = fuse.clone();
                 std::thread::spawn(move || pass_on(from, to, &fuse));
             }
         }
@@ -68,7 +69,8 @@ impl Victim {
 
 #[test]
 fn the_controller_is_killed_within_each_call_and_the_repeated_call_leaves_nothing_behind() {
-    let (dev, fuse) = (small_cluster(), Fuse::default());
+    let dev = small_cluster();
+    let fuse = Fuse::default();
     let file = dev.path().join("observer");
     ends(
         &dev,

@@ -54,16 +54,15 @@ impl Client {
         Req: prost::Message + 'static,
         Res: prost::Message + Default + 'static,
     {
-        let (mut grpc, mut request) = (tonic::client::Grpc::new(self.channel.clone()), Request::new(request));
+        let mut grpc = tonic::client::Grpc::new(self.channel.clone());
+        let mut request = Request::new(request);
         request.set_timeout(self.timeout);
         self.runtime.block_on(async {
             grpc.ready()
                 .await
                 .map_err(|error| Status::unavailable(error.to_string()))?;
-            let (path, codec) = (
-                format!("/csi.v1.{name}").parse().unwrap(),
-                tonic_prost::ProstCodec::<Req, Res>::default(),
-            );
+            let path = format!("/csi.v1.{name}").parse().unwrap();
+            let codec = tonic_prost::ProstCodec::<Req, Res>::default();
             Ok(grpc.unary(request, path, codec).await?.into_inner())
         })
     }
@@ -79,7 +78,8 @@ pub(crate) struct Plugin {
 
 impl Plugin {
     pub(crate) fn start(dir: &Path, args: &[&str]) -> Plugin {
-        let (socket, log) = (dir.join("csi.sock"), dir.join("csi.log"));
+        let socket = dir.join("csi.sock");
+        let log = dir.join("csi.log");
         let mut command = Command::new(cairn());
         command
             .args(["csi", "--endpoint", &format!("unix://{}", socket.display())])

@@ -190,10 +190,8 @@ fn snapshots(csi: &Client, a: &str, b: &str) {
 }
 
 fn groups(csi: &Client, a: &str, b: &str) {
-    let (before, taken) = (
-        csi.snapshots("", ""),
-        csi.twice(&group("g", &[b, a])).group_snapshot.unwrap(),
-    );
+    let before = csi.snapshots("", "");
+    let taken = csi.twice(&group("g", &[b, a])).group_snapshot.unwrap();
     assert!(
         taken.ready_to_use
             && taken
@@ -288,7 +286,8 @@ fn the_node_follows_the_specification() {
     let path = |name: &str| dir.path().join(name).display().to_string();
     let csi = Plugin::start(dir.path(), &["--node", "n1", "--dir", &path("")]);
     csi.refuses(&create("v"), Unimplemented, "");
-    let (id, paths) = ("00000000-0000-0000-0000-000000000000:1", ["stage", "target"].map(path));
+    let id = "00000000-0000-0000-0000-000000000000:1";
+    let paths = ["stage", "target"].map(path);
     bad_mounts(&csi, id, &paths);
     nothing_mounted(&csi, id, &paths);
 }

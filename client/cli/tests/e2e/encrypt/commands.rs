@@ -12,7 +12,8 @@ pub(super) fn the_key_command_of_the_guide_works(dev: &Dev, other: &Host) {
     }
     let guide = include_str!("../../../../guide/use/encryption.md");
     let script = guide.split("```bash\n").nth(1).unwrap().split("```").next().unwrap();
-    let (program, secret) = (other.dir.join("kms"), other.dir.join("secret"));
+    let program = other.dir.join("kms");
+    let secret = other.dir.join("secret");
     fs::write(&program, script).unwrap();
     fs::set_permissions(program, fs::Permissions::from_mode(0o700)).unwrap();
     fs::write(&secret, must(dev, "key create")).unwrap();
@@ -24,7 +25,8 @@ pub(super) fn the_key_command_of_the_guide_works(dev: &Dev, other: &Host) {
 
 pub(super) fn a_copy_has_the_content_and_a_key_of_its_own(dev: &Dev) {
     // More than one piece, across the end of a chunk.
-    let (offset, data) = ((63 << 20) - 4096, block("copied").repeat(300));
+    let offset = (63 << 20) - 4096;
+    let data = block("copied").repeat(300);
     must(dev, "volume create c0 1G");
     connect(dev, "c0").write(offset, &data);
     wait_released(dev, "c0");
@@ -56,7 +58,8 @@ pub(super) fn a_copy_that_fails_leaves_nothing(dev: &Dev) {
     assert_eq!(shown(dev, "c1")["key"]["kek"], "default");
 
     // A key command holds the copy up after it has attached the source. A guest comes just then.
-    let (began, go) = (dev.path().join("began"), dev.path().join("go"));
+    let began = dev.path().join("began");
+    let go = dev.path().join("go");
     let script = r#"touch began; until [ -e go ]; do sleep 0.1; done; sed 's/"key"/"wrapped"/; t; s/"wrapped"/"key"/'"#;
     let path = dev.path().join("cairn.toml");
     let mut config = Config::load(&path).unwrap();

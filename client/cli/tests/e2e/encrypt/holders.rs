@@ -35,7 +35,8 @@ pub(super) fn a_host_without_the_kek_is_told_so_and_takes_nothing(dev: &Dev, oth
 
 pub(super) fn hosts_that_opened_a_volume_without_a_key_agree_on_one(dev: &Dev, other: &Host) {
     must(dev, "volume create raced 1M --encrypt");
-    let (mut first, mut second) = (connect(dev, "raced"), other.connect("raced"));
+    let mut first = connect(dev, "raced");
+    let mut second = other.connect("raced");
     first.write(0, &block("first").repeat(2));
     second.write(4608, &[7; 512]);
     second.trim(5120, 512);
@@ -47,7 +48,8 @@ pub(super) fn hosts_that_opened_a_volume_without_a_key_agree_on_one(dev: &Dev, o
     assert_eq!(connect(dev, "raced").read(0, 2 * BLOCK), expected);
 
     must(dev, "volume create probed 1M --encrypt");
-    let (mut reader, mut guest) = (other.connect("probed"), connect(dev, "probed"));
+    let mut reader = other.connect("probed");
+    let mut guest = connect(dev, "probed");
     guest.write(0, &block("guest"));
     assert_eq!(reader.read(0, BLOCK), block("guest"));
     assert_eq!(shown(dev, "probed")["generation"], 1);
@@ -55,7 +57,8 @@ pub(super) fn hosts_that_opened_a_volume_without_a_key_agree_on_one(dev: &Dev, o
 
 pub(super) fn a_probe_that_cannot_get_the_key_leaves_the_holder_alone(dev: &Dev, other: &Host) {
     must(dev, "volume create rotated 1M --encrypt");
-    let (mut reader, mut guest) = (other.connect("rotated"), connect(dev, "rotated"));
+    let mut reader = other.connect("rotated");
+    let mut guest = connect(dev, "rotated");
     // Both have drafted a key under `default`. Only the guest's host has the new KEK.
     create_kek(dev, "old").expect_success();
     must(dev, "volume rekey rotated --kek old");

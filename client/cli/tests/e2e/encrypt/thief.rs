@@ -28,7 +28,8 @@ pub(super) fn finds_plaintext_only_of_a_plain_volume(dev: &Dev) {
     must(dev, "volume create secret 128M --encrypt");
     let words = |volume| format!("what a guest wrote to {volume}");
     let _guests = ["secret", "plain"].map(|volume| {
-        let (mut guest, content) = (connect(dev, volume), block(&words(volume)));
+        let mut guest = connect(dev, volume);
+        let content = block(&words(volume));
         guest.write(512, &content);
         guest.trim(1024, 512);
         guest.write(NUMBER * 4096, &content);
@@ -74,7 +75,8 @@ pub(super) async fn by_openssl(dev: &Dev, volume: &str, number: u64, words: &str
     let by = Some(admin::volume_selector::By::Name(volume.to_string()));
     let volume = Some(admin::VolumeSelector { by });
     let volume = meta.get_volume(volume.into()).await.unwrap();
-    let (key, cluster) = (volume.key.unwrap(), meta.identity().cluster().0);
+    let key = volume.key.unwrap();
+    let cluster = meta.identity().cluster().0;
     let kek = fs::read_to_string(kek_file(dev, &key.kek)).unwrap();
     let input = serde_json::json!([kek, key.wrapped, cluster, volume.id, number, block(words)]);
     let ran = run(Command::new(PYTHON).args(["-c", ENCRYPT, &input.to_string()]));
@@ -90,7 +92,8 @@ fn wait_for_block(dev: &Dev, node: &str, wanted: &[u8]) {
 /// All blocks of a sparse file that are not zero.
 fn blocks_of(path: &Path) -> Vec<[u8; 4096]> {
     let file = fs::File::open(path).unwrap();
-    let (mut blocks, mut end) = (Vec::new(), 0);
+    let mut blocks = Vec::new();
+    let mut end = 0;
     while let Ok(start) = seek(&file, SeekFrom::Data(end)) {
         end = seek(&file, SeekFrom::Hole(start)).unwrap().min(start + (4 << 20));
         let mut data = vec![0; (end - start) as usize];

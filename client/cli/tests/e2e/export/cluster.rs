@@ -60,7 +60,8 @@ impl Cluster {
             let stopped = async { drop(stopped.await) };
             cairn_meta::run_on(listener, config, stopped).await.unwrap();
         }));
-        let (nodes, ports) = (Vec::new(), Vec::new());
+        let nodes = Vec::new();
+        let ports = Vec::new();
         let mut cluster = Cluster {
             dir,
             credential,
@@ -142,7 +143,8 @@ impl Cluster {
 
 /// Runs a program to its end, which must be a good one.
 async fn run(program: &str, args: &[&str]) -> String {
-    let (program, args): (String, Vec<String>) = (program.into(), args.iter().map(|arg| arg.to_string()).collect());
+    let program: String = program.into();
+    let args: Vec<String> = args.iter().map(|arg| arg.to_string()).collect();
     tokio::task::spawn_blocking(move || {
         let output = Command::new("timeout")
             .arg("120")
@@ -232,7 +234,8 @@ async fn images_go_in_and_out_over_nbd() {
 
 /// Writes and verifies while `trouble` goes on.
 async fn verify(uri: &str, dir: &Path, seconds: u32) {
-    let (uri, aux) = (format!("--uri={uri}"), format!("--aux-path={}", dir.display()));
+    let uri = format!("--uri={uri}");
+    let aux = format!("--aux-path={}", dir.display());
     let runtime = format!("--runtime={seconds}");
     let args = [
         "--name=verify",
@@ -260,7 +263,8 @@ async fn a_node_may_leave_and_come_back_under_load() {
     }
     let mut cluster = Cluster::start().await;
     let server = cluster.export().await;
-    let (uri, dir) = (cluster.uri(), cluster.dir.path().to_path_buf());
+    let uri = cluster.uri();
+    let dir = cluster.dir.path().to_path_buf();
     let (done, is_done) = tokio::sync::watch::channel(false);
     let load = tokio::spawn(async move {
         while !*is_done.borrow() {

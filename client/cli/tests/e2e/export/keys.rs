@@ -46,7 +46,8 @@ impl Operator {
     /// A new principal with this role, or without a role the next key of one that exists.
     async fn issue(&self, name: &str, role: Option<&str>) -> Credential {
         let key = draw_key();
-        let (public_key, owner) = (key.public().0.to_vec(), name.to_string());
+        let public_key = key.public().0.to_vec();
+        let owner = name.to_string();
         let issued = match role {
             Some(role) => {
                 let request = admin::CreatePrincipalRequest {
@@ -76,10 +77,8 @@ impl Operator {
 
     /// A node that others reach only through a proxy, and so only with TLS.
     async fn node(&self, dir: &Path, name: &str) -> (MetaClient, Tamperer) {
-        let (meta, proxy) = (
-            MetaClient::of(&self.issue(name, Some("node")).await),
-            Tamperer::start().await,
-        );
+        let meta = MetaClient::of(&self.issue(name, Some("node")).await);
+        let proxy = Tamperer::start().await;
         let config = NodeConfig {
             memory: cairn_proto::units::ByteSize(64 << 20),
             name: name.to_string(),
@@ -141,7 +140,8 @@ struct Guest {
 impl Guest {
     /// Writes blocks and reads older ones, without any error, until something has happened and once more.
     fn works_until(&mut self, what: &str, has_happened: impl Fn() -> bool) {
-        let (began, mut is_over) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut is_over = false;
         while !is_over {
             assert!(began.elapsed() < BOUND, "never happened: {what}");
             is_over = has_happened();
@@ -156,15 +156,15 @@ impl Guest {
 
 #[test]
 fn a_guest_gets_no_error_until_its_own_host_is_revoked() {
-    let (dir, runtime) = (tempfile::tempdir().unwrap(), Runtime::new().unwrap());
-    let (operator, socket) = (
-        runtime.block_on(Operator::start(dir.path())),
-        dir.path().join("nbd.sock"),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let runtime = Runtime::new().unwrap();
+    let operator = runtime.block_on(Operator::start(dir.path()));
+    let socket = dir.path().join("nbd.sock");
     let nodes = ["a", "b", "c"].map(|name| runtime.block_on(operator.node(dir.path(), name)));
     let (holder, _export) = runtime.block_on(operator.export(&socket));
     let nbd = Connection::open(&socket, "demo").unwrap();
-    let (mut guest, proxy) = (Guest { nbd, writes: 0 }, &nodes[0].1);
+    let mut guest = Guest { nbd, writes: 0 };
+    let proxy = &nodes[0].1;
     guest.works_until("all nodes are used", || {
         nodes.iter().all(|node| node.1.seen().accepted > 0)
     });
@@ -172,10 +172,8 @@ fn a_guest_gets_no_error_until_its_own_host_is_revoked() {
     // After these rotations no first key is valid any more.
     for process in [&holder].into_iter().chain(nodes.iter().map(|node| &node.0)) {
         let old = process.identity().key();
-        let (name, before) = (
-            old.claims.name.clone(),
-            nodes.each_ref().map(|node| node.1.seen().accepted),
-        );
+        let name = old.claims.name.clone();
+        let before = nodes.each_ref().map(|node| node.1.seen().accepted);
         let new = runtime.block_on(operator.issue(&name, None));
         assert_eq!(process.identity().rotate(&new), Ok(true));
         if name == "holder" {
@@ -201,7 +199,8 @@ fn a_guest_gets_no_error_until_its_own_host_is_revoked() {
     }
 
     let by = Some(admin::volume_selector::By::Name("demo".to_string()));
-    let (volume, size_bytes) = (Some(admin::VolumeSelector { by }), 2 * CHUNK_BYTES);
+    let volume = Some(admin::VolumeSelector { by });
+    let size_bytes = 2 * CHUNK_BYTES;
     let grow = admin::ResizeVolumeRequest {
         force: false,
         volume: volume.clone(),

@@ -66,7 +66,9 @@ impl Tamperer {
         let mut device = TcpStream::connect(target).await?;
         client.set_nodelay(true).and(device.set_nodelay(true))?;
         self.seen().accepted += 1;
-        let (client, device, mut harmed) = (client.split(), device.split(), (false, false));
+        let client = client.split();
+        let device = device.split();
+        let mut harmed = (false, false);
         tokio::select! {
             _ = self.pass(client.0, device.1, true, &mut harmed.0) => {}
             _ = self.pass(device.0, client.1, false, &mut harmed.1) => {}

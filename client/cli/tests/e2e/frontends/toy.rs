@@ -31,7 +31,8 @@ impl Server for Toy {
             volumes: allowed.map(String::from).collect(),
             is_read_only: rights == Rights::Read,
         };
-        let (credential, socket) = (cluster.credential(), cluster.dir().join("toy.sock"));
+        let credential = cluster.credential();
+        let socket = cluster.dir().join("toy.sock");
         let _ = std::fs::remove_file(&socket);
         Toy(Some(
             cluster

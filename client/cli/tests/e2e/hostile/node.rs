@@ -81,7 +81,9 @@ impl Liar {
     async fn lie(&self, sealed: u32) {
         let registered = self.meta.register_node(self.registration.clone()).await.unwrap();
         assert_eq!(registered.devices[0].code, "", "{registered:?}");
-        let (node_id, device, volume_id) = (registered.node_id, &registered.devices[0].id, self.forged.volume_id);
+        let node_id = registered.node_id;
+        let device = &registered.devices[0].id;
+        let volume_id = self.forged.volume_id;
         let devices = vec![internal::DeviceHeartbeat {
             id: device.clone(),
             capacity_bytes: 1 << 30,
@@ -172,7 +174,9 @@ fn a_signed_table_shows_that_the_metadata_is_old() {
     let mut dev = start_with_one_group("64M", &["--metas", "1"]);
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     guest.write(0, &[1; 4096]);
-    let (live, old, line) = (dev.path().join("meta-1"), dev.path().join("old"), dev.kill("meta-1"));
+    let live = dev.path().join("meta-1");
+    let old = dev.path().join("old");
+    let line = dev.kill("meta-1");
     crate::recover::copy(&live, &old);
     dev.restart("meta-1", &line);
     wait_healthy(&dev);

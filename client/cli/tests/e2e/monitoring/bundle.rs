@@ -122,7 +122,8 @@ fn a_bundle_has_all_hosts_and_no_key_no_token_and_no_guest_data() {
 
 /// The export gets tokens, logs all it can, and quotes one of the tokens in an error.
 fn give_the_export_secrets(dev: &Dev) {
-    let (path, token) = (dev.path().join("conf/export.toml"), dev.path().join("token"));
+    let path = dev.path().join("conf/export.toml");
+    let token = dev.path().join("token");
     whole_file::write(&token, 0o600, HTTP_TOKEN).unwrap();
     let mut config = Config::load(&path).unwrap();
     (config.process.http_token_file, config.process.log) = (Some(token), Some("trace".into()));

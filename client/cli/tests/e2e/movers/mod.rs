@@ -44,7 +44,8 @@ impl Model {
 
     /// Writes random bytes, which differ from those before.
     fn write(&mut self, offset: usize, length: usize) {
-        let (mut nbd, part) = (self.connect(), &mut self.bytes[offset..][..length]);
+        let mut nbd = self.connect();
+        let part = &mut self.bytes[offset..][..length];
         Rng::stream(offset as u64, &format!("{} {:?}", self.name, &part[..8])).fill(part);
         for (i, piece) in part.chunks(MIB).enumerate() {
             nbd.write((self.start + offset + i * MIB) as u64, piece);

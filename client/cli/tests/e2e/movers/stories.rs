@@ -50,7 +50,8 @@ fn folder_of(dev: &Dev, volume: &str) -> std::path::PathBuf {
 }
 
 fn a_vanished_series_is_noticed(dev: &Dev) {
-    let (folder, aside) = (folder_of(dev, "first"), dev.path().join("vanished"));
+    let folder = folder_of(dev, "first");
+    let aside = dev.path().join("vanished");
     std::fs::rename(&folder, &aside).unwrap();
     for line in ["backup sweep", "backup verify"] {
         says(dev, 9, line, "backups of `first` are missing");
@@ -137,7 +138,8 @@ fn a_backup_gives_way_to_guests_and_makes_few_requests(dev: &Dev) {
 fn increments(dev: &Dev) {
     let mut vm = create(dev, "inc", 8 * MIB + 512, "--replicas 2 --on-full wait");
     vm.write(8 * MIB, 512);
-    let (first, at_first) = (back_up(dev, &vm), vm.clone());
+    let first = back_up(dev, &vm);
+    let at_first = vm.clone();
     vm.write(4096, 8192);
     vm.discard(MIB + 512, MIB / 2);
     let second = back_up(dev, &vm);

@@ -14,7 +14,8 @@ use super::*;
 
 /// The exit code of a command, and its errors.
 fn outcome(dir: &Path, line: &str) -> (Option<i32>, String) {
-    let (mut command, log) = (Command::new(cairn()), dir.join("stderr"));
+    let mut command = Command::new(cairn());
+    let log = dir.join("stderr");
     command
         .current_dir(dir)
         .args(line.split(' '))
@@ -70,7 +71,8 @@ fn a_service_writes_through_no_link() {
 
 #[test]
 fn free_text_steers_no_terminal_and_forges_no_line() {
-    let (dev, runtime) = (start(), runtime());
+    let dev = start();
+    let runtime = runtime();
     let client = MetaClient::of(&mallory(&dev, "hypervisor,node"));
     let text = || "\x1b[2J\u{9b}\r\u{202e}\nforged".to_string();
     let attach = AttachRequest {

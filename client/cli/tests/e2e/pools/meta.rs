@@ -20,9 +20,12 @@ use crate::support::cluster::says;
 
 #[test]
 fn the_open_calls_of_a_key_have_a_bound_and_a_deadline() {
-    let (dev, runtime) = (start(), runtime());
-    let (credential, _inside) = (mallory(&dev, "observer"), runtime.enter());
-    let (identity, pid) = (Identity::new(&credential), dev.pid("meta-1"));
+    let dev = start();
+    let runtime = runtime();
+    let credential = mallory(&dev, "observer");
+    let _inside = runtime.enter();
+    let identity = Identity::new(&credential);
+    let pid = dev.pid("meta-1");
     let before = resident(pid).unwrap().now;
     for _ in 0..16 {
         let endpoint = Endpoint::from_shared(format!("http://{}", credential.meta[0])).unwrap();
@@ -68,7 +71,8 @@ async fn make_events(client: &MetaClient, count: usize) {
 
 #[test]
 fn a_flood_of_events_pushes_out_nobody_elses_and_no_deletion() {
-    let (dev, runtime) = (start(), runtime());
+    let dev = start();
+    let runtime = runtime();
     let client = MetaClient::of(&mallory(&dev, "provisioner"));
     let file = dev.path().join("mallory.cairn");
     ends(
@@ -108,10 +112,12 @@ fn an_attachment_does_not_queue_behind_a_flood_of_calls() {
     if !tools::available(&[("python3", "python3")]) {
         return;
     }
-    let (mut dev, runtime) = (start(), runtime());
+    let mut dev = start();
+    let runtime = runtime();
     let flooder = MetaClient::of(&mallory(&dev, "provisioner"));
     let export = MetaClient::of(&Credential::load(dev.path().join("operator.cairn")).unwrap());
-    let (mut line, audit_log) = (dev.kill("meta-1"), dev.path().join("leased.log"));
+    let mut line = dev.kill("meta-1");
+    let audit_log = dev.path().join("leased.log");
     line.args.extend(["--audit-log".into(), audit_log.clone().into()]);
     dev.restart("meta-1", &line);
     crate::support::cluster::wait_healthy(&dev);

@@ -100,11 +100,10 @@ impl Hypervisor {
     }
 
     fn write_of_a_mib(&self) -> Message {
-        let (volume, generation) = (self.capability.volume, self.capability.generation);
-        let (range, bytes) = (
-            BlockRange::new(ChunkIndex(0), 0, 256).unwrap(),
-            BlockBuf::zeroed(256).freeze(),
-        );
+        let volume = self.capability.volume;
+        let generation = self.capability.generation;
+        let range = BlockRange::new(ChunkIndex(0), 0, 256).unwrap();
+        let bytes = BlockBuf::zeroed(256).freeze();
         let checksums = cairn_proto::checksum::range_checksums(volume, range, &bytes);
         Message::Write(Write {
             holder: Holder { volume, generation },
@@ -122,12 +121,11 @@ impl Hypervisor {
 #[test]
 fn frames_that_trickle_hold_only_their_keys_share_and_the_log_names_it() {
     let dev = start();
-    let (mallory, mut guest) = (Hypervisor::new(&dev), Connection::open(&dev.socket(), "good").unwrap());
+    let mallory = Hypervisor::new(&dev);
+    let mut guest = Connection::open(&dev.socket(), "good").unwrap();
     guest.write(0, &[7; 4096]);
-    let (mut streams, write) = (
-        Vec::from_iter((0..70).map(|_| mallory.seal(mallory.connect()))),
-        mallory.write_of_a_mib(),
-    );
+    let mut streams = Vec::from_iter((0..70).map(|_| mallory.seal(mallory.connect())));
+    let write = mallory.write_of_a_mib();
     streams.iter_mut().for_each(|stream| send_head(stream, write.clone()));
     let mut has_written = false;
     let is_named = wait_until(BOUND, || {
@@ -152,10 +150,8 @@ fn a_handshake_outlasts_a_flood_from_its_own_address() {
         &host.identity.key(),
         Expect::Keys(host.card.keys().to_vec()),
     );
-    let (mut session, mut socket) = (
-        ClientConnection::new(Arc::new(config), server_name()).unwrap(),
-        connect(),
-    );
+    let mut session = ClientConnection::new(Arc::new(config), server_name()).unwrap();
+    let mut socket = connect();
     socket.set_read_timeout(Some(BOUND)).unwrap();
     session.write_tls(&mut socket).unwrap();
     socket.peek(&mut [0]).unwrap();

@@ -148,7 +148,8 @@ impl TlsExport {
             .cairn(&["volume", "create", "secret", "8M", "--encrypt", "--kek", "absent"]))
         .expect_success();
         self.assert_denied(&self.right, "secret", "yours is not for `secret`");
-        let (ours, mut claims) = (self.authority(), self.claims());
+        let ours = self.authority();
+        let mut claims = self.claims();
 
         // QEMU shows only a certificate whose root it knows.
         let foreign = Authority::new(ClusterId([7; 16]), &ClusterKey([7; 32]));

@@ -66,10 +66,8 @@ fn scrape(dev: &mut Dev, part: &str, metric: &str) {
     fs::write(&path, config.to_toml()).unwrap();
     let line = dev.kill(part);
     dev.restart(part, &line);
-    let (logged, words) = (
-        || fs::read_to_string(&log).unwrap_or_default(),
-        "serving metrics on https://",
-    );
+    let logged = || fs::read_to_string(&log).unwrap_or_default();
+    let words = "serving metrics on https://";
     wait_until(PROGRAM_BOUND, || logged().contains(words));
     let port = port_after(&logged(), words);
 

@@ -74,7 +74,8 @@ fn another_user_needs_the_sockets_group_and_gets_only_its_volumes() {
     assert_eq!(fs::metadata(&socket).unwrap().mode() & 0o777, 0o600);
     assert_refused(&mut write_as(nobody, GROUP, &socket, "vm-b"), "Permission denied");
 
-    let (config, socket) = (dev.path().join("users.toml"), dev.path().join("users.sock"));
+    let config = dev.path().join("users.toml");
+    let socket = dev.path().join("users.sock");
     let section = "[export]\nnbd_unix = 'users.sock'\nsocket_mode = '0666'\n[export.users]\nnobody = ['vm-a*']\n";
     fs::write(
         &config,

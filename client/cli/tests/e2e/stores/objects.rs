@@ -14,7 +14,8 @@ async fn connect(section: &str) -> Arc<dyn ObjectStore> {
 
 /// `NAME:LENGTH` of all pages.
 async fn listed(store: &dyn ObjectStore, prefix: &str) -> Vec<String> {
-    let (mut all, mut after) = (Vec::new(), None::<String>);
+    let mut all = Vec::new();
+    let mut after = None::<String>;
     loop {
         let page = store.list(prefix, after.as_deref()).await.unwrap();
         all.extend(page.objects.iter().map(|it| format!("{}:{}", it.name, it.length)));

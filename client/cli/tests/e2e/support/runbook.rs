@@ -58,7 +58,8 @@ impl Runbook {
 
     #[track_caller]
     fn wait(&self, what: &str, holds: impl Fn(&[Value]) -> bool) -> Vec<Value> {
-        let (mut all, mut last) = (Vec::new(), None);
+        let mut all = Vec::new();
+        let mut last = None;
         let has_held = wait_until(BOUND, || {
             std::thread::sleep(ASK_PAUSE);
             let ran = last.insert(run(self.command(cairn()).args(["health", "list", "--json"])));

@@ -87,7 +87,8 @@ fn a_guest_is_handed_over_and_no_copy_of_it_gets_the_disk() {
     let dir = dev.path().join("x");
     let _there = Export::start(dev.cairn(&["serve", "export", "--dir"]).arg(&dir));
     run(dev.cairn(&["attach", "demo", "--dir"]).arg(&dir)).expect_success();
-    let (here, there) = (dev.vhost_socket("demo"), dir.join("vhost/demo.sock"));
+    let here = dev.vhost_socket("demo");
+    let there = dir.join("vhost/demo.sock");
     let migrate = |source: &mut Vm, target: &Vm| {
         source.migrate_to(target, 1 << 30);
         source.monitor.wait_status("query-migrate", "completed");

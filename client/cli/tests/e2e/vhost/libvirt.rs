@@ -19,7 +19,8 @@ use crate::support::export::Export;
 use crate::support::start;
 
 fn start_export(dev: &Dev) -> Export {
-    let (dir, file) = (dev.path().display(), dev.path().join("x.toml"));
+    let dir = dev.path().display();
+    let file = dev.path().join("x.toml");
     let common = fs::read_to_string(dev.path().join("cairn.toml")).unwrap();
     let own = format!("[export]\nlibvirt = true\ndir = '{dir}/x'\nhelper_socket = '{dir}/freeze.sock'");
     fs::write(&file, format!("{common}\n{own}\n")).unwrap();

@@ -45,11 +45,10 @@ pub(super) fn connect_again(connect: impl Fn() -> Result<Client, String>) -> Cli
 fn send_all(client: &mut Client, disk: &[u8], rng: &mut Rng) -> Vec<Sent> {
     let send = |slot| {
         let first = rng.index(STRIPE_BYTES / 512);
-        let (offset, bytes) = (
-            slot * STRIPE_BYTES + first * 512,
-            512 * (1 + rng.index(STRIPE_BYTES / 512 - first)),
-        );
-        let (request, mut content) = (*rng.pick(&KINDS), vec![0; bytes]);
+        let offset = slot * STRIPE_BYTES + first * 512;
+        let bytes = 512 * (1 + rng.index(STRIPE_BYTES / 512 - first));
+        let request = *rng.pick(&KINDS);
+        let mut content = vec![0; bytes];
         rng.fill(client.buffer(slot));
         match request {
             Request::Read => content.copy_from_slice(&disk[offset..][..bytes]),
@@ -94,7 +93,9 @@ pub(super) fn ask(client: &mut Client, request: Request, offset: u64, bytes: usi
 #[test]
 fn many_queues_read_what_they_wrote_through_disconnects_and_growth() {
     let dev = start(&["demo:16M"]);
-    let (mut disk, mut rng, mut client) = (vec![0; SLOTS * STRIPE_BYTES], Rng::new(25), connect(&dev));
+    let mut disk = vec![0; SLOTS * STRIPE_BYTES];
+    let mut rng = Rng::new(25);
+    let mut client = connect(&dev);
     for round in 1..=48 {
         let all = send_all(&mut client, &disk, &mut rng);
         if round % 6 > 0 {
@@ -110,7 +111,8 @@ fn many_queues_read_what_they_wrote_through_disconnects_and_growth() {
         wait_all(&mut client, None);
         drop(client);
         client = connect(&dev);
-        let (found, mut done) = (read_all(&mut client), disk.clone());
+        let found = read_all(&mut client);
+        let mut done = disk.clone();
         for sent in all {
             done[sent.offset..][..sent.content.len()].copy_from_slice(&sent.content);
         }

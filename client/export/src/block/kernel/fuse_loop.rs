@@ -35,7 +35,8 @@ pub(super) fn create(device: &Device, socket: UnixStream, scratch: &Path) -> io:
 }
 
 fn create_on(device: &Device, socket: UnixStream, file: &Path) -> io::Result<PathBuf> {
-    let (read_only, socket) = (device.read_only.then_some("-r"), OwnedFd::from(socket));
+    let read_only = device.read_only.then_some("-r");
+    let socket = OwnedFd::from(socket);
     let started = Command::new("nbdfuse")
         .args(read_only)
         .arg(file)

@@ -41,7 +41,8 @@ impl Family {
         request.extend([command, 1, 0, 0]);
         request.extend(attributes);
         write(&self.socket, &request)?;
-        let (mut answer, mut buf) = (Vec::new(), [0; NETLINK_BYTES_MAX]);
+        let mut answer = Vec::new();
+        let mut buf = [0; NETLINK_BYTES_MAX];
         loop {
             let count = retry_on_intr(|| read(&self.socket, &mut buf[..]))?;
             let message = &buf[..count];

@@ -181,7 +181,8 @@ impl Connection {
             Caller::Tcp(_) => None,
         };
         let guest = cx.name_guest(self.id.as_deref(), process, self.caller);
-        let (mode, name) = (claim_mode(&guest, self.is_remote()), &volume.name);
+        let mode = claim_mode(&guest, self.is_remote());
+        let name = &volume.name;
         if mode == ClaimMode::Direct && !self.export.is_read_only(name) {
             let who = &guest.words;
             tracing::warn!("{who} has connected, and can take back a disk that it has lost: let it open `{name}:ID`");

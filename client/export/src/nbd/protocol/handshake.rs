@@ -493,7 +493,8 @@ impl Handshake {
         } else {
             option::LIST_META_CONTEXT
         };
-        let (mut out, mut contexts) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut contexts = Vec::new();
         for (context, data) in question.answer(bitmaps) {
             put_reply(&mut out, option, option_reply::META_CONTEXT, &data);
             contexts.push(context);

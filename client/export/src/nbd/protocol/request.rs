@@ -78,7 +78,8 @@ impl RequestHeader {
             return Err(refused(Errno::Perm, "the export is read-only"));
         }
         self.check_place(export)?;
-        let (offset, length) = (self.offset, u64::from(self.length));
+        let offset = self.offset;
+        let length = u64::from(self.length);
         Ok(Some(match self.command {
             command::READ if self.length > PAYLOAD_BYTES_MAX => {
                 let errno = if negotiated.structured {

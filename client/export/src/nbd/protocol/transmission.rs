@@ -356,7 +356,8 @@ impl Transmission {
     }
 
     fn admit(&mut self, header: &RequestHeader, mut op: VolumeOp) -> Input {
-        let (shape, cost) = (self.shape(header), cost(header));
+        let shape = self.shape(header);
+        let cost = cost(header);
         if let ReplyShape::BlockStatus(shape) = shape {
             op = self.negotiated.contexts[0].op(shape.offset, shape.length.into());
         }

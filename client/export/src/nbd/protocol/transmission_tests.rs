@@ -136,7 +136,8 @@ fn a_session_with_simple_replies_byte_for_byte() {
 fn a_session_with_structured_replies_byte_for_byte() {
     let mut t = start(true, TransmissionLimits::default());
     let read = b"\x25\x60\x95\x13\0\0\0\0cookie-1\0\0\0\0\0\0\x10\0\0\0\x30\0";
-    let (data, zero) = (Bytes::from(vec![5; 4096]), Bytes::from(vec![0; 4096]));
+    let data = Bytes::from(vec![5; 4096]);
+    let zero = Bytes::from(vec![0; 4096]);
     let pieces = VolumeReply::Read(vec![data.clone(), zero.clone(), zero]);
     let mut expected = b"\x66\x8e\x33\xef\0\0\0\x01cookie-1\0\0\x10\x08\0\0\0\0\0\0\x10\0".to_vec();
     expected.extend(&data);

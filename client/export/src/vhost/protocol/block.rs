@@ -96,7 +96,8 @@ pub(super) fn status_address(chain: &Chain) -> Result<u64, Broken> {
 /// change it at any time and every replica must get the same bytes (rule 1).
 pub(super) fn parse<M: Memory>(memory: &GuestMemory<M>, chain: &Chain) -> Result<Request, Status> {
     let header = fields(memory, chain, 0)?;
-    let (kind, sector) = (header as u32, (header >> 64) as u64);
+    let kind = header as u32;
+    let sector = (header >> 64) as u64;
     let offset_of = |sector: u64| sector.checked_mul(SECTOR_BYTES).ok_or(Status::IoError);
     let sent = length(&chain.readable) - HEADER_BYTES;
     let op = match kind {
@@ -105,7 +106,8 @@ pub(super) fn parse<M: Memory>(memory: &GuestMemory<M>, chain: &Chain) -> Result
             length: data_length(length(&chain.writable) - 1)?,
         },
         WRITE => {
-            let (offset, bytes) = (offset_of(sector)?, data_length(sent)? as usize);
+            let offset = offset_of(sector)?;
+            let bytes = data_length(sent)? as usize;
             let mut buffer = BlockBuf::to_be_filled(bytes.div_ceil(BLOCK_BYTES));
             gather(memory, &chain.readable, HEADER_BYTES, &mut buffer[..bytes])?;
             let mut data = buffer.freeze();
@@ -116,7 +118,8 @@ pub(super) fn parse<M: Memory>(memory: &GuestMemory<M>, chain: &Chain) -> Result
         GET_ID => return Ok(Request::Serial),
         DISCARD | WRITE_ZEROES if sent == RANGE_BYTES => {
             let raw = fields(memory, chain, HEADER_BYTES)?;
-            let (offset, length) = (offset_of(raw as u64)?, u64::from((raw >> 64) as u32) * SECTOR_BYTES);
+            let offset = offset_of(raw as u64)?;
+            let length = u64::from((raw >> 64) as u32) * SECTOR_BYTES;
             match (kind, (raw >> 96) as u32) {
                 (DISCARD, 0) => VolumeOp::Discard { offset, length },
                 (WRITE_ZEROES, flags @ (0 | MAY_UNMAP)) => VolumeOp::WriteZeroes {
@@ -167,7 +170,9 @@ pub(super) fn scatter<M: Memory>(
     pieces: &[impl AsRef<[u8]>],
 ) -> Result<u32, Fault> {
     let mut segments = chain.writable.iter();
-    let (mut address, mut room, mut written) = (0, 0, 0);
+    let mut address = 0;
+    let mut room = 0;
+    let mut written = 0;
     for piece in pieces {
         let mut piece = piece.as_ref();
         while !piece.is_empty() {

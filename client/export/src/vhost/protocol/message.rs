@@ -107,7 +107,9 @@ impl Header {
     /// The header has an unsupported version, belongs to a reply, or announces a payload that is too long.
     pub fn decode(bytes: &[u8]) -> Result<Header, Violation> {
         let mut reader = Reader::new(bytes);
-        let (request, flags, payload_bytes) = (reader.u32()?, reader.u32()?, reader.u32()? as usize);
+        let request = reader.u32()?;
+        let flags = reader.u32()?;
+        let payload_bytes = reader.u32()? as usize;
         if flags & (VERSION_MASK | IS_REPLY) != VERSION || payload_bytes > PAYLOAD_BYTES_MAX {
             return Err(Violation("a header makes no sense; is this an NBD client?"));
         }
@@ -198,7 +200,8 @@ impl Message {
             6 => Message::SetLogBase(Window::decode(reader)?),
             8 => Message::SetVringNum(ring(reader.u32()?)?, ring_size(reader.u32()?)?),
             9 => {
-                let (number, _flags) = (ring(reader.u32()?)?, reader.u32()?);
+                let number = ring(reader.u32()?)?;
+                let _flags = reader.u32()?;
                 Message::SetVringAddr(number, [reader.u64()?, reader.u64()?, reader.u64()?])
             }
             10 => Message::SetVringBase(ring(reader.u32()?)?, reader.u32()? as u16),
@@ -217,12 +220,14 @@ impl Message {
                 _ => return Err(Violation("it reads beyond the configuration space")),
             },
             31 => {
-                let (_bytes, _offset) = (reader.u64()?, reader.u64()?);
+                let _bytes = reader.u64()?;
+                let _offset = reader.u64()?;
                 let (rings, ring_size) = rings_of_marks(reader)?;
                 Message::GetInflightFd { rings, ring_size }
             }
             32 => {
-                let (window, (rings, ring_size)) = (Window::decode(reader)?, rings_of_marks(reader)?);
+                let window = Window::decode(reader)?;
+                let (rings, ring_size) = rings_of_marks(reader)?;
                 if window.bytes < marks::bytes_for(rings, ring_size) {
                     return Err(Violation("the memory for requests in flight is too small"));
                 }

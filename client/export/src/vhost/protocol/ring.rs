@@ -165,7 +165,9 @@ impl Ring {
             head,
             ..Chain::default()
         };
-        let (mut table, mut entries, mut is_indirect) = (self.layout.descriptors, u64::from(self.layout.size), false);
+        let mut table = self.layout.descriptors;
+        let mut entries = u64::from(self.layout.size);
+        let mut is_indirect = false;
         let mut index = head;
         for _ in 0..=RING_SIZE_MAX {
             if u64::from(index) >= entries {
@@ -174,8 +176,10 @@ impl Ring {
             let mut raw = [0; DESCRIPTOR_BYTES as usize];
             memory.read(table + DESCRIPTOR_BYTES * u64::from(index), &mut raw)?;
             let raw = u128::from_le_bytes(raw);
-            let (address, bytes, flags, next) =
-                (raw as u64, (raw >> 64) as u32, (raw >> 96) as u16, (raw >> 112) as u16);
+            let address = raw as u64;
+            let bytes = (raw >> 64) as u32;
+            let flags = (raw >> 96) as u16;
+            let next = (raw >> 112) as u16;
             address.checked_add(bytes.into()).ok_or(Fault)?;
             if flags & IS_INDIRECT != 0 {
                 if std::mem::replace(&mut is_indirect, true) {

@@ -13,7 +13,8 @@ impl Group {
     /// possible or not allowed.
     pub(crate) fn start_fetch(&mut self, cx: &mut Context, target: Slot, job: u64) -> bool {
         let state = &self.replicas[target].jobs[&job];
-        let (from, to) = (self.replicas[state.source].member, self.replicas[target].member);
+        let from = self.replicas[state.source].member;
+        let to = self.replicas[target].member;
 
         // Don't fetch before the group is served: guests are waiting, and a hung source would get the target skipped.
         if !self.phase.is_serving() || cx.members.is_cut((from, to), cx.now) {
@@ -32,7 +33,8 @@ impl Group {
     /// Builds the `Fetch` request for a copy job; `None` if the target can't fetch from the job's source.
     pub(super) fn fetch_of(&self, cx: &Context, target: Slot, job: u64) -> Option<Fetch> {
         let state = &self.replicas[target].jobs[&job];
-        let (from, to) = (self.member_at(state.source), self.member_at(target));
+        let from = self.member_at(state.source);
+        let to = self.member_at(target);
         let source = &cx.members[from];
         if !cx.members[to].can_fetch || from == to {
             return None;
@@ -77,7 +79,9 @@ impl Group {
         let Some(state) = self.replicas[target].jobs.get(&job) else {
             return;
         };
-        let (layer, range, given_up) = (state.layer, state.range, state.given_up);
+        let layer = state.layer;
+        let range = state.range;
+        let given_up = state.given_up;
         let pair = (self.replicas[state.source].member, self.replicas[target].member);
         if failed.kind == FailureKind::PeerUnreachable && !given_up {
             cx.note_cut(pair, failed);

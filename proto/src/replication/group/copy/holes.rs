@@ -120,7 +120,9 @@ impl Group {
         let limits = cx.limits;
         let replica = &mut self.replicas[target];
         let Some(asked) = replica.jobs.get(&job) else { return };
-        let (layer, range, source) = (asked.layer, asked.range, asked.source);
+        let layer = asked.layer;
+        let range = asked.range;
+        let source = asked.source;
         let survey = Survey::of(layer, range, page).filter(|_| replica.joined);
         let Some(Survey { holes, mut end }) = survey else {
             return self.copy_lost(cx, target, job);
@@ -206,7 +208,8 @@ mod tests {
 
     #[test]
     fn a_list_tells_the_holes_of_a_range_and_what_it_leaves_out_was_never_written() {
-        let (zero, data) = (state(Content::Zero, 7), state(Content::Data(Checksum(1)), 8));
+        let zero = state(Content::Zero, 7);
+        let data = state(Content::Data(Checksum(1)), 8);
         let runs = [
             (range(90, 20), zero),
             (range(110, 5), zero),

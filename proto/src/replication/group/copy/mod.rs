@@ -102,7 +102,8 @@ impl Group {
         replica.resync = false;
         replica.trust();
         if std::mem::take(&mut replica.told_behind) {
-            let (group, device) = (self.index, cx.members[replica.member].device);
+            let group = self.index;
+            let device = cx.members[replica.member].device;
             cx.notice(Notice::CaughtUp { group, device });
             cx.look_at_views_soon();
         }
@@ -210,7 +211,9 @@ impl Group {
         let Some(state) = self.replicas[target].jobs.get(&job) else {
             return;
         };
-        let (layer, range, source) = (state.layer, state.range, state.source);
+        let layer = state.layer;
+        let range = state.range;
+        let source = state.source;
         if !self.replicas[target].joined || answer.blocks.len() != range.count() as usize {
             return self.copy_lost(cx, target, job);
         }

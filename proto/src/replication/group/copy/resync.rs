@@ -40,7 +40,8 @@ impl Group {
     /// expected.
     pub(super) fn go_on_compare(&mut self, cx: &mut Context, target: Slot) -> bool {
         let refusing = self.slots(|replica| replica.health.refuses.is_some());
-        let (silent, given_up) = (self.slots(|replica| replica.silent), self.given_up(cx));
+        let silent = self.slots(|replica| replica.silent);
+        let given_up = self.given_up(cx);
         let usable = |replica: &Replica| replica.joined && replica.is_complete() && !replica.behind;
         let complete = self.slots(usable).and(self.readable()).and(self.sources());
         let sources = complete.minus(silent);
@@ -118,13 +119,17 @@ impl Group {
 
     /// Marks a segment of blocks as dirty on `target` if it differs from the source there.
     fn note_difference(&mut self, cx: &mut Context, target: Slot, compare: &Compare, segment: &Segment) {
-        let (layer, range, source, mut own) = (segment.layer, segment.range, segment.states[0], segment.states[1]);
+        let layer = segment.layer;
+        let range = segment.range;
+        let source = segment.states[0];
+        let mut own = segment.states[1];
         if own == BlockState::ABSENT && source.version <= compare.above {
             // The source listed the block only because it is damaged there. The target has that version.
             own.version = source.version;
         }
         self.lost.saw(layer, range, source.version);
-        let (is_lost, is_settled) = (self.lost.intersects(layer, range), self.is_base_final());
+        let is_lost = self.lost.intersects(layer, range);
+        let is_settled = self.is_base_final();
         let replica = &mut self.replicas[target];
         if source.content == Content::Damaged && is_lost {
             // No member has a good copy of the block, except perhaps the target.

@@ -25,7 +25,8 @@ impl World {
             120..165 => {
                 // The last two holders have guests; older ones are zombies that went quiet.
                 let h = self.holders.len() - 1 - usize::from(self.holders.len() > 1 && self.random.one_in(4));
-                let (range, write) = (self.any_range(), !self.random.one_in(3));
+                let range = self.any_range();
+                let write = !self.random.one_in(3);
                 self.submit(h, range, write);
             }
             165..180 => self.connect(h, d),
@@ -58,7 +59,8 @@ impl World {
                 self.meta.answer(generation, &ask);
             }
             199 if faults.fetch && faults.disconnects && d != 0 => {
-                let (from, to) = (d, self.random.below(self.devices.len() as u64) as usize);
+                let from = d;
+                let to = self.random.below(self.devices.len() as u64) as usize;
                 if !self.cut.remove(&(from, to)) {
                     self.cut.insert((from, to));
                 }
@@ -96,7 +98,8 @@ impl World {
 
     /// Lets a device say what it can't read; it arrives after what is on its way.
     pub(in crate::replication::tests) fn tell_damage(&mut self, h: usize, d: usize) {
-        let (volume, generation) = (VOLUME, self.holders[h].generation);
+        let volume = VOLUME;
+        let generation = self.holders[h].generation;
         let holder = Attachment { volume, generation };
         if !self.holders[h].links[d].up || self.devices[d].seal != generation {
             return;

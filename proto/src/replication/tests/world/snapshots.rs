@@ -24,7 +24,8 @@ pub(in crate::replication::tests) struct Leader {
 impl World {
     /// Gives the last holder a task with meta's views.
     pub(in crate::replication::tests) fn task(&mut self, step: Step) {
-        let (generation, views) = (self.meta.generation, self.meta.lineage.views.clone());
+        let generation = self.meta.generation;
+        let views = self.meta.lineage.views.clone();
         let task = Task {
             volume: VOLUME,
             generation,

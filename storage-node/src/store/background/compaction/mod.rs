@@ -489,7 +489,8 @@ enum Added {
 
 impl Move {
     fn add_to_batch(&mut self, cx: &mut Context, checkpoints: &Checkpoints, building: &mut Building) -> Added {
-        let (at, key) = (self.at, self.at.key());
+        let at = self.at;
+        let key = self.at.key();
         if cx.index.check_view(key).is_err() || at.pages().any(|page| is_widely_shared(&cx.index, page)) {
             return Added::Never;
         }
@@ -562,7 +563,9 @@ fn is_fragmented(blocks: u32, extents: u32) -> bool {
 
 /// Returns the number of device blocks in `places` and the number of contiguous extents that they form.
 fn extents(places: impl Iterator<Item = u64>) -> (u32, u32) {
-    let (mut blocks, mut extents, mut last) = (0, 0, None);
+    let mut blocks = 0;
+    let mut extents = 0;
+    let mut last = None;
     for place in places {
         extents += u32::from(last.is_none_or(|last: u64| last + 1 != place));
         last = Some(place);

@@ -168,7 +168,8 @@ impl Choice {
 impl Compaction {
     /// Whether regions are being cleared, or should be, to create long free runs for large writes.
     pub(crate) fn wants_clearing(&self, cx: &Context) -> bool {
-        let (long, spared) = (cx.space.allocator.long_blocks(), cx.space.allocator.spared_max());
+        let long = cx.space.allocator.long_blocks();
+        let spared = cx.space.allocator.spared_max();
         let is_low = long < spared / 2 && spared >= u64::from(cx.limits.region_blocks);
         let has_rested = cx.io.counters.blocks_written >= self.demand.rests_until;
         cx.io.failed().is_none() && (self.demand.for_writes.is_some() || (is_low && has_rested))

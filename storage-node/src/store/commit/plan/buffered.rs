@@ -22,7 +22,8 @@ impl Planner<'_> {
         else {
             return None;
         };
-        let (blocks, limits) = (at.range.count(), &self.cx.limits);
+        let blocks = at.range.count();
+        let limits = &self.cx.limits;
         let beside = || building.ranges.blocks_in_chunk(&at);
         if blocks > BUFFERED_BLOCKS_MAX
             || self.cx.full_volumes.contains(&at.group.volume)

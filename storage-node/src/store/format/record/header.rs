@@ -169,7 +169,9 @@ impl BatchHeader {
             uuid: DeviceUuid(reader.array()?),
             incarnation: Incarnation(reader.u64()?),
         };
-        let (seq, checkpoint, previous_crc) = (reader.u64()?, reader.u64()?, reader.u32()?);
+        let seq = reader.u64()?;
+        let checkpoint = reader.u64()?;
+        let previous_crc = reader.u32()?;
         let body = reader.count("body", body_capacity(count.clamp(1, RECORD_PAGES_MAX)))?;
         let records = reader.u32()?;
         let next = get_place(&mut reader)?;
@@ -179,7 +181,8 @@ impl BatchHeader {
         let places: Vec<u64> = (0..count).map(|_| get_place(&mut reader)).collect::<Result<_, _>>()?;
         places.iter().try_for_each(|place| check_place(*place, end))?;
         reader.zeroes(AHEAD_FIELD - PLACES_FIELD - count * PLACE_BYTES)?;
-        let (next_run, run_left) = (get_place(&mut reader)?, reader.u32()?);
+        let next_run = get_place(&mut reader)?;
+        let run_left = reader.u32()?;
         let ahead = LogAhead {
             next,
             run_left,

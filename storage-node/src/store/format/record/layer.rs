@@ -18,7 +18,8 @@ pub(crate) fn encode_floor(out: &mut impl Put, group: GroupId, layer: Layer, chu
 }
 
 pub(crate) fn decode_floor(reader: &mut Reader<'_>) -> Result<Record, DecodeError> {
-    let (group, layer) = (get_group(reader)?, Layer(reader.u32()?));
+    let group = get_group(reader)?;
+    let layer = Layer(reader.u32()?);
     let chunk = ChunkIndex(reader.u32()?);
     reader.zeroes(4)?;
     Ok(Record::Floor {

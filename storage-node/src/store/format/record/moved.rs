@@ -27,7 +27,9 @@ pub(crate) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<Record, Decode
     let blocks = check_blocks(&at.range)?;
     let moves = (0..blocks)
         .map(|_| {
-            let (from, to, checksum) = (get_place(reader)?, get_place(reader)?, Checksum(reader.u32()?));
+            let from = get_place(reader)?;
+            let to = get_place(reader)?;
+            let checksum = Checksum(reader.u32()?);
             check_place(from, end)?;
             check_place(to, end)?;
             Ok(Moved { from, to, checksum })

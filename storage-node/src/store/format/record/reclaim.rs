@@ -21,7 +21,8 @@ pub(crate) fn encode(out: &mut impl Put, key: ChunkKey, pages: &RangeInclusive<u
 
 pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<(ChunkKey, RangeInclusive<u8>), DecodeError> {
     let key = ChunkKey::lowest(get_group(reader)?, ChunkIndex(reader.u32()?));
-    let (first, last) = (reader.u8()?, reader.u8()?);
+    let first = reader.u8()?;
+    let last = reader.u8()?;
     reader.zeroes(2)?;
     if first > last || u32::from(last) >= PAGES_PER_CHUNK {
         return Err(DecodeError::Invalid("pages"));

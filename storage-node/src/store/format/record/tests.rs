@@ -189,10 +189,8 @@ fn record() -> impl Strategy<Value = Record> {
             whole: vec![(group.index, version)]
         }),
         (group(), any::<u32>(), 0..64u8, 0..64u8, 0..4).prop_map(|(group, chunk, one, other, kind)| {
-            let (key, pages) = (
-                ChunkKey::lowest(group, ChunkIndex(chunk)),
-                one.min(other)..=one.max(other),
-            );
+            let key = ChunkKey::lowest(group, ChunkIndex(chunk));
+            let pages = one.min(other)..=one.max(other);
             match kind {
                 0 => Record::Reclaim { key, pages },
                 1 => Record::Remove { key, pages },

@@ -86,10 +86,8 @@ impl Change {
     }
 
     fn checked_range(&self) -> Option<BlockRange> {
-        let (start, count) = (
-            self.bits % BLOCKS_PER_CHUNK,
-            (self.bits >> BLOCK_BITS) % BLOCKS_PER_CHUNK + 1,
-        );
+        let start = self.bits % BLOCKS_PER_CHUNK;
+        let count = (self.bits >> BLOCK_BITS) % BLOCKS_PER_CHUNK + 1;
         BlockRange::new(self.chunk, start, count)
     }
 
@@ -149,7 +147,8 @@ pub(super) fn decode_block(block: &[u8], home: Home) -> Option<Vec<Change>> {
 
 /// Returns the bitmask of the index pages that `range` overlaps.
 pub(crate) fn pages_mask(range: BlockRange) -> u64 {
-    let (first, last) = (page_of(range.start()), page_of(range.end() - 1));
+    let first = page_of(range.start());
+    let last = page_of(range.end() - 1);
     (u64::MAX >> (63 - (last - first))) << first
 }
 
@@ -157,8 +156,10 @@ pub(crate) fn pages_mask(range: BlockRange) -> u64 {
 /// highest version wins. No change may be a `Kind::Look`.
 pub(crate) fn newest_of(mut changes: Vec<Change>) -> Vec<(BlockRange, BlockState)> {
     changes.sort_unstable_by_key(|change| change.range().start());
-    let (mut found, mut covering) = (Vec::with_capacity(changes.len()), BinaryHeap::new());
-    let (mut at, mut next) = (0, 0);
+    let mut found = Vec::with_capacity(changes.len());
+    let mut covering = BinaryHeap::new();
+    let mut at = 0;
+    let mut next = 0;
     loop {
         let start_of = |index: usize| changes.get(index).map(|change| change.range().start());
         while start_of(next).is_some_and(|start| start <= at) {

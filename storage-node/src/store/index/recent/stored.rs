@@ -63,15 +63,18 @@ impl RecentEntry {
     pub(crate) fn decode(number: u8, body: &mut Reader<'_>, end: u64) -> Result<RecentEntry, DecodeError> {
         match number {
             RecentEntry::GROUP => {
-                let (id, number) = (get_group(body)?, GroupNumber::decode(body)?);
-                let (floor, stable) = (Version::from_bits(body.u64()?), Version::from_bits(body.u64()?));
+                let id = get_group(body)?;
+                let number = GroupNumber::decode(body)?;
+                let floor = Version::from_bits(body.u64()?);
+                let stable = Version::from_bits(body.u64()?);
                 Ok(RecentEntry::Group(id, number, Group { floor, stable }))
             }
             RecentEntry::DAMAGED => Ok(RecentEntry::Damaged(ChunkKey::decode(body)?, body.u64()?)),
             _ => {
                 let mut homes = Vec::new();
                 while body.remaining() > 0 && homes.len() < RECENT_SEGMENT_BLOCKS_MAX {
-                    let (place, crc) = (get_place(body)?, body.u32()?);
+                    let place = get_place(body)?;
+                    let crc = body.u32()?;
                     check_place(place, end)?;
                     homes.push(Home { place, crc });
                 }
@@ -129,7 +132,8 @@ impl Recent {
     /// Encodes the unwritten changes for a starting checkpoint. Returns the blocks to write, each with a device
     /// location taken from `places`.
     pub(crate) fn store(&mut self, mut places: impl Iterator<Item = u64>) -> Vec<(u64, Bytes)> {
-        let (mut blocks, mut stale) = (Vec::new(), Vec::new());
+        let mut blocks = Vec::new();
+        let mut stale = Vec::new();
         for segment in self.segments_mut() {
             let (first, changes) = segment.unwritten();
             let encoded: Vec<_> = changes.chunks(CHANGES_PER_BLOCK).map(encode_block).collect();

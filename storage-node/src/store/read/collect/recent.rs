@@ -37,7 +37,9 @@ impl Listing<'_> {
     }
 
     fn list_news(&mut self, index: &Index, request: &CollectRequest, key: ChunkKey, news: News) -> Result<(), Stop> {
-        let (chunk, layer, asked) = (key.chunk, key.layer, request.blocks_in(key));
+        let chunk = key.chunk;
+        let layer = key.layer;
+        let asked = request.blocks_in(key);
         let cursor = |block| Cursor { chunk, layer, block };
         let exact = newest_of(news.exact);
         let mut page = 0;
@@ -47,8 +49,10 @@ impl Listing<'_> {
                 .trailing_ones()
                 .max(rest.trailing_zeros())
                 .min(PAGES_PER_CHUNK - page);
-            let (start, end) = (page * PAGE_ENTRIES, (page + pages) * PAGE_ENTRIES);
-            let (start, end) = (start.max(asked.start), end.min(asked.end));
+            let start = page * PAGE_ENTRIES;
+            let end = (page + pages) * PAGE_ENTRIES;
+            let start = start.max(asked.start);
+            let end = end.min(asked.end);
             page += pages;
             let Some(part) = BlockRange::new(chunk, start, end.saturating_sub(start)) else {
                 continue;

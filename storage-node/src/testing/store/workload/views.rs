@@ -56,10 +56,8 @@ impl Workload {
         self.view = Some(view);
         if prng.chance(1, 6) {
             let (chunk, start, count) = self.place(prng);
-            let (at, apply) = (
-                range(chunk, start, count),
-                Apply::Resync(Generation::new(self.generation + 1).expect("small numbers")),
-            );
+            let at = range(chunk, start, count);
+            let apply = Apply::Resync(Generation::new(self.generation + 1).expect("small numbers"));
             return if prng.chance(1, 2) {
                 self.copy(prng, view.layer, at, apply)
             } else {

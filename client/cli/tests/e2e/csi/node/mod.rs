@@ -110,7 +110,8 @@ fn assert_fills(statistics: &NodeGetVolumeStatsResponse, size: i64) {
 
 /// Those that need no export are in `specification.rs`.
 fn bad_requests_get_their_codes(rig: &Rig) {
-    let (csi, disk) = (&rig.csi, rig.disk("bad", ""));
+    let csi = &rig.csi;
+    let disk = rig.disk("bad", "");
     let reader = disk.used_as("ext4", Mode::MultiNodeReaderOnly);
     csi.refuses(&reader.stage(), FailedPrecondition, "no file system yet");
     ends(&rig.dev, 0, "volume delete bad --yes");
@@ -120,7 +121,9 @@ fn bad_requests_get_their_codes(rig: &Rig) {
 }
 
 fn a_second_call_must_fit_the_first(rig: &Rig) {
-    let (csi, disk, other) = (&rig.csi, rig.disk("fit", ""), rig.disk("stranger", ""));
+    let csi = &rig.csi;
+    let disk = rig.disk("fit", "");
+    let other = rig.disk("stranger", "");
     let begun = Instant::now();
     csi.send(&disk.stage()).unwrap();
     csi.send(&disk.publish("a")).unwrap();
@@ -262,10 +265,8 @@ fn c4_a_new_pod_gets_no_dead_mount(rig: &mut Rig) {
 
 /// The families of real pods are in `.ci/platforms/steps/kube-pods`.
 fn c5_c6_raw_writers_share_a_device_and_readers_get_another(rig: &Rig) {
-    let (csi, disk) = (
-        &rig.csi,
-        rig.disk("raw", "raw").used_as("raw", Mode::MultiNodeMultiWriter),
-    );
+    let csi = &rig.csi;
+    let disk = rig.disk("raw", "raw").used_as("raw", Mode::MultiNodeMultiWriter);
     csi.twice(&disk.stage());
     let pod = ["namespace", "name", "uid"]
         .map(|it| format!("csi.storage.k8s.io/pod.{it}=x"))
@@ -288,7 +289,8 @@ fn c5_c6_raw_writers_share_a_device_and_readers_get_another(rig: &Rig) {
 }
 
 fn c9_a_larger_clone_fills_its_device_beside_its_origin(rig: &Rig, kind: &str) {
-    let (origin, name) = (rig.disk(kind, kind), format!("{kind}-clone"));
+    let origin = rig.disk(kind, kind);
+    let name = format!("{kind}-clone");
     rig.up(&origin);
     rig.sh(&format!("put {kind}.a origin"));
     let id = rig
@@ -311,7 +313,8 @@ fn c9_a_larger_clone_fills_its_device_beside_its_origin(rig: &Rig, kind: &str) {
 /// Repeats a call with a short deadline, until the answer has these words.
 #[track_caller]
 fn await_pending(rig: &Rig, request: &impl Rpc, words: &str) {
-    let (mut hasty, mut answer) = (Client::connect(&rig.socket), None);
+    let mut hasty = Client::connect(&rig.socket);
+    let mut answer = None;
     // The plugin answers in the last quarter, and an emulated one needs longer for that.
     hasty.timeout = Duration::from_secs(if rig.has_nbd() { 4 } else { 1 });
     let is_said = wait_until(READY_BOUND, || {
@@ -322,7 +325,8 @@ fn await_pending(rig: &Rig, request: &impl Rpc, words: &str) {
 }
 
 fn c10_a_slow_call_says_why_and_holds_up_no_other_volume(rig: &Rig) {
-    let (slow, fast) = (rig.disk("slow", "xfs"), rig.disk("fast", "ext4"));
+    let slow = rig.disk("slow", "xfs");
+    let fast = rig.disk("fast", "ext4");
     rig.sh("mkfifo /run/go; wrap mkfs.xfs 'cat /run/go'");
     await_pending(rig, &slow.stage(), "waits for mkfs.xfs");
     await_pending(rig, &slow.unstage(), "NodeStageVolume");
@@ -334,7 +338,8 @@ fn c10_a_slow_call_says_why_and_holds_up_no_other_volume(rig: &Rig) {
 
 /// One of them has never started: the export still works on its stage, and must then keep no device.
 fn c10_pods_end_without_meta(rig: &mut Rig) {
-    let (running, waiting) = (rig.disk("running", "ext4"), rig.disk("waiting", "ext4"));
+    let running = rig.disk("running", "ext4");
+    let waiting = rig.disk("waiting", "ext4");
     rig.up(&running);
     process::freeze(rig.dev.pid("meta-1"));
     rig.sh("echo cached >/mnt/running.a/file");

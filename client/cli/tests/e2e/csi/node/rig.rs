@@ -95,10 +95,8 @@ impl Rig {
 
     fn try_sh(&self, script: &str) -> Result<String, String> {
         let script = format!("source {TESTS}/csi/node/plugin.sh\n{script}");
-        let (programs, dev) = (
-            Path::new(cairn()).parent().unwrap().display(),
-            self.dev.path().display(),
-        );
+        let programs = Path::new(cairn()).parent().unwrap().display();
+        let dev = self.dev.path().display();
         match &self.machine {
             Machine::Guest(host) => host.try_sh(&format!("driver=nbd; {script}")),
             Machine::Here { init, .. } => {

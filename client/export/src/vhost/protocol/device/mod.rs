@@ -245,7 +245,8 @@ impl<M: Memory> Device<M> {
                 self.actions.extend(self.disk.is_none().then_some(Action::NeedDisk));
             }
             Message::GetInflightFd { rings, ring_size } => {
-                let (bytes, mut payload) = (marks::bytes_for(rings, ring_size), Vec::new());
+                let bytes = marks::bytes_for(rings, ring_size);
+                let mut payload = Vec::new();
                 for number in [bytes, 0, u64::from(ring_size) << 16 | u64::from(rings)] {
                     payload.put_u64(number);
                 }
@@ -323,7 +324,8 @@ impl<M: Memory> Device<M> {
     fn start_ring(&mut self, number: usize) -> Result<(), Violation> {
         let queue = &mut self.queues[number];
         if queue.ring.is_none() {
-            let (size, addresses) = (queue.size, queue.addresses.map(|at| self.memory.translate(at)));
+            let size = queue.size;
+            let addresses = queue.addresses.map(|at| self.memory.translate(at));
             let ([Some(descriptors), Some(used), Some(available)], 1..) = (addresses, size) else {
                 return Err(Violation(
                     "it starts a ring that has no size, or no place in shared memory. Give QEMU `-object \
